@@ -8,6 +8,7 @@
     group_calls    requests a membership change or a leadership transfer from a group's leader
     members        nodes join and leave, replicas move, the cluster version is raised
     diagnostics    health, running requests, the slow log
+    services       the objects of the lower layers that a component is constructed with
     descriptions   values that describe the cluster to `api` and `gateway`
 
 Where to find the logic for:

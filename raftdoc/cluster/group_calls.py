@@ -9,16 +9,15 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterable
 from enum import IntEnum
-from random import Random
 from typing import Final
 
+from raftdoc.cluster.services import NodeServices
 from raftdoc.errors import NoLeader
 from raftdoc.ids import GroupId, Index, NodeId, Term
 from raftdoc.limits import NS_PER_S
 from raftdoc.node.node import Node
 from raftdoc.node.replica import Replica
 from raftdoc.raft import MembershipChange, Rejection, RejectReason
-from raftdoc.routing.leaders import LeaderTracker
 from raftdoc.wire.messages import GroupCall, GroupResponse
 
 CALL_TIMEOUT_S: Final = 1.0
@@ -42,13 +41,13 @@ class GroupAction(IntEnum):
 class GroupCalls:
     """Client and server for group calls: sends this node's requests, and serves requests about its replicas."""
 
-    def __init__(self, node: Node, leaders: LeaderTracker, random: Random) -> None:
-        self._node = node
-        self._leaders = leaders
-        self._next_id = random.getrandbits(62)
+    def __init__(self, services: NodeServices) -> None:
+        self._node = services.node
+        self._leaders = services.leaders
+        self._next_id = services.random.getrandbits(62)
         self._waiting: dict[int, asyncio.Future[GroupResponse]] = {}
-        node.register_handler(GroupCall, self._on_request)
-        node.register_handler(GroupResponse, self._on_response)
+        services.node.register_handler(GroupCall, self._on_request)
+        services.node.register_handler(GroupResponse, self._on_response)
 
     async def fetch_state(self, group: GroupId, hosts: Iterable[NodeId]) -> GroupResponse:
         """Return the state of a group as reported by its leader.

@@ -118,6 +118,7 @@ class NodeAssembly:
         """Build the database layer and its background workers on top of the node."""
         node, directory = self.node, self.directory
         the = DatabaseComponents(platform, settings, node, directory, self.leaders, self.releases)
+        services = the.services
         the.dispatcher.register_handlers(build_rpc_handlers(the))
         self.database = Database(the)
         self.diagnostics = the.diagnostics
@@ -128,32 +129,25 @@ class NodeAssembly:
         )
         self._split_coordinator, self._retired_shards = the.split_coordinator, the.retired_shards
         self._size_quotas, self._traffic = the.size_quotas, the.traffic
-        self.background_tasks = tasks = the.background_tasks
+        self.background_tasks = the.background_tasks
         readiness = IndexReadiness(
             directory, node.clock.now_ns, the.dispatcher.internal_request, self.database.list_indexes_with_hidden
         )
         keeper = ClaimMaintainer(
-            node,
-            directory,
-            the.router,
-            the.primary,
-            the.dispatcher.internal_request,
-            self.database.list_indexes_with_hidden,
+            services, the.primary, the.dispatcher.internal_request, self.database.list_indexes_with_hidden
         )
-        self._index_driver = IndexDriver(node, directory, tasks, readiness, keeper)
+        self._index_driver = IndexDriver(services, readiness, keeper)
         self._derived = SearchIndexWorker(
-            node, platform.libraries, platform.segments, tasks, settings.search_build_bytes, settings.search_step_rows
+            services, platform.libraries, platform.segments, settings.search_build_bytes, settings.search_step_rows
         )
-        self._chunk_collector = ChunkGarbageCollector(node, directory, the.callers, self.database, tasks)
+        self._chunk_collector = ChunkGarbageCollector(services, the.callers, self.database)
         self._eraser = Eraser(
-            node, directory, platform, self.maintenance, self._factory.incarnations, self._derived, the.results
+            services, platform, self.maintenance, self._factory.incarnations, self._derived, the.results
         )
         the.diagnostics.health.list_unerased_groups = self._eraser.list_unerased_groups
         self.workers = (
             Janitor(
-                node,
-                directory,
-                the.router,
+                services,
                 the.catalog,
                 the.primary,
                 platform,
@@ -161,16 +155,14 @@ class NodeAssembly:
                 self.releases,
                 self.reconciler.run,
                 self._poll_splits,
-                tasks,
             ),
-            ReplicaScheduler(node, directory, the.router, the.views, the.group_calls, tasks),
+            ReplicaScheduler(services, the.views, the.group_calls),
             self._index_driver,
             self._derived,
-            SearchIndexUpgrader(
-                node, directory, the.dispatcher, the.diagnostics.nodes, self._derived, self.database.change_index, tasks
-            ),
+            SearchIndexUpgrader(services, the.diagnostics.nodes, self._derived, self.database.change_index),
             the.columns,
             the.transaction_janitor,
+            the.detached_tasks,
             self._chunk_collector,
             self._eraser,
             the.size_quotas,

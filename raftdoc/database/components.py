@@ -14,6 +14,7 @@ from raftdoc.cluster.members.rebalancing import OPERATION_KIND, Rebalancing
 from raftdoc.cluster.members.status import StatusReporter
 from raftdoc.cluster.members.upgrade import ClusterUpgrader
 from raftdoc.cluster.releases import ReleaseTracker
+from raftdoc.cluster.services import DetachedTasks, NodeServices
 from raftdoc.cluster.view import PlacementViewBuilder
 from raftdoc.database.backups.restores import RestoreService
 from raftdoc.database.backups.schedules import BackupSchedules
@@ -103,22 +104,16 @@ class DatabaseComponents:
         self.node, self.directory, self.random = node, directory, platform.random
         self.registry = platform.registry
         self.background_tasks = BackgroundTasks(node.clock.now_ns, platform.registry, platform.on_bug)
-        self.status = StatusReporter(
-            node,
-            directory,
-            leaders,
-            settings.cluster_id,
-            settings.limits_in_force,
-            releases,
-        )
-        self._build_routing(platform, settings, leaders)
-        self._build_cluster(platform, settings, leaders, releases)
-        self._build_quotas(platform)
-        self._build_single_group(platform, settings, leaders)
-        self._build_cross_shard()
-        self._build_operations()
+        self.detached_tasks = DetachedTasks()
+        self.status = StatusReporter(node, directory, leaders, settings.cluster_id, settings.limits_in_force, releases)
+        self.services = services = self._build_routing(platform, settings, leaders)
+        self._build_cluster(services, platform, settings, releases)
+        self._build_quotas(services)
+        self._build_single_group(services, platform, settings)
+        self._build_cross_shard(services)
+        self._build_operations(services)
 
-    def _build_routing(self, platform: Platform, settings: NodeSettings, leaders: LeaderTracker) -> None:
+    def _build_routing(self, platform: Platform, settings: NodeSettings, leaders: LeaderTracker) -> NodeServices:
         """Build the components that authenticate a request and route it to its group."""
         node, directory, random = self.node, self.directory, self.random
         self.callers = callers = CallerResolver(directory, node.clock.wall_ms)
@@ -132,72 +127,60 @@ class DatabaseComponents:
         self.authenticator = Authenticator(node, directory, router, random, callers, verifier, settings.access_grace_ms)
         self.authenticator.set_secrets(settings.secret, settings.previous_secret)
         self.accounts = Accounts(node, directory, router, random, self.status.wait_for_propagation)
-        self.dispatcher = dispatcher = RpcDispatcher(
-            node, directory, router, placements, retries, leaders, random, callers
+        self.dispatcher = RpcDispatcher(node, directory, router, placements, retries, leaders, random, callers)
+        return NodeServices(
+            node=node,
+            directory=directory,
+            leaders=leaders,
+            router=router,
+            placements=placements,
+            retries=retries,
+            dispatcher=self.dispatcher,
+            background_tasks=self.background_tasks,
+            start_task=self.detached_tasks.start,
+            registry=platform.registry,
+            random=random,
         )
-        self.primary = PrimaryShard(node, router, placements, retries, dispatcher)
-        self.predecessors = PreSplitKeyLookup(directory, placements, dispatcher, node.time_lower_bound_ms)
-        self.transaction_janitor = TransactionJanitor(node, directory, router, dispatcher, self.background_tasks)
 
     def _build_cluster(
-        self, platform: Platform, settings: NodeSettings, leaders: LeaderTracker, releases: ReleaseTracker
+        self, services: NodeServices, platform: Platform, settings: NodeSettings, releases: ReleaseTracker
     ) -> None:
         """Build the components that operate on the catalog: nodes, databases and their replicas."""
-        node, directory, router, status = self.node, self.directory, self.router, self.status
+        node, directory, leaders, status = self.node, self.directory, services.leaders, self.status
         groups_max = settings.node_groups_max
-        self.group_calls = group_calls = GroupCalls(node, leaders, self.random)
+        self.group_calls = group_calls = GroupCalls(services)
         self.views = views = PlacementViewBuilder(directory, leaders, node.loads, status.is_responsive, node.can_lead)
-        locality = LocalitySurvey(node, directory, views, platform.registry)
-        self.diagnostics = Diagnostics(
-            node,
-            directory,
-            self.dispatcher,
-            status,
-            self.background_tasks,
-            locality,
-            platform.registry,
-            groups_max,
-            platform.libraries,
-        )
-        self.catalog = DatabaseCatalog(node, directory, router, views, leaders, settings.replica_count, groups_max)
-        self.policies = PlacementPolicies(directory, router, views, settings.replica_count)
-        self.renames = DatabaseRenamer(directory, self.placements, self.dispatcher, self.catalog, status)
-        self.membership = Membership(directory, router, views, group_calls, platform.reaches, status, node.clock.now_ns)
-        self.rebalancing = Rebalancing(directory, router, views, group_calls)
-        self.upgrade = ClusterUpgrader(directory, router, releases)
-        self.splits = SplitService(node, directory, router, self.placements, self.dispatcher, views, groups_max)
-        self.layouts = LayoutHistory(self.placements, self.dispatcher)
-        self.group_reports = SplitGroupReporter(node, router)
-        self.split_coordinator = SplitCoordinator(
-            node,
-            directory,
-            router,
-            self.dispatcher,
-            self.splits,
-            self.transaction_janitor.start_task,
-            self.background_tasks,
-            platform.registry,
-        )
-        self.retired_shards = RetiredShardCleaner(
-            node, directory, router, self.dispatcher, self.transaction_janitor.start_task, self.background_tasks
-        )
-        self.backups = BackupSchedules(directory, router)
+        locality = LocalitySurvey(services, views)
+        self.diagnostics = Diagnostics(services, status, locality, groups_max, platform.libraries)
+        self.catalog = DatabaseCatalog(services, views, settings.replica_count, groups_max)
+        self.policies = PlacementPolicies(services, views, settings.replica_count)
+        self.renames = DatabaseRenamer(services, self.catalog, status)
+        self.membership = Membership(services, views, group_calls, platform.reaches, status)
+        self.rebalancing = Rebalancing(services, views, group_calls)
+        self.upgrade = ClusterUpgrader(services, releases)
+        self.splits = SplitService(services, views, groups_max)
+        self.layouts = LayoutHistory(services)
+        self.group_reports = SplitGroupReporter(services)
+        self.split_coordinator = SplitCoordinator(services, self.splits)
+        self.retired_shards = RetiredShardCleaner(services)
+        self.backups = BackupSchedules(services)
 
-    def _build_quotas(self, platform: Platform) -> None:
+    def _build_quotas(self, services: NodeServices) -> None:
         """Build the components that enforce the quotas of databases and users."""
-        node, directory, router, dispatcher = self.node, self.directory, self.router, self.dispatcher
-        tasks, spawn = self.background_tasks, self.transaction_janitor.start_task
-        self.traffic = TrafficLimiter(node, directory, dispatcher, tasks, platform.registry)
-        self.size_quotas = SizeQuotas(node, directory, router, dispatcher, spawn, tasks, platform.registry)
-        self.quota_changes = QuotaChanges(directory, router, self.status, self.size_quotas)
+        self.traffic = TrafficLimiter(services)
+        self.size_quotas = SizeQuotas(services)
+        self.quota_changes = QuotaChanges(services, self.status, self.size_quotas)
         self.diagnostics.health.list_throttled = self.traffic.list_throttled
 
-    def _build_single_group(self, platform: Platform, settings: NodeSettings, leaders: LeaderTracker) -> None:
+    def _build_single_group(self, services: NodeServices, platform: Platform, settings: NodeSettings) -> None:
         """Build the components that read and write within one group."""
         node, directory, router = self.node, self.directory, self.router
-        placements, dispatcher, janitor = self.placements, self.dispatcher, self.transaction_janitor
+        placements, dispatcher = self.placements, self.dispatcher
+        self.primary = PrimaryShard(services)
+        self.predecessors = PreSplitKeyLookup(services)
+        self.transaction_janitor = janitor = TransactionJanitor(services)
         breaker = MemoryCircuitBreaker(platform.resident_bytes, platform.object_count, settings.memory_bytes_max)
-        self.intents = WriteIntents(node, dispatcher, leaders)
+        self.intents = WriteIntents(services)
         self.writes = writes = CommandWriter(
             directory, router, placements, self.retries, self.primary, self.predecessors, dispatcher, node.time_ms
         )
@@ -207,90 +190,52 @@ class DatabaseComponents:
         self.columns = columns = ColumnarLibraryLoader(node, platform.columns, settings)
         self.diagnostics.health.lacks_columns = columns.is_library_missing
         uses = self.diagnostics.indexes.uses
-        self.queries = queries = QueryRunner(node, directory, reads, uses, breaker, platform.spill, columns)
+        self.queries = queries = QueryRunner(services, reads, uses, breaker, platform.spill, columns)
         platform.registry.gauge(
             "raftdoc_column_bytes", "Memory of the columns that this node keeps for reports.", columns.byte_count
         )
-        self.results = QueryResultStore(node, dispatcher, queries, self.random)
-        self.shared_puts = PutCoalescer(directory, router, placements, writes, self.predecessors)
-        self.collection_writes = CollectionWrites(self.retries, dispatcher, writes)
-        self.default_collations = DefaultCollations(directory, dispatcher)
-        self.index_segmentation = IndexSegmentation(directory, dispatcher)
-        collations = IndexCollations(
-            directory, dispatcher, self.diagnostics.nodes, self.default_collations, self.index_segmentation
-        )
+        self.results = QueryResultStore(services, queries)
+        self.shared_puts = PutCoalescer(services, writes, self.predecessors)
+        self.collection_writes = CollectionWrites(services, writes)
+        self.default_collations = DefaultCollations(services)
+        self.index_segmentation = IndexSegmentation(services)
+        collations = IndexCollations(services, self.diagnostics.nodes, self.default_collations, self.index_segmentation)
         self.indexes = IndexService(dispatcher, reads, writes, collations)
-        self.index_changes = IndexChanges(placements, dispatcher, writes, collations, node.clock.now_ns)
-        self.statuses = RequestStatusLookup(directory, reads, router, node.time_lower_bound_ms)
+        self.index_changes = IndexChanges(services, writes, collations)
+        self.statuses = RequestStatusLookup(services, reads)
         self.document_holds = DocumentHolds(node)
-        self.hold_rpcs = hold_rpcs = DocumentHoldClient(node, directory, dispatcher, janitor.start_task)
-        self.turns = TransactionTurns(
-            node,
-            directory,
-            placements,
-            dispatcher,
-            leaders,
-            self.intents,
-            hold_rpcs,
-            self.diagnostics.contention,
-            janitor.start_task,
-            self.random,
-        )
-        self.updates = UpdateService(hold_rpcs, writes, reads, queries, placements, dispatcher)
-        self.change_settings = ChangeLogSettings(directory, placements, dispatcher, reads, writes, self.primary)
-        self.feeds = FeedService(node, directory, reads, router, queries)
-        self.precommit_checks = PrecommitChecks(directory, placements, dispatcher, reads, queries)
+        self.hold_rpcs = hold_rpcs = DocumentHoldClient(services)
+        self.turns = TransactionTurns(services, self.intents, hold_rpcs, self.diagnostics.contention)
+        self.updates = UpdateService(services, hold_rpcs, writes, reads, queries)
+        self.change_settings = ChangeLogSettings(services, reads, writes, self.primary)
+        self.feeds = FeedService(services, reads, queries)
+        self.precommit_checks = PrecommitChecks(services, reads, queries)
 
-    def _build_cross_shard(self) -> None:
+    def _build_cross_shard(self, services: NodeServices) -> None:
         """Build the components whose operations may span several groups."""
-        node, directory, router, now_ns = self.node, self.directory, self.router, self.node.clock.now_ns
-        placements, dispatcher, primary = self.placements, self.dispatcher, self.primary
+        directory, router, primary = self.directory, self.router, self.primary
         reads, queries, writes, janitor = self.reads, self.queries, self.writes, self.transaction_janitor
-        retries = self.retries
-        cross_shard = CrossShardTransactions(
-            node, directory, router, placements, primary, janitor, queries, self.random, writes.chunk_access, self.turns
-        )
-        self.transactions = TransactionCommitter(
-            dispatcher, reads, queries, writes, placements, cross_shard, self.predecessors
-        )
-        self.document_sizes = DocumentSizeEstimator(directory, placements, dispatcher, reads)
+        cross_shard = CrossShardTransactions(services, primary, janitor, queries, writes.chunk_access, self.turns)
+        self.transactions = TransactionCommitter(services, reads, queries, writes, cross_shard, self.predecessors)
+        self.document_sizes = DocumentSizeEstimator(services, reads)
         joined = CrossShardBulks(cross_shard, router, reads.get_local_outcome, self.document_sizes.count_fitting)
         group_bulks = GroupBulks(writes, reads.get_local_outcome)
-        self.bulks = ShardedBulks(directory, placements, primary, group_bulks, joined)
-        self.capping = ShardedCappedConverter(
-            placements, dispatcher, primary, writes, self.bulks, self.random.randbytes
-        )
-        self.cut_bulks = SplitAwareBulks(
-            placements, retries, self.predecessors, primary, self.bulks, group_bulks, joined
-        )
+        self.bulks = ShardedBulks(services, primary, group_bulks, joined)
+        self.capping = ShardedCappedConverter(services, primary, writes, self.bulks)
+        self.cut_bulks = SplitAwareBulks(services, self.predecessors, primary, self.bulks, group_bulks, joined)
         self.pins = DocumentPins()
         self.cut_changes = SplitAwareUpdates(
-            placements, retries, dispatcher, self.predecessors, primary, writes, self.updates, queries, self.pins
+            services, self.predecessors, primary, writes, self.updates, queries, self.pins
         )
-        self.snapshots = snapshots = SnapshotCoordinator(node, router, placements, dispatcher, janitor.start_task)
-        self.history = DatabaseHistory(
-            node,
-            directory,
-            router,
-            placements,
-            retries,
-            dispatcher,
-            reads,
-            self.feeds,
-            snapshots,
-            queries.earlier_states,
-        )
+        self.snapshots = snapshots = SnapshotCoordinator(services)
+        self.history = DatabaseHistory(services, reads, self.feeds, snapshots, queries.earlier_states)
         self.transaction_snapshots = TransactionSnapshots(directory, reads, queries, self.history, self.transactions)
-        self.sharded = ShardedOperations(placements, dispatcher, primary, reads)
-        self.sharded_queries = ShardedQueries(
-            directory, router, placements, dispatcher, primary, snapshots, reads, queries, self.results
-        )
-        self.sharded_feeds = ShardedFeeds(directory, placements, dispatcher, primary, snapshots, now_ns)
-        self.sharded_search = ShardedSearch(directory, dispatcher, self.updates, reads, queries)
+        self.sharded = ShardedOperations(services, primary, reads)
+        self.sharded_queries = ShardedQueries(services, primary, snapshots, reads, queries, self.results)
+        self.sharded_feeds = ShardedFeeds(services, primary, snapshots)
+        self.sharded_search = ShardedSearch(services, self.updates, reads, queries)
         self.found_changes = ShardedSingleUpdates(
-            dispatcher,
-            router,
-            placements,
+            services,
             primary,
             cross_shard,
             self.updates,
@@ -301,12 +246,12 @@ class DatabaseComponents:
             self.sharded.change,
             self.sharded.get_request_status,
         )
-        self.metadata = MetadataReads(placements, dispatcher, primary, snapshots, reads, queries)
-        self.restores = RestoreService(self.catalog, placements, dispatcher, writes)
+        self.metadata = MetadataReads(services, primary, snapshots, reads, queries)
+        self.restores = RestoreService(services, self.catalog, writes)
 
-    def _build_operations(self) -> None:
+    def _build_operations(self, services: NodeServices) -> None:
         """Build the progress lookup for long-running operations, which dispatches on the first word of their ids."""
-        in_database = DatabaseOperations(self.directory, self.router, self.dispatcher).get
+        in_database = DatabaseOperations(services).get
         finders: dict[str, OperationFinder] = dict.fromkeys(OPERATION_KINDS, self.membership.get_operation)
         finders |= {"index": in_database, "update": in_database, OPERATION_KIND: self.rebalancing.get_operation}
         self.operations = OperationRegistry(finders)

@@ -10,21 +10,21 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import Any, TypeVar
 
+from raftdoc.cluster.services import NodeServices
 from raftdoc.database import rpcs
 from raftdoc.errors import DefaultCollation, NotFound
 from raftdoc.levels import Feature
 from raftdoc.query.values.collation import specification_of
-from raftdoc.routing.directory import ClusterDirectory, database_machine
-from raftdoc.routing.dispatcher import RpcDispatcher
+from raftdoc.routing.directory import database_machine
 from raftdoc.routing.requests import Request
 
 T = TypeVar("T")
 
 
 class DefaultCollations:
-    def __init__(self, directory: ClusterDirectory, dispatcher: RpcDispatcher) -> None:
-        self._directory = directory
-        self._dispatcher = dispatcher
+    def __init__(self, services: NodeServices) -> None:
+        self._directory = services.directory
+        self._dispatcher = services.dispatcher
 
     def has_default(self, database: str, collection: str) -> bool | None:
         """Return whether a collection has a default collation, or None if no local replica has the collection."""

@@ -13,6 +13,7 @@ from collections.abc import Callable, Collection
 from functools import partial
 from typing import Final
 
+from raftdoc.cluster.services import NodeServices
 from raftdoc.database.dependencies import Platform
 from raftdoc.database.reads.results import QueryResultStore
 from raftdoc.database.search_indexes.worker import SearchIndexWorker
@@ -22,8 +23,6 @@ from raftdoc.levels import Feature
 from raftdoc.limits import MIB
 from raftdoc.node.incarnations import IncarnationManager
 from raftdoc.node.maintenance import StorageMaintenance
-from raftdoc.node.node import Node
-from raftdoc.routing.directory import ClusterDirectory
 from raftdoc.storage.keyspace import group_range
 
 log = logging.getLogger("raftdoc.database")
@@ -38,16 +37,15 @@ ROUND_PAUSE_S: Final = 5.0
 class Eraser:
     def __init__(
         self,
-        node: Node,
-        directory: ClusterDirectory,
+        services: NodeServices,
         platform: Platform,
         maintenance: StorageMaintenance,
         incarnations: IncarnationManager,
         search_indexes: SearchIndexWorker,
         results: QueryResultStore,
     ) -> None:
-        self._node = node
-        self._directory = directory
+        self._node = services.node
+        self._directory = services.directory
         self._platform = platform
         self._maintenance = maintenance
         self._incarnations = incarnations

@@ -15,6 +15,7 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Final, NamedTuple, TypeVar
 
+from raftdoc.cluster.services import NodeServices
 from raftdoc.database import rpcs
 from raftdoc.database.changes.feeds import FeedService
 from raftdoc.database.changes.token import FeedPosition, build_layout_token, shards_of
@@ -25,14 +26,9 @@ from raftdoc.errors import Compacted, DeadlineExceeded, UpgradeUnfinished
 from raftdoc.ids import GroupId, Index
 from raftdoc.levels import Feature
 from raftdoc.limits import NS_PER_MS
-from raftdoc.node.node import Node
 from raftdoc.node.replica import Replica
-from raftdoc.routing.directory import ClusterDirectory, database_machine
-from raftdoc.routing.dispatcher import RpcDispatcher
-from raftdoc.routing.placement import PlacementResolver
+from raftdoc.routing.directory import database_machine
 from raftdoc.routing.requests import Request
-from raftdoc.routing.retries import RoutingRetries
-from raftdoc.routing.router import Router
 from raftdoc.statemachine.catalog.records import DatabaseRecord
 from raftdoc.statemachine.changes.retention import entry_end_position
 from raftdoc.statemachine.changes.times import ChangeTimeline
@@ -54,23 +50,18 @@ class HistorySnapshot(NamedTuple):
 class DatabaseHistory:
     def __init__(
         self,
-        node: Node,
-        directory: ClusterDirectory,
-        router: Router,
-        placements: PlacementResolver,
-        retries: RoutingRetries,
-        dispatcher: RpcDispatcher,
+        services: NodeServices,
         reads: DocumentReads,
         feeds: FeedService,
         snapshots: SnapshotCoordinator,
         earlier_states: RecentStateCache,
     ) -> None:
-        self._node = node
-        self._directory = directory
-        self._router = router
-        self._placements = placements
-        self._retries = retries
-        self._dispatcher = dispatcher
+        self._node = services.node
+        self._directory = services.directory
+        self._router = services.router
+        self._placements = services.placements
+        self._retries = services.retries
+        self._dispatcher = services.dispatcher
         self._reads = reads
         self._feeds = feeds
         self._snapshots = snapshots

@@ -12,6 +12,7 @@ from collections.abc import Sequence
 from contextlib import AbstractContextManager, closing, suppress
 from dataclasses import replace
 
+from raftdoc.cluster.services import NodeServices
 from raftdoc.database import rpcs
 from raftdoc.database.consistent_snapshots.coordinator import SnapshotCoordinator
 from raftdoc.database.descriptions import (
@@ -32,9 +33,7 @@ from raftdoc.ids import GroupId
 from raftdoc.query.context import QueryBudget
 from raftdoc.query.search_indexes.view import SearchIndexProgress
 from raftdoc.routing.directory import database_machine
-from raftdoc.routing.dispatcher import RpcDispatcher
 from raftdoc.routing.fan_out import fan_out
-from raftdoc.routing.placement import PlacementResolver
 from raftdoc.routing.requests import Request
 from raftdoc.statemachine.checksum import combine_checksums
 from raftdoc.statemachine.collection import format_documents_digest
@@ -49,15 +48,14 @@ from raftdoc.statemachine.reader import DatabaseReader
 class MetadataReads:
     def __init__(
         self,
-        placements: PlacementResolver,
-        dispatcher: RpcDispatcher,
+        services: NodeServices,
         primary: PrimaryShard,
         snapshots: SnapshotCoordinator,
         reads: DocumentReads,
         queries: QueryRunner,
     ) -> None:
-        self._placements = placements
-        self._dispatcher = dispatcher
+        self._placements = services.placements
+        self._dispatcher = services.dispatcher
         self._primary = primary
         self._snapshots = snapshots
         self._reads = reads

@@ -15,13 +15,11 @@ from typing import TypeAlias
 
 from raftdoc.auth.permissions import can_see
 from raftdoc.cluster.descriptions import OperationInfo
+from raftdoc.cluster.services import NodeServices
 from raftdoc.database.rpcs import OPERATION_PROGRESS
 from raftdoc.errors import NotFound
 from raftdoc.ids import CATALOG_GROUP, GroupId
-from raftdoc.routing.directory import ClusterDirectory
-from raftdoc.routing.dispatcher import RpcDispatcher
 from raftdoc.routing.requests import Request
-from raftdoc.routing.router import Router
 
 OperationFinder: TypeAlias = Callable[[Request, str], Awaitable[OperationInfo]]
 """Returns the progress of the operation with an id, or raises NotFound."""
@@ -47,10 +45,10 @@ class OperationRegistry:
 class DatabaseOperations:
     """The operations within one database. The second part of their ids is the group that has the progress."""
 
-    def __init__(self, directory: ClusterDirectory, router: Router, dispatcher: RpcDispatcher) -> None:
-        self._directory = directory
-        self._router = router
-        self._dispatcher = dispatcher
+    def __init__(self, services: NodeServices) -> None:
+        self._directory = services.directory
+        self._router = services.router
+        self._dispatcher = services.dispatcher
 
     async def get(self, request: Request, id: str) -> OperationInfo:
         """Return the progress of an operation, from the node that has its database.

@@ -15,12 +15,13 @@ from __future__ import annotations
 
 import asyncio
 import re
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Iterable, Sequence
 from typing import Any, Final, NamedTuple
 
 from raftdoc.access.grants import Verb
 from raftdoc.auth.permissions import can_read_all
 from raftdoc.cluster.descriptions import OperationInfo
+from raftdoc.cluster.services import NodeServices
 from raftdoc.database.descriptions import UNFINISHED_OUTCOME_CODE, RequestStatus, RetiredShardStatuses
 from raftdoc.database.reads.documents import DocumentReads
 from raftdoc.database.updates.progress import find_keys_to_reread, find_newest_chunk_record, resume_state_of
@@ -28,11 +29,10 @@ from raftdoc.database.writes.bulk import chunk_key, follow_up_key
 from raftdoc.errors import NotFound
 from raftdoc.ids import GroupId
 from raftdoc.node.replica import Replica
-from raftdoc.routing.directory import ClusterDirectory, database_machine
+from raftdoc.routing.directory import database_machine
 from raftdoc.routing.fingerprints import is_from_caller
 from raftdoc.routing.outcomes import error_from_code
 from raftdoc.routing.requests import Request
-from raftdoc.routing.router import Router
 from raftdoc.statemachine.catalog.machine import CatalogMachine
 from raftdoc.statemachine.database_machine import DatabaseMachine
 from raftdoc.statemachine.documents.update_steps import NOT_FOUND_CODE, StepResult, decode_results
@@ -68,13 +68,11 @@ class _BulkSummary(NamedTuple):
 
 
 class RequestStatusLookup:
-    def __init__(
-        self, directory: ClusterDirectory, reads: DocumentReads, router: Router, time_ms: Callable[[], int]
-    ) -> None:
-        self._directory = directory
+    def __init__(self, services: NodeServices, reads: DocumentReads) -> None:
+        self._directory = services.directory
         self._reads = reads
-        self._router = router
-        self._time_ms = time_ms
+        self._router = services.router
+        self._time_ms = services.node.time_lower_bound_ms
 
     async def get(self, request: Request, database: str | None, key: str, next_layout: int = 0) -> RequestStatus:
         """Return the status of the write with this idempotency key. If `database` is None, look in the catalog.

@@ -12,9 +12,7 @@ import pytest
 
 from raftdoc.cluster.members import replica_scheduler
 from raftdoc.cluster.members.replica_scheduler import ReplicaScheduler
-from raftdoc.cluster.view import PlacementViewBuilder
 from raftdoc.database.catalog import janitor
-from raftdoc.database.catalog.databases import DatabaseCatalog
 from raftdoc.database.catalog.janitor import Janitor
 from raftdoc.database.files import garbage_collector
 from raftdoc.database.files.layout import UPKEEP
@@ -221,8 +219,7 @@ async def test_finishing_an_already_finished_drop_succeeds() -> None:
     async with InProcessCluster(count=1) as world:
         await world.create()
         process, router = world.processes[N1], world.router("n1")
-        views = PlacementViewBuilder(process.directory, process.leaders, process.node.loads, lambda _: True)
-        catalog = DatabaseCatalog(process.node, process.directory, router, views, process.leaders, 3)
+        catalog = world.database("n1").components.catalog
         record, deadline_ns = process.directory.database_record("shop"), world.request().deadline_ns
         assert record is not None
         for command in (commands.drop_database("shop"), commands.forget_database("shop", record.group)):

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable
+from dataclasses import replace
 from functools import partial
 
 import pytest
 
-from raftdoc.cluster.view import PlacementViewBuilder
 from raftdoc.database.catalog.databases import DatabaseCatalog
 from raftdoc.database.transactions.spec import TransactionWrite
 from raftdoc.database.updates.plan import UpdateSpec
@@ -584,9 +584,8 @@ async def test_a_drop_succeeds_if_another_node_finishes_it_first(is_answer_lost:
         await world.create()
         process = world.processes[NodeId("n1")]
         record = process.directory.catalog.databases[DB]
-        views = PlacementViewBuilder(process.directory, process.leaders, process.node.loads, lambda _: True)
-        router = world.router("n1")
-        catalog = DatabaseCatalog(process.node, process.directory, router, views, process.leaders, len(world.ids))
+        router, components = world.router("n1"), world.database("n1").components
+        catalog = DatabaseCatalog(replace(components.services, router=router), components.views, len(world.ids), 100)
         await world.database("n2").drop_database(world.request(), DB)
         await world.wait_until("n1 has let it go", lambda: record.group not in process.node.replicas)
         if is_answer_lost:

@@ -24,14 +24,9 @@ from raftdoc.cluster.diagnostics.tables import (
 )
 from raftdoc.cluster.diagnostics.usage import USAGE_TOPIC, ClusterUsage
 from raftdoc.cluster.members.status import StatusReporter
-from raftdoc.limits import NODE_GROUPS_MAX
-from raftdoc.node.background_tasks import BackgroundTasks
-from raftdoc.node.node import Node
-from raftdoc.routing.directory import ClusterDirectory
-from raftdoc.routing.dispatcher import RpcDispatcher
+from raftdoc.cluster.services import NodeServices
 from raftdoc.routing.requests import Request
 from raftdoc.telemetry.history import MetricsHistory
-from raftdoc.telemetry.metrics import Registry
 
 HISTORY_TOPIC = "history"
 
@@ -39,25 +34,22 @@ HISTORY_TOPIC = "history"
 class Diagnostics:
     def __init__(
         self,
-        node: Node,
-        directory: ClusterDirectory,
-        dispatcher: RpcDispatcher,
+        services: NodeServices,
         status: StatusReporter,
-        background_tasks: BackgroundTasks,
         locality: LocalitySurvey,
-        registry: Registry,
-        node_groups_max: int = NODE_GROUPS_MAX,
-        libraries: Collection[str] = (),
+        node_groups_max: int,
+        libraries: Collection[str],
     ) -> None:
-        self.nodes = DiagnosticsFanOut(node.clock, directory, dispatcher)
+        node = services.node
+        self.nodes = DiagnosticsFanOut(services)
         self.locality = locality
-        self.health = ClusterHealth(node, directory, self.nodes, status, background_tasks, locality, node_groups_max)
+        self.health = ClusterHealth(services, self.nodes, status, locality, node_groups_max)
         self.activity = RequestActivity(node.node, node.clock, self.nodes)
-        self.indexes = IndexOverview(node, directory, self.nodes)
-        self.storage = CollectionStorage(node, directory, self.nodes)
-        self.slow = SlowLog(node.node, node.clock, directory, self.nodes)
-        self.usage = ClusterUsage(node, directory, self.nodes)
-        self.contention = ContentionStatistics(node.clock, self.nodes, registry)
+        self.indexes = IndexOverview(services, self.nodes)
+        self.storage = CollectionStorage(services, self.nodes)
+        self.slow = SlowLog(node.node, node.clock, services.directory, self.nodes)
+        self.usage = ClusterUsage(services, self.nodes)
+        self.contention = ContentionStatistics(node.clock, self.nodes, services.registry)
         self.history = MetricsHistory()
         """This node's metrics over time. The server records the samples and advances the intervals."""
         self.nodes.topics = {

@@ -37,12 +37,10 @@ from raftdoc.cluster.diagnostics.report import (
 from raftdoc.cluster.diagnostics.segmentation import list_unsegmented_text_indexes
 from raftdoc.cluster.diagnostics.usage import list_recent_loads
 from raftdoc.cluster.members.status import StatusReporter
+from raftdoc.cluster.services import NodeServices
 from raftdoc.ids import CATALOG_GROUP, GroupId, NodeId
 from raftdoc.levels import Feature
 from raftdoc.limits import NS_PER_MS
-from raftdoc.node.background_tasks import BackgroundTasks
-from raftdoc.node.node import Node
-from raftdoc.routing.directory import ClusterDirectory
 from raftdoc.routing.requests import Request
 from raftdoc.statemachine.catalog.backup_schedules import BackupSchedule
 from raftdoc.statemachine.catalog.layouts import STALLED_PREFIX, ReshardingState
@@ -62,16 +60,14 @@ class HealthInfo(NamedTuple):
 class ClusterHealth:
     def __init__(
         self,
-        node: Node,
-        directory: ClusterDirectory,
+        services: NodeServices,
         nodes: DiagnosticsFanOut,
         status: StatusReporter,
-        background_tasks: BackgroundTasks,
         locality: LocalitySurvey,
         node_groups_max: int,
     ) -> None:
-        self._node = node
-        self._directory = directory
+        self._node = services.node
+        self._directory = services.directory
         self._nodes = nodes
         self._status = status
         self._locality = locality
@@ -86,7 +82,7 @@ class ClusterHealth:
         """Returns the tenants and counts of `NodeReport.throttled`. The database sets it."""
         self.list_unerased_groups: Callable[[], Sequence[GroupId]] = list
         """Returns `NodeReport.unerased`. The database sets it."""
-        self._background_tasks = background_tasks
+        self._background_tasks = services.background_tasks
 
     def local_report(self, _request: Request) -> dict[str, Any]:
         """Return the report of this node."""

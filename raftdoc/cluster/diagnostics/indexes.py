@@ -12,10 +12,10 @@ from raftdoc.access.caller import Caller
 from raftdoc.auth.permissions import can_read_all
 from raftdoc.cluster.diagnostics.index_uses import IndexUsageTracker
 from raftdoc.cluster.diagnostics.nodes import DiagnosticsFanOut
+from raftdoc.cluster.services import NodeServices
 from raftdoc.ids import GroupId, Index, NodeId
-from raftdoc.node.node import Node
 from raftdoc.platform.threads import wait_despite_cancellation
-from raftdoc.routing.directory import ClusterDirectory, database_machine
+from raftdoc.routing.directory import database_machine
 from raftdoc.routing.requests import Request
 from raftdoc.statemachine.reader import CollectionReader, DatabaseReader
 from raftdoc.statemachine.resharding.state import SplitStage
@@ -29,11 +29,11 @@ IndexRow = dict[str, Any]
 
 
 class IndexOverview:
-    def __init__(self, node: Node, directory: ClusterDirectory, nodes: DiagnosticsFanOut) -> None:
-        self._node = node
-        self._directory = directory
+    def __init__(self, services: NodeServices, nodes: DiagnosticsFanOut) -> None:
+        self._node = services.node
+        self._directory = services.directory
         self._nodes = nodes
-        self.uses = IndexUsageTracker(node.clock.wall_ms)
+        self.uses = IndexUsageTracker(services.node.clock.wall_ms)
         """Index usage by queries on this node."""
 
     async def list(self, request: Request, database: str | None) -> tuple[list[IndexRow], tuple[NodeId, ...]]:

@@ -11,13 +11,11 @@ from statistics import median
 from typing import Final, NamedTuple
 
 from raftdoc.cluster.diagnostics.report import NodeReport
+from raftdoc.cluster.services import NodeServices
 from raftdoc.cluster.view import PlacementViewBuilder
 from raftdoc.ids import CATALOG_GROUP, GroupId, NodeId
 from raftdoc.limits import NS_PER_S
-from raftdoc.node.node import Node
 from raftdoc.placement import NO_POLICY, Exposure, FailureDomains, PlacementPolicy, explain_unmet_policy
-from raftdoc.routing.directory import ClusterDirectory
-from raftdoc.telemetry.metrics import Registry
 
 LEADER_AWAY_NS_MIN: Final = 60 * NS_PER_S
 """Leaders usually return within seconds of an election or a change of policy. A replica move can take longer."""
@@ -38,27 +36,25 @@ class _GroupKind(NamedTuple):
 
 
 class LocalitySurvey:
-    def __init__(
-        self, node: Node, directory: ClusterDirectory, views: PlacementViewBuilder, registry: Registry
-    ) -> None:
-        self._node = node
-        self._directory = directory
+    def __init__(self, services: NodeServices, views: PlacementViewBuilder) -> None:
+        self._node = services.node
+        self._directory = services.directory
         self._views = views
         self._kinds: dict[_GroupKind, list[GroupId]] = {}
         self._kinds_index = -1
         """The catalog's applied index when `_kinds` was computed."""
         self._away_since_ns: dict[GroupId, int] = {}
-        registry.gauge(
+        services.registry.gauge(
             "raftdoc_cluster_groups_exposed",
             "Raft groups that the loss of one region or zone would stop, although their placement could survive it.",
             self._count_exposed_groups,
         )
-        registry.gauge(
+        services.registry.gauge(
             "raftdoc_cluster_groups_unplaceable",
             "Raft groups whose placement the members of the cluster cannot meet.",
             lambda: sum(map(len, self.find_unmet_policies().values())),
         )
-        registry.gauge(
+        services.registry.gauge(
             "raftdoc_groups_led_away",
             "Raft groups that this node has led for a minute or more, although it is not in their `leader_region`.",
             lambda: len(self.track_leaders_away()),

@@ -8,12 +8,10 @@ from dataclasses import replace
 from typing import Any, Final, NamedTuple
 
 from raftdoc.access.caller import CLUSTER_USER, Identity
+from raftdoc.cluster.services import NodeServices
 from raftdoc.errors import TRANSIENT_ERRORS, NoLeader, NotFound, Unavailable
 from raftdoc.ids import NodeId
 from raftdoc.limits import NS_PER_MS
-from raftdoc.node.clock import Clock
-from raftdoc.routing.directory import ClusterDirectory
-from raftdoc.routing.dispatcher import RpcDispatcher
 from raftdoc.routing.fast_path import maybe_await
 from raftdoc.routing.requests import Request
 from raftdoc.routing.rpc.encoding import (
@@ -44,10 +42,10 @@ class NodeReplies(NamedTuple):
 
 
 class DiagnosticsFanOut:
-    def __init__(self, clock: Clock, directory: ClusterDirectory, dispatcher: RpcDispatcher) -> None:
-        self._clock = clock
-        self._directory = directory
-        self._dispatcher = dispatcher
+    def __init__(self, services: NodeServices) -> None:
+        self._clock = services.node.clock
+        self._directory = services.directory
+        self._dispatcher = services.dispatcher
         self.topics: Mapping[str, Topic] = {}
         """Topics by name. `Diagnostics` sets this after construction, because the handlers need this object."""
 

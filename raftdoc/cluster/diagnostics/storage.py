@@ -8,12 +8,12 @@ from contextlib import closing
 from typing import Any, Final, NamedTuple
 
 from raftdoc.cluster.diagnostics.nodes import DiagnosticsFanOut, NodeReplies
+from raftdoc.cluster.services import NodeServices
 from raftdoc.errors import DeadlineExceeded, DiskFull, Unavailable, UpgradeUnfinished
 from raftdoc.ids import GroupId, Index, NodeId
 from raftdoc.levels import Feature
-from raftdoc.node.node import Node
 from raftdoc.platform.threads import wait_despite_cancellation
-from raftdoc.routing.directory import ClusterDirectory, database_machine
+from raftdoc.routing.directory import database_machine
 from raftdoc.routing.requests import Request
 from raftdoc.statemachine.database_machine import DatabaseMachine
 from raftdoc.statemachine.digest import find_differing_names
@@ -48,9 +48,9 @@ class Verification(NamedTuple):
 class CollectionStorage:
     """The caller of `verify` and `compact` checks the user's rights."""
 
-    def __init__(self, node: Node, directory: ClusterDirectory, nodes: DiagnosticsFanOut) -> None:
-        self._node = node
-        self._directory = directory
+    def __init__(self, services: NodeServices, nodes: DiagnosticsFanOut) -> None:
+        self._node = services.node
+        self._directory = services.directory
         self._nodes = nodes
 
     async def verify(self, request: Request, database: str, collection: str) -> Verification:

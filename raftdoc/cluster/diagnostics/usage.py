@@ -14,12 +14,12 @@ from raftdoc.access.caller import Caller
 from raftdoc.access.grants import Verb
 from raftdoc.access.rights import AllDocuments
 from raftdoc.cluster.diagnostics.nodes import DiagnosticsFanOut
+from raftdoc.cluster.services import NodeServices
 from raftdoc.ids import GroupId, NodeId
 from raftdoc.limits import NS_PER_S
 from raftdoc.node.node import Node
 from raftdoc.node.tenants import NO_USER
 from raftdoc.node.usage import NO_USAGE, AccountKey, Usage, iter_totals
-from raftdoc.routing.directory import ClusterDirectory
 from raftdoc.routing.requests import Request
 
 USAGE_TOPIC: Final = "usage"
@@ -37,9 +37,9 @@ class UsageSummary(NamedTuple):
 
 
 class ClusterUsage:
-    def __init__(self, node: Node, directory: ClusterDirectory, nodes: DiagnosticsFanOut) -> None:
-        self._node = node
-        self._directory = directory
+    def __init__(self, services: NodeServices, nodes: DiagnosticsFanOut) -> None:
+        self._node = services.node
+        self._directory = services.directory
         self._nodes = nodes
 
     def local_usage(self, _request: Request, group: GroupId | None) -> dict[str, Any]:

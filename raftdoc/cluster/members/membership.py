@@ -14,6 +14,7 @@ from raftdoc.cluster.descriptions import JoiningNode, MembershipInfo, OperationI
 from raftdoc.cluster.group_calls import CATCH_UP_WAIT_NS, NOT_CAUGHT_UP, NOT_LEADER, OK, GroupCalls
 from raftdoc.cluster.members.replica_scheduler import SUSPECT_MINUTES
 from raftdoc.cluster.members.status import StatusReporter
+from raftdoc.cluster.services import NodeServices
 from raftdoc.cluster.view import PlacementViewBuilder
 from raftdoc.errors import (
     TRANSIENT_ERRORS,
@@ -41,11 +42,9 @@ from raftdoc.placement import (
     find_groups_at_risk,
     find_held_groups,
 )
-from raftdoc.routing.directory import ClusterDirectory
 from raftdoc.routing.fan_out import fan_out
 from raftdoc.routing.outcomes import check_outcome, mark_errors_applied
 from raftdoc.routing.requests import Request
-from raftdoc.routing.router import Router
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.catalog.machine import NodeRecord
 from raftdoc.statemachine.outcome import Outcome
@@ -64,21 +63,19 @@ NAMES_SHOWN_MAX: Final = 5
 class Membership:
     def __init__(
         self,
-        directory: ClusterDirectory,
-        router: Router,
+        services: NodeServices,
         views: PlacementViewBuilder,
         calls: GroupCalls,
         reaches: ReachabilityCheck,
         status: StatusReporter,
-        now_ns: Callable[[], int],
     ) -> None:
-        self._directory = directory
-        self._router = router
+        self._directory = services.directory
+        self._router = services.router
         self._views = views
         self._calls = calls
         self._reaches = reaches
         self._status = status
-        self._now_ns = now_ns
+        self._now_ns = services.node.clock.now_ns
 
     async def list_members(self, request: Request) -> list[MembershipInfo]:
         """Return the nodes by id, including removed ones."""

@@ -15,6 +15,7 @@ from typing import Final
 from raftdoc.cluster.descriptions import OperationInfo, RebalancingInfo, RebalancingStep
 from raftdoc.cluster.group_calls import CATCH_UP_WAIT_NS, NOT_CAUGHT_UP, OK, GroupCalls
 from raftdoc.cluster.members.planner import Planner
+from raftdoc.cluster.services import NodeServices
 from raftdoc.cluster.view import PlacementViewBuilder
 from raftdoc.errors import NoLeader, NotFound
 from raftdoc.ids import GroupId, NodeId
@@ -24,7 +25,6 @@ from raftdoc.placement import PlacementView, Relocation, iter_relocations, plan_
 from raftdoc.routing.directory import ClusterDirectory
 from raftdoc.routing.outcomes import check_outcome
 from raftdoc.routing.requests import Request
-from raftdoc.routing.router import Router
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.catalog.machine import GroupRecord, RebalancingRecord
 
@@ -53,11 +53,9 @@ STEPS_LEFT_MARKER: Final = "; steps left: "
 class Rebalancing:
     """The rebalancing operations that an operator calls."""
 
-    def __init__(
-        self, directory: ClusterDirectory, router: Router, views: PlacementViewBuilder, calls: GroupCalls
-    ) -> None:
-        self._directory = directory
-        self._router = router
+    def __init__(self, services: NodeServices, views: PlacementViewBuilder, calls: GroupCalls) -> None:
+        self._directory = services.directory
+        self._router = services.router
         self._views = views
         self._calls = calls
 

@@ -21,12 +21,11 @@ from raftdoc.cluster.group_calls import OK, GroupCalls
 from raftdoc.cluster.members.leader_regions import LeaderReturner
 from raftdoc.cluster.members.planner import Planner
 from raftdoc.cluster.members.rebalancing import LeaderBalancer, LeadershipPass
+from raftdoc.cluster.services import NodeServices
 from raftdoc.cluster.view import PlacementViewBuilder
 from raftdoc.errors import NoLeader
 from raftdoc.ids import CATALOG_GROUP, GroupId, Index, NodeId
 from raftdoc.limits import NS_PER_MS, NS_PER_S
-from raftdoc.node.background_tasks import BackgroundTasks
-from raftdoc.node.node import Node
 from raftdoc.placement import (
     AbortMoveStep,
     ChangeMembershipStep,
@@ -46,9 +45,7 @@ from raftdoc.placement import (
 )
 from raftdoc.placement.steps import CAUGHT_UP
 from raftdoc.raft import MembershipChange
-from raftdoc.routing.directory import ClusterDirectory
 from raftdoc.routing.pacing import STEP_TIMEOUT_MS
-from raftdoc.routing.router import Router
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.catalog.machine import GroupRecord
 from raftdoc.wire.messages import GroupResponse
@@ -85,21 +82,13 @@ LEADER_PIN_OUTSIDE_REGION_MS: Final = 15 * 1000
 
 
 class ReplicaScheduler:
-    def __init__(
-        self,
-        node: Node,
-        directory: ClusterDirectory,
-        router: Router,
-        views: PlacementViewBuilder,
-        calls: GroupCalls,
-        background_tasks: BackgroundTasks,
-    ) -> None:
-        self._node = node
-        self._directory = directory
-        self._router = router
+    def __init__(self, services: NodeServices, views: PlacementViewBuilder, calls: GroupCalls) -> None:
+        self._node = services.node
+        self._directory = services.directory
+        self._router = services.router
         self._views = views
         self._calls = calls
-        self._background_tasks = background_tasks
+        self._background_tasks = services.background_tasks
         self._seen_ns: dict[NodeId, int] = {}
         self._room_ns: dict[NodeId, int] = {}
         """When each node's disk was last seen to accept writes."""
@@ -108,12 +97,12 @@ class ReplicaScheduler:
         self._failures: Counter[GroupId] = Counter()
         self._left_ns: dict[tuple[GroupId, NodeId], int] = {}
         """When a group's replica was moved off a node."""
-        self._pass = LeadershipPass(directory, calls)
-        self._leaderships = LeaderBalancer(directory, calls, node.executors)
+        self._pass = LeadershipPass(services.directory, calls)
+        self._leaderships = LeaderBalancer(services.directory, calls, services.node.executors)
         self._returner = LeaderReturner(calls, self._is_responsive)
         self._leader_regions: dict[GroupId, str] = {}
         """For each moving group whose leader had to step down, the region that it was in."""
-        self._planner = Planner(plan_all_moves, node.executors)
+        self._planner = Planner(plan_all_moves, services.node.executors)
         self._is_busy = False
         self._checked_count = 0
         self._skips_left = self._calm_skips_left = 0

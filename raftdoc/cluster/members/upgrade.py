@@ -16,19 +16,18 @@ from collections.abc import Sequence
 
 from raftdoc.cluster.descriptions import UpgradeInfo
 from raftdoc.cluster.releases import ReleaseTracker
+from raftdoc.cluster.services import NodeServices
 from raftdoc.errors import NodeTooOld, NodeUnreachable
 from raftdoc.ids import CATALOG_GROUP, NodeId
 from raftdoc.levels import CLUSTER_VERSIONS
-from raftdoc.routing.directory import ClusterDirectory
 from raftdoc.routing.outcomes import check_outcome, mark_errors_applied
-from raftdoc.routing.router import Router
 from raftdoc.statemachine import commands
 
 
 class ClusterUpgrader:
-    def __init__(self, directory: ClusterDirectory, router: Router, releases: ReleaseTracker) -> None:
-        self._directory = directory
-        self._router = router
+    def __init__(self, services: NodeServices, releases: ReleaseTracker) -> None:
+        self._directory = services.directory
+        self._router = services.router
         self._releases = releases
 
     async def finish(self, deadline_ns: int) -> UpgradeInfo:

@@ -2,29 +2,22 @@
 
 from __future__ import annotations
 
+from raftdoc.cluster.services import NodeServices
 from raftdoc.database import rpcs
 from raftdoc.database.catalog.databases import DatabaseCatalog
 from raftdoc.database.writes.writes import CommandWriter
 from raftdoc.errors import Conflict, RaftdocError
 from raftdoc.ids import Index, make_revision
-from raftdoc.routing.dispatcher import RpcDispatcher
-from raftdoc.routing.placement import PlacementResolver
 from raftdoc.routing.requests import Request
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.catalog.records import NO_ATTEMPT, RESTORING_OPTION, restore_attempt_of
 
 
 class RestoreService:
-    def __init__(
-        self,
-        catalog: DatabaseCatalog,
-        placements: PlacementResolver,
-        dispatcher: RpcDispatcher,
-        writes: CommandWriter,
-    ) -> None:
+    def __init__(self, services: NodeServices, catalog: DatabaseCatalog, writes: CommandWriter) -> None:
         self._catalog = catalog
-        self._placements = placements
-        self._dispatcher = dispatcher
+        self._placements = services.placements
+        self._dispatcher = services.dispatcher
         self._writes = writes
 
     async def record_progress(

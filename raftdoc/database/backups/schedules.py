@@ -4,20 +4,19 @@ from __future__ import annotations
 
 from typing import Any
 
+from raftdoc.cluster.services import NodeServices
 from raftdoc.errors import NotFound
 from raftdoc.ids import CATALOG_GROUP
-from raftdoc.routing.directory import ClusterDirectory
 from raftdoc.routing.outcomes import check_outcome, mark_errors_applied
 from raftdoc.routing.requests import Request
-from raftdoc.routing.router import Router
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.catalog.backup_schedules import BackupSchedule
 
 
 class BackupSchedules:
-    def __init__(self, directory: ClusterDirectory, router: Router) -> None:
-        self._directory = directory
-        self._router = router
+    def __init__(self, services: NodeServices) -> None:
+        self._directory = services.directory
+        self._router = services.router
 
     async def list(self, request: Request) -> list[BackupSchedule]:
         """Return the schedules that the caller is allowed to see, sorted by database name."""

@@ -7,6 +7,7 @@ from typing import Any, Final
 
 from raftdoc.access.caller import is_administrator
 from raftdoc.access.quotas import NO_QUOTA
+from raftdoc.cluster.services import NodeServices
 from raftdoc.cluster.view import PlacementViewBuilder, node_groups_max_at
 from raftdoc.database.descriptions import DatabaseInfo, ShardInfo, SplitInfo
 from raftdoc.document.shard_hash import shard_hash_ranges
@@ -22,8 +23,7 @@ from raftdoc.errors import (
 )
 from raftdoc.ids import CATALOG_GROUP, GroupId, Index, NodeId
 from raftdoc.levels import Feature
-from raftdoc.limits import CHANGES_UNREAD_MS_MAX, NODE_GROUPS_MAX, NS_PER_S, SHARDS_MAX
-from raftdoc.node.node import Node
+from raftdoc.limits import CHANGES_UNREAD_MS_MAX, NS_PER_S, SHARDS_MAX
 from raftdoc.placement import (
     NO_POLICY,
     NodeView,
@@ -33,12 +33,9 @@ from raftdoc.placement import (
     count_distinct_nodes,
     place_new_groups,
 )
-from raftdoc.routing.directory import ClusterDirectory
 from raftdoc.routing.fan_out import fan_out
-from raftdoc.routing.leaders import LeaderTracker
 from raftdoc.routing.outcomes import check_outcome, mark_errors_applied, mark_errors_not_applied
 from raftdoc.routing.requests import Request
-from raftdoc.routing.router import Router
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.catalog.machine import DatabaseRecord
 from raftdoc.statemachine.catalog.records import RESTORING_SUFFIX
@@ -56,20 +53,13 @@ Spares expire after SPARE_PLACEMENT_TTL_NS.
 
 class DatabaseCatalog:
     def __init__(
-        self,
-        node: Node,
-        directory: ClusterDirectory,
-        router: Router,
-        views: PlacementViewBuilder,
-        leaders: LeaderTracker,
-        replica_count: int,
-        node_groups_max: int = NODE_GROUPS_MAX,
+        self, services: NodeServices, views: PlacementViewBuilder, replica_count: int, node_groups_max: int
     ) -> None:
-        self._node = node
-        self._directory = directory
-        self._router = router
+        self._node = services.node
+        self._directory = services.directory
+        self._router = services.router
         self._views = views
-        self._leaders = leaders
+        self._leaders = services.leaders
         self._replica_count = replica_count
         self._node_groups_max = node_groups_max
         self._spare: list[tuple[tuple[NodeId, ...], NodeId]] = []

@@ -16,6 +16,7 @@ from weakref import WeakKeyDictionary
 
 from raftdoc.cluster.members.upgrade import ClusterUpgrader
 from raftdoc.cluster.releases import ReleaseTracker
+from raftdoc.cluster.services import NodeServices
 from raftdoc.database.catalog.databases import DatabaseCatalog
 from raftdoc.database.dependencies import NodeSettings, Platform
 from raftdoc.database.writes.primary_shard import CAPPING_COPY_PREFIX, CAPPING_COPY_RANDOM_BYTES, PrimaryShard
@@ -23,14 +24,10 @@ from raftdoc.errors import TRANSIENT_ERRORS, Fatal, NodeIdUsed, NodeRemoved, Nod
 from raftdoc.ids import CATALOG_GROUP, GroupId, Index
 from raftdoc.levels import Feature
 from raftdoc.limits import NS_PER_MS, REQUEST_TIMEOUT_MS_MAX
-from raftdoc.node.background_tasks import BackgroundTasks
-from raftdoc.node.node import Node
 from raftdoc.node.patrol import TIME_DRIVEN_VISITS_PER_ROUND
 from raftdoc.node.proposals import Proposal
 from raftdoc.node.replica import Replica
-from raftdoc.routing.directory import ClusterDirectory
 from raftdoc.routing.pacing import STEP_TIMEOUT_MS
-from raftdoc.routing.router import Router
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.database_machine import DatabaseMachine
 from raftdoc.statemachine.outcome import Outcome
@@ -57,9 +54,7 @@ STAGING_GRACE_MS = 5000
 class Janitor:
     def __init__(
         self,
-        node: Node,
-        directory: ClusterDirectory,
-        router: Router,
+        services: NodeServices,
         catalog: DatabaseCatalog,
         primary: PrimaryShard,
         platform: Platform,
@@ -67,11 +62,10 @@ class Janitor:
         releases: ReleaseTracker,
         reconcile: Callable[[], None],
         look_at_splits: Callable[[], None],
-        background_tasks: BackgroundTasks,
     ) -> None:
-        self._node = node
-        self._directory = directory
-        self._router = router
+        self._node = services.node
+        self._directory = services.directory
+        self._router = services.router
         self._catalog = catalog
         self._primary = primary
         self._me = settings.me
@@ -80,9 +74,9 @@ class Janitor:
         self._look_at_splits = look_at_splits
         self._refusal = platform.transport.refusal
         self._random = platform.random
-        self._attempt = background_tasks.suppress_failure
+        self._attempt = services.background_tasks.suppress_failure
         self._releases = releases
-        self._upgrade = ClusterUpgrader(directory, router, releases)
+        self._upgrade = ClusterUpgrader(services, releases)
         self._founding_until_ns: int | None = None
         self._misses_founders = False
         """True if this node is bootstrapping the cluster and has not yet reached all founding nodes."""
@@ -92,7 +86,7 @@ class Janitor:
         """The last applied index at which the catalog had no half-created or half-dropped database."""
         self._clean_index: WeakKeyDictionary[DatabaseMachine, Index] = WeakKeyDictionary()
         """For each group, the last applied index at which it had no temporary collection."""
-        self._patrol = node.quiescent.create_sweep(TIME_DRIVEN_VISITS_PER_ROUND)
+        self._patrol = services.node.quiescent.create_sweep(TIME_DRIVEN_VISITS_PER_ROUND)
         self.is_registered = False
 
     async def run(self) -> None:

@@ -2,25 +2,22 @@
 
 from __future__ import annotations
 
+from raftdoc.cluster.services import NodeServices
 from raftdoc.cluster.view import PlacementViewBuilder
 from raftdoc.errors import InvalidRequest, NotFound, UpgradeUnfinished
 from raftdoc.ids import CATALOG_GROUP, GroupId
 from raftdoc.levels import Feature
 from raftdoc.placement import NO_POLICY, PlacementPolicy, PolicyChange, check_policy, explain_unmet_policy
-from raftdoc.routing.directory import ClusterDirectory
 from raftdoc.routing.outcomes import check_outcome, mark_errors_applied
 from raftdoc.routing.requests import Request
-from raftdoc.routing.router import Router
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.outcome import Outcome
 
 
 class PlacementPolicies:
-    def __init__(
-        self, directory: ClusterDirectory, router: Router, views: PlacementViewBuilder, replica_count: int
-    ) -> None:
-        self._directory = directory
-        self._router = router
+    def __init__(self, services: NodeServices, views: PlacementViewBuilder, replica_count: int) -> None:
+        self._directory = services.directory
+        self._router = services.router
         self._views = views
         self._replica_count = replica_count
 

@@ -13,34 +13,25 @@ from functools import partial
 
 from raftdoc.auth.permissions import require_database_rename
 from raftdoc.cluster.members.status import StatusReporter
+from raftdoc.cluster.services import NodeServices
 from raftdoc.database.catalog.databases import DatabaseCatalog
 from raftdoc.database.descriptions import DatabaseInfo
 from raftdoc.database.rpcs import COLLECTIONS
 from raftdoc.errors import TRANSIENT_ERRORS, NoLeader, NotFound
 from raftdoc.ids import GroupId, Index, NodeId
 from raftdoc.raft.quorum import majority
-from raftdoc.routing.directory import ClusterDirectory
-from raftdoc.routing.dispatcher import RpcDispatcher
 from raftdoc.routing.fan_out import fan_out
 from raftdoc.routing.outcomes import mark_errors_applied, mark_errors_not_applied
-from raftdoc.routing.placement import PlacementResolver
 from raftdoc.routing.requests import Request
 from raftdoc.statemachine.catalog.records import RESTORING_OPTION, DatabaseRecord
 from raftdoc.statemachine.outcome import Outcome
 
 
 class DatabaseRenamer:
-    def __init__(
-        self,
-        directory: ClusterDirectory,
-        placements: PlacementResolver,
-        dispatcher: RpcDispatcher,
-        catalog: DatabaseCatalog,
-        status: StatusReporter,
-    ) -> None:
-        self._directory = directory
-        self._placements = placements
-        self._dispatcher = dispatcher
+    def __init__(self, services: NodeServices, catalog: DatabaseCatalog, status: StatusReporter) -> None:
+        self._directory = services.directory
+        self._placements = services.placements
+        self._dispatcher = services.dispatcher
         self._catalog = catalog
         self._status = status
 

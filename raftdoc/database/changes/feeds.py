@@ -10,6 +10,7 @@ from typing import Final, Literal, TypeAlias
 
 from raftdoc.access.grants import Verb
 from raftdoc.auth.permissions import can_see, grant_filter_of
+from raftdoc.cluster.services import NodeServices
 from raftdoc.database.changes.batches import (
     INDEX_AFTER_ALL,
     INDEX_BEFORE_ALL,
@@ -44,14 +45,12 @@ from raftdoc.errors import (
 )
 from raftdoc.ids import CATALOG_GROUP, REVISION_ORDINAL_BITS, GroupId, Index
 from raftdoc.limits import NS_PER_MS, NS_PER_S
-from raftdoc.node.node import Node
 from raftdoc.node.replica import Replica
 from raftdoc.query.context import QueryBudget
-from raftdoc.routing.directory import ClusterDirectory, database_machine
+from raftdoc.routing.directory import database_machine
 from raftdoc.routing.outcomes import check_outcome
 from raftdoc.routing.pacing import Throttle
 from raftdoc.routing.requests import Request
-from raftdoc.routing.router import Router
 from raftdoc.statemachine.changes.retention import ChangeLog, entry_end_position
 from raftdoc.statemachine.commands import ChangesAction, set_changes
 from raftdoc.statemachine.outcome import Outcome
@@ -141,14 +140,12 @@ def _build_end_batch(scope: FeedScope, reached: FeedPosition | ShardedFeedPositi
 
 
 class FeedService:
-    def __init__(
-        self, node: Node, directory: ClusterDirectory, reads: DocumentReads, router: Router, queries: QueryRunner
-    ) -> None:
-        self._node = node
-        self._now_ns = node.clock.now_ns
-        self._directory = directory
+    def __init__(self, services: NodeServices, reads: DocumentReads, queries: QueryRunner) -> None:
+        self._node = services.node
+        self._now_ns = services.node.clock.now_ns
+        self._directory = services.directory
         self._reads = reads
-        self._router = router
+        self._router = services.router
         self._queries = queries
         self._tails: dict[GroupId, ChangeLogTail] = {}
         self._marks: dict[GroupId, asyncio.Future[Outcome]] = {}

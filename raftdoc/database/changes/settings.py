@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+from raftdoc.cluster.services import NodeServices
 from raftdoc.database.descriptions import DESCRIPTION_WAIT_NS
 from raftdoc.database.reads.documents import DocumentReads
 from raftdoc.database.rpcs import CHANGE_LOG_INFO
@@ -15,9 +16,6 @@ from raftdoc.database.writes.primary_shard import PrimaryShard
 from raftdoc.database.writes.writes import CommandWriter
 from raftdoc.errors import TRANSIENT_ERRORS, RaftdocError
 from raftdoc.levels import Feature
-from raftdoc.routing.directory import ClusterDirectory
-from raftdoc.routing.dispatcher import RpcDispatcher
-from raftdoc.routing.placement import PlacementResolver
 from raftdoc.routing.requests import Request
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.commands import ChangesAction
@@ -26,17 +24,11 @@ from raftdoc.statemachine.outcome import ChangesInfo, Outcome
 
 class ChangeLogSettings:
     def __init__(
-        self,
-        directory: ClusterDirectory,
-        placements: PlacementResolver,
-        dispatcher: RpcDispatcher,
-        reads: DocumentReads,
-        writes: CommandWriter,
-        primary: PrimaryShard,
+        self, services: NodeServices, reads: DocumentReads, writes: CommandWriter, primary: PrimaryShard
     ) -> None:
-        self._directory = directory
-        self._placements = placements
-        self._dispatcher = dispatcher
+        self._directory = services.directory
+        self._placements = services.placements
+        self._dispatcher = services.dispatcher
         self._reads = reads
         self._writes = writes
         self._primary = primary

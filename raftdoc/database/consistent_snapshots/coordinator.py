@@ -8,20 +8,17 @@ from collections.abc import Awaitable, Callable, Iterable, Sequence
 from dataclasses import replace
 from typing import Any, Final, TypeVar
 
+from raftdoc.cluster.services import NodeServices
 from raftdoc.database import rpcs
 from raftdoc.database.consistent_snapshots.holds import WriteHolds
 from raftdoc.database.consistent_snapshots.pins import SnapshotPins
 from raftdoc.errors import DeadlineExceeded, NotLeader, RaftdocError, Resharded, Unavailable
 from raftdoc.ids import GroupId
 from raftdoc.limits import NS_PER_MS, NS_PER_S
-from raftdoc.node.node import Node
 from raftdoc.primitives.backoff import exponential_backoff
 from raftdoc.routing.directory import database_machine
-from raftdoc.routing.dispatcher import RpcDispatcher
-from raftdoc.routing.fan_out import SpawnTask, fan_out, raise_permanent_error
-from raftdoc.routing.placement import PlacementResolver
+from raftdoc.routing.fan_out import fan_out, raise_permanent_error
 from raftdoc.routing.requests import ConsistentSnapshot, PinnedSnapshotHolder, Request, SnapshotPin
-from raftdoc.routing.router import Router
 from raftdoc.routing.rpc.attempts import should_try_next_node
 from raftdoc.routing.rpc.encoding import Result, RpcKind
 
@@ -89,21 +86,19 @@ class _SnapshotQueue:
 
 
 class SnapshotCoordinator:
-    def __init__(
-        self, node: Node, router: Router, placements: PlacementResolver, dispatcher: RpcDispatcher, begin: SpawnTask
-    ) -> None:
-        self._node = node
-        self._now_ns = node.clock.now_ns
-        self._router = router
-        self._placements = placements
-        self._dispatcher = dispatcher
-        self._begin = begin
+    def __init__(self, services: NodeServices) -> None:
+        self._node = services.node
+        self._now_ns = services.node.clock.now_ns
+        self._router = services.router
+        self._placements = services.placements
+        self._dispatcher = services.dispatcher
+        self._begin = services.start_task
         self._lines: dict[GroupId, _SnapshotQueue] = {}
         self._count = 0
         self.taken_count = 0
         """The number of snapshots that this node has taken."""
-        self.pins = SnapshotPins(node)
-        self.holds = WriteHolds(node, self.pins)
+        self.pins = SnapshotPins(services.node)
+        self.holds = WriteHolds(services.node, self.pins)
 
     async def take(self, request: Request, database: str) -> ConsistentSnapshot:
         """Take a snapshot of a point in time between the start and the end of this call.

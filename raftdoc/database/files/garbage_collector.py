@@ -18,6 +18,7 @@ from typing import Any, Final
 import orjson
 
 from raftdoc.access.buckets import bucket_of
+from raftdoc.cluster.services import NodeServices
 from raftdoc.database.files.layout import CHUNKS, FILES, UPKEEP
 from raftdoc.database.files.versions import build_delete, build_deletion_note, find_chunk_ids
 from raftdoc.database.store import DocumentStore, find_first_page, get_document_or_none
@@ -27,13 +28,11 @@ from raftdoc.document.tagged import date_ms_of
 from raftdoc.errors import Conflict, InvalidRequest, PreconditionFailed, suppress_missing
 from raftdoc.ids import GroupId
 from raftdoc.limits import DOCUMENT_BYTES_MAX, NS_PER_MS
-from raftdoc.node.background_tasks import BackgroundTasks
-from raftdoc.node.node import Node
 from raftdoc.node.replica import Replica
 from raftdoc.primitives.type_tags import OBJECT_ID_TAG
 from raftdoc.query.expressions.calendar import tagged_date
 from raftdoc.routing.callers import CallerResolver
-from raftdoc.routing.directory import ClusterDirectory, database_machine
+from raftdoc.routing.directory import database_machine
 from raftdoc.routing.requests import Request
 from raftdoc.statemachine.catalog.machine import DatabaseRecord
 from raftdoc.statemachine.database_machine import DatabaseMachine
@@ -52,19 +51,12 @@ FIRST_OBJECT_ID: Final = {OBJECT_ID_TAG: "0" * 24}
 
 
 class ChunkGarbageCollector:
-    def __init__(
-        self,
-        node: Node,
-        directory: ClusterDirectory,
-        callers: CallerResolver,
-        store: DocumentStore,
-        background_tasks: BackgroundTasks,
-    ) -> None:
-        self._node = node
-        self._directory = directory
+    def __init__(self, services: NodeServices, callers: CallerResolver, store: DocumentStore) -> None:
+        self._node = services.node
+        self._directory = services.directory
         self._callers = callers
         self._store = store
-        self._background_tasks = background_tasks
+        self._background_tasks = services.background_tasks
         self._due_ms: dict[GroupId, int] = {}
         """When to check each database next. A database without notes is left out until its group applies an entry."""
 

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Any, Final, NamedTuple
 
 import orjson
 
+from raftdoc.cluster.services import NodeServices
 from raftdoc.database.descriptions import IndexStatus
 from raftdoc.database.indexes.collations import IndexCollations
 from raftdoc.database.indexes.indexes import add_index_name_to_errors, find_created_index, find_index_by_name
@@ -25,9 +26,7 @@ from raftdoc.query.indexes.definition import (
     build_invalid_index_error,
 )
 from raftdoc.query.indexes.kinds import parse_index_definition, with_implied_segmentation
-from raftdoc.routing.dispatcher import RpcDispatcher
 from raftdoc.routing.outcomes import mark_errors_applied
-from raftdoc.routing.placement import PlacementResolver
 from raftdoc.routing.requests import Request
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.outcome import Outcome
@@ -63,17 +62,10 @@ class ChangedIndex(NamedTuple):
 
 
 class IndexChanges:
-    def __init__(
-        self,
-        placements: PlacementResolver,
-        dispatcher: RpcDispatcher,
-        writes: CommandWriter,
-        collations: IndexCollations,
-        now_ns: Callable[[], int],
-    ) -> None:
-        self._now_ns = now_ns
-        self._placements = placements
-        self._dispatcher = dispatcher
+    def __init__(self, services: NodeServices, writes: CommandWriter, collations: IndexCollations) -> None:
+        self._now_ns = services.node.clock.now_ns
+        self._placements = services.placements
+        self._dispatcher = services.dispatcher
         self._writes = writes
         self._collations = collations
 

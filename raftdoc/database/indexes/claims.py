@@ -15,17 +15,15 @@ from functools import partial
 from typing import Final
 from weakref import WeakKeyDictionary
 
+from raftdoc.cluster.services import NodeServices
 from raftdoc.database.descriptions import IndexStatus
 from raftdoc.database.writes.primary_shard import PrimaryShard
 from raftdoc.ids import Index
 from raftdoc.limits import INDEX_STEP_BYTES_MAX, INDEX_STEP_DOCUMENTS_MAX, NS_PER_MS, NS_PER_S
-from raftdoc.node.node import Node
 from raftdoc.node.replica import Replica
 from raftdoc.routing.claims import KEYS_PER_COMMAND, ClaimRetryNeeded, ClaimShardAccess, revoke_tickets
-from raftdoc.routing.directory import ClusterDirectory
 from raftdoc.routing.pacing import STEP_TIMEOUT_MS
 from raftdoc.routing.requests import Request
-from raftdoc.routing.router import Router
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.claims.table import NO_TICKET
 from raftdoc.statemachine.claims.view import ClaimTableInfo
@@ -59,16 +57,14 @@ class _ClaimCleanupState:
 class ClaimMaintainer:
     def __init__(
         self,
-        node: Node,
-        directory: ClusterDirectory,
-        router: Router,
+        services: NodeServices,
         primary: PrimaryShard,
         own_request: Callable[[int], Request],
         list_indexes: Callable[[Request, str, str], Awaitable[list[IndexStatus]]],
     ) -> None:
-        self._node = node
-        self._directory = directory
-        self._router = router
+        self._node = services.node
+        self._directory = services.directory
+        self._router = services.router
         self._primary = primary
         self._own_request = own_request
         self._list_indexes = list_indexes

@@ -9,6 +9,7 @@ from typing import Any
 from raftdoc.cluster.diagnostics.libraries import check_library
 from raftdoc.cluster.diagnostics.nodes import DiagnosticsFanOut
 from raftdoc.cluster.diagnostics.tables import COMPACT_LOG_TOPIC, common_tables_version
+from raftdoc.cluster.services import NodeServices
 from raftdoc.database.default_collations import DefaultCollations
 from raftdoc.database.indexes.segmentation import IndexSegmentation
 from raftdoc.database.rpcs import INDEXES
@@ -16,22 +17,19 @@ from raftdoc.errors import CollationTablesDiffer, NotFound, UpgradeUnfinished
 from raftdoc.levels import Feature
 from raftdoc.query.indexes.definition import IndexDefinition
 from raftdoc.query.indexes.kinds import parse_index_definition
-from raftdoc.routing.directory import ClusterDirectory
-from raftdoc.routing.dispatcher import RpcDispatcher
 from raftdoc.routing.requests import Request
 
 
 class IndexCollations:
     def __init__(
         self,
-        directory: ClusterDirectory,
-        dispatcher: RpcDispatcher,
+        services: NodeServices,
         nodes: DiagnosticsFanOut,
         defaults: DefaultCollations,
         segmentation: IndexSegmentation,
     ) -> None:
-        self._directory = directory
-        self._dispatcher = dispatcher
+        self._directory = services.directory
+        self._dispatcher = services.dispatcher
         self._nodes = nodes
         self._defaults = defaults
         self._segmentation = segmentation

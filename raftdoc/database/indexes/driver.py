@@ -12,6 +12,7 @@ from collections import deque
 from contextlib import suppress
 from typing import Final
 
+from raftdoc.cluster.services import NodeServices
 from raftdoc.database.indexes.build_pace import IndexBuildPacer, compute_step_factor
 from raftdoc.database.indexes.claims import ClaimMaintainer
 from raftdoc.database.indexes.expiry_pace import ExpiryPacer
@@ -20,11 +21,8 @@ from raftdoc.errors import UpgradeUnfinished
 from raftdoc.ids import GroupId
 from raftdoc.levels import Feature
 from raftdoc.limits import INDEX_LONG_STEP_DOCUMENTS_MAX, INDEX_STEP_BYTES_MAX, NS_PER_MS
-from raftdoc.node.background_tasks import BackgroundTasks
-from raftdoc.node.node import Node
 from raftdoc.node.patrol import TIME_DRIVEN_VISITS_PER_ROUND
 from raftdoc.node.replica import Replica
-from raftdoc.routing.directory import ClusterDirectory
 from raftdoc.routing.pacing import STEP_TIMEOUT_MS
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.database_machine import DatabaseMachine
@@ -38,22 +36,15 @@ ROUND_INTERVAL_S: Final = 0.2
 
 
 class IndexDriver:
-    def __init__(
-        self,
-        node: Node,
-        directory: ClusterDirectory,
-        background_tasks: BackgroundTasks,
-        readiness: IndexReadiness,
-        keeper: ClaimMaintainer,
-    ) -> None:
-        self._node = node
-        self._directory = directory
-        self._background_tasks = background_tasks
+    def __init__(self, services: NodeServices, readiness: IndexReadiness, keeper: ClaimMaintainer) -> None:
+        self._node = services.node
+        self._directory = services.directory
+        self._background_tasks = services.background_tasks
         self._readiness = readiness
         self._keeper = keeper
         self._busy: set[GroupId] = set()
         self._has_news = asyncio.Event()
-        self._patrol = node.quiescent.create_sweep(TIME_DRIVEN_VISITS_PER_ROUND)
+        self._patrol = services.node.quiescent.create_sweep(TIME_DRIVEN_VISITS_PER_ROUND)
 
     def wake(self) -> None:
         """Start the next round now, because a client is waiting for a new build."""

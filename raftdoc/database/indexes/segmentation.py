@@ -17,6 +17,7 @@ from collections.abc import Mapping
 from contextlib import suppress
 from typing import Any
 
+from raftdoc.cluster.services import NodeServices
 from raftdoc.database.rpcs import INDEXES
 from raftdoc.errors import Conflict, NotFound
 from raftdoc.levels import Feature
@@ -24,15 +25,13 @@ from raftdoc.query.indexes.definition import IndexDefinition, IndexKind, build_i
 from raftdoc.query.indexes.kinds import find_index_kind, with_implied_segmentation
 from raftdoc.query.indexes.ranked import RANKED_KIND
 from raftdoc.query.indexes.text import TEXT_KIND
-from raftdoc.routing.directory import ClusterDirectory
-from raftdoc.routing.dispatcher import RpcDispatcher
 from raftdoc.routing.requests import Request
 
 
 class IndexSegmentation:
-    def __init__(self, directory: ClusterDirectory, dispatcher: RpcDispatcher) -> None:
-        self._directory = directory
-        self._dispatcher = dispatcher
+    def __init__(self, services: NodeServices) -> None:
+        self._directory = services.directory
+        self._dispatcher = services.dispatcher
 
     async def segment_text_by_default(
         self, request: Request, database: str, collection: str, specification: dict[str, Any]

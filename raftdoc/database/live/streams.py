@@ -72,7 +72,7 @@ class LiveQueries:
         hub = self._hubs.get(database)
         if hub is None or hub.error is not None:
             hub = self._hubs[database] = LiveHub(self._resources, database)
-            self._resources.store.components.transaction_janitor.start_task(hub.follow())
+            self._resources.store.components.detached_tasks.start(hub.follow())
         subscriber = Subscriber(request.caller)
         hub.subscribers[subscriber] = None
         try:

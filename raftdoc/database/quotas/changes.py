@@ -7,23 +7,22 @@ from contextlib import suppress
 from raftdoc.access.caller import is_administrator
 from raftdoc.access.quotas import DATABASE_LIMITS, NO_QUOTA, QuotaChange
 from raftdoc.cluster.members.status import StatusReporter
+from raftdoc.cluster.services import NodeServices
 from raftdoc.database.quotas.sizes import SizeQuotas
 from raftdoc.errors import Conflict, NotFound, UpgradeUnfinished
 from raftdoc.ids import CATALOG_GROUP
 from raftdoc.levels import Feature
-from raftdoc.routing.directory import ClusterDirectory
 from raftdoc.routing.outcomes import check_outcome, mark_errors_applied, mark_errors_not_applied
 from raftdoc.routing.requests import Request
-from raftdoc.routing.router import Router
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.commands import QuotaSubject
 from raftdoc.statemachine.outcome import Idempotency, Outcome
 
 
 class QuotaChanges:
-    def __init__(self, directory: ClusterDirectory, router: Router, status: StatusReporter, sizes: SizeQuotas) -> None:
-        self._directory = directory
-        self._router = router
+    def __init__(self, services: NodeServices, status: StatusReporter, sizes: SizeQuotas) -> None:
+        self._directory = services.directory
+        self._router = services.router
         self._status = status
         self._sizes = sizes
 

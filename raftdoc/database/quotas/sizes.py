@@ -20,25 +20,21 @@ from heapq import nlargest
 from typing import Final
 
 from raftdoc.access.quotas import NO_QUOTA, Quota
+from raftdoc.cluster.services import NodeServices
 from raftdoc.database.quotas.rpcs import GROUP_SIZE, GroupSize
 from raftdoc.errors import TRANSIENT_ERRORS
 from raftdoc.ids import GroupId
 from raftdoc.limits import NS_PER_S, QUOTA_NEARLY_FULL_RATIO
-from raftdoc.node.background_tasks import BackgroundTasks
 from raftdoc.node.loads import ZERO_LOAD
-from raftdoc.node.node import Node
 from raftdoc.node.patrol import TIME_DRIVEN_VISITS_PER_ROUND
 from raftdoc.node.replica import Replica
-from raftdoc.routing.directory import ClusterDirectory, database_machine
-from raftdoc.routing.dispatcher import RpcDispatcher
-from raftdoc.routing.fan_out import SpawnTask, fan_out
+from raftdoc.routing.directory import database_machine
+from raftdoc.routing.fan_out import fan_out
 from raftdoc.routing.requests import Request
-from raftdoc.routing.router import Router
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.catalog.records import DatabaseRecord
 from raftdoc.statemachine.database_machine import DatabaseMachine
 from raftdoc.statemachine.size_limit import SizeLimit
-from raftdoc.telemetry.metrics import Registry
 
 ROUND_INTERVAL_S: Final = 0.25
 STEP_TIMEOUT_NS: Final = NS_PER_S
@@ -50,23 +46,14 @@ DATABASES_EXPORTED_MAX: Final = 20
 
 
 class SizeQuotas:
-    def __init__(
-        self,
-        node: Node,
-        directory: ClusterDirectory,
-        router: Router,
-        dispatcher: RpcDispatcher,
-        spawn: SpawnTask,
-        background_tasks: BackgroundTasks,
-        registry: Registry,
-    ) -> None:
-        self._node = node
-        self._directory = directory
-        self._router = router
-        self._dispatcher = dispatcher
-        self._spawn = spawn
-        self._attempt = background_tasks.suppress_failure
-        self._patrol = node.quiescent.create_sweep(TIME_DRIVEN_VISITS_PER_ROUND)
+    def __init__(self, services: NodeServices) -> None:
+        self._node = services.node
+        self._directory = services.directory
+        self._router = services.router
+        self._dispatcher = services.dispatcher
+        self._spawn = services.start_task
+        self._attempt = services.background_tasks.suppress_failure
+        self._patrol = services.node.quiescent.create_sweep(TIME_DRIVEN_VISITS_PER_ROUND)
         self._quotas: Mapping[str, Quota] = {}
         """The catalog's quotas as of the last round."""
         self._synchronized: dict[GroupId, object] = {}
@@ -78,12 +65,12 @@ class SizeQuotas:
         self._used_ratios: dict[GroupId, tuple[float, str]] = {}
         """For each led primary shard with a quota, the part of the quota that is used, and the database."""
         self._exported: set[str] = set()
-        self._ratio_gauges = registry.gauge_family(
+        self._ratio_gauges = services.registry.gauge_family(
             "raftdoc_quota_used_ratio",
             f"Size of a database divided by its quota, for the {DATABASES_EXPORTED_MAX} fullest that this node leads.",
             ("database",),
         )
-        registry.gauge(
+        services.registry.gauge(
             "raftdoc_quota_nearly_full_databases",
             f"Databases that this node leads, and that have {QUOTA_NEARLY_FULL_RATIO:.0%} of their size quota or more.",
             lambda: sum([ratio >= QUOTA_NEARLY_FULL_RATIO for ratio, _ in self._used_ratios.values()]),

@@ -21,18 +21,14 @@ from typing import Final, Literal, NamedTuple, TypeAlias
 from raftdoc.access.caller import Caller
 from raftdoc.access.issuers import issuer_of
 from raftdoc.access.quotas import NO_QUOTA, Quota
+from raftdoc.cluster.services import NodeServices
 from raftdoc.database.quotas.buckets import TokenBucket
 from raftdoc.database.quotas.rpcs import REPORT_TRAFFIC
 from raftdoc.errors import TRANSIENT_ERRORS, RateLimited, TooManyConnections
 from raftdoc.ids import CATALOG_GROUP, NodeId
 from raftdoc.limits import NS_PER_MS, NS_PER_S
-from raftdoc.node.background_tasks import BackgroundTasks
-from raftdoc.node.node import Node
-from raftdoc.routing.directory import ClusterDirectory
-from raftdoc.routing.dispatcher import RpcDispatcher
 from raftdoc.routing.fan_out import fan_out
 from raftdoc.routing.requests import Request
-from raftdoc.telemetry.metrics import Registry
 
 REPORT_INTERVAL_S: Final = 0.25
 REPORT_TIMEOUT_NS: Final = NS_PER_S
@@ -73,20 +69,13 @@ class _WaitQueue:
 
 
 class TrafficLimiter:
-    def __init__(
-        self,
-        node: Node,
-        directory: ClusterDirectory,
-        dispatcher: RpcDispatcher,
-        background_tasks: BackgroundTasks,
-        registry: Registry,
-    ) -> None:
-        self._me = node.node
-        self._now_ns = node.clock.now_ns
-        self._directory = directory
-        self._dispatcher = dispatcher
-        self._attempt = background_tasks.suppress_failure
-        self.database_rates = directory.request_rates
+    def __init__(self, services: NodeServices) -> None:
+        self._me = services.node.node
+        self._now_ns = services.node.clock.now_ns
+        self._directory = services.directory
+        self._dispatcher = services.dispatcher
+        self._attempt = services.background_tasks.suppress_failure
+        self.database_rates = services.directory.request_rates
         """A request needs this object only if its database is listed here, or its caller has a quota."""
         self._buckets: dict[Tenant, TokenBucket] = {}
         self._evicted_ns = 0
@@ -102,7 +91,7 @@ class TrafficLimiter:
         self._has_news = asyncio.Event()
         self._throttled: dict[Tenant, tuple[int, int]] = {}
         """For each tenant, the number of its throttled requests, and the time of the last one."""
-        family = registry.counter_family(
+        family = services.registry.counter_family(
             "raftdoc_quota_throttled_total", "Requests and logins that a quota has rejected or delayed.", ("limit",)
         )
         limits = "database_rate", "user_rate", "issuer_rate", "connections"

@@ -18,6 +18,7 @@ from typing import Any, Final, TypeVar, TypeVarTuple
 
 from raftdoc.auth.permissions import PermittedDocuments, row_filter_of
 from raftdoc.cluster.diagnostics.index_uses import IndexUsageTracker
+from raftdoc.cluster.services import NodeServices
 from raftdoc.database.reads.columns import ColumnarLibraryLoader
 from raftdoc.database.reads.documents import DocumentReads
 from raftdoc.database.reads.earlier_states import RecentStateCache
@@ -28,7 +29,6 @@ from raftdoc.document.tagged import date_value
 from raftdoc.errors import DeadlineExceeded, DefaultCollation, DuplicateKey, Fatal, RaftdocError
 from raftdoc.ids import GroupId
 from raftdoc.limits import NS_PER_MS, SCAN_SLICE_MS
-from raftdoc.node.node import Node
 from raftdoc.node.tenants import charge_current_tenant, current_backlog
 from raftdoc.platform.threads import wait_despite_cancellation
 from raftdoc.query.context import EvaluationContext, QueryBudget
@@ -43,7 +43,7 @@ from raftdoc.query.reads.requests import GetManyQuery
 from raftdoc.query.spill import RequestSpillFiles, SpillFile, SpillStore
 from raftdoc.read_sets.dependencies import joined_collections, uses_synonyms
 from raftdoc.routing.cancellation import Cancellation
-from raftdoc.routing.directory import ClusterDirectory, database_machine
+from raftdoc.routing.directory import database_machine
 from raftdoc.routing.outcomes import error_for_item, error_from_code
 from raftdoc.routing.requests import Request
 from raftdoc.statemachine.changes.rewind import WantedDocuments
@@ -80,8 +80,7 @@ them instead of failing.
 class QueryRunner:
     def __init__(
         self,
-        node: Node,
-        directory: ClusterDirectory,
+        services: NodeServices,
         reads: DocumentReads,
         index_uses: IndexUsageTracker,
         breaker: MemoryCircuitBreaker,
@@ -90,20 +89,20 @@ class QueryRunner:
     ) -> None:
         self.columns = columns
         self.spill = spill
-        self.earlier_states = RecentStateCache(node)
+        self.earlier_states = RecentStateCache(services.node)
         self._breaker = breaker
-        self._directory = directory
+        self._directory = services.directory
         self._reads = reads
         self.index_uses = index_uses
-        self._now_ns = node.clock.now_ns
-        self._wall_ms = node.time_ms
+        self._now_ns = services.node.clock.now_ns
+        self._wall_ms = services.node.time_ms
         self._turns = asyncio.Lock()
         self._overrun_ns = 0
         """The time by which the first slices of this event loop iteration have exceeded a slice."""
-        self._beside = node.executors
+        self._beside = services.node.executors
         self._plan_cache: PlanCache = {}
-        self._fail = node.fail
-        self._slices_beside = node.metrics.query_slices
+        self._fail = services.node.fail
+        self._slices_beside = services.node.metrics.query_slices
 
     async def run(
         self,

@@ -15,23 +15,21 @@ import asyncio
 from collections.abc import AsyncGenerator, Coroutine, Set
 from contextlib import closing, suppress
 from dataclasses import dataclass
-from random import Random
 from typing import Any, Final, TypeVar
 
 from raftdoc.access.caller import check_same_rights
 from raftdoc.access.issuers import limit_for
+from raftdoc.cluster.services import NodeServices
 from raftdoc.database import rpcs
 from raftdoc.database.reads.queries import QueryRunner
 from raftdoc.errors import AccessDenied, InvalidCursor, OverBudget, RaftdocError
 from raftdoc.ids import GroupId
 from raftdoc.limits import MIB, NS_PER_MS, NS_PER_S
-from raftdoc.node.node import Node
 from raftdoc.primitives.shared_budget import SharedBudget
 from raftdoc.query.context import QueryBudget
 from raftdoc.query.reads.answers import FindResult, ReadStats, ReadWork
 from raftdoc.query.reads.paging import NO_LIMIT, PageBookmark, Paging, RemainingRows, read_page
 from raftdoc.query.reads.prepared import PreparedRead
-from raftdoc.routing.dispatcher import RpcDispatcher
 from raftdoc.routing.requests import Request
 from raftdoc.routing.rpc.attempts import should_try_next_node
 from raftdoc.statemachine.database_machine import DatabaseMachine
@@ -67,12 +65,12 @@ class _RetainedResult:
 
 
 class QueryResultStore:
-    def __init__(self, node: Node, dispatcher: RpcDispatcher, queries: QueryRunner, random: Random) -> None:
-        self._me = node.node
-        self._now_ns = node.clock.now_ns
-        self._dispatcher = dispatcher
+    def __init__(self, services: NodeServices, queries: QueryRunner) -> None:
+        self._me = services.node.node
+        self._now_ns = services.node.clock.now_ns
+        self._dispatcher = services.dispatcher
         self._queries = queries
-        self._random = random
+        self._random = services.random
         self._kept: dict[int, _RetainedResult] = {}
         self._counts = SharedBudget()
         self._sweep: asyncio.TimerHandle | None = None

@@ -12,6 +12,7 @@ from collections.abc import Callable, Coroutine, Sequence
 from contextlib import suppress
 from typing import Any, Final
 
+from raftdoc.cluster.services import NodeServices
 from raftdoc.database.resharding.backpressure import SplitBackpressure
 from raftdoc.database.resharding.copying import STEP_TIMEOUT_MS, SplitCopier, UnexpectedSplitState
 from raftdoc.database.resharding.obstacles import SplitCannotSucceed, SplitMetrics, SplitObstacle, StallDetector
@@ -20,20 +21,13 @@ from raftdoc.errors import TRANSIENT_ERRORS, Conflict, RaftdocError, TooLarge, U
 from raftdoc.ids import CATALOG_GROUP, GroupId
 from raftdoc.levels import Feature
 from raftdoc.limits import NS_PER_MS, NS_PER_S
-from raftdoc.node.background_tasks import BackgroundTasks
-from raftdoc.node.node import Node
 from raftdoc.primitives.backoff import exponential_backoff
-from raftdoc.routing.directory import ClusterDirectory
-from raftdoc.routing.dispatcher import RpcDispatcher
-from raftdoc.routing.fan_out import SpawnTask
 from raftdoc.routing.outcomes import check_outcome
-from raftdoc.routing.router import Router
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.catalog.layouts import STALLED_PREFIX
 from raftdoc.statemachine.catalog.records import DatabaseRecord
 from raftdoc.statemachine.outcome import Outcome
 from raftdoc.statemachine.resharding.state import RetiredGroupState
-from raftdoc.telemetry.metrics import Registry
 
 log = logging.getLogger("raftdoc.database")
 
@@ -63,26 +57,16 @@ AUTO_SPLIT_CHECK_INTERVAL_NS: Final = 10 * NS_PER_S
 
 
 class SplitCoordinator:
-    def __init__(
-        self,
-        node: Node,
-        directory: ClusterDirectory,
-        router: Router,
-        dispatcher: RpcDispatcher,
-        splits: SplitService,
-        begin: SpawnTask,
-        background_tasks: BackgroundTasks,
-        registry: Registry,
-    ) -> None:
-        self._node = node
-        self._now_ns = node.clock.now_ns
-        self._directory = directory
-        self._router = router
-        self._dispatcher = dispatcher
+    def __init__(self, services: NodeServices, splits: SplitService) -> None:
+        self._node = services.node
+        self._now_ns = services.node.clock.now_ns
+        self._directory = services.directory
+        self._router = services.router
+        self._dispatcher = services.dispatcher
         self._splits = splits
-        self._begin = begin
-        self._attempt = background_tasks.suppress_failure
-        self.metrics = SplitMetrics(registry)
+        self._begin = services.start_task
+        self._attempt = services.background_tasks.suppress_failure
+        self.metrics = SplitMetrics(services.registry)
         self._busy: set[GroupId] = set()
         self._no_split_index: int | None = None
         """The last applied index at which the catalog had no running split."""

@@ -12,6 +12,7 @@ from dataclasses import replace
 from functools import partial
 from typing import Any, Final
 
+from raftdoc.cluster.services import NodeServices
 from raftdoc.database.shards.bulks import ShardedBulks
 from raftdoc.database.transactions.bulks import CrossShardBulks
 from raftdoc.database.writes.bulk_writes import Bulk, BulkResult, OperationBulk, R
@@ -26,9 +27,7 @@ from raftdoc.routing.fan_out import fan_out
 from raftdoc.routing.fingerprints import USER_HASH_OFFSET, Fingerprint
 from raftdoc.routing.outcomes import earliest_time_ms
 from raftdoc.routing.pacing import iter_cooperatively
-from raftdoc.routing.placement import PlacementResolver
 from raftdoc.routing.requests import Request
-from raftdoc.routing.retries import RoutingRetries
 from raftdoc.statemachine.documents.update_steps import BulkMode, StepResult
 from raftdoc.statemachine.transactions.decide import is_commit_decision
 
@@ -46,16 +45,15 @@ class SplitAwareBulks:
 
     def __init__(
         self,
-        placements: PlacementResolver,
-        retries: RoutingRetries,
+        services: NodeServices,
         predecessors: PreSplitKeyLookup,
         primary: PrimaryShard,
         sharded: ShardedBulks,
         group: GroupBulks,
         joined: CrossShardBulks,
     ) -> None:
-        self._placements = placements
-        self._retries = retries
+        self._placements = services.placements
+        self._retries = services.retries
         self._predecessors = predecessors
         self._primary = primary
         self._sharded = sharded

@@ -15,6 +15,7 @@ from functools import partial
 import orjson
 
 from raftdoc.auth.permissions import redact_outcome, redact_reason
+from raftdoc.cluster.services import NodeServices
 from raftdoc.database.reads.queries import QueryRunner
 from raftdoc.database.updates.pins import DocumentPins
 from raftdoc.database.updates.plan import UpdateSpec
@@ -44,11 +45,8 @@ from raftdoc.document.shard_hash import shard_hash_ranges
 from raftdoc.document.value import id_from_stored_value
 from raftdoc.errors import RaftdocError, Resharded
 from raftdoc.ids import GroupId
-from raftdoc.routing.dispatcher import RpcDispatcher
 from raftdoc.routing.outcomes import COLLECTION_NOT_FOUND, earliest_time_ms, error_from_code, outcome_to_error
-from raftdoc.routing.placement import PlacementResolver
 from raftdoc.routing.requests import Request
-from raftdoc.routing.retries import RoutingRetries
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.documents.update_steps import STALE_MATCH_CODES, StepFlag, decode_results
 from raftdoc.statemachine.idempotency.records import is_chunk
@@ -63,9 +61,7 @@ class SplitAwareUpdates:
 
     def __init__(
         self,
-        placements: PlacementResolver,
-        retries: RoutingRetries,
-        dispatcher: RpcDispatcher,
+        services: NodeServices,
         predecessors: PreSplitKeyLookup,
         primary: PrimaryShard,
         writes: CommandWriter,
@@ -73,9 +69,9 @@ class SplitAwareUpdates:
         queries: QueryRunner,
         pins: DocumentPins,
     ) -> None:
-        self._placements = placements
-        self._retries = retries
-        self._dispatcher = dispatcher
+        self._placements = services.placements
+        self._retries = services.retries
+        self._dispatcher = services.dispatcher
         self._predecessors = predecessors
         self._primary = primary
         self._writes = writes

@@ -7,6 +7,7 @@ from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from typing import Final
 
+from raftdoc.cluster.services import NodeServices
 from raftdoc.cluster.view import PlacementViewBuilder
 from raftdoc.database.resharding.rpcs import STORED_BYTES
 from raftdoc.errors import TRANSIENT_ERRORS, NotFound
@@ -14,10 +15,7 @@ from raftdoc.ids import GroupId, NodeId
 from raftdoc.levels import Feature
 from raftdoc.limits import NS_PER_S
 from raftdoc.node.loads import LOAD_REPORT_INTERVAL_NS, ZERO_LOAD
-from raftdoc.node.node import Node
 from raftdoc.placement.splitting import ShardGrowth, describe_space_shortage
-from raftdoc.routing.directory import ClusterDirectory
-from raftdoc.routing.dispatcher import RpcDispatcher
 from raftdoc.routing.fan_out import fan_out
 from raftdoc.statemachine.catalog.records import DatabaseRecord
 
@@ -27,12 +25,10 @@ REPORT_POLL_S: Final = 0.05
 
 
 class SplitSpaceChecker:
-    def __init__(
-        self, node: Node, directory: ClusterDirectory, dispatcher: RpcDispatcher, views: PlacementViewBuilder
-    ) -> None:
-        self._node = node
-        self._directory = directory
-        self._dispatcher = dispatcher
+    def __init__(self, services: NodeServices, views: PlacementViewBuilder) -> None:
+        self._node = services.node
+        self._directory = services.directory
+        self._dispatcher = services.dispatcher
         self._views = views
 
     def list_running_splits(self) -> list[DatabaseRecord]:

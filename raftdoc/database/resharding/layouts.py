@@ -5,12 +5,11 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import NamedTuple
 
+from raftdoc.cluster.services import NodeServices
 from raftdoc.database.metadata import combine_collection_infos
 from raftdoc.database.resharding.rpcs import INVENTORY
 from raftdoc.ids import GroupId, Index
-from raftdoc.routing.dispatcher import RpcDispatcher
 from raftdoc.routing.fan_out import fan_out
-from raftdoc.routing.placement import PlacementResolver
 from raftdoc.routing.requests import Request
 from raftdoc.statemachine.resharding.inventory import InventoryCollection, decode_inventory
 
@@ -24,9 +23,9 @@ class LayoutEndState(NamedTuple):
 
 
 class LayoutHistory:
-    def __init__(self, placements: PlacementResolver, dispatcher: RpcDispatcher) -> None:
-        self._placements = placements
-        self._dispatcher = dispatcher
+    def __init__(self, services: NodeServices) -> None:
+        self._placements = services.placements
+        self._dispatcher = services.dispatcher
 
     async def list_end_states(self, request: Request, database: str) -> list[LayoutEndState]:
         """Return the end states of the earlier layouts whose groups still exist, oldest first."""

@@ -6,13 +6,12 @@ from collections.abc import Sequence
 from contextlib import closing
 from typing import Any, Final
 
+from raftdoc.cluster.services import NodeServices
 from raftdoc.errors import Resharded
 from raftdoc.ids import Index
-from raftdoc.node.node import Node
 from raftdoc.platform.threads import wait_despite_cancellation
 from raftdoc.routing.directory import database_machine
 from raftdoc.routing.requests import Request
-from raftdoc.routing.router import Router
 from raftdoc.statemachine.database_machine import DatabaseMachine
 from raftdoc.statemachine.idempotency.archive import ArchivePage
 from raftdoc.statemachine.resharding.export import CopyStep
@@ -24,9 +23,9 @@ INLINE_COLLECTIONS_MAX: Final = 128
 
 
 class SplitGroupReporter:
-    def __init__(self, node: Node, router: Router) -> None:
-        self._node = node
-        self._router = router
+    def __init__(self, services: NodeServices) -> None:
+        self._node = services.node
+        self._router = services.router
 
     async def survey(
         self, request: Request, database: str, has_shapes: bool, since: Index | None = None

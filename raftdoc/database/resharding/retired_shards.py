@@ -16,17 +16,13 @@ import logging
 import math
 from typing import Final
 
+from raftdoc.cluster.services import NodeServices
 from raftdoc.database.resharding.rpcs import RECORDS_PAGE, SURVEY
 from raftdoc.ids import CATALOG_GROUP, GroupId
 from raftdoc.levels import Feature
 from raftdoc.limits import IDEMPOTENCY_KEY_AHEAD_MS_MAX, IDEMPOTENCY_RETENTION_MS, NS_PER_MS
-from raftdoc.node.background_tasks import BackgroundTasks
-from raftdoc.node.node import Node
-from raftdoc.routing.directory import ClusterDirectory
-from raftdoc.routing.dispatcher import RpcDispatcher
-from raftdoc.routing.fan_out import SpawnTask, fan_out
+from raftdoc.routing.fan_out import fan_out
 from raftdoc.routing.outcomes import check_outcome
-from raftdoc.routing.router import Router
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.catalog.layouts import PastLayout
 from raftdoc.statemachine.catalog.records import DatabaseRecord
@@ -44,21 +40,13 @@ CONCURRENT_SHARDS_MAX: Final = 4
 
 
 class RetiredShardCleaner:
-    def __init__(
-        self,
-        node: Node,
-        directory: ClusterDirectory,
-        router: Router,
-        dispatcher: RpcDispatcher,
-        begin: SpawnTask,
-        background_tasks: BackgroundTasks,
-    ) -> None:
-        self._node = node
-        self._directory = directory
-        self._router = router
-        self._dispatcher = dispatcher
-        self._begin = begin
-        self._attempt = background_tasks.suppress_failure
+    def __init__(self, services: NodeServices) -> None:
+        self._node = services.node
+        self._directory = services.directory
+        self._router = services.router
+        self._dispatcher = services.dispatcher
+        self._begin = services.start_task
+        self._attempt = services.background_tasks.suppress_failure
         self._running: set[tuple[GroupId, int]] = set()
         """The (primary shard, layout number) pairs that this node is working on."""
         self._polled_index: int | None = None

@@ -7,6 +7,7 @@ from contextlib import suppress
 from itertools import takewhile
 from typing import Final
 
+from raftdoc.cluster.services import NodeServices
 from raftdoc.cluster.view import PlacementViewBuilder
 from raftdoc.database.catalog.databases import validate_database_options
 from raftdoc.database.descriptions import DESCRIPTION_WAIT_NS, SplitInfo
@@ -23,16 +24,11 @@ from raftdoc.errors import (
 )
 from raftdoc.ids import CATALOG_GROUP, GroupId, NodeId
 from raftdoc.levels import Feature
-from raftdoc.node.node import Node
 from raftdoc.placement.placement import place_new_groups
 from raftdoc.placement.read_replicas import predict_hosts
 from raftdoc.placement.splitting import recommend_shard_count
-from raftdoc.routing.directory import ClusterDirectory
-from raftdoc.routing.dispatcher import RpcDispatcher
 from raftdoc.routing.outcomes import check_outcome
-from raftdoc.routing.placement import PlacementResolver
 from raftdoc.routing.requests import Request
-from raftdoc.routing.router import Router
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.catalog.records import DatabaseRecord
 from raftdoc.statemachine.outcome import Outcome
@@ -43,23 +39,14 @@ AUTO_SPLIT_COOLDOWN_MS: Final = 10 * 60 * 1000
 
 
 class SplitService:
-    def __init__(
-        self,
-        node: Node,
-        directory: ClusterDirectory,
-        router: Router,
-        placements: PlacementResolver,
-        dispatcher: RpcDispatcher,
-        views: PlacementViewBuilder,
-        node_groups_max: int,
-    ) -> None:
-        self._node = node
-        self._directory = directory
-        self._router = router
-        self._placements = placements
-        self._dispatcher = dispatcher
+    def __init__(self, services: NodeServices, views: PlacementViewBuilder, node_groups_max: int) -> None:
+        self._node = services.node
+        self._directory = services.directory
+        self._router = services.router
+        self._placements = services.placements
+        self._dispatcher = services.dispatcher
         self._views = views
-        self._space = SplitSpaceChecker(node, directory, dispatcher, views)
+        self._space = SplitSpaceChecker(services, views)
         self._node_groups_max = node_groups_max
 
     async def set_shard_count(self, request: Request, database: str, parts: object) -> Outcome:

@@ -18,16 +18,13 @@ from typing import Any, Final
 
 from raftdoc.cluster.diagnostics.nodes import DiagnosticsFanOut
 from raftdoc.cluster.diagnostics.segmentation import UNBUILT_SUCCESSORS_TOPIC
+from raftdoc.cluster.services import NodeServices
 from raftdoc.database.search_indexes.inventory import LocatedSearchIndex
 from raftdoc.database.search_indexes.worker import SearchIndexWorker
 from raftdoc.errors import Conflict, InvalidRequest
 from raftdoc.ids import GroupId
 from raftdoc.limits import NS_PER_MS
-from raftdoc.node.background_tasks import BackgroundTasks
-from raftdoc.node.node import Node
 from raftdoc.query.indexes.definition import ANALYSIS_OPTIONS
-from raftdoc.routing.directory import ClusterDirectory
-from raftdoc.routing.dispatcher import RpcDispatcher
 from raftdoc.routing.pacing import STEP_TIMEOUT_MS
 from raftdoc.routing.requests import Request
 
@@ -40,21 +37,18 @@ ROUND_INTERVAL_S: Final = 1
 class SearchIndexUpgrader:
     def __init__(
         self,
-        node: Node,
-        directory: ClusterDirectory,
-        dispatcher: RpcDispatcher,
+        services: NodeServices,
         nodes: DiagnosticsFanOut,
         worker: SearchIndexWorker,
         change_index: Callable[[Request, str, str, str, dict[str, Any]], Awaitable[object]],
-        background_tasks: BackgroundTasks,
     ) -> None:
-        self._node = node
-        self._directory = directory
-        self._dispatcher = dispatcher
+        self._node = services.node
+        self._directory = services.directory
+        self._dispatcher = services.dispatcher
         self._nodes = nodes
         self._worker = worker
         self._change_index = change_index
-        self._background_tasks = background_tasks
+        self._background_tasks = services.background_tasks
 
     async def run(self) -> None:
         """Switch the indexes that are ready, until cancelled."""

@@ -15,12 +15,11 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
+from raftdoc.cluster.services import NodeServices
 from raftdoc.database.search_indexes.builder import FLUSH_ROWS, JobKind, JobSteps, SearchIndexBuilder
 from raftdoc.database.search_indexes.inventory import LocatedSearchIndex, SearchIndexInventory, search_indexes_of
 from raftdoc.ids import GroupId, Index
 from raftdoc.limits import NS_PER_MS, NS_PER_S
-from raftdoc.node.background_tasks import BackgroundTasks
-from raftdoc.node.node import Node
 from raftdoc.node.replica import Replica
 from raftdoc.platform.extras import format_extra_hint
 from raftdoc.platform.threads import wait_despite_cancellation
@@ -85,26 +84,25 @@ class SearchIndexBuildState:
 class SearchIndexWorker:
     def __init__(
         self,
-        node: Node,
+        services: NodeServices,
         libraries: Mapping[str, Callable[[], SearchLibrary]],
         store: SegmentStore | None,
-        background_tasks: BackgroundTasks,
         bytes_max: int,
         step_rows: int,
     ) -> None:
         """`bytes_max` limits the total memory of all jobs."""
         self._job_bytes_max = bytes_max // JOBS_MAX
         self._step_rows = step_rows
-        self._node = node
-        self._now_ns = node.clock.now_ns
+        self._node = services.node
+        self._now_ns = services.node.clock.now_ns
         self._libraries = libraries
         self._loaded: dict[str, SearchLibrary] = {}
         self._store = store
-        self._background_tasks = background_tasks
+        self._background_tasks = services.background_tasks
         self._building: dict[LocalSearchIndex, SearchIndexBuildState] = {}
         self._has_leftovers = True
         self._tidy_from_ns = self._now_ns() + REPLAY_GRACE_NS
-        self._inventory = SearchIndexInventory(node.replicas)
+        self._inventory = SearchIndexInventory(services.node.replicas)
         self._queue: OrderedDict[LocalSearchIndex, None] = OrderedDict()
         self._running: dict[LocalSearchIndex, SearchIndexBuildState] = {}
         """The indexes that have a job in progress."""

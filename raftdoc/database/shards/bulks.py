@@ -19,6 +19,7 @@ from dataclasses import replace
 from functools import partial
 from typing import Any, TypeVar
 
+from raftdoc.cluster.services import NodeServices
 from raftdoc.database.shards.turns import plan_shard_rounds
 from raftdoc.database.transactions.bulks import CrossShardBulks
 from raftdoc.database.writes.bulk import choose_reported_error
@@ -28,9 +29,7 @@ from raftdoc.database.writes.primary_shard import PrimaryShard
 from raftdoc.document import DocumentId
 from raftdoc.errors import Moved, RaftdocError
 from raftdoc.ids import GroupId
-from raftdoc.routing.directory import ClusterDirectory
 from raftdoc.routing.outcomes import mark_errors_not_applied
-from raftdoc.routing.placement import PlacementResolver
 from raftdoc.routing.requests import Request
 from raftdoc.statemachine.documents.update_steps import BulkMode
 from raftdoc.statemachine.outcome import MultiCommandRequest
@@ -46,15 +45,10 @@ class ShardedBulks:
     """Divides bulks for sharded databases. Bulks for other databases go to `GroupBulks` unchanged."""
 
     def __init__(
-        self,
-        directory: ClusterDirectory,
-        placements: PlacementResolver,
-        primary: PrimaryShard,
-        group: GroupBulks,
-        joined: CrossShardBulks,
+        self, services: NodeServices, primary: PrimaryShard, group: GroupBulks, joined: CrossShardBulks
     ) -> None:
-        self._directory = directory
-        self._placements = placements
+        self._directory = services.directory
+        self._placements = services.placements
         self._primary = primary
         self._group = group
         self._joined = joined

@@ -7,13 +7,13 @@ the id order is used instead.
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace
 from typing import Any, Final
 
 import orjson
 
+from raftdoc.cluster.services import NodeServices
 from raftdoc.database import rpcs
 from raftdoc.database.shards.bulks import ShardedBulks
 from raftdoc.database.writes.bulk_writes import BulkItem, OperationBulk
@@ -27,10 +27,8 @@ from raftdoc.query.collections.options import VALIDATION_OPTIONS
 from raftdoc.query.reads.answers import make_find_work
 from raftdoc.query.reads.prepared import PreparedRead
 from raftdoc.query.reads.requests import parse_find, resume_query_after
-from raftdoc.routing.dispatcher import RpcDispatcher
 from raftdoc.routing.outcomes import error_from_code, mark_errors_applied, mark_errors_not_applied
 from raftdoc.routing.pacing import iter_cooperatively
-from raftdoc.routing.placement import PlacementResolver
 from raftdoc.routing.requests import Request
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.capped.handlers import describe_copy_size_error
@@ -42,20 +40,14 @@ NEWEST_FIRST_QUERY: Final = {"sort": {"_id": -1}, "limit": LIST_LIMIT_MAX, "coll
 
 class ShardedCappedConverter:
     def __init__(
-        self,
-        placements: PlacementResolver,
-        dispatcher: RpcDispatcher,
-        primary: PrimaryShard,
-        writes: CommandWriter,
-        bulks: ShardedBulks,
-        random_bytes: Callable[[int], bytes],
+        self, services: NodeServices, primary: PrimaryShard, writes: CommandWriter, bulks: ShardedBulks
     ) -> None:
-        self._placements = placements
-        self._dispatcher = dispatcher
+        self._placements = services.placements
+        self._dispatcher = services.dispatcher
         self._primary = primary
         self._writes = writes
         self._bulks = bulks
-        self._random_bytes = random_bytes
+        self._random_bytes = services.random.randbytes
 
     async def copy_capped(
         self, request: Request, database: str, name: str, to: str, bytes_max: int

@@ -7,9 +7,10 @@ feed, wherever the groups have moved in the meantime.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from typing import Final
 
+from raftdoc.cluster.services import NodeServices
 from raftdoc.database import rpcs
 from raftdoc.database.changes.batches import ChangeFeedEvent, EventBatch, FeedBatch
 from raftdoc.database.changes.feeds import FeedStart, has_ended
@@ -38,10 +39,7 @@ from raftdoc.document.shard_hash import shard_hash_ranges
 from raftdoc.errors import DatabaseReplaced, InvalidRequest, OverBudget, RaftdocError, Resharded
 from raftdoc.ids import GroupId, Index
 from raftdoc.limits import NS_PER_MS, NS_PER_S
-from raftdoc.routing.directory import ClusterDirectory
-from raftdoc.routing.dispatcher import RpcDispatcher
 from raftdoc.routing.fan_out import fan_out
-from raftdoc.routing.placement import PlacementResolver
 from raftdoc.routing.requests import Request
 from raftdoc.routing.rpc.attempts import FAILOVER_ERRORS
 from raftdoc.statemachine.catalog.records import DatabaseRecord
@@ -58,22 +56,14 @@ RPCS_PER_ITERATION_MAX: Final = 256
 
 
 class ShardedFeeds:
-    def __init__(
-        self,
-        directory: ClusterDirectory,
-        placements: PlacementResolver,
-        dispatcher: RpcDispatcher,
-        primary: PrimaryShard,
-        snapshots: SnapshotCoordinator,
-        now_ns: Callable[[], int],
-    ) -> None:
-        self._directory = directory
-        self._placements = placements
-        self._dispatcher = dispatcher
+    def __init__(self, services: NodeServices, primary: PrimaryShard, snapshots: SnapshotCoordinator) -> None:
+        self._directory = services.directory
+        self._placements = services.placements
+        self._dispatcher = services.dispatcher
         self._primary = primary
         self._snapshots = snapshots
-        self._now_ns = now_ns
-        self._earlier = RetiredLayoutFeeds(dispatcher)
+        self._now_ns = services.node.clock.now_ns
+        self._earlier = RetiredLayoutFeeds(services.dispatcher)
         self._turns: dict[int, asyncio.Semaphore] = {}
         """The semaphores that throttle feeds, by the number of groups that a feed reads."""
 

@@ -10,6 +10,7 @@ from itertools import chain
 from typing import Any, TypeVar
 
 from raftdoc.cluster.descriptions import OperationInfo
+from raftdoc.cluster.services import NodeServices
 from raftdoc.database import rpcs
 from raftdoc.database.descriptions import (
     RequestStatus,
@@ -34,9 +35,7 @@ from raftdoc.database.writes.primary_shard import PrimaryShard
 from raftdoc.document import DocumentId, id_key
 from raftdoc.errors import KeyExpired, Moved, NotFound, OnePartOnly, RaftdocError, Resharded, suppress_missing
 from raftdoc.ids import GroupId
-from raftdoc.routing.dispatcher import RpcDispatcher
 from raftdoc.routing.outcomes import error_from_code
-from raftdoc.routing.placement import PlacementResolver
 from raftdoc.routing.requests import Request
 from raftdoc.routing.rpc.encoding import RpcKind
 from raftdoc.statemachine.catalog.records import DatabaseRecord
@@ -54,11 +53,9 @@ T = TypeVar("T")
 class ShardedOperations:
     """The sharded handlers of the RPCs for documents and request statuses: see `database.rpc_handlers`."""
 
-    def __init__(
-        self, placements: PlacementResolver, dispatcher: RpcDispatcher, primary: PrimaryShard, reads: DocumentReads
-    ) -> None:
-        self._placements = placements
-        self._dispatcher = dispatcher
+    def __init__(self, services: NodeServices, primary: PrimaryShard, reads: DocumentReads) -> None:
+        self._placements = services.placements
+        self._dispatcher = services.dispatcher
         self._primary = primary
         self._reads = reads
 

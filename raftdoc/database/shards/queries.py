@@ -16,6 +16,7 @@ from traceback import clear_frames
 from typing import Any, Final, TypeVar
 
 from raftdoc.auth.permissions import row_filter_of
+from raftdoc.cluster.services import NodeServices
 from raftdoc.database import rpcs
 from raftdoc.database.consistent_snapshots.coordinator import SnapshotCoordinator
 from raftdoc.database.reads.documents import DocumentReads
@@ -70,12 +71,10 @@ from raftdoc.query.sharded.share import ShardedQuery as Plan
 from raftdoc.query.sharded.split import ShardRequest, build_join_request, build_shard_request, split_query
 from raftdoc.query.spill import RequestSpillFiles
 from raftdoc.query.stages.stage import OWN_COLLECTION
-from raftdoc.routing.directory import ClusterDirectory, database_machine
-from raftdoc.routing.dispatcher import RpcDispatcher
+from raftdoc.routing.directory import database_machine
 from raftdoc.routing.fan_out import fan_out
-from raftdoc.routing.placement import Placement, PlacementResolver, to_query_shards
+from raftdoc.routing.placement import Placement, to_query_shards
 from raftdoc.routing.requests import ConsistentSnapshot, Request
-from raftdoc.routing.router import Router
 from raftdoc.statemachine.database_machine import DatabaseMachine
 from raftdoc.statemachine.draft import Draft
 from raftdoc.statemachine.reader import CollectionReader, DatabaseReader
@@ -113,10 +112,7 @@ class _ShardedRead:
 class ShardedQueries:
     def __init__(
         self,
-        directory: ClusterDirectory,
-        router: Router,
-        placements: PlacementResolver,
-        dispatcher: RpcDispatcher,
+        services: NodeServices,
         primary: PrimaryShard,
         snapshots: SnapshotCoordinator,
         reads: DocumentReads,
@@ -124,10 +120,10 @@ class ShardedQueries:
         results: QueryResultStore,
     ) -> None:
         self._results = results
-        self._directory = directory
-        self._router = router
-        self._placements = placements
-        self._dispatcher = dispatcher
+        self._directory = services.directory
+        self._router = services.router
+        self._placements = services.placements
+        self._dispatcher = services.dispatcher
         self._primary = primary
         self._snapshots = snapshots
         self._reads = reads

@@ -12,6 +12,7 @@ from contextlib import suppress
 from itertools import accumulate, starmap
 from typing import Final
 
+from raftdoc.cluster.services import NodeServices
 from raftdoc.database import rpcs
 from raftdoc.database.reads.documents import DocumentReads
 from raftdoc.document import DocumentId, id_key
@@ -19,10 +20,7 @@ from raftdoc.errors import TRANSIENT_ERRORS, Moved, NotFound, Resharded
 from raftdoc.ids import GroupId
 from raftdoc.levels import Feature
 from raftdoc.limits import NS_PER_S
-from raftdoc.routing.directory import ClusterDirectory
-from raftdoc.routing.dispatcher import RpcDispatcher
 from raftdoc.routing.fan_out import fan_out
-from raftdoc.routing.placement import PlacementResolver
 from raftdoc.routing.requests import Request
 
 WAIT_NS_MAX: Final = NS_PER_S
@@ -30,16 +28,10 @@ ESTIMATE_ERRORS: Final = (*TRANSIENT_ERRORS, NotFound, Moved, Resharded)
 
 
 class DocumentSizeEstimator:
-    def __init__(
-        self,
-        directory: ClusterDirectory,
-        placements: PlacementResolver,
-        dispatcher: RpcDispatcher,
-        reads: DocumentReads,
-    ) -> None:
-        self._directory = directory
-        self._placements = placements
-        self._dispatcher = dispatcher
+    def __init__(self, services: NodeServices, reads: DocumentReads) -> None:
+        self._directory = services.directory
+        self._placements = services.placements
+        self._dispatcher = services.dispatcher
         self._reads = reads
 
     async def count_fitting(

@@ -21,12 +21,12 @@ from collections.abc import Awaitable, Callable, Collection, Container, Iterable
 from contextlib import AbstractAsyncContextManager, nullcontext, suppress
 from dataclasses import replace
 from functools import partial
-from random import Random
 from typing import Any, Final, NamedTuple
 
 import orjson
 
 from raftdoc.auth.permissions import add_write_guards, redact_outcome
+from raftdoc.cluster.services import NodeServices
 from raftdoc.database.chunk_access import ChunkAccess, limits_writes
 from raftdoc.database.reads.queries import QueryRunner
 from raftdoc.database.transactions.coordinator import (
@@ -47,17 +47,14 @@ from raftdoc.document import DocumentId
 from raftdoc.errors import KeyExpired, Moved, PreconditionFailed, RaftdocError, Resharded
 from raftdoc.ids import GroupId
 from raftdoc.levels import Feature
-from raftdoc.node.node import Node
 from raftdoc.query.filters.filter import parse_filter
 from raftdoc.query.sharded.targets import candidate_shard_sets
 from raftdoc.query.spec_size import SHORT_QUERY_LIMITS
 from raftdoc.routing.claims import UniqueKeyClaimer
-from raftdoc.routing.directory import ClusterDirectory
 from raftdoc.routing.fan_out import fan_out
 from raftdoc.routing.outcomes import KEY_REUSED_MESSAGE, error_from_code, reject_claim_only_replay
-from raftdoc.routing.placement import Placement, PlacementResolver, to_query_shards
+from raftdoc.routing.placement import Placement, to_query_shards
 from raftdoc.routing.requests import Request
-from raftdoc.routing.router import Router
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.commands import ParticipantShare
 from raftdoc.statemachine.commands.inspection import DocumentWrite
@@ -76,28 +73,30 @@ executed it under the same key.
 class CrossShardTransactions:
     def __init__(
         self,
-        node: Node,
-        directory: ClusterDirectory,
-        router: Router,
-        placements: PlacementResolver,
+        services: NodeServices,
         primary: PrimaryShard,
         janitor: TransactionJanitor,
         queries: QueryRunner,
-        random: Random,
         chunk_access: ChunkAccess,
         turns: TransactionTurns,
     ) -> None:
         self._janitor = janitor
         self._chunk_access = chunk_access
-        self._directory = directory
-        self._router = router
-        self._placements = placements
+        self._directory = services.directory
+        self._router = services.router
+        self._placements = services.placements
         self._primary = primary
         self._queries = queries
         self._coordinator = TwoPhaseCoordinator(
-            janitor.send_command, janitor.start_task, node.clock.now_ns, node.time_ms, random
+            janitor.send_command,
+            services.start_task,
+            services.node.clock.now_ns,
+            services.node.time_ms,
+            services.random,
         )
-        self._groups = GroupCommitter(self._coordinator, turns, router.new_idempotency_key, node.clock.now_ns)
+        self._groups = GroupCommitter(
+            self._coordinator, turns, services.router.new_idempotency_key, services.node.clock.now_ns
+        )
 
     async def commit(
         self,

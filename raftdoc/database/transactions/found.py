@@ -19,6 +19,7 @@ from typing import Final, TypeAlias
 
 from raftdoc.access.grants import Verb
 from raftdoc.auth.permissions import grant_filter_of, redact_outcome
+from raftdoc.cluster.services import NodeServices
 from raftdoc.database import rpcs
 from raftdoc.database.descriptions import RequestStatus
 from raftdoc.database.reads.documents import DocumentReads
@@ -59,11 +60,9 @@ from raftdoc.levels import Feature
 from raftdoc.limits import TRANSACTION_ANSWER_BYTES_MAX
 from raftdoc.query.plans.inline_cost import LARGE_DOCUMENT_BYTES
 from raftdoc.query.sharded.targets import target_shards
-from raftdoc.routing.dispatcher import RpcDispatcher
 from raftdoc.routing.outcomes import COLLECTION_NOT_FOUND, check_outcome, error_from_code
-from raftdoc.routing.placement import PlacementResolver, to_query_shards
+from raftdoc.routing.placement import to_query_shards
 from raftdoc.routing.requests import Request
-from raftdoc.routing.router import Router
 from raftdoc.statemachine.documents.guards import parse_grant_filter
 from raftdoc.statemachine.documents.update_steps import STALE_MATCH_CODES, ReturnDocument
 from raftdoc.statemachine.idempotency.records import DERIVED_KEY_SEPARATOR
@@ -103,9 +102,7 @@ class _Attempts:
 class ShardedSingleUpdates:
     def __init__(
         self,
-        dispatcher: RpcDispatcher,
-        router: Router,
-        placements: PlacementResolver,
+        services: NodeServices,
         primary: PrimaryShard,
         transactions: CrossShardTransactions,
         updates: UpdateService,
@@ -117,9 +114,9 @@ class ShardedSingleUpdates:
         status_elsewhere: Callable[[Request, str, str], Awaitable[RequestStatus]],
     ) -> None:
         """`change_elsewhere` handles all other kinds of change. `status_elsewhere` looks up the status of one key."""
-        self._dispatcher = dispatcher
-        self._router = router
-        self._placements = placements
+        self._dispatcher = services.dispatcher
+        self._router = services.router
+        self._placements = services.placements
         self._primary = primary
         self._transactions = transactions
         self._updates = updates

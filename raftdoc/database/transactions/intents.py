@@ -20,15 +20,13 @@ from hashlib import blake2b
 from typing import Any, Final, NamedTuple, Protocol
 from weakref import WeakValueDictionary
 
+from raftdoc.cluster.services import NodeServices
 from raftdoc.database.rpcs import ARE_OWNERS_WRITING, TAKE_WRITE_INTENTS
 from raftdoc.database.wait_queues import Age, WaitQueues, wait_for_event
 from raftdoc.errors import TRANSIENT_ERRORS
 from raftdoc.ids import GroupId, NodeId
 from raftdoc.limits import NS_PER_MS
-from raftdoc.node.node import Node
-from raftdoc.routing.dispatcher import RpcDispatcher
 from raftdoc.routing.fan_out import fan_out
-from raftdoc.routing.leaders import LeaderTracker
 from raftdoc.routing.requests import Request
 
 INTENTS_MAX: Final = 65_536
@@ -74,10 +72,10 @@ class IntentOwner(NamedTuple):
 
 
 class WriteIntents:
-    def __init__(self, node: Node, dispatcher: RpcDispatcher, leaders: LeaderTracker) -> None:
-        self._node = node
-        self._dispatcher = dispatcher
-        self._leaders = leaders
+    def __init__(self, services: NodeServices) -> None:
+        self._node = services.node
+        self._dispatcher = services.dispatcher
+        self._leaders = services.leaders
         self._writers: WeakValueDictionary[IntentOwner, WritingTransaction] = WeakValueDictionary()
         self._owners: OrderedDict[bytes, IntentOwner] = OrderedDict()
         """The owner of each intent, oldest first, keyed by a digest of the document's database, collection and key."""

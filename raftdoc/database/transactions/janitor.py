@@ -7,24 +7,21 @@ janitor also lets reads see transactions that are committed but not yet visible 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Collection, Coroutine, Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from functools import partial
-from typing import Any, Final
+from typing import Final
 
+from raftdoc.cluster.services import NodeServices
 from raftdoc.database.rpcs import TRANSACTION_DECISIONS, WAIT_FOR_UNLOCK
 from raftdoc.database.transactions.intent_resolver import ABANDONED_AFTER_MS, resolve_abandoned, resolve_prepared
 from raftdoc.database.transactions.reading import SharedResolutionPasses, make_committed_visible
 from raftdoc.ids import GroupId, Index
 from raftdoc.limits import NS_PER_MS, TRANSACTION_MS
-from raftdoc.node.background_tasks import BackgroundTasks
-from raftdoc.node.node import Node
 from raftdoc.node.patrol import ENTRY_DRIVEN_VISITS_PER_ROUND
 from raftdoc.node.replica import Replica
-from raftdoc.routing.directory import ClusterDirectory, database_machine
-from raftdoc.routing.dispatcher import RpcDispatcher
+from raftdoc.routing.directory import database_machine
 from raftdoc.routing.pacing import STEP_TIMEOUT_MS
 from raftdoc.routing.requests import Request
-from raftdoc.routing.router import Router
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.commands.transactions import Verdict
 from raftdoc.statemachine.database_machine import DatabaseMachine
@@ -39,73 +36,40 @@ reach the primary shard's leader.
 
 
 class TransactionJanitor:
-    def __init__(
-        self,
-        node: Node,
-        directory: ClusterDirectory,
-        router: Router,
-        dispatcher: RpcDispatcher,
-        background_tasks: BackgroundTasks,
-    ) -> None:
-        self._node = node
-        self._directory = directory
-        self._router = router
-        self._dispatcher = dispatcher
-        self._background_tasks = background_tasks
-        self._reading = SharedResolutionPasses(node.clock.now_ns)
+    def __init__(self, services: NodeServices) -> None:
+        self._node = services.node
+        self._directory = services.directory
+        self._router = services.router
+        self._dispatcher = services.dispatcher
+        self._background_tasks = services.background_tasks
+        self._start_task = services.start_task
+        self._reading = SharedResolutionPasses(services.node.clock.now_ns)
         self._busy: set[GroupId] = set()
         self._due_ns: dict[GroupId, dict[bytes, int]] = {}
         """When a local follower will finish each prepared transaction. Log time is not used, because it may be ahead of
         all clocks.
         """
-        self._tasks: set[asyncio.Task[None]] = set()
-        self._patrol = node.quiescent.create_sweep(ENTRY_DRIVEN_VISITS_PER_ROUND)
-        self._is_over = False
+        self._patrol = services.node.quiescent.create_sweep(ENTRY_DRIVEN_VISITS_PER_ROUND)
 
     async def run(self) -> None:
         """Poll this node's groups for abandoned transactions, until cancelled."""
-        try:
-            while True:
-                known, self._due_ns = self._due_ns, {}
-                for replica in self._patrol.next_round():
-                    machine = replica.machine
-                    if not isinstance(machine, DatabaseMachine) or not machine.transactions:
-                        continue
-                    self._patrol.include_in_next_round(replica)
-                    self._due_ns[replica.group] = self._compute_due_times(machine, known.get(replica.group, {}))
-                    if replica.group in self._busy:
-                        continue
-                    self._busy.add(replica.group)
-                    self.start_task(
-                        self._resolve_abandoned(replica.group, machine)
-                        if replica.is_leader
-                        else self._resolve_as_follower(replica)
-                    )
-                await asyncio.sleep(ROUND_INTERVAL_S)
-        finally:
-            self._is_over = True
-            tasks = list(self._tasks)
-            for task in tasks:
-                task.cancel()
-            await asyncio.gather(*tasks, return_exceptions=True)
-
-    def start_task(self, work: Coroutine[Any, Any, None]) -> None:
-        """Start a background task, which is cancelled when `run` ends.
-
-        Other nodes complete any work that it leaves undone.
-        """
-        if self._is_over:
-            work.close()
-            return
-        task = asyncio.get_running_loop().create_task(work)
-        self._tasks.add(task)
-        task.add_done_callback(self._on_task_done)
-
-    def _on_task_done(self, task: asyncio.Task[None]) -> None:
-        self._tasks.discard(task)
-        if not task.cancelled():
-            # Re-raise an unexpected error, so that the event loop reports it.
-            task.result()
+        while True:
+            known, self._due_ns = self._due_ns, {}
+            for replica in self._patrol.next_round():
+                machine = replica.machine
+                if not isinstance(machine, DatabaseMachine) or not machine.transactions:
+                    continue
+                self._patrol.include_in_next_round(replica)
+                self._due_ns[replica.group] = self._compute_due_times(machine, known.get(replica.group, {}))
+                if replica.group in self._busy:
+                    continue
+                self._busy.add(replica.group)
+                self._start_task(
+                    self._resolve_abandoned(replica.group, machine)
+                    if replica.is_leader
+                    else self._resolve_as_follower(replica)
+                )
+            await asyncio.sleep(ROUND_INTERVAL_S)
 
     async def send_command(self, group: GroupId, command: bytes, deadline_ns: int) -> Outcome:
         """Send an idempotent transaction command to a group, and return its outcome."""

@@ -12,6 +12,7 @@ from typing import Any
 
 from raftdoc.access.grants import Verb
 from raftdoc.auth.permissions import grant_filter_of
+from raftdoc.cluster.services import NodeServices
 from raftdoc.database.reads.documents import DocumentReads
 from raftdoc.database.reads.queries import QueryRunner
 from raftdoc.database.rpcs import ARE_READS_OUTDATED, UNIQUE_KEY_HOLDERS
@@ -22,10 +23,8 @@ from raftdoc.document.key import decode_key
 from raftdoc.errors import Moved, NotFound, NotHosted, Resharded
 from raftdoc.ids import GroupId, Index
 from raftdoc.levels import Feature
-from raftdoc.routing.directory import ClusterDirectory, database_machine
-from raftdoc.routing.dispatcher import RpcDispatcher
+from raftdoc.routing.directory import database_machine
 from raftdoc.routing.pacing import ITEMS_PER_YIELD
-from raftdoc.routing.placement import PlacementResolver
 from raftdoc.routing.requests import Request
 from raftdoc.statemachine.database_machine import DatabaseMachine
 from raftdoc.statemachine.indexes.unique_lookup import IndexCandidates
@@ -33,17 +32,10 @@ from raftdoc.statemachine.transactions.checks import CheckKind
 
 
 class PrecommitChecks:
-    def __init__(
-        self,
-        directory: ClusterDirectory,
-        placements: PlacementResolver,
-        dispatcher: RpcDispatcher,
-        reads: DocumentReads,
-        queries: QueryRunner,
-    ) -> None:
-        self._directory = directory
-        self._placements = placements
-        self._dispatcher = dispatcher
+    def __init__(self, services: NodeServices, reads: DocumentReads, queries: QueryRunner) -> None:
+        self._directory = services.directory
+        self._placements = services.placements
+        self._dispatcher = services.dispatcher
         self._reads = reads
         self._queries = queries
 

@@ -18,6 +18,7 @@ from raftdoc.auth.permissions import (
     redact_outcome,
     restrict_to_readable,
 )
+from raftdoc.cluster.services import NodeServices
 from raftdoc.database.reads.documents import DocumentReads
 from raftdoc.database.reads.queries import QueryRunner
 from raftdoc.database.transactions.cross_shard import CrossShardTransactions
@@ -33,10 +34,8 @@ from raftdoc.ids import CATALOG_GROUP, GroupId
 from raftdoc.levels import Feature
 from raftdoc.limits import FILTERED_FILES_MAX
 from raftdoc.query.filters.named import extract_listed_ids
-from raftdoc.routing.dispatcher import RpcDispatcher
 from raftdoc.routing.fan_out import fan_out
 from raftdoc.routing.outcomes import error_for_item, error_from_code
-from raftdoc.routing.placement import PlacementResolver
 from raftdoc.routing.requests import Request
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.commands.reclaiming import has_only_deletes
@@ -60,19 +59,18 @@ CONCURRENT_READS_MAX: Final = 64
 class TransactionCommitter:
     def __init__(
         self,
-        dispatcher: RpcDispatcher,
+        services: NodeServices,
         reads: DocumentReads,
         queries: QueryRunner,
         writes: CommandWriter,
-        placements: PlacementResolver,
         over_groups: CrossShardTransactions,
         predecessors: PreSplitKeyLookup,
     ) -> None:
-        self._own_step = dispatcher.internal_subrequest
+        self._own_step = services.dispatcher.internal_subrequest
         self._reads = reads
         self._queries = queries
         self._writes = writes
-        self._placements = placements
+        self._placements = services.placements
         self._over_groups = over_groups
         self._predecessors = predecessors
 

@@ -19,11 +19,11 @@ from collections.abc import Awaitable, Callable, Hashable, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from itertools import islice
-from random import Random
 from typing import Any, Final, TypeAlias
 
 from raftdoc.access.grants import Verb
 from raftdoc.cluster.diagnostics.contention import ContentionStatistics
+from raftdoc.cluster.services import NodeServices
 from raftdoc.database.rpcs import ADMIT_TURN, RELEASE_TURN, TAKE_TURN
 from raftdoc.database.transactions.intents import WriteIntents, digest_document
 from raftdoc.database.transactions.spec import TransactionCheck, TransactionWrite
@@ -35,12 +35,7 @@ from raftdoc.errors import TRANSIENT_ERRORS, NotFound, TransactionConflict
 from raftdoc.ids import GroupId
 from raftdoc.levels import Feature
 from raftdoc.limits import NS_PER_S
-from raftdoc.node.node import Node
-from raftdoc.routing.directory import ClusterDirectory
-from raftdoc.routing.dispatcher import RpcDispatcher
-from raftdoc.routing.fan_out import SpawnTask, fan_out
-from raftdoc.routing.leaders import LeaderTracker
-from raftdoc.routing.placement import PlacementResolver
+from raftdoc.routing.fan_out import fan_out
 from raftdoc.routing.requests import Request
 from raftdoc.routing.rpc.encoding import Result, RpcKind
 from raftdoc.statemachine.commands import ParticipantShare
@@ -128,28 +123,18 @@ class TransactionTurns:
     """This node's access to the queues, and the queues of the databases whose primary shard it leads."""
 
     def __init__(
-        self,
-        node: Node,
-        directory: ClusterDirectory,
-        placements: PlacementResolver,
-        dispatcher: RpcDispatcher,
-        leaders: LeaderTracker,
-        intents: WriteIntents,
-        holds: DocumentHoldClient,
-        statistics: ContentionStatistics,
-        begin: SpawnTask,
-        random: Random,
+        self, services: NodeServices, intents: WriteIntents, holds: DocumentHoldClient, statistics: ContentionStatistics
     ) -> None:
-        self._node = node
-        self._now_ns = node.clock.now_ns
-        self._directory = directory
-        self._placements = placements
-        self._dispatcher = dispatcher
-        self._leaders = leaders
+        self._node = services.node
+        self._now_ns = services.node.clock.now_ns
+        self._directory = services.directory
+        self._placements = services.placements
+        self._dispatcher = services.dispatcher
+        self._leaders = services.leaders
         self._intents = intents
         self._holds = holds
-        self._begin = begin
-        self._random = random
+        self._begin = services.start_task
+        self._random = services.random
         self.statistics = statistics
         self._queues = intents.turns
         self._queued: dict[str, _QueuedTransaction] = {}

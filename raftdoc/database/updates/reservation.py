@@ -18,15 +18,13 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from typing import Any, Final, NamedTuple, TypeAlias
 
+from raftdoc.cluster.services import NodeServices
 from raftdoc.database.updates.holds import HELD_DOCUMENTS_MAX, HOLD_NS_MAX, HoldTicket
 from raftdoc.database.updates.rpcs import ADMIT_HOLDER_COMMAND, RELEASE_DOCUMENTS, RESERVE_DOCUMENTS
 from raftdoc.errors import RaftdocError
 from raftdoc.ids import GroupId
 from raftdoc.levels import Feature
-from raftdoc.node.node import Node
-from raftdoc.routing.directory import ClusterDirectory
-from raftdoc.routing.dispatcher import RpcDispatcher
-from raftdoc.routing.fan_out import SpawnTask, fan_out
+from raftdoc.routing.fan_out import fan_out
 from raftdoc.routing.requests import Request
 from raftdoc.routing.rpc.encoding import RpcKind
 from raftdoc.statemachine.documents.searches import SearchReadSet
@@ -53,17 +51,11 @@ class DocumentHoldClient:
     expires.
     """
 
-    def __init__(
-        self,
-        node: Node,
-        directory: ClusterDirectory,
-        dispatcher: RpcDispatcher,
-        begin: SpawnTask,
-    ) -> None:
-        self._node = node
-        self._directory = directory
-        self._dispatcher = dispatcher
-        self._begin = begin
+    def __init__(self, services: NodeServices) -> None:
+        self._node = services.node
+        self._directory = services.directory
+        self._dispatcher = services.dispatcher
+        self._begin = services.start_task
 
     async def acquire(
         self,

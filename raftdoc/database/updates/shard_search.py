@@ -17,6 +17,7 @@ from dataclasses import replace
 from functools import partial
 from typing import Any, Final, NamedTuple
 
+from raftdoc.cluster.services import NodeServices
 from raftdoc.database import rpcs
 from raftdoc.database.reads.documents import DocumentReads
 from raftdoc.database.reads.queries import QueryRunner
@@ -32,8 +33,7 @@ from raftdoc.errors import Moved, NotFound, Resharded
 from raftdoc.ids import CATALOG_GROUP, GroupId
 from raftdoc.levels import Feature
 from raftdoc.limits import KIB, NS_PER_S
-from raftdoc.routing.directory import ClusterDirectory, database_machine
-from raftdoc.routing.dispatcher import RpcDispatcher
+from raftdoc.routing.directory import database_machine
 from raftdoc.routing.requests import Request
 from raftdoc.statemachine.claims.view import ValueClaim
 from raftdoc.statemachine.collection import format_documents_digest
@@ -64,15 +64,10 @@ class ShardedMatch(NamedTuple):
 
 class ShardedSearch:
     def __init__(
-        self,
-        directory: ClusterDirectory,
-        dispatcher: RpcDispatcher,
-        updates: UpdateService,
-        reads: DocumentReads,
-        queries: QueryRunner,
+        self, services: NodeServices, updates: UpdateService, reads: DocumentReads, queries: QueryRunner
     ) -> None:
-        self._directory = directory
-        self._dispatcher = dispatcher
+        self._directory = services.directory
+        self._dispatcher = services.dispatcher
         self._updates = updates
         self._reads = reads
         self._queries = queries

@@ -20,6 +20,7 @@ from itertools import chain
 from typing import Final
 
 from raftdoc.auth.permissions import add_row_filter_if_conditional, restrict_to_writable
+from raftdoc.cluster.services import NodeServices
 from raftdoc.database.chunk_access import READ_AND_WRITE, limits_writes
 from raftdoc.database.reads.documents import DocumentReads
 from raftdoc.database.reads.queries import QueryRunner
@@ -39,8 +40,6 @@ from raftdoc.document import DocumentId, JsonValue, id_key
 from raftdoc.errors import Cancelled, DeadlineExceeded, NotFound, PreconditionFailed, RaftdocError, Unavailable
 from raftdoc.levels import Feature
 from raftdoc.query.plans.inline_cost import has_too_many_parts as is_long_request
-from raftdoc.routing.dispatcher import RpcDispatcher
-from raftdoc.routing.placement import PlacementResolver
 from raftdoc.routing.requests import Request
 from raftdoc.routing.rpc.attempts import should_try_next_node
 from raftdoc.statemachine import commands
@@ -60,17 +59,16 @@ class _BatchInvalidated(Exception):
 class UpdateService:
     def __init__(
         self,
+        services: NodeServices,
         hold_rpcs: DocumentHoldClient,
         writes: CommandWriter,
         reads: DocumentReads,
         queries: QueryRunner,
-        placements: PlacementResolver,
-        dispatcher: RpcDispatcher,
     ) -> None:
         self._hold_rpcs = hold_rpcs
-        self._placements = placements
+        self._placements = services.placements
         self._writes = writes
-        self._dispatcher = dispatcher
+        self._dispatcher = services.dispatcher
         self._reads = reads
         self._queries = queries
         self._long_changes = ExpensiveUpdates(writes, reads, queries)

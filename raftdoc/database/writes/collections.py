@@ -4,19 +4,18 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+from raftdoc.cluster.services import NodeServices
 from raftdoc.database.rpcs import COLLECTION
 from raftdoc.database.writes.writes import CommandWriter
-from raftdoc.routing.dispatcher import RpcDispatcher
 from raftdoc.routing.outcomes import mark_errors_applied
 from raftdoc.routing.requests import Request
-from raftdoc.routing.retries import RoutingRetries
 from raftdoc.statemachine.outcome import CollectionInfo, Outcome
 
 
 class CollectionWrites:
-    def __init__(self, retries: RoutingRetries, dispatcher: RpcDispatcher, writes: CommandWriter) -> None:
-        self._retries = retries
-        self._dispatcher = dispatcher
+    def __init__(self, services: NodeServices, writes: CommandWriter) -> None:
+        self._retries = services.retries
+        self._dispatcher = services.dispatcher
         self._writes = writes
 
     async def write(

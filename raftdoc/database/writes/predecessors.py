@@ -12,16 +12,15 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from typing import NamedTuple, TypeVar
 
+from raftdoc.cluster.services import NodeServices
 from raftdoc.database.descriptions import RequestStatus, RetiredShardStatuses
 from raftdoc.database.rpcs import ARCHIVED_REQUEST_STATUS, RETIRED_REQUEST_STATUS
 from raftdoc.errors import KeyExpired, KeyReused, NotFound
 from raftdoc.ids import GroupId
 from raftdoc.limits import IDEMPOTENCY_KEY_AHEAD_MS_MAX
-from raftdoc.routing.directory import ClusterDirectory
 from raftdoc.routing.dispatcher import RpcDispatcher
 from raftdoc.routing.fan_out import fan_out
 from raftdoc.routing.outcomes import error_from_code
-from raftdoc.routing.placement import PlacementResolver
 from raftdoc.routing.requests import Request
 from raftdoc.statemachine.catalog.records import DatabaseRecord
 from raftdoc.statemachine.idempotency.records import DERIVED_KEY_SEPARATOR, uuid7_time_ms
@@ -57,17 +56,11 @@ def remainder_key(key: str, layout: int) -> str:
 
 
 class PreSplitKeyLookup:
-    def __init__(
-        self,
-        directory: ClusterDirectory,
-        placements: PlacementResolver,
-        dispatcher: RpcDispatcher,
-        time_ms: Callable[[], int],
-    ) -> None:
-        self._directory = directory
-        self._placements = placements
-        self._dispatcher = dispatcher
-        self._time_ms = time_ms
+    def __init__(self, services: NodeServices) -> None:
+        self._directory = services.directory
+        self._placements = services.placements
+        self._dispatcher = services.dispatcher
+        self._time_ms = services.node.time_lower_bound_ms
 
     def may_predate_split(self, database: str, key: Idempotency) -> bool:
         """Return whether a key may have been used before the last split."""

@@ -13,6 +13,7 @@ from collections.abc import Awaitable, Callable, Container, Iterable, Mapping, S
 from typing import Final, TypeVar
 from weakref import WeakValueDictionary
 
+from raftdoc.cluster.services import NodeServices
 from raftdoc.database.descriptions import RequestStatus, has_executed, has_succeeded
 from raftdoc.database.rpcs import (
     COLLECTION,
@@ -37,15 +38,10 @@ from raftdoc.errors import (
 from raftdoc.ids import GroupId
 from raftdoc.levels import Feature
 from raftdoc.limits import NS_PER_MS, NS_PER_S
-from raftdoc.node.node import Node
 from raftdoc.routing.directory import database_machine
-from raftdoc.routing.dispatcher import RpcDispatcher
 from raftdoc.routing.fan_out import fan_out
 from raftdoc.routing.outcomes import COLLECTION_NOT_FOUND, KEY_REUSED_MESSAGE, check_outcome, mark_errors_not_applied
-from raftdoc.routing.placement import PlacementResolver
 from raftdoc.routing.requests import Request
-from raftdoc.routing.retries import RoutingRetries
-from raftdoc.routing.router import Router
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.catalog.records import DatabaseRecord
 from raftdoc.statemachine.idempotency.records import DERIVED_KEY_SEPARATOR
@@ -73,20 +69,13 @@ CONCURRENT_CREATES_MAX: Final = 16
 
 
 class PrimaryShard:
-    def __init__(
-        self,
-        node: Node,
-        router: Router,
-        placements: PlacementResolver,
-        retries: RoutingRetries,
-        dispatcher: RpcDispatcher,
-    ) -> None:
-        self._node = node
-        self._now_ns = node.clock.now_ns
-        self._router = router
-        self._placements = placements
-        self._retries = retries
-        self._dispatcher = dispatcher
+    def __init__(self, services: NodeServices) -> None:
+        self._node = services.node
+        self._now_ns = services.node.clock.now_ns
+        self._router = services.router
+        self._placements = services.placements
+        self._retries = services.retries
+        self._dispatcher = services.dispatcher
         self._turns: WeakValueDictionary[GroupId, asyncio.Lock] = WeakValueDictionary()
 
     def run_following_redirects(

@@ -9,6 +9,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 from typing import Final, NamedTuple
 
+from raftdoc.cluster.services import NodeServices
 from raftdoc.database.writes.bulk import CHUNK_BYTES, CHUNK_DOCUMENTS
 from raftdoc.database.writes.predecessors import PreSplitKeyLookup
 from raftdoc.database.writes.writes import CommandWriter
@@ -16,11 +17,8 @@ from raftdoc.document import DocumentId, id_key
 from raftdoc.errors import RaftdocError
 from raftdoc.ids import GroupId
 from raftdoc.levels import Feature
-from raftdoc.routing.directory import ClusterDirectory
 from raftdoc.routing.fingerprints import NO_FINGERPRINT
-from raftdoc.routing.placement import PlacementResolver
 from raftdoc.routing.requests import Request
-from raftdoc.routing.router import Router
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.idempotency.records import SHARED_PREFIX_LENGTH, shared_record_key
 from raftdoc.statemachine.outcome import OK, Idempotency, Outcome
@@ -51,17 +49,10 @@ class PutGroup(NamedTuple):
 
 
 class PutCoalescer:
-    def __init__(
-        self,
-        directory: ClusterDirectory,
-        router: Router,
-        placements: PlacementResolver,
-        writes: CommandWriter,
-        predecessors: PreSplitKeyLookup,
-    ) -> None:
-        self._directory = directory
-        self._router = router
-        self._placements = placements
+    def __init__(self, services: NodeServices, writes: CommandWriter, predecessors: PreSplitKeyLookup) -> None:
+        self._directory = services.directory
+        self._router = services.router
+        self._placements = services.placements
         self._writes = writes
         self._predecessors = predecessors
 

@@ -16,6 +16,7 @@ from raftdoc.statemachine import commands
 from raftdoc.statemachine.commands.claims import ClaimUpdate
 from raftdoc.statemachine.commands.ops import Op, decode
 from raftdoc.statemachine.outcome import Outcome
+from tests.database.fake_services import fake_services
 from tests.statemachine.claims.test_handlers import key_of, make_primary_and_shard, run_with_permits, user
 from tests.statemachine.claims.test_permits import ADA, TABLE, TICKET
 from tests.statemachine.histories import MachineRunner
@@ -34,7 +35,7 @@ class FakeLeader:
         self.record: Any = SimpleNamespace(name="shop", group=1, parts=(2, 3))
         self.sent: list[tuple[int, Op | str]] = []
         self.listed_count = self.command_count = 0
-        self.keeper = ClaimMaintainer(self, self, self, self, self._request, self._list_indexes)
+        self.keeper = ClaimMaintainer(fake_services(self), self, self._request, self._list_indexes)
         run_with_permits(self.shard, commands.put("users", "ada", user("ada", "x")))
         takes = [
             ClaimUpdate(key_of(self.shard, "x"), ADA),

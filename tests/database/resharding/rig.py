@@ -20,6 +20,7 @@ from raftdoc.statemachine.catalog.records import DatabaseRecord
 from raftdoc.statemachine.commands.ops import Op, decode
 from raftdoc.statemachine.outcome import Outcome
 from raftdoc.telemetry.metrics import Registry
+from tests.database.fake_services import fake_services
 from tests.database.virtual_time import let_pass
 from tests.statemachine.catalog.test_splits import SplitCatalog, begin_split_command
 from tests.statemachine.histories import MachineRunner
@@ -55,8 +56,9 @@ class SplitHarness:
         """The split's status note in the catalog after each STEP_SPLIT."""
         self.tasks: list[asyncio.Task[None]] = []
         tasks: Any = SimpleNamespace(suppress_failure=lambda *_: nullcontext())
-        self.coordinator = SplitCoordinator(self, self, self, self, self, self._start_task, tasks, Registry())
-        self.retired = RetiredShardCleaner(self, self, self, self, self._start_task, tasks)
+        self.services = fake_services(self, start_task=self._start_task, background_tasks=tasks, registry=Registry())
+        self.coordinator = SplitCoordinator(self.services, self)
+        self.retired = RetiredShardCleaner(self.services)
 
     def start_split(self) -> None:
         assert self.shop.run_one(begin_split_command(layout=self.shop.record.layout)).created

@@ -27,6 +27,7 @@ from raftdoc.routing.requests import Request
 from raftdoc.statemachine.documents.update_steps import BulkMode, StepFlag, StepResult, encode_results
 from raftdoc.statemachine.outcome import Idempotency, Outcome
 from raftdoc.statemachine.shards.service import Distribution
+from tests.database.fake_services import fake_services
 from tests.database.resharding.shop import increment_item
 
 KEY = Idempotency("key", bytes(range(16)))
@@ -55,8 +56,8 @@ class ScriptedShards:
         """What the next writes leave in their requests."""
         self.learned_count = 0
         self.at_switch: Callable[[], object] = lambda: None
-        self.changes = SplitAwareUpdates(*[self] * 8, DocumentPins())
-        self.bulks = SplitAwareBulks(*[self] * 6, SimpleNamespace(write=self._write_joined))
+        self.changes = SplitAwareUpdates(fake_services(self), *[self] * 5, DocumentPins())
+        self.bulks = SplitAwareBulks(fake_services(self), *[self] * 4, SimpleNamespace(write=self._write_joined))
 
     async def fetch_record(self, database: str, *, deadline_ns: int) -> Any:
         return self.cached_record(database)

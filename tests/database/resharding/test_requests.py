@@ -46,7 +46,7 @@ class SplitRequestHarness(SplitHarness):
         self.lacks: list[str] = []
         self.need: tuple[int, str] | None = None
         self.after[STORED_BYTES.name] = lambda group, _: {1: 100, 2: 20, 3: 70}.get(group, 8)
-        self.splits, self.space = SplitService(*[self] * 6, 100), SplitSpaceChecker(*[self] * 4)
+        self.splits, self.space = SplitService(self.services, self, 100), SplitSpaceChecker(self.services, self)
         monkeypatch.setattr(splits, "place_new_groups", lambda _, __, count, *___: [((N1,), N1)] * count)
         monkeypatch.setattr(splits, "recommend_shard_count", lambda *_: self.need)
         monkeypatch.setattr(disk_space, "describe_space_shortage", self._check_space)
@@ -231,7 +231,7 @@ async def test_a_retired_layouts_inventory_sums_its_groups_and_keeps_failed_inde
     inventories = {group: cluster.groups[group].machine.splits.inventory(1) for group in (1, 2)}
     inventories[3] = inventory.replace(b"\xa4by_n\xa5ready", b"\xa4by_n\xa6failed")
     cluster.after[INVENTORY.name] = lambda group, _: inventories[group]
-    (end,) = await LayoutHistory(cluster, cluster).list_end_states(cluster.request(), "shop")
+    (end,) = await LayoutHistory(cluster.services).list_end_states(cluster.request(), "shop")
     layout, ((info, indexes),) = cluster.shop.record.resharding.layouts[1], end.collections
     assert end[:3] == (1, layout.ended_ms, tuple(zip((1, 2, 3), layout.ends, strict=True)))
     assert (info.document_count, {each.name: each.state for each in indexes}) == (
