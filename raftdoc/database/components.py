@@ -9,8 +9,8 @@ from raftdoc.auth.token_verifier import TokenVerifier
 from raftdoc.cluster.diagnostics.diagnostics import Diagnostics
 from raftdoc.cluster.diagnostics.locality import LocalitySurvey
 from raftdoc.cluster.group_calls import GroupCalls
-from raftdoc.cluster.members.membership import OPERATION_KINDS, Membership
-from raftdoc.cluster.members.rebalancing import OPERATION_KIND, Rebalancing
+from raftdoc.cluster.members.membership import Membership
+from raftdoc.cluster.members.rebalancing import Rebalancing
 from raftdoc.cluster.members.status import StatusReporter
 from raftdoc.cluster.members.upgrade import ClusterUpgrader
 from raftdoc.cluster.releases import ReleaseTracker
@@ -32,7 +32,7 @@ from raftdoc.database.indexes.collations import IndexCollations
 from raftdoc.database.indexes.indexes import IndexService
 from raftdoc.database.indexes.segmentation import IndexSegmentation
 from raftdoc.database.metadata import MetadataReads
-from raftdoc.database.operations import DatabaseOperations, OperationFinder, OperationRegistry
+from raftdoc.database.operations import OperationLookup
 from raftdoc.database.quotas.changes import QuotaChanges
 from raftdoc.database.quotas.sizes import SizeQuotas
 from raftdoc.database.quotas.traffic import TrafficLimiter
@@ -111,7 +111,6 @@ class DatabaseComponents:
         self._build_quotas(services)
         self._build_single_group(services, platform, settings)
         self._build_cross_shard(services)
-        self._build_operations(services)
 
     def _build_routing(self, platform: Platform, settings: NodeSettings, leaders: LeaderTracker) -> NodeServices:
         """Build the components that authenticate a request and route it to its group."""
@@ -157,6 +156,7 @@ class DatabaseComponents:
         self.renames = DatabaseRenamer(services, self.catalog, status)
         self.membership = Membership(services, views, group_calls, platform.reaches, status)
         self.rebalancing = Rebalancing(services, views, group_calls)
+        self.operations = OperationLookup(services, self.membership, self.rebalancing)
         self.upgrade = ClusterUpgrader(services, releases)
         self.splits = SplitService(services, views, groups_max)
         self.layouts = LayoutHistory(services)
@@ -248,10 +248,3 @@ class DatabaseComponents:
         )
         self.metadata = MetadataReads(services, primary, snapshots, reads, queries)
         self.restores = RestoreService(services, self.catalog, writes)
-
-    def _build_operations(self, services: NodeServices) -> None:
-        """Build the progress lookup for long-running operations, which dispatches on the first word of their ids."""
-        in_database = DatabaseOperations(services).get
-        finders: dict[str, OperationFinder] = dict.fromkeys(OPERATION_KINDS, self.membership.get_operation)
-        finders |= {"index": in_database, "update": in_database, OPERATION_KIND: self.rebalancing.get_operation}
-        self.operations = OperationRegistry(finders)

@@ -10,25 +10,24 @@ This module keeps no state. Progress is derived from replicated state, so any no
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Mapping
-from typing import TypeAlias
-
 from raftdoc.auth.permissions import can_see
 from raftdoc.cluster.descriptions import OperationInfo
+from raftdoc.cluster.members.membership import OPERATION_KINDS, Membership
+from raftdoc.cluster.members.rebalancing import OPERATION_KIND, Rebalancing
 from raftdoc.cluster.services import NodeServices
 from raftdoc.database.rpcs import OPERATION_PROGRESS
 from raftdoc.errors import NotFound
 from raftdoc.ids import CATALOG_GROUP, GroupId
 from raftdoc.routing.requests import Request
 
-OperationFinder: TypeAlias = Callable[[Request, str], Awaitable[OperationInfo]]
-"""Returns the progress of the operation with an id, or raises NotFound."""
 
-
-class OperationRegistry:
-    def __init__(self, finders: Mapping[str, OperationFinder]) -> None:
-        """`finders` maps the first word of an id to the finder for it."""
-        self._finders = finders
+class OperationLookup:
+    def __init__(self, services: NodeServices, membership: Membership, rebalancing: Rebalancing) -> None:
+        self._directory = services.directory
+        self._router = services.router
+        self._dispatcher = services.dispatcher
+        self._membership = membership
+        self._rebalancing = rebalancing
 
     async def get(self, request: Request, id: str) -> OperationInfo:
         """Return the progress of an operation.
@@ -36,26 +35,17 @@ class OperationRegistry:
         Raises:
             NotFound: there is no such operation.
         """
-        finder = self._finders.get(id.partition("-")[0])
-        if finder is None:
-            raise NotFound("operation", id)
-        return await finder(request, id)
+        kind = id.partition("-")[0]
+        if kind in OPERATION_KINDS:
+            return await self._membership.get_operation(request, id)
+        if kind == OPERATION_KIND:
+            return await self._rebalancing.get_operation(request, id)
+        if kind in ("index", "update"):
+            return await self._get_in_database(request, id)
+        raise NotFound("operation", id)
 
-
-class DatabaseOperations:
-    """The operations within one database. The second part of their ids is the group that has the progress."""
-
-    def __init__(self, services: NodeServices) -> None:
-        self._directory = services.directory
-        self._router = services.router
-        self._dispatcher = services.dispatcher
-
-    async def get(self, request: Request, id: str) -> OperationInfo:
-        """Return the progress of an operation, from the node that has its database.
-
-        Raises:
-            NotFound: there is no such operation.
-        """
+    async def _get_in_database(self, request: Request, id: str) -> OperationInfo:
+        """Return the progress of an operation within one database. The second part of its id is a group."""
         pieces = id.split("-", 2)
         is_id = len(pieces) == 3 and pieces[1].isascii() and pieces[1].isdigit() and len(pieces[1]) <= 10
         if not is_id:
