@@ -54,6 +54,7 @@ from raftdoc.errors import (
     PreconditionFailed,
     RaftdocError,
     Unavailable,
+    suppress_missing,
 )
 from raftdoc.limits import DOCUMENT_BYTES_MAX, FILE_KEPT_MS, NS_PER_S
 from raftdoc.primitives.backoff import exponential_backoff
@@ -455,27 +456,24 @@ class FileVersions:
         Raises:
             LimitReached: creating the collections would exceed a limit of the database.
         """
-        try:
+        with suppress_missing("collection"):
             # Check FILES too, because a driver that drops the bucket leaves UPKEEP. Checking CHUNKS would need another
             # shard.
             for collection in (UPKEEP, FILES):
                 step = self.build_request_for(request, collection)
                 await maybe_await(self._store.get_document(step, database, collection, 0))
-        except NotFound as error:
-            if error.what != "collection":
-                raise
-            has_shards = bool((await self._store.database_info(self.build_step_request(request), database)).parts)
-            # Create the collections that are checked above last, so that an interrupted creation is detected and
-            # completed.
-            try:
-                for collection in (CHUNKS, FILES, UPKEEP):
-                    await self._create_collection(request, database, collection, has_shards=has_shards)
-            except RaftdocError as failure:
-                if failure.outcome == "applied":
-                    # `mark_errors_applied` refers to the collection here, but the client would take it to mean its
-                    # file.
-                    failure.outcome = "not_applied"
-                raise
+            return
+        has_shards = bool((await self._store.database_info(self.build_step_request(request), database)).parts)
+        # Create the collections that are checked above last, so that an interrupted creation is detected and completed.
+        try:
+            for collection in (CHUNKS, FILES, UPKEEP):
+                await self._create_collection(request, database, collection, has_shards=has_shards)
+        except RaftdocError as failure:
+            if failure.outcome == "applied":
+                # `mark_errors_applied` refers to the collection here, but the client would take it to mean its
+                # file.
+                failure.outcome = "not_applied"
+            raise
 
     async def _create_collection(self, request: Request, database: str, collection: str, *, has_shards: bool) -> None:
         options: dict[str, object] = {"whole": True} if has_shards and collection != CHUNKS else {}

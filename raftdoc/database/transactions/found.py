@@ -55,6 +55,7 @@ from raftdoc.errors import (
     OnePartOnly,
     PreconditionFailed,
     Unavailable,
+    suppress_missing,
 )
 from raftdoc.levels import Feature
 from raftdoc.limits import TRANSACTION_ANSWER_BYTES_MAX
@@ -240,12 +241,9 @@ class ShardedSingleUpdates:
         lacks_one = not found.is_finished and (found.done, found.total) == (0, 1)
         if not lacks_one and found.outcome.code != COLLECTION_NOT_FOUND:
             return found
-        try:
+        with suppress_missing("request"):
             return (await self._status_elsewhere(request, database, _upsert_key(key)))._replace(key=key)
-        except NotFound as error:
-            if error.what != "request":
-                raise
-            return found
+        return found
 
     async def _sleep_backoff(self, request: Request, attempt: int) -> None:
         """Back off before the next attempt, unless it is the first retry.

@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Container, Iterable, Mapping, Sequence
+from contextlib import suppress
 from typing import Final, TypeVar
 from weakref import WeakValueDictionary
 
@@ -34,6 +35,7 @@ from raftdoc.errors import (
     NotFound,
     RaftdocError,
     Resharded,
+    suppress_missing,
 )
 from raftdoc.ids import GroupId
 from raftdoc.levels import Feature
@@ -238,16 +240,10 @@ class PrimaryShard:
             return None
         record = await self._placements.fetch_record(database, deadline_ns=request.deadline_ns)
         own = self._dispatcher.internal_subrequest(request)
-        try:
-            return await self._dispatcher.dispatch_to_group(
-                record.group if shard is None else shard, REQUEST_STATUS, own, database, key.key
-            )
-        except KeyExpired:
-            return None
-        except NotFound as error:
-            if error.what != "request":
-                raise
-            return None
+        group = record.group if shard is None else shard
+        with suppress(KeyExpired), suppress_missing("request"):
+            return await self._dispatcher.dispatch_to_group(group, REQUEST_STATUS, own, database, key.key)
+        return None
 
     async def refresh_collection(
         self, request: Request, database: str, collection: str, *, creates: bool, ids: Sequence[DocumentId] = ()
@@ -386,15 +382,12 @@ class PrimaryShard:
         if not request.is_key_fresh or request.idempotency is None:
             return False
         own = self._dispatcher.internal_subrequest(request)
-        try:
+        with suppress_missing("collection"):
             await fan_out(
                 self._dispatcher.dispatch_to_group(group, COLLECTION, own, database, name) for name in collections
             )
-        except NotFound as error:
-            if error.what != "collection":
-                raise
-            return True
-        return False
+            return False
+        return True
 
     async def reject_if_applied_elsewhere(self, request: Request, database: str, group: GroupId) -> None:
         """Search all groups except `group` for an earlier attempt of a transaction.
