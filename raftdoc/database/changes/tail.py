@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Iterator
+from dataclasses import dataclass
 from typing import Final
 
 from raftdoc.database.changes.audience import ParsedDocumentCache, Subscription, SubscriptionIndex
@@ -49,14 +50,12 @@ RECENT_CHANGES_MAX: Final = 64
 RECENT_BYTES_MAX: Final = 64 * KIB
 
 
+@dataclass(slots=True, eq=False)
 class FeedWaiter:
-    __slots__ = ("alarm", "future", "scope", "start")
-
-    def __init__(self, scope: FeedScope, start: int, future: asyncio.Future[EventBatch | None], alarm: int) -> None:
-        self.scope = scope
-        self.start = start
-        self.future = future
-        self.alarm = alarm
+    scope: FeedScope
+    start: int
+    future: asyncio.Future[EventBatch | None]
+    alarm: int
 
 
 class RecentChanges:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Iterable, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from typing import Any, Final, TypeVar
 
 from raftdoc.cluster.services import NodeServices
@@ -49,14 +49,12 @@ class _ShardCollectionsDiffer(Exception):
     """The snapshot was taken while the shards did not all have the same collections."""
 
 
+@dataclass(slots=True, eq=False)
 class _SnapshotWaiter:
     """A request that waits for a snapshot."""
 
-    __slots__ = ("deadline_ns", "snapshot")
-
-    def __init__(self, deadline_ns: int) -> None:
-        self.deadline_ns = deadline_ns
-        self.snapshot: ConsistentSnapshot | None = None
+    deadline_ns: int
+    snapshot: ConsistentSnapshot | None = None
 
 
 class _SnapshotQueue:

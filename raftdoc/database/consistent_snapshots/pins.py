@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterator
 from contextlib import contextmanager
+from dataclasses import dataclass
 from typing import Final
 
 from raftdoc.errors import NoLeader
@@ -23,21 +24,17 @@ freed.
 """
 
 
+@dataclass(slots=True)
 class _PinnedState:
     """The state of one group, pinned for one request."""
 
-    __slots__ = ("alarm", "index", "is_over", "is_read", "reader", "replica", "source")
-
-    def __init__(
-        self, replica: Replica, index: Index, reader: DatabaseReader, source: DraftSource, alarm: asyncio.TimerHandle
-    ) -> None:
-        self.source = source
-        self.replica = replica
-        self.index = index
-        self.reader = reader
-        self.alarm = alarm
-        self.is_read = False
-        self.is_over = False
+    replica: Replica
+    index: Index
+    reader: DatabaseReader
+    source: DraftSource
+    alarm: asyncio.TimerHandle
+    is_read: bool = False
+    is_over: bool = False
 
 
 class SnapshotPins:

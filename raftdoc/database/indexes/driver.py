@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import deque
-from contextlib import suppress
 from typing import Final
 
 from raftdoc.cluster.services import NodeServices
@@ -17,10 +16,11 @@ from raftdoc.database.indexes.build_pace import IndexBuildPacer, compute_step_fa
 from raftdoc.database.indexes.claims import ClaimMaintainer
 from raftdoc.database.indexes.expiry_pace import ExpiryPacer
 from raftdoc.database.indexes.readiness import IndexReadiness
+from raftdoc.database.wait_queues import wait_for_event
 from raftdoc.errors import UpgradeUnfinished
 from raftdoc.ids import GroupId
 from raftdoc.levels import Feature
-from raftdoc.limits import INDEX_LONG_STEP_DOCUMENTS_MAX, INDEX_STEP_BYTES_MAX, NS_PER_MS
+from raftdoc.limits import INDEX_LONG_STEP_DOCUMENTS_MAX, INDEX_STEP_BYTES_MAX, NS_PER_MS, NS_PER_S
 from raftdoc.node.patrol import TIME_DRIVEN_VISITS_PER_ROUND
 from raftdoc.node.replica import Replica
 from raftdoc.routing.pacing import STEP_TIMEOUT_MS
@@ -59,9 +59,7 @@ class IndexDriver:
                     if isinstance(machine, DatabaseMachine) and replica.is_leader and replica.group not in self._busy:
                         self._start_group_task(tasks, replica, machine)
                 self._has_news.clear()
-                with suppress(TimeoutError):
-                    async with asyncio.timeout(ROUND_INTERVAL_S):
-                        await self._has_news.wait()
+                await wait_for_event(self._has_news, int(ROUND_INTERVAL_S * NS_PER_S))
 
     def _start_group_task(self, tasks: asyncio.TaskGroup, replica: Replica, machine: DatabaseMachine) -> None:
         """Start a task for a group's work, if it has any."""

@@ -11,13 +11,13 @@ import asyncio
 import logging
 from collections import OrderedDict
 from collections.abc import Callable, Collection, Mapping
-from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
 from raftdoc.cluster.services import NodeServices
 from raftdoc.database.search_indexes.builder import FLUSH_ROWS, JobKind, JobSteps, SearchIndexBuilder
 from raftdoc.database.search_indexes.inventory import LocatedSearchIndex, SearchIndexInventory, search_indexes_of
+from raftdoc.database.wait_queues import wait_for_event
 from raftdoc.ids import GroupId, Index
 from raftdoc.limits import NS_PER_MS, NS_PER_S
 from raftdoc.node.replica import Replica
@@ -159,9 +159,7 @@ class SearchIndexWorker:
                 if self._queue:
                     await asyncio.sleep(0)
                     continue
-                with suppress(TimeoutError):
-                    async with asyncio.timeout(ROUND_INTERVAL_S):
-                        await self._has_news.wait()
+                await wait_for_event(self._has_news, int(ROUND_INTERVAL_S * NS_PER_S))
                 self._requeue_ns = 0
         finally:
             for building in self._building.values():
