@@ -54,6 +54,10 @@ class GroupFacts(NamedTuple):
             return f"Group {self.id}"
         return self.database if self.part is None else f"{self.database} (shard {self.part})"
 
+    def build_finding(self, severity: Severity, code: str, text: str, help: str, node: NodeId | None = None) -> Finding:
+        """Return a finding about this group."""
+        return Finding(severity, code, text, help, node, self.id, self.database)
+
 
 class BackupFacts(NamedTuple):
     group: GroupFacts

@@ -41,7 +41,7 @@ def check_leaderless_groups(cluster: ClusterFacts) -> Iterator[Finding]:
             # Some node knows of a leader, which just did not respond this time.
             continue
         needed = len(voters) // 2 + 1
-        yield Finding(
+        yield group.build_finding(
             "critical",
             "group_without_leader",
             f"{group.name} has no leader: it takes no reads and no writes.",
@@ -52,8 +52,6 @@ def check_leaderless_groups(cluster: ClusterFacts) -> Iterator[Finding]:
             if missing
             else "An election takes a second. If this stays, look at the network between the nodes, and at their "
             "disks. If the disks are slow, raise election_timeout_ms to five times what a write takes.",
-            group=group.id,
-            database=group.database,
         )
 
 
@@ -64,15 +62,13 @@ def check_lost_groups(cluster: ClusterFacts) -> Iterator[Finding]:
         if group.id in lost:
             # The other shards of this database may still have their documents.
             name = f"The primary shard of {group.name}" if group.database and group.part is None else group.name
-            yield Finding(
+            yield group.build_finding(
                 "critical",
                 "group_lost",
                 f"{name} was lost with all its replicas, and began anew, empty. Reads and new backups of the "
                 "database lack what it had.",
                 "Restore an earlier backup under another name, and delete this database. To go on with what is left, "
                 "copy it first: raftdoc copy.",
-                group=group.id,
-                database=group.database,
             )
 
 
@@ -82,7 +78,7 @@ def check_replica_lag(cluster: ClusterFacts) -> Iterator[Finding]:
         for id, node, entries in report.lags:
             group = groups.get(id, GroupFacts(id, ()))
             if node in cluster.reports and entries >= LAG_ENTRIES_MIN:
-                yield Finding(
+                yield group.build_finding(
                     "warning",
                     "replica_lags",
                     f"{node} is {entries:,} log entries behind in {group.name}.",
@@ -91,8 +87,6 @@ def check_replica_lag(cluster: ClusterFacts) -> Iterator[Finding]:
                     else "It catches up by itself. "
                     "If the number grows, its disk, its processor or its network is too slow.",
                     node,
-                    id,
-                    group.database,
                 )
 
 
@@ -101,22 +95,18 @@ def check_stalled_splits(cluster: ClusterFacts) -> Iterator[Finding]:
         # The reason can name collections, so it is only for callers that may see the database.
         cause = "." if group.database is None else f": {reason}."
         if cancelled_ms is None:
-            yield Finding(
+            yield group.build_finding(
                 "warning",
                 "split_stalled",
                 f"{group.name} has a split that makes no progress{cause}",
                 "Remove the cause, or cancel the split: raftdoc cluster split --help",
-                group=group.id,
-                database=group.database,
             )
         elif cluster.now_ms - cancelled_ms < SPLIT_CANCEL_REPORT_MS:
-            yield Finding(
+            yield group.build_finding(
                 "notice",
                 "split_abandoned",
                 f"{group.name} had a split that delayed writes without progress, and cancelled itself{cause}",
                 "The database keeps its shards. Remove the cause, and start the split again.",
-                group=group.id,
-                database=group.database,
             )
 
 
@@ -139,15 +129,13 @@ def check_shard_skew(cluster: ClusterFacts) -> Iterator[Finding]:
             continue
         primary_bytes, sharded_bytes = sizes[primary.id], sum([sizes[shard] for shard in shards[primary.database]])
         if primary_bytes > max(sharded_bytes, PRIMARY_BYTES_MIN):
-            yield Finding(
+            yield primary.build_finding(
                 "notice",
                 "not_spread",
                 f"{primary.name} has {len(shards[primary.database])} shards, but "
                 f"{primary_bytes / (primary_bytes + sharded_bytes):.0%} of its data is in one group.",
                 "A collection that is whole is not spread. To spread it, copy its documents into an ordinary one with "
                 "$merge. Below cluster version 3, that one cannot have a unique index.",
-                group=primary.id,
-                database=primary.database,
             )
 
 

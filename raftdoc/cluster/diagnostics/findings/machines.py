@@ -36,14 +36,12 @@ def check_failing_tasks(cluster: ClusterFacts) -> Iterator[Finding]:
     for node, report in cluster.reports.items():
         for id, work in report.failing:
             if (group := groups.get(id)) is not None:
-                yield Finding(
+                yield group.build_finding(
                     "warning",
                     "work_fails",
                     f"{group.name} has background work that failed on {node} in the last minutes: {work}.",
                     f"That is a bug: please report it with the traceback in the log of {node}. The node tries again.",
                     node,
-                    id,
-                    group.database,
                 )
 
 
@@ -56,7 +54,7 @@ def check_log_time_ahead(cluster: ClusterFacts) -> Iterator[Finding]:
     for report in cluster.reports.values():
         for id, ahead_ms in report.ahead:
             group = groups.get(id, GroupFacts(id, ()))
-            yield Finding(
+            yield group.build_finding(
                 "warning",
                 "time_ahead",
                 f"{group.name} is {format_age(ahead_ms)} ahead of the clocks: they were wrong when it was written to. "
@@ -65,8 +63,6 @@ def check_log_time_ahead(cluster: ClusterFacts) -> Iterator[Finding]:
                 "Nothing else depends on this time: it ends by itself."
                 if id == CATALOG_GROUP
                 else "Backups cannot tell these changes apart by their time. A copy has the right time: raftdoc copy.",
-                group=id,
-                database=group.database,
             )
 
 

@@ -13,7 +13,7 @@ def check_search_index_lag(cluster: ClusterFacts) -> Iterator[Finding]:
     for node, report in cluster.reports.items():
         for id, lag, failure in report.derived:
             if (group := groups.get(id)) is not None:
-                yield Finding(
+                yield group.build_finding(
                     "warning",
                     "search_index_lags",
                     f"{group.name} has a search index that lacks {lag:,} documents on {node}.",
@@ -21,8 +21,6 @@ def check_search_index_lag(cluster: ClusterFacts) -> Iterator[Finding]:
                     if failure
                     else "Searches there wait for it. If the number does not fall, write less at a time.",
                     node,
-                    id,
-                    group.database,
                 )
 
 
@@ -42,15 +40,12 @@ def check_unsegmented_text(cluster: ClusterFacts) -> Iterator[Finding]:
 def check_invalid_vectors(cluster: ClusterFacts) -> Iterator[Finding]:
     for group, names, count in cluster.invalid_vectors:
         index = "a vector index" if names is None else f"the vector index {names[1]} of {names[0]}"
-        yield Finding(
+        yield group.build_finding(
             "notice",
             "vectors_invalid",
             f"{group.name} has {count:,} document{'' if count == 1 else 's'} that {index} leaves out.",
             "A vector search never finds them. Each vector must have as many numbers as the index has dimensions, all "
             "finite, and under cosine similarity not all zero. Correct or remove these vectors, or change the index.",
-            None,
-            group.id,
-            group.database,
         )
 
 

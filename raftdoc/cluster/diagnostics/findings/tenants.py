@@ -52,14 +52,12 @@ def check_expiry_lag(cluster: ClusterFacts) -> Iterator[Finding]:
     lags_ms = {group: lag_ms for report in cluster.reports.values() for group, lag_ms in report.expiry_lags}
     for group in cluster.groups:
         if lags_ms.get(group.id, 0) >= EXPIRY_LAG_MS_MIN:
-            yield Finding(
+            yield group.build_finding(
                 "warning",
                 "expiry_lags",
                 f"{group.name} has documents that expired {format_age(lags_ms[group.id])} ago.",
                 "That is expected during an index build, and for a while after old documents get a TTL index. If the "
                 "age keeps rising, the disk will fill: insert less, or split the database.",
-                group=group.id,
-                database=group.database,
             )
 
 
@@ -68,7 +66,7 @@ def check_idempotency_capacity(cluster: ClusterFacts) -> Iterator[Finding]:
     for group in cluster.groups:
         if group.id in kept:
             is_full = kept[group.id] >= IDEMPOTENCY_KEPT_BYTES_MAX
-            yield Finding(
+            yield group.build_finding(
                 "critical" if is_full else "warning",
                 "keys_full" if is_full else "keys_nearly_full",
                 f"{group.name} keeps {kept[group.id] / GIB:.1f} GiB of idempotency keys that are not UUIDv7. "
@@ -76,8 +74,6 @@ def check_idempotency_capacity(cluster: ClusterFacts) -> Iterator[Finding]:
                 "retryable writes of MongoDB drivers.",
                 "Room returns when keys expire. Have programs that choose their own keys use UUIDv7, or shorten "
                 "idempotency_retention_ms, which holds for new keys only.",
-                group=group.id,
-                database=group.database,
             )
 
 
@@ -85,14 +81,12 @@ def check_size_quotas(cluster: ClusterFacts) -> Iterator[Finding]:
     for group in cluster.groups:
         if group.id in cluster.nearly_full:
             size, quota = cluster.nearly_full[group.id]
-            yield Finding(
+            yield group.build_finding(
                 "warning",
                 "quota_exceeded" if size >= quota else "quota_nearly_full",
                 f"{group.name} has {size} bytes, which is {100 * size // quota}% of its quota of {quota} bytes. "
                 "Writes that would grow it beyond the quota are rejected.",
                 "Delete documents or drop indexes, or raise the quota with `raftdoc quota set`.",
-                group=group.id,
-                database=group.database,
             )
 
 
@@ -134,13 +128,11 @@ def check_starving_tenants(cluster: ClusterFacts) -> Iterator[Finding]:
                 if lighter:
                     worst[id] = used_cores, node, [groups[each] for each in lighter]
     for id, (used_cores, node, victims) in worst.items():
-        yield Finding(
+        yield groups[id].build_finding(
             "warning",
             "tenant_starves_others",
             f"{groups[id].name} uses {used_cores:.0%} of a core on {node}, and most requests of "
             f"{format_group_names(victims)} are delayed.",
             "raftdoc top shows its users. Give it a request quota, or move it or the others to other nodes.",
             node,
-            id,
-            groups[id].database,
         )
