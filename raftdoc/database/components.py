@@ -207,7 +207,7 @@ class DatabaseComponents:
         self.hold_rpcs = hold_rpcs = DocumentHoldClient(services)
         self.turns = TransactionTurns(services, self.intents, hold_rpcs, self.diagnostics.contention)
         self.updates = UpdateService(services, hold_rpcs, writes, reads, queries)
-        self.change_settings = ChangeLogSettings(services, reads, writes, self.primary)
+        self.change_settings = ChangeLogSettings(services, writes, self.primary)
         self.feeds = FeedService(services, reads, queries)
         self.precommit_checks = PrecommitChecks(services, reads, queries)
 
@@ -230,7 +230,7 @@ class DatabaseComponents:
         self.snapshots = snapshots = SnapshotCoordinator(services)
         self.history = DatabaseHistory(services, reads, self.feeds, snapshots, queries.earlier_states)
         self.transaction_snapshots = TransactionSnapshots(directory, reads, queries, self.history, self.transactions)
-        self.sharded = ShardedOperations(services, primary, reads)
+        self.sharded = ShardedOperations(services, primary)
         self.sharded_queries = ShardedQueries(services, primary, snapshots, reads, queries, self.results)
         self.sharded_feeds = ShardedFeeds(services, primary, snapshots)
         self.sharded_search = ShardedSearch(services, self.updates, reads, queries)

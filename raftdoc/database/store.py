@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Coroutine, Mapping, Sequence
-from contextlib import AbstractContextManager, suppress
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from typing import Any, Final, TypeAlias, TypeVar
@@ -72,13 +72,11 @@ from raftdoc.query.reads.answers import ReadWork, make_find_work
 from raftdoc.query.reads.prepared import PreparedRead, needs_default_collation
 from raftdoc.query.reads.requests import parse_find
 from raftdoc.query.sort import replace_natural_sort
-from raftdoc.query.spill import RequestSpillFiles
 from raftdoc.query.values.collation import contains_string, is_simple
 from raftdoc.routing.directory import database_machine
 from raftdoc.routing.fast_path import MaybeAwaitable, maybe_await, start_eagerly
 from raftdoc.routing.requests import Request
 from raftdoc.statemachine import commands
-from raftdoc.statemachine.catalog.machine import DatabaseRecord
 from raftdoc.statemachine.catalog.records import RESTORING_SUFFIX
 from raftdoc.statemachine.documents.update_steps import BulkMode, ChangeKind, StepKind, StepResult
 from raftdoc.statemachine.outcome import CollectionInfo, Outcome, StoredDocument
@@ -117,8 +115,8 @@ class DocumentStore:
         self.turns = components.turns
         self.precommit_checks = components.precommit_checks
         self.transaction_snapshots = components.transaction_snapshots
-        # Bind these methods instead of wrapping them, to save one call for every GET, every PUT and every document of a
-        # query.
+        # Bind these methods instead of wrapping them. That saves one call for every GET, every PUT and every document
+        # of a query.
         self.get_document = components.reads.get
         self.put_document = components.writes.put
         self.aside_if_large = components.queries.run_in_thread_if_large
@@ -129,14 +127,10 @@ class DocumentStore:
         """The monotonic clock that `Request.deadline_ns` refers to."""
         self.tracer = components.node.tracer
         self.wall_ms = components.node.time_ms
-
-    def open_spill(self, user: str) -> AbstractContextManager[RequestSpillFiles]:
-        """Return a context manager for the temporary files of one request, which are closed when the block exits."""
-        return self._queries.open_spill(user)
-
-    def build_internal_request(self, request: Request) -> Request:
-        """Return a subrequest that runs with the node's own rights. It stays bound to the same database."""
-        return self._dispatcher.internal_subrequest(request)
+        self.open_spill = components.queries.open_spill
+        self.build_internal_request = components.dispatcher.internal_subrequest
+        self.record_of = components.directory.database_record
+        self.end_feeds = components.feeds.shut_down
 
     @property
     def node(self) -> NodeId:
@@ -429,10 +423,6 @@ class DocumentStore:
             feed_batch = await self._dispatcher.dispatch(FOLLOW, request, database, scope, since, wait_ms)
         return redact_batch(request, database, feed_batch)
 
-    def end_feeds(self) -> None:
-        """End the feeds that are waiting on this node, because it is stopping."""
-        self.components.feeds.shut_down()
-
     # Collections ----------------------------------------------------------------------------------
 
     async def create_collection(
@@ -605,10 +595,6 @@ class DocumentStore:
     def catalog_index(self) -> Index:
         """Return the index up to which this node has applied the catalog's log."""
         return self._node.replicas[CATALOG_GROUP].machine.applied_index
-
-    def record_of(self, database: str) -> DatabaseRecord | None:
-        """Return the record of the database with this name, according to this node's catalog."""
-        return self._directory.database_record(database)
 
     async def bind_to_database(self, request: Request, database: str) -> None:
         """Bind a request to the database that currently has this name.

@@ -10,7 +10,6 @@ from dataclasses import replace
 
 from raftdoc.cluster.services import NodeServices
 from raftdoc.database.descriptions import DESCRIPTION_WAIT_NS
-from raftdoc.database.reads.documents import DocumentReads
 from raftdoc.database.rpcs import CHANGE_LOG_INFO
 from raftdoc.database.writes.primary_shard import PrimaryShard
 from raftdoc.database.writes.writes import CommandWriter
@@ -23,13 +22,11 @@ from raftdoc.statemachine.outcome import ChangesInfo, Outcome
 
 
 class ChangeLogSettings:
-    def __init__(
-        self, services: NodeServices, reads: DocumentReads, writes: CommandWriter, primary: PrimaryShard
-    ) -> None:
+    def __init__(self, services: NodeServices, writes: CommandWriter, primary: PrimaryShard) -> None:
         self._directory = services.directory
         self._placements = services.placements
         self._dispatcher = services.dispatcher
-        self._reads = reads
+        self._now_ns = services.node.clock.now_ns
         self._writes = writes
         self._primary = primary
 
@@ -38,7 +35,7 @@ class ChangeLogSettings:
         if self._directory.cluster_version < Feature.CHANGE_LOG:
             return ChangesInfo(is_on=False)
         # Use a copy of the request, so that the response reports the catalog's index and not this group's.
-        subrequest = replace(request, deadline_ns=min(request.deadline_ns, self._reads.now_ns() + DESCRIPTION_WAIT_NS))
+        subrequest = replace(request, deadline_ns=min(request.deadline_ns, self._now_ns() + DESCRIPTION_WAIT_NS))
         try:
             info = await self._dispatcher.dispatch(CHANGE_LOG_INFO, subrequest, database)
         except TRANSIENT_ERRORS:

@@ -18,7 +18,6 @@ from raftdoc.database.descriptions import (
     has_executed,
     has_succeeded,
 )
-from raftdoc.database.reads.documents import DocumentReads
 from raftdoc.database.request_status import combine_shard_statuses, combine_split_statuses, progress_of_change
 from raftdoc.database.updates.plan import UpdateSpec
 from raftdoc.database.updates.progress import ResumeState, decode_progress, encode_progress, operation_id
@@ -53,11 +52,11 @@ T = TypeVar("T")
 class ShardedOperations:
     """The sharded handlers of the RPCs for documents and request statuses: see `database.rpc_handlers`."""
 
-    def __init__(self, services: NodeServices, primary: PrimaryShard, reads: DocumentReads) -> None:
+    def __init__(self, services: NodeServices, primary: PrimaryShard) -> None:
         self._placements = services.placements
         self._dispatcher = services.dispatcher
         self._primary = primary
-        self._reads = reads
+        self._wall_ms = services.node.time_ms
 
     # Documents ------------------------------------------------------------------------------------
 
@@ -116,7 +115,7 @@ class ShardedOperations:
         # report that nothing was applied.
         record = await self._placements.fetch_record(database, deadline_ns=deadline_ns)
         share = replace(spec, is_share=True, upsert=False)
-        request.now_ms = self._reads.wall_ms()
+        request.now_ms = self._wall_ms()
 
         async def change_in_group(group: GroupId) -> FilterUpdateResult:
             act = partial(
