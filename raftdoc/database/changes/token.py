@@ -133,7 +133,7 @@ def encode_token(incarnation: bytes, scope: bytes, reached: FeedPosition | Shard
     if reached.watermark is None:
         scope = b""
     if isinstance(reached, ShardedFeedPosition):
-        ranges = b"".join(map(_encode_range_position, _first_hashes(len(reached.groups)), reached.groups))
+        ranges = b"".join(map(_encode_range_position, list_first_hashes(len(reached.groups)), reached.groups))
         count = len(reached.groups)
     else:
         ranges, count = _encode_range_position(FIRST_HASH, reached), 1
@@ -154,7 +154,7 @@ def _encode_range_position(first_hash: int | None, reached: FeedPosition) -> byt
 
 
 @cache
-def _first_hashes(group_count: int) -> tuple[int | None, ...]:
+def list_first_hashes(group_count: int) -> tuple[int | None, ...]:
     """Return the first hash of each group: None for the primary shard, followed by the shards."""
     return None, *[span.lo for span in shard_hash_ranges(group_count - 1)]
 
@@ -251,7 +251,7 @@ def decode_sharded_token(
         DatabaseReplaced: the token is from an earlier database with this name, which has been dropped or restored.
     """
     return _decode_and_validate(
-        token, incarnation, scope, _first_hashes(shard_count + 1) if shard_count else (FIRST_HASH,)
+        token, incarnation, scope, list_first_hashes(shard_count + 1) if shard_count else (FIRST_HASH,)
     )
 
 

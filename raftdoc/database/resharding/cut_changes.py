@@ -12,8 +12,6 @@ from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import replace
 from functools import partial
 
-import orjson
-
 from raftdoc.auth.permissions import redact_outcome, redact_reason
 from raftdoc.cluster.services import NodeServices
 from raftdoc.database.reads.queries import QueryRunner
@@ -42,7 +40,6 @@ from raftdoc.database.writes.writes import CommandWriter
 from raftdoc.document import check_id
 from raftdoc.document.key import decode_key
 from raftdoc.document.shard_hash import shard_hash_ranges
-from raftdoc.document.value import id_from_stored_value
 from raftdoc.errors import RaftdocError, Resharded
 from raftdoc.ids import GroupId
 from raftdoc.routing.outcomes import COLLECTION_NOT_FOUND, earliest_time_ms, error_from_code, outcome_to_error
@@ -273,9 +270,7 @@ def _progress_after_chunk(outcome: Outcome, changed: FilterUpdateResult) -> Resu
         if result.code in STALE_MATCH_CODES:
             continue
         if result.code == OK and result.flags & StepFlag.CREATED:
-            changed.upserted_id = (
-                None if resume.upserted is None else id_from_stored_value(orjson.loads(resume.upserted))
-            )
+            changed.upserted_id = resume.upserted_id
             continue
         matched, modified = matched + 1, modified + bool(result.flags & StepFlag.MODIFIED)
         if result.code != OK:

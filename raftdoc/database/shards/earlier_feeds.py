@@ -21,9 +21,9 @@ from raftdoc.database.changes.token import (
     ShardedFeedPosition,
     is_in_epoch,
     is_in_id_order,
+    list_first_hashes,
     sharded_epoch_of,
 )
-from raftdoc.document.shard_hash import shard_hash_ranges
 from raftdoc.errors import Compacted, DatabaseReplaced
 from raftdoc.ids import GroupId
 from raftdoc.routing.dispatcher import RpcDispatcher
@@ -90,7 +90,7 @@ class RetiredLayoutFeeds:
         batches = [*map(_truncate_batch, answers, reached, until or ends)]
         batch, now = batches[0].batch, [each.batch.reached for each in batches]
         if layout.parts:
-            first_hashes = None, *[span.lo for span in shard_hash_ranges(len(layout.parts))]
+            first_hashes = list_first_hashes(len(groups))
             batch, now, _ = merge_batches(first_hashes, reached, batches, since.marks)  # type: ignore[assignment]
         is_over = all(each.position >= end for each, end in zip(now, until or ends, strict=True))
         if is_over and until:

@@ -29,13 +29,13 @@ from raftdoc.database.changes.token import (
     extract_watermarks,
     is_in_epoch,
     layout_of,
+    list_first_hashes,
     sharded_epoch_of,
     shards_of,
 )
 from raftdoc.database.consistent_snapshots.coordinator import SnapshotCoordinator
 from raftdoc.database.shards.earlier_feeds import RetiredLayoutFeeds, combine_positions, start_position_of
 from raftdoc.database.writes.primary_shard import PrimaryShard
-from raftdoc.document.shard_hash import shard_hash_ranges
 from raftdoc.errors import DatabaseReplaced, InvalidRequest, OverBudget, RaftdocError, Resharded
 from raftdoc.ids import GroupId, Index
 from raftdoc.limits import NS_PER_MS, NS_PER_S
@@ -101,7 +101,7 @@ class ShardedFeeds:
             reached = tuple(map(start_position_of, first))
         else:
             reached = await self._find_start_positions(request, database, shard_scope, groups, since)
-        first_hashes = None, *[span.lo for span in shard_hash_ranges(len(record.parts))]
+        first_hashes = list_first_hashes(len(groups))
         while True:
             needs_all = epoch is None or bool(scope.subject.until)
             feed_batches = first or await self._read_group_batches(

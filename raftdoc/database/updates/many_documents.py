@@ -6,8 +6,6 @@ from collections.abc import Sequence
 from contextlib import AsyncExitStack
 from typing import Any, Final
 
-import orjson
-
 from raftdoc.auth.permissions import redact_reason
 from raftdoc.database.updates.contention import ContentionQueues
 from raftdoc.database.updates.plan import MatchedDocument
@@ -31,7 +29,6 @@ from raftdoc.database.writes.bulk import chunk_key
 from raftdoc.database.writes.earlier_chunks import RECORDS_PER_YIELD
 from raftdoc.document import DocumentId, check_id, decode_key, id_key
 from raftdoc.document.json_writer import encode_json
-from raftdoc.document.value import id_from_stored_value
 from raftdoc.errors import DuplicateKey, InvalidRequest, NotFound, PreconditionFailed, RaftdocError, Resharded, TooLarge
 from raftdoc.levels import Feature
 from raftdoc.limits import ATOMIC_BATCH_BYTES_MAX, COMMAND_BYTES_MAX, MIB, NS_PER_S
@@ -305,9 +302,7 @@ class MultiUpdate:
                     [RejectedUpdate(self._id_for_key(key), self._build_error(result.code, result.reason))]
                 )
             elif result.flags & created:
-                changed.upserted_id = (
-                    None if resume.upserted is None else id_from_stored_value(orjson.loads(resume.upserted))
-                )
+                changed.upserted_id = resume.upserted_id
             else:
                 changed.matched += 1
                 changed.modified += bool(result.flags & modified)
@@ -472,7 +467,7 @@ class MultiUpdate:
         for result in decode_results(outcome.data["results"]):
             if result.flags & StepFlag.CREATED:
                 assert resume.upserted is not None
-                changed.upserted_id = id_from_stored_value(orjson.loads(resume.upserted))
+                changed.upserted_id = resume.upserted_id
             else:
                 changed.matched += 1
                 changed.modified += bool(result.flags & StepFlag.MODIFIED)

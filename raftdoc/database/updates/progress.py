@@ -11,9 +11,12 @@ from collections.abc import Iterable, Sequence
 from typing import Any, Final, NamedTuple
 
 import msgpack
+import orjson
 
 from raftdoc.database.writes.bulk import chunk_key
+from raftdoc.document import DocumentId
 from raftdoc.document.shard_hash import hash_of
+from raftdoc.document.value import id_from_stored_value
 from raftdoc.ids import GroupId
 from raftdoc.levels import Feature
 from raftdoc.statemachine.documents.update_steps import STALE_MATCH_CODES, StepResult
@@ -58,6 +61,10 @@ class ResumeState(NamedTuple):
     """For each statement of a `statement_batch`: None if it has no step, the JSON of the id if it creates a document,
     and otherwise empty bytes. Since cluster version 3.
     """
+
+    @property
+    def upserted_id(self) -> DocumentId | None:
+        return None if self.upserted is None else id_from_stored_value(orjson.loads(self.upserted))
 
     def encode(self, level: int) -> bytes:
         """Encode the state for the record, omitting the fields that this cluster version does not know."""
