@@ -100,11 +100,11 @@ class UpdateSpec:
     """The revision that the single document must have."""
     bytes_max: int = DOCUMENT_BYTES_MAX
     is_share: bool = False
-    """Other shards of the database do the same with their documents: refusals are counted, and reported together."""
-    own_filter: JsonValue = None
     """True if this is one shard's share of the request. Rejections are then counted, and reported together by the
     caller.
     """
+    own_filter: JsonValue = None
+    """The filter as the caller sent it, if `restrict_to` has added the caller's grants to `filter`."""
     is_refusal_final: bool = False
     """For one document: whether a rejection that a node has decided outside the log is also recorded under the key."""
     refusal: str | None = None
