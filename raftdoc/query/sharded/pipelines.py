@@ -20,7 +20,7 @@ The merge orders the rows, completes the turn and runs the remaining stages.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
+from collections.abc import Generator, Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from math import expm1, log
@@ -91,6 +91,9 @@ PAGE_LIMIT_MAX: Final = 200
 """Limited because the merge holds a whole page in memory."""
 SAMPLE_KEY_COUNT: Final = 1 << 64
 """The number of possible random merge keys in a sample."""
+
+DOCUMENT_ROW_FORMS: Final = frozenset({"all", "first", "sorted", "sample", "nothing"})
+"""The forms whose rows have documents."""
 
 
 class SplitPoint(NamedTuple):
@@ -274,11 +277,8 @@ def build_aggregate_work(
             sent = _produce_shard_rows(run, between.stages, form, rest, context)
         if form in ("all", "first") and needs_only_count(rest):
             sent = _strip_documents(sent)
-        packer, count, byte_count = (
-            ShardRowPacker(_split_stage_pointer(stage_count, rest), context.gathered, context.budget),
-            0,
-            0,
-        )
+        packer = ShardRowPacker(_split_stage_pointer(stage_count, rest), context.gathered, context.budget)
+        count = byte_count = 0
         for row in sent:
             if row is None:
                 yield None
@@ -322,7 +322,7 @@ def _produce_shard_rows(
         rows = yield from scan.columns.select_rows(scan, (*between, *rest))
     passing = MergeKeyTracker()
     documents = passing.documents(run.rows(SkippedRows()) if rows is None else rows, run.plan)
-    yield from ROW_BUILDERS[form](rest, Pipeline(between).run(documents, context), passing, context)
+    yield from _build_rows(form, rest[0] if rest else None, Pipeline(between).run(documents, context), passing, context)
 
 
 def _split_stage_pointer(stage_count: int, rest: tuple[Stage, ...]) -> str:
@@ -365,7 +365,7 @@ def _count_row_from_plan(run: PipelineHeadRun) -> Iterator[ShardRow | None]:
 def _assign_lowest_sample_keys(
     sample: Rows, document_count: int, context: EvaluationContext
 ) -> Iterator[ShardRow | None]:
-    """Yield a sample with merge keys distributed like the lowest ones that `_build_sampled_rows` would draw for
+    """Yield a sample with merge keys distributed like the lowest ones that `_build_sorted_rows` would draw for
     `document_count` rows.
     """
     log_above = 0.0
@@ -384,63 +384,47 @@ def _strip_documents(rows: Iterator[ShardRow | None]) -> Iterator[ShardRow | Non
         yield None if row is None else [row[0], b"{}"]
 
 
-def _build_document_rows(
-    _: tuple[Stage, ...], documents: DocumentStream, passing: MergeKeyTracker, __: EvaluationContext
+def _build_rows(
+    form: str, turn: Stage | None, documents: DocumentStream, passing: MergeKeyTracker, context: EvaluationContext
 ) -> Iterator[ShardRow | None]:
-    for document in documents:
-        yield None if document is None else [passing.merge_key, encode_result(document)]
+    """Return a shard's rows for the output of the stages before the turn."""
+    if form in ("all", "first"):
+        return (None if document is None else [passing.merge_key, encode_result(document)] for document in documents)
+    if isinstance(turn, SortStage | Sample):
+        return _build_sorted_rows(turn, documents, passing, context)
+    if isinstance(turn, GROUPING_STAGE_TYPES):
+        return (compute_shard_groups if form == "groups" else extract_shard_values)(turn, documents, passing, context)
+    assert isinstance(turn, Count), turn
+    return _build_count_row(documents)
 
 
 def _build_sorted_rows(
-    rest: tuple[Stage, ...], documents: DocumentStream, passing: MergeKeyTracker, context: EvaluationContext
+    stage: SortStage | Sample, documents: DocumentStream, passing: MergeKeyTracker, context: EvaluationContext
 ) -> Iterator[ShardRow | None]:
-    """Yield the documents in sort order. The merge key starts with the sort key."""
-    stage = rest[0]
-    assert isinstance(stage, SortStage), stage
-    sorter, key_of = ExternalSorter(stage.limit, stage.pointer, context), stage.sort.key
+    """Yield the documents in the order of their merge keys, which start with the sort key.
+
+    The merge keys of a sample are random, so the lowest ones of all shards are a sample of all documents.
+    """
+    sort, limit = (stage.sort, stage.limit) if isinstance(stage, SortStage) else (None, stage.size)
+    sorter = ExternalSorter(limit, stage.pointer, context)
     for document in documents:
         if document is None:
             yield None
             continue
-        key = key_of(document)
+        key = context.next_random_bits().to_bytes(8, "big") if sort is None else sort.key(document)
         if sorter.takes(key):
             body = encode_result(document)
-            if sorter.add(key, (passing.merge_key, body), len(body)):
+            if sorter.add(key, (b"" if sort is None else passing.merge_key, body), len(body)):
                 yield from sorter.trim_or_spill()
-    yield from _drain_sorter(sorter)
-
-
-def _build_sampled_rows(
-    rest: tuple[Stage, ...], documents: DocumentStream, _: MergeKeyTracker, context: EvaluationContext
-) -> Iterator[ShardRow | None]:
-    """Yield documents with random merge keys. The lowest ones of all shards are a sample of all documents."""
-    stage = rest[0]
-    assert isinstance(stage, Sample), stage
-    sorter = ExternalSorter(stage.size, stage.pointer, context)
-    for document in documents:
-        if document is None:
-            yield None
-            continue
-        key = context.next_random_bits().to_bytes(8, "big")
-        if sorter.takes(key):
-            body = encode_result(document)
-            if sorter.add(key, (b"", body), len(body)):
-                yield from sorter.trim_or_spill()
-    yield from _drain_sorter(sorter)
-
-
-def _drain_sorter(sorter: ExternalSorter) -> Iterator[ShardRow | None]:
     for entry in sorter.iter_sorted_rows():
         if entry is None:
             yield None
         else:
-            key, (merge_key, body) = entry
-            yield [key + merge_key, body]
+            key, (tie_breaker, body) = entry
+            yield [key + tie_breaker, body]
 
 
-def _build_count_row(
-    _: tuple[Stage, ...], documents: DocumentStream, __: MergeKeyTracker, ___: EvaluationContext
-) -> Iterator[ShardRow | None]:
+def _build_count_row(documents: DocumentStream) -> Iterator[ShardRow | None]:
     count = 0
     for document in documents:
         if document is None:
@@ -448,42 +432,6 @@ def _build_count_row(
         else:
             count += 1
     yield [b"", count]
-
-
-def _build_group_rows(
-    rest: tuple[Stage, ...], documents: DocumentStream, passing: MergeKeyTracker, context: EvaluationContext
-) -> Iterator[ShardRow | None]:
-    stage = rest[0]
-    assert isinstance(stage, GROUPING_STAGE_TYPES), stage
-    return compute_shard_groups(stage, documents, passing, context)
-
-
-def _build_group_value_rows(
-    rest: tuple[Stage, ...], documents: DocumentStream, passing: MergeKeyTracker, context: EvaluationContext
-) -> Iterator[ShardRow | None]:
-    stage = rest[0]
-    assert isinstance(stage, GROUPING_STAGE_TYPES), stage
-    return extract_shard_values(stage, documents, passing, context)
-
-
-ROW_BUILDERS: Final[
-    Mapping[
-        str,
-        Callable[[tuple[Stage, ...], DocumentStream, MergeKeyTracker, EvaluationContext], Iterator[ShardRow | None]],
-    ]
-] = {
-    "all": _build_document_rows,
-    "first": _build_document_rows,
-    "sorted": _build_sorted_rows,
-    "sample": _build_sampled_rows,
-    "count": _build_count_row,
-    "groups": _build_group_rows,
-    "values": _build_group_value_rows,
-}
-"""For each form, the function that builds a shard's rows from the output of the stages before the turn."""
-
-DOCUMENT_ROW_FORMS: Final = frozenset({"all", "first", "sorted", "sample", "nothing"})
-"""The forms whose rows have documents."""
 
 
 # The merge ----------------------------------------------------------------------------------------
