@@ -18,7 +18,7 @@ from raftdoc.errors import InvalidQuery
 from raftdoc.limits import INTEGER_MAX, KIB, MIB
 from raftdoc.query.context import EvaluationContext
 from raftdoc.query.expressions.scope import SpecParseState
-from raftdoc.query.filters.ast import FilterNode, VectorSearchMatch, find_vector_search_node
+from raftdoc.query.filters.ast import FilterNode, find_vector_search_node
 from raftdoc.query.filters.filter import parse_filter
 from raftdoc.query.filters.ranked import SEARCH_STAGE, RankedSearch
 from raftdoc.query.filters.text import TEXT_METADATA
@@ -127,25 +127,11 @@ class _ShardedFinder:
     ) -> DocumentStream:
         if needs_search_inputs(pipeline):
             return run_with_search_inputs(pipeline, self, context)
-        if (search := get_leading_search(pipeline)) is not None:
-            found = self._run_ranked_search(search, split_pipeline_head(pipeline.stages))
-            return pipeline.split_first_stage()[1].run(self._count_joined_documents(found, context), context)
-        first = next(iter(pipeline.stages), None)
-        if isinstance(first, Match) and (nearest := find_vector_search_node(first.filter.root)) is not None:
-            return pipeline.split_first_stage()[1].run(
-                self._count_joined_documents(self._run_vector_search(nearest, first, context), context), context
-            )
-        if isinstance(first, Match) and first.filter.text is not None:
-            found = self._count_joined_documents(self._run_text_search(first, equality, context), context)
-            return pipeline.split_first_stage()[1].run(
-                found if equality is None else filter_by_values(found, *equality), context
-            )
         head = split_pipeline_head(pipeline.stages)
-        if isinstance(first, Match) and first.filter.near_node is not None:
-            found = self._count_joined_documents(self._run_geo_near(first, head, equality, context), context)
-            return pipeline.split_first_stage()[1].run(
-                found if equality is None else filter_by_values(found, *equality), context
-            )
+        if (found := self._try_run_search(pipeline, head, equality, context)) is not None:
+            found = self._count_joined_documents(found, context)
+            found = found if equality is None else filter_by_values(found, *equality)
+            return pipeline.split_first_stage()[1].run(found, context)
         specs = [each.spec for each in pipeline.stages[: head.filter_count] if isinstance(each, Match)]
         stages, is_whole = _build_match_stage(
             [*_equality_filters(equality), *[bind_filter_variables(spec, context) for spec in specs]]
@@ -167,47 +153,45 @@ class _ShardedFinder:
         may_be_cached = self._whole is not None or self._request_count + 1 == REQUESTS_BEFORE_FULL_READ
         return sort_by_id(documents, context) if is_by_id and may_be_cached else documents
 
+    def _try_run_search(
+        self, pipeline: RunnablePipeline, head: PipelineHead, equality: JoinEquality | None, context: EvaluationContext
+    ) -> DocumentStream | None:
+        """Return the output of the first stage if it is a search, which only the shards can run. Otherwise None."""
+        if (search := get_leading_search(pipeline)) is not None:
+            return self._run_ranked_search(search, head)
+        first = next(iter(pipeline.stages), None)
+        if not isinstance(first, Match):
+            return None
+        if (nearest := find_vector_search_node(first.filter.root)) is not None:
+            # A shard sends the input of the sort, so its documents still have their scores.
+            spec = {**nearest.search.spec, "filter": bind_filter_variables(first.spec, context)}
+            return self._fetch_documents([{"$vectorSearch": spec}])
+        if first.filter.text is not None:
+            return self._run_text_search(first, equality, context)
+        return None if first.filter.near_node is None else self._run_geo_near(first, head, equality, context)
+
     def _run_ranked_search(self, search: RankedSearch, head: PipelineHead) -> DocumentStream:
         """Yield the output of the `$match` that a `$search` or a `$searchMeta` expands to, or as much as is needed."""
         stages: list[JsonValue] = [{search.stage: search.spec}]
         if search.stage == SEARCH_STAGE and head.filter_count == 1 and (limit := _rows_needed(head)) is not None:
             stages.append({"$limit": min(head.skip + limit, INTEGER_MAX)})
         # A shard sends the input of the second stage: documents with their metadata, or partial counts.
-        for row in merge_shard_rows(map(unpack_rows, (yield from self._query_shards(stages)))):
-            yield None if row is None else orjson.loads(row[1])
+        yield from self._fetch_documents(stages)
 
     def _run_text_search(
         self, match: Match, equality: JoinEquality | None, context: EvaluationContext
     ) -> DocumentStream:
         """Yield the documents of a `$match` with `$text`. Only the shards can evaluate it."""
         assert match.filter.text is not None, match.pointer
-        specs = [
-            spec
-            for spec in _equality_filters(equality)
-            if spec is not None and is_within_size_limits(spec, SHORT_QUERY_LIMITS)
-        ]
+        specs = _select_sendable(_equality_filters(equality))
         wrapped: JsonValue = {"document": "$$ROOT", "values": {name: {"$meta": name} for name in sorted(TEXT_METADATA)}}
-        answers = yield from self._query_shards(
-            [{"$match": {"$and": [*specs, bind_filter_variables(match.spec, context)]}}, {"$replaceWith": wrapped}]
-        )
-        for row in merge_shard_rows(map(unpack_rows, answers)):
-            if row is None:
+        query: JsonValue = {"$and": [*specs, bind_filter_variables(match.spec, context)]}
+        for found in self._fetch_documents([{"$match": query}, {"$replaceWith": wrapped}]):
+            if found is None:
                 yield None
                 continue
-            document, values = orjson.loads(row[1]).values()
+            document, values = found.values()
             yield with_metadata(document, values) if match.filter.text.is_scored else document
-
-    def _run_vector_search(
-        self, nearest: VectorSearchMatch, match: Match, context: EvaluationContext
-    ) -> DocumentStream:
-        """Yield each shard's results for a `$vectorSearch`. A shard sends the input of the sort, so the scores are
-        included.
-        """
-        stages: list[JsonValue] = [
-            {"$vectorSearch": {**nearest.search.spec, "filter": bind_filter_variables(match.spec, context)}}
-        ]
-        for row in merge_shard_rows(map(unpack_rows, (yield from self._query_shards(stages)))):
-            yield None if row is None else orjson.loads(row[1])
 
     def _run_geo_near(
         self, match: Match, head: PipelineHead, equality: JoinEquality | None, context: EvaluationContext
@@ -215,14 +199,13 @@ class _ShardedFinder:
         """Yield the documents of a `$geoNear` with their metadata: at least those that the head needs."""
         assert match.filter.near_node is not None, match.pointer
         specs = _equality_filters(equality)
-        taken = [spec for spec in specs if spec is not None and is_within_size_limits(spec, SHORT_QUERY_LIMITS)]
+        taken = _select_sendable(specs)
         query: JsonValue = {"$and": [*taken, bind_filter_variables(match.spec, context)]}
         stages: list[JsonValue] = [{"$geoNear": to_geo_near_spec(match.filter.near_node, query, context)}]
         if head.limit is not None and head.sort == SORT_BY_DISTANCE and head.filter_count == 1 and taken == specs:
             stages.append({"$limit": min(head.skip + head.limit, INTEGER_MAX)})
         # A shard sends the input of the sort by distance, so its documents still have their metadata.
-        for row in merge_shard_rows(map(unpack_rows, (yield from self._query_shards(stages)))):
-            yield None if row is None else orjson.loads(row[1])
+        yield from self._fetch_documents(stages)
 
     def find_equal(
         self,
@@ -260,6 +243,10 @@ class _ShardedFinder:
     def _estimate_document_count(self, byte_count: int) -> int:
         """Estimate how many documents fit in `byte_count` bytes. The result is at least 1."""
         return 1 + byte_count * self._sent_count // self._sent_bytes
+
+    def _fetch_documents(self, stages: list[JsonValue]) -> DocumentStream:
+        for row in merge_shard_rows(map(unpack_rows, (yield from self._query_shards(stages)))):
+            yield None if row is None else orjson.loads(row[1])
 
     def _query_shards(self, stages: list[JsonValue]) -> Generator[None, None, Sequence[ShardResponse]]:
         asked = encode_result(stages)
@@ -306,6 +293,10 @@ def _equality_filters(equality: JoinEquality | None) -> list[JsonValue]:
     # A computed value may look like a regex, which has a different meaning in a filter.
     is_plain = not any(isinstance(value, dict) and PATTERN_TAG in value for value in values)
     return [{".".join(path): {"$in": values}} if is_plain else None]
+
+
+def _select_sendable(specs: list[JsonValue]) -> list[JsonValue]:
+    return [spec for spec in specs if spec is not None and is_within_size_limits(spec, SHORT_QUERY_LIMITS)]
 
 
 def _build_match_stage(specs: list[JsonValue]) -> tuple[list[JsonValue], bool]:
