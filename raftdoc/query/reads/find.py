@@ -57,6 +57,11 @@ class FindQuery(Selection):
     is_last_page: bool = False
     """Whether the caller reads nothing after `limit` rows, so that a full page needs no position."""
 
+    @property
+    def effective_skip(self) -> int:
+        """The number of rows to skip. Only the first page skips any."""
+        return self.skip if self.after is None else 0
+
 
 class FoundPage(NamedTuple):
     documents: list[bytes]
@@ -103,7 +108,7 @@ def build_plan_requirements(
     if query.projection is not None:
         paths = query.projection.included_paths()
     sort = query.sort if query.sort is not None and query.sort.fields else None
-    skip = query.skip if query.after is None else 0
+    skip = query.effective_skip
     return PlanRequirements(query.filter, sort, query.limit + skip, paths, query.hint, skip=skip, context=context)
 
 
@@ -157,7 +162,7 @@ def execute_find(
     """
     counters = QueryCounters(documents_max=query.documents_max, budget=context.budget)
     end = _tail_position(query, reader) if query.is_tailing else None
-    skip = RowSkipper(query.skip if query.after is None else 0)
+    skip = RowSkipper(query.effective_skip)
     run, rows = ordered_rows(
         plans or choose_find_plans(query, reader, None, context), query, reader, context, counters, skip
     )
@@ -316,7 +321,10 @@ def ordered_rows(
     if plans.chosen.sort == "memory":
         run = PlanExecution(plans, query, reader, context, counters)
         scan = columnar_scan_for(plans, query, reader, context, counters) if query.after is None else None
-        rows = sort_top_rows(scan, run, query, reader, context)
+        assert query.sort is not None, plans.chosen
+        rows = sort_top_rows(
+            scan, run, query.sort, reader, context, limit=query.limit, skip=query.effective_skip, after=query.after
+        )
         return run, skip.skip_rows(rows) if skip is not None and skip.left else rows
     run = PlanExecution(
         plans, query, reader, context, counters, row_count=query.limit + (0 if skip is None else skip.left)

@@ -130,16 +130,6 @@ def _parse_count_only_stage(stage: Stage | None) -> tuple[Document, list[str]] |
     return ({"_id": stage.spec["_id"]}, names) if are_counts and is_plain else None
 
 
-@dataclass(frozen=True, slots=True)
-class _SortRequest:
-    """See `sorted_rows.SortableQuery`."""
-
-    sort: Sort | None
-    limit: int
-    skip: int = 0
-    after: None = None
-
-
 class PipelineHeadRun:
     """One run of a head over one collection."""
 
@@ -258,11 +248,10 @@ class PipelineHeadRun:
         if self.plans.chosen.sort != "memory":
             self._run = PlanExecution(self.plans, self._query, *reading, row_count=self.wanted.row_count)
             return self._run.rows(None, skip)
-        run, page = (
-            PlanExecution(self.plans, self._query, *reading),
-            _SortRequest(self._head.sort, self.wanted.row_count or INTEGER_MAX),
-        )
-        return skip.skip_rows(sort_top_rows(self.choose_column_scan(), run, page, self._reader, self._context))
+        run, sort = PlanExecution(self.plans, self._query, *reading), self._head.sort
+        assert sort is not None, run.plan
+        scan, limit = self.choose_column_scan(), self.wanted.row_count or INTEGER_MAX
+        return skip.skip_rows(sort_top_rows(scan, run, sort, self._reader, self._context, limit=limit))
 
     def _emit_count_row(self, constant: Document, names: list[str]) -> Rows:
         count = yield from self.count()

@@ -47,9 +47,7 @@ def _sort_once_for_all_pages(
     plans: PlanChoice, query: FindQuery, paging: Paging, reader: DocumentReader, context: EvaluationContext
 ) -> ReadSteps[FindResult]:
     counters = QueryCounters(documents_max=query.documents_max, budget=context.budget)
-    run, rows = ordered_rows(
-        plans, query, reader, context, counters, RowSkipper(query.skip if query.after is None else 0)
-    )
+    run, rows = ordered_rows(plans, query, reader, context, counters, RowSkipper(query.effective_skip))
     pager, left = Pager(paging, context.budget), query.limit
     for row in rows:
         if row is None:

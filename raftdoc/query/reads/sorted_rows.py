@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 from itertools import takewhile
-from typing import Final, Protocol
+from typing import Final
 
 from raftdoc.document.members import decode_fields
 from raftdoc.limits import KIB, LIST_LIMIT_MAX, SCAN_SLICE_BYTES, SORT_BYTES_MAX
@@ -25,59 +25,38 @@ BATCH_BYTES: Final = 32 * KIB
 """The size of a batch of rows whose sort keys are computed together."""
 
 
-class SortableQuery(Protocol):
-    """The attributes of a find that the sort needs."""
-
-    @property
-    def sort(self) -> Sort | None: ...
-
-    @property
-    def limit(self) -> int: ...
-
-    @property
-    def skip(self) -> int: ...
-
-    @property
-    def after(self) -> CursorPosition | None: ...
-
-
 def sort_top_rows(
     scan: ColumnarScan | None,
     run: PlanExecution,
-    query: SortableQuery,
+    sort: Sort,
     reader: DocumentReader,
     context: EvaluationContext,
+    *,
+    limit: int,
+    skip: int = 0,
+    after: CursorPosition | None = None,
 ) -> Rows:
-    """Yield the `sort_rows` of a run. If there is a columnar scan, it first narrows down the candidates."""
-    assert query.sort is not None
-    chosen = None if scan is None else (yield from scan.find_top_candidates(query.sort, query.skip + query.limit + 1))
-    rows, presorted = (run.rows(None), run.plan.presorted) if chosen is None else (chosen, None)
-    yield from sort_rows(rows, query, reader, context, presorted)
-
-
-def sort_rows(
-    rows: Rows, query: SortableQuery, reader: DocumentReader, context: EvaluationContext, presorted: Sort | None = None
-) -> Rows:
-    """Yield the rows in the requested order, beginning after the cursor's position. See `Plan.presorted`."""
-    assert query.sort is not None
-    after = None if query.after is None else query.after.first + query.after.id_key
+    """Yield the first rows of a run in sort order, after a position. A columnar scan narrows down the candidates."""
     # One more row than the page holds shows whether there is another page.
-    row_count = query.limit + 1 + (query.skip if after is None else 0)
+    row_count = skip + limit + 1
+    chosen = None if scan is None else (yield from scan.find_top_candidates(sort, row_count))
+    rows, presorted = (run.rows(None), run.plan.presorted) if chosen is None else (chosen, None)
+    last_key = None if after is None else after.first + after.id_key
     sorter = ExternalSorter(row_count if row_count < reader.document_count else None, "/sort", context)
     # A document larger than its share of the memory is fetched again later: a page of large documents ends long before
     # its limit anyway.
-    is_long = query.limit > LIST_LIMIT_MAX and context.budget.spill is not None
+    is_long = limit > LIST_LIMIT_MAX and context.budget.spill is not None
     body_bytes_max = RETAINED_BODY_BYTES_MAX if is_long else SORT_BYTES_MAX // 4 // row_count
     takes, add = sorter.takes, sorter.add
     if presorted is not None:
         rows = takewhile(lambda row: row is None or takes(presorted.key(row.decode_document())), rows)
-    for batch in _iter_keyed_batches(rows, query.sort):
+    for batch in _iter_keyed_batches(rows, sort):
         if batch is None:
             yield None
             continue
         for sort_key, (position, body, document) in batch:
             key = sort_key + position.id_key
-            if takes(key) and (after is None or key > after):
+            if takes(key) and (last_key is None or key > last_key):
                 # A row has no body if it was built from an index entry, or if it has metadata.
                 kept = encode_result(document) if body is None else body if len(body) <= body_bytes_max else b""
                 if add(key, (len(sort_key), kept), len(kept)):

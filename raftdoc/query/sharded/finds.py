@@ -60,19 +60,15 @@ def build_sharded_find(
 
 def build_sharded_page(query: FindQuery, targets: list[int], paging: Paging | None = None) -> ShardedQuery[FindResult]:
     """Return the sharded query for one page, sent to `targets`, which must hold all matching documents."""
-    passed = estimate_min_per_shard(_effective_skip(query), len(targets))
-    limit = estimate_max_per_shard(_effective_skip(query) + query.limit, len(targets)) - passed
+    passed = estimate_min_per_shard(query.effective_skip, len(targets))
+    limit = estimate_max_per_shard(query.effective_skip + query.limit, len(targets)) - passed
     terms = _build_shard_params(
-        query, passed, limit, estimate_max_per_shard(_effective_skip(query), len(targets)), len(targets)
+        query, passed, limit, estimate_max_per_shard(query.effective_skip, len(targets)), len(targets)
     )
     if paging is not None and (paging.row_count > query.limit or query.after is not None):
-        terms = *terms, paging.row_count + _effective_skip(query)
+        terms = *terms, paging.row_count + query.effective_skip
     report = {"parts_send": "documents", "order": "ids" if query.sort is None else "sort"}
     return ShardedQuery(dict.fromkeys(targets, terms), partial(_merge_shard_results, query, paging), report=report)
-
-
-def _effective_skip(query: FindQuery) -> int:
-    return query.skip if query.after is None else 0
 
 
 def _build_shard_params(query: FindQuery, passed: int, limit: int, skipped: int, shard_count: int = 1) -> ShardParams:
@@ -199,7 +195,7 @@ def _merge_shard_results(
     if is_long:
         assert paging is not None
         query = replace(query, limit=paging.row_count, bytes_max=NO_LIMIT)
-    to_skip = _effective_skip(query) - sum(each.passed for each in sent.values())
+    to_skip = query.effective_skip - sum(each.passed for each in sent.values())
     lacking = {
         shard: each.passed for shard, each in sent.items() if is_long and not each.is_long and not answers[shard].is_end
     }
@@ -246,6 +242,6 @@ def _merge_shard_results(
 
 def _build_full_page_params(query: FindQuery, passed: int, *, is_long: bool) -> ShardParams:
     """Return the parameters for a shard that may hold all of the wanted documents."""
-    wanted = _effective_skip(query) + query.limit
-    terms = _build_shard_params(query, passed, wanted - passed, _effective_skip(query))
+    wanted = query.effective_skip + query.limit
+    terms = _build_shard_params(query, passed, wanted - passed, query.effective_skip)
     return (*terms, wanted, True) if is_long else terms
