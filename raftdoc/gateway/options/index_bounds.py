@@ -15,7 +15,6 @@ from raftdoc.gateway.protocol.failures import CommandRefused
 from raftdoc.query.filters.filter import parse_filter
 from raftdoc.query.indexes.definition import IndexDefinition, IndexFields
 from raftdoc.query.indexes.geo import PLANE_KIND, geo_field_positions, plane_bounds
-from raftdoc.query.plans.bounds import conjunction_of
 from raftdoc.query.plans.implication import ImplicationChecker
 from raftdoc.query.values.collation import Collation, contains_string, with_collation
 
@@ -36,7 +35,7 @@ def build_membership_condition(index: IndexDefinition, filter_: JsonValue) -> Js
     # yet.
     with suppress(InvalidQuery):
         root = parse_filter(filter_ or {}).root
-        if ImplicationChecker(root, conjunction_of(root)).implies_index_membership(index):
+        if ImplicationChecker(root).implies_index_membership(index):
             return None
     present: list[JsonValue] = [{path: {"$exists": True}} for path, _ in index.fields]
     return index.partial or (present[0] if len(present) == 1 else {"$or": present})

@@ -9,8 +9,8 @@ Planning, from a filter to a `plan`:
 - `cache`                                             the chosen plans by the shape of their queries
 
 Execution, from ranges to rows:
-- `entries`, `deduplicate_multikey_entries`, `key_fields`            entries in chunks, one for each document
-- `index_order`, `sort_entries_by_id`                         entries in the order that the plan promises
+- `entries`, `first_entries`, `key_fields`            entries in chunks, one for each document
+- `index_order`, `sorted_ids`                         entries in the order that the plan promises
 - `execute`, `fetch`, `race`, `counters`              fetching and testing documents
 - `long_scans`                                        filters batches of documents in a long scan
 - `insertion_order`                                   reads in insertion order

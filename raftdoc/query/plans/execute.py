@@ -1,6 +1,6 @@
 """Runs a plan. Yields the rows that match the filter, and None wherever the caller may yield to the event loop.
 
-Entries are chosen, put in order and skipped first (`skip_entries`, `index_order`). Only then are documents fetched.
+Entries are chosen, put in order and skipped first (`entries`, `index_order`). Only then are documents fetched.
 """
 
 from __future__ import annotations

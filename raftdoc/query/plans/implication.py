@@ -20,14 +20,15 @@ COMPARISONS_MAX: Final = 50_000
 class ImplicationChecker:
     """Tests what a filter implies. One instance serves all indexes while a query is planned."""
 
-    def __init__(self, root: FilterNode, conjunction: Conjunction) -> None:
+    def __init__(self, root: FilterNode, conjunction: Conjunction | None = None) -> None:
+        """`conjunction` defaults to the conditions of `root`."""
         self._parts: dict[Any, list[FilterNode]] = defaultdict(list)
         """The conjuncts by path. Those without a path are under the key None."""
         self._conditions: dict[Path, list[PathCondition]] = defaultdict(list)
         self._left = COMPARISONS_MAX
         for part in root.children if isinstance(root, And) else (root,):
             self._parts[_path_of(part)].append(part)
-        for condition in conjunction.conditions:
+        for condition in (conjunction or conjunction_of(root)).conditions:
             self._conditions[condition.path].append(condition)
 
     def implies_index_membership(self, index: IndexDefinition) -> bool:

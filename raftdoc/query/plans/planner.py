@@ -1,5 +1,4 @@
-"""Chooses how a query reads. `access` and `iter_union_plans` make the plans, `costs` prices them, and the cheapest
-wins.
+"""Chooses how a query reads. `access` and `unions` make the plans, `costs` prices them, and the cheapest wins.
 
 Estimating a large range takes as long as running a small query. So the choice is made in up to three steps:
 1. A plan that reads nothing but the result is chosen without estimates.
@@ -85,7 +84,7 @@ def _generate_plans(requirements: PlanRequirements, conjuncts: Conjuncts, reader
         is_of_kind = any(each.name == requirements.hint and not each.kind.keys_are_values for each in reader.indexes)
         raise InvalidQuery(
             f"there is no ready index {format_for_message(requirements.hint)} that can answer this query",
-            pointer=requirements.hint_pointer,
+            pointer="/hint",
             mongo_code=NO_PLAN if is_of_kind else 2,
         )
     return plans

@@ -20,7 +20,7 @@ class PlanRequirements(NamedTuple):
     paths: tuple[Path, ...] | None = None
     """The paths needed from each row, apart from those in the filter. None if the whole document is needed."""
     hint: str | None = None
-    hint_pointer: str = "/hint"
+
     is_ordered: bool = True
     """Whether the order matters. Without a sort, it is that of the ids."""
     uses_branches: bool = True

@@ -39,6 +39,7 @@ from raftdoc.query.reads.count import execute_count
 from raftdoc.query.reads.distinct import execute_distinct
 from raftdoc.query.reads.find import (
     FindQuery,
+    FoundPage,
     build_plan_requirements,
     check_cursor_epoch,
     choose_find_plans,
@@ -84,6 +85,10 @@ class FindResult(NamedTuple):
     rest: RemainingRows | PageBookmark | None = None
     """The rest of the result, if it is already computed: see `paging`. Only set for a request with a `Paging`."""
 
+    @classmethod
+    def from_page(cls, page: FoundPage) -> FindResult:
+        return cls(page.documents, page.after, ReadStats.from_counters(page.plan, page.counters))
+
 
 class ValuesResult(NamedTuple):
     """The response fields of count, distinct and explain."""
@@ -97,10 +102,7 @@ def make_find_work(query: FindQuery) -> ReadWork[FindResult]:
 
     def work(reader: DocumentReader, context: EvaluationContext) -> ReadSteps[FindResult]:
         for page in execute_find(apply_row_filter(query, reader), reader, context):
-            if page is None:
-                yield None
-            else:
-                yield FindResult(page.documents, page.after, ReadStats.from_counters(page.plan, page.counters))
+            yield None if page is None else FindResult.from_page(page)
 
     return work
 
@@ -152,7 +154,7 @@ def make_count_work(query: Selection) -> ReadWork[ValuesResult]:
 
 
 def make_distinct_work(query: DistinctQuery) -> ReadWork[ValuesResult]:
-    """Return the work of a `execute_distinct` request."""
+    """Return the work of a `distinct` request."""
 
     def work(reader: DocumentReader, context: EvaluationContext) -> ReadSteps[ValuesResult]:
         for step in execute_distinct(

@@ -1,4 +1,4 @@
-"""The `execute_distinct` request: the distinct values at a path.
+"""The `distinct` request: the distinct values at a path.
 
 If an index contains the path, the scan skips from one value to the next. Among equal values such as 1 and 1.0, the
 shortest representation is returned, so the remaining entries of a value are skipped only once its shortest form is

@@ -12,7 +12,6 @@ from raftdoc.query.filters.ast import And, Compare, FilterNode, GeoNear, In, InR
 from raftdoc.query.filters.fields import iter_conjuncts
 from raftdoc.query.indexes.definition import IndexDefinition
 from raftdoc.query.indexes.geo import PLANE_KIND, SPHERE_KIND, geo_field_positions, hash_value, plane_bounds
-from raftdoc.query.plans.bounds import conjunction_of
 from raftdoc.query.plans.costs import LARGE_RANGE_KEYS, estimate_key_count
 from raftdoc.query.plans.implication import ImplicationChecker
 from raftdoc.query.plans.orders import ID_PATH
@@ -82,7 +81,7 @@ def _plan_near_read(
     if index is None:
         if wanted.hint is not None:
             detail = "the hint of a query by distance must name the index of its shapes"
-            raise invalid_query_error(detail, wanted.hint_pointer, BAD_VALUE if wanted.hint == "_id_" else NO_PLAN)
+            raise invalid_query_error(detail, "/hint", BAD_VALUE if wanted.hint == "_id_" else NO_PLAN)
         # Client programs match on the start of this message.
         detail = f'unable to find index for $geoNear query: create one with {{"{".".join(path)}": "{kinds[0].word}"}}'
         raise invalid_query_error(detail, "/filter", NO_PLAN)
@@ -116,10 +115,7 @@ def _default_geo_near_path(indexes: Sequence[IndexDefinition]) -> Path:
 
 
 def _index_has_all_matches(index: IndexDefinition, nodes: list[FilterNode]) -> bool:
-    root = And(tuple(nodes))
-    return index.partial_root is None or ImplicationChecker(root, conjunction_of(root)).implies_filter(
-        index.partial_root
-    )
+    return index.partial_root is None or ImplicationChecker(And(tuple(nodes))).implies_filter(index.partial_root)
 
 
 def _has_better_plan(wanted: PlanRequirements, reader: DocumentReader) -> bool:

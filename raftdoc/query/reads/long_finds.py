@@ -34,11 +34,7 @@ def make_long_find_work(query: FindQuery, paging: Paging) -> ReadWork[FindResult
             )
             return
         for page in execute_find(selected, reader, context, plans):
-            yield (
-                None
-                if page is None
-                else FindResult(page.documents, page.after, ReadStats.from_counters(page.plan, page.counters))
-            )
+            yield None if page is None else FindResult.from_page(page)
 
     return work
 

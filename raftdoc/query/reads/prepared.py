@@ -109,15 +109,13 @@ def prepare_read(value: Sequence[Any]) -> PreparedRead[Any]:
     parse, make = READ_KINDS[kind]
     query = parse(body).query
     if page is not None:
-        after, limit, bytes_max = page
-        position = None if after is None else decode_position(after)
+        page = PageOverride(*page)
+        position = None if page.after is None else decode_position(page.after)
         if isinstance(query, ViolationsQuery):
-            query = ViolationsQuery(limit, position)
-            return PreparedRead(make(query), ReadSpec(kind, body, PageOverride(*page)), query)
-        query = replace(query, after=position, limit=limit, bytes_max=bytes_max)
-    return PreparedRead(
-        make(query), ReadSpec(kind, body, None if page is None else PageOverride(*page), pending), query
-    )
+            query, pending = ViolationsQuery(page.limit, position), None
+        else:
+            query = replace(query, after=position, limit=page.limit, bytes_max=page.bytes_max)
+    return PreparedRead(make(query), ReadSpec(kind, body, page, pending), query)
 
 
 ReadRequestParser = Callable[[dict[str, Any]], ReadRequest[Any]]

@@ -156,7 +156,7 @@ def plan_ranked_search(
         InvalidQuery: there is no such index, or the request has a hint.
     """
     if wanted.hint is not None:
-        raise invalid_query_error(f"a pipeline with {search.stage} cannot have a hint", wanted.hint_pointer, BAD_VALUE)
+        raise invalid_query_error(f"a pipeline with {search.stage} cannot have a hint", "/hint", BAD_VALUE)
     indexes = {index.name: index for index in reader.indexes if index.kind is RANKED_KIND}
     name = search.index_name or (next(iter(indexes)) if len(indexes) == 1 else DEFAULT_SEARCH_INDEX_NAME)
     if name not in indexes:

@@ -25,7 +25,6 @@ from raftdoc.query.filters.text import TEXT_METADATA, TextSearch
 from raftdoc.query.indexes.definition import IndexDefinition
 from raftdoc.query.indexes.text import TEXT_KIND, prefix_paths
 from raftdoc.query.metadata import METADATA_FIELD, with_metadata
-from raftdoc.query.plans.bounds import conjunction_of
 from raftdoc.query.plans.counters import QueryCounters
 from raftdoc.query.plans.entries import EntryChunks
 from raftdoc.query.plans.execute import MatchedRow, Rows, run_plan
@@ -206,17 +205,12 @@ def plan_text_search(wanted: PlanRequirements, reader: DocumentReader) -> tuple[
     filter, sort = wanted.filter, wanted.sort
     assert filter.text is not None, filter.root
     if wanted.hint is not None:
-        raise invalid_query_error(
-            "a query with $text cannot have a hint: it reads the text index", wanted.hint_pointer, BAD_VALUE
-        )
+        raise invalid_query_error("a query with $text cannot have a hint: it reads the text index", "/hint", BAD_VALUE)
     if sort is not None and sort.is_natural:
         raise invalid_query_error("a query with $text cannot be sorted by $natural", "/sort", BAD_VALUE)
     index = _require_text_index(reader)
     others, beside = _split_around_text_node(filter.root)
-    root = And(tuple(beside))
-    if index.partial_root is not None and not ImplicationChecker(root, conjunction_of(root)).implies_filter(
-        index.partial_root
-    ):
+    if index.partial_root is not None and not ImplicationChecker(And(tuple(beside))).implies_filter(index.partial_root):
         raise _build_no_plan_error(f"the text index {index.name} is partial: the filter must have its condition too")
     prefix = tuple([_require_equality_value(path, beside, index) for path in prefix_paths(index)])
     branches = tuple([_plan_or_branch(branch, wanted, reader) for branch in others])

@@ -207,7 +207,7 @@ def plan_vector_search(wanted: PlanRequirements, reader: DocumentReader) -> tupl
     """
     search, others = _split_search_and_conditions(wanted.filter.root)
     if wanted.hint is not None:
-        raise invalid_query_error("a pipeline with $vectorSearch cannot have a hint", wanted.hint_pointer, BAD_VALUE)
+        raise invalid_query_error("a pipeline with $vectorSearch cannot have a hint", "/hint", BAD_VALUE)
     index, field = _find_vector_index(search, reader)
     if len(search.vector) != field.dimensions:
         detail = f"queryVector must have {field.dimensions} elements, as the index says, not {len(search.vector)}"

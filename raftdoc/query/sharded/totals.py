@@ -1,4 +1,4 @@
-"""Sharded `execute_count` and `distinct`."""
+"""Sharded `count` and `distinct`."""
 
 from __future__ import annotations
 

@@ -83,7 +83,7 @@ class _WindowOperatorCall(NamedTuple):
 
 
 def parse_output(spec: Value, pointer: str, sort: Sort, setting: StageParseContext) -> WindowOutput:
-    """Parse one field of `build_output`.
+    """Parse one field of `output`.
 
     Raises:
         InvalidQuery: it is not one window operator with an optional window, or needs another `sortBy`.
