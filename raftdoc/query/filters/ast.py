@@ -268,20 +268,9 @@ LeafNode: TypeAlias = (
     Compare | In | CollatedComparison | Exists | TypeIs | Regex | ElemMatch | ArraySize | Mod | BitTest | InRegion
 )
 """A test of the values at one path."""
-FilterNode: TypeAlias = (
-    LeafNode
-    | Always
-    | And
-    | Or
-    | Nor
-    | Not
-    | All
-    | ExprMatch
-    | SchemaMatch
-    | TextCondition
-    | VectorSearchMatch
-    | GeoNear
-)
+DocumentNode: TypeAlias = ExprMatch | SchemaMatch | TextCondition | VectorSearchMatch | GeoNear
+"""A test that takes the whole document."""
+FilterNode: TypeAlias = LeafNode | DocumentNode | Always | And | Or | Nor | Not | All
 
 
 def find_text_node(node: FilterNode) -> TextCondition | None:

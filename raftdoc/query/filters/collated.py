@@ -14,19 +14,16 @@ from raftdoc.query.filters.ast import (
     And,
     CollatedComparison,
     Compare,
+    DocumentNode,
     ElemMatch,
     ExprMatch,
     FilterNode,
-    GeoNear,
     In,
     InRegion,
     Nor,
     Not,
     Or,
     Regex,
-    SchemaMatch,
-    TextCondition,
-    VectorSearchMatch,
 )
 from raftdoc.query.values.collation import Collation, contains_string
 
@@ -65,13 +62,7 @@ def translate_for_collated_index(root: FilterNode, collation: Collation) -> Filt
             return node.folded if node.collation == collation and node.path[:1] != ("_id",) else None
         if isinstance(node, Compare | In):
             return None if contains_string(node.value if isinstance(node, Compare) else node.values) else node
-        return (
-            None
-            if isinstance(
-                node, Regex | ExprMatch | SchemaMatch | TextCondition | VectorSearchMatch | InRegion | GeoNear
-            )
-            else node
-        )
+        return None if isinstance(node, DocumentNode | Regex | InRegion) else node
 
     return _map_leaves(root, translate_leaf)
 

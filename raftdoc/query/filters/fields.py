@@ -5,19 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from raftdoc.query.expressions.fields_read import find_fields_read, is_infallible
-from raftdoc.query.filters.ast import (
-    Always,
-    And,
-    ExprMatch,
-    FilterNode,
-    GeoNear,
-    Nor,
-    Not,
-    Or,
-    SchemaMatch,
-    TextCondition,
-    VectorSearchMatch,
-)
+from raftdoc.query.filters.ast import Always, And, DocumentNode, ExprMatch, FilterNode, Nor, Not, Or
 
 
 def iter_conjuncts(node: FilterNode) -> Iterator[FilterNode]:
@@ -50,7 +38,7 @@ def fields_of_filter(root: FilterNode) -> frozenset[str] | None:
             left += node.children
         elif isinstance(node, Not):
             left.append(node.child)
-        elif isinstance(node, ExprMatch | SchemaMatch | TextCondition | VectorSearchMatch | GeoNear):
+        elif isinstance(node, DocumentNode):
             read = find_fields_read(node.spec) if isinstance(node, ExprMatch) else None
             if read is None:
                 return None

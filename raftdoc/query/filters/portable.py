@@ -22,11 +22,10 @@ from raftdoc.query.filters.ast import (
     BitTest,
     CollatedComparison,
     Compare,
+    DocumentNode,
     ElemMatch,
     Exists,
-    ExprMatch,
     FilterNode,
-    GeoNear,
     In,
     InRegion,
     Mod,
@@ -34,10 +33,7 @@ from raftdoc.query.filters.ast import (
     Not,
     Or,
     Regex,
-    SchemaMatch,
-    TextCondition,
     TypeIs,
-    VectorSearchMatch,
 )
 from raftdoc.query.filters.equalities import implied_equalities
 from raftdoc.query.filters.filter import parse_filter
@@ -54,10 +50,7 @@ being measured.
 
 def is_portable(node: FilterNode) -> bool:
     """Return whether a filter consists of comparisons and logic only."""
-    if isinstance(
-        node,
-        Regex | ExprMatch | SchemaMatch | CollatedComparison | TextCondition | VectorSearchMatch | InRegion | GeoNear,
-    ):
+    if isinstance(node, DocumentNode | Regex | CollatedComparison | InRegion):
         return False
     if isinstance(node, BitTest):
         # At apply time, these positions map to the sign bit, even for binary values.

@@ -17,28 +17,16 @@ from raftdoc.query.context import EvaluationContext
 from raftdoc.query.filters.allowance import MatchBudget
 from raftdoc.query.filters.ast import (
     All,
-    Always,
     And,
     ArraySize,
-    BitTest,
     CollatedComparison,
     Compare,
     ElemMatch,
-    Exists,
-    ExprMatch,
     FilterNode,
-    GeoNear,
     In,
-    InRegion,
-    Mod,
-    Nor,
-    Not,
+    LeafNode,
     Or,
     Regex,
-    SchemaMatch,
-    TextCondition,
-    TypeIs,
-    VectorSearchMatch,
 )
 from raftdoc.query.filters.matcher import make_element_finder, make_leaf_test
 
@@ -97,20 +85,7 @@ def _visit(node: FilterNode, search: _PositionSearch) -> None:
             ]
             if len(values) == len(children):
                 _visit(In(path, tuple(values)), search)
-        case (
-            Always()
-            | Or()
-            | Nor()
-            | Not()
-            | ExprMatch()
-            | SchemaMatch()
-            | ArraySize()
-            | TextCondition()
-            | VectorSearchMatch()
-            | GeoNear()
-        ):
-            return
-        case _:
+        case _ if isinstance(node, LeafNode) and not isinstance(node, ArraySize):
             _record_position(_find_leaf_position(node, search), search.array_positions)
 
 
@@ -150,10 +125,7 @@ def _operator_name(node: FilterNode) -> str:
     return node.op if isinstance(node, Compare) else type(node).__name__
 
 
-def _find_leaf_position(
-    node: Compare | In | CollatedComparison | Exists | TypeIs | Regex | ElemMatch | Mod | BitTest | InRegion,
-    search: _PositionSearch,
-) -> tuple[Path, int] | None:
+def _find_leaf_position(node: LeafNode, search: _PositionSearch) -> tuple[Path, int] | None:
     path, array = node.path, cast("JsonValue", search.document)
     for depth, name in enumerate(path):
         if not isinstance(array, dict) or name not in array:
@@ -166,12 +138,7 @@ def _find_leaf_position(
     return None
 
 
-def _find_position_in_array(
-    node: Compare | In | CollatedComparison | Exists | TypeIs | Regex | ElemMatch | Mod | BitTest | InRegion,
-    array: list[JsonValue],
-    rest: Path,
-    search: _PositionSearch,
-) -> int | None:
+def _find_position_in_array(node: LeafNode, array: list[JsonValue], rest: Path, search: _PositionSearch) -> int | None:
     context, allowance = search.context, search.allowance
     if not rest and isinstance(node, ElemMatch):
         return make_element_finder(node, context, allowance)(array)

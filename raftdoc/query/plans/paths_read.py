@@ -3,21 +3,7 @@
 from __future__ import annotations
 
 from raftdoc.document.path import Path
-from raftdoc.query.filters.ast import (
-    Always,
-    And,
-    CollatedComparison,
-    ExprMatch,
-    FilterNode,
-    GeoNear,
-    InRegion,
-    Nor,
-    Not,
-    Or,
-    SchemaMatch,
-    TextCondition,
-    VectorSearchMatch,
-)
+from raftdoc.query.filters.ast import Always, And, CollatedComparison, DocumentNode, FilterNode, InRegion, Nor, Not, Or
 
 
 def paths_read_by(node: FilterNode) -> frozenset[Path] | None:
@@ -30,8 +16,6 @@ def paths_read_by(node: FilterNode) -> frozenset[Path] | None:
         return frozenset().union(*known) if len(known) == len(found) else None
     if isinstance(node, Not):
         return paths_read_by(node.child)
-    if isinstance(
-        node, ExprMatch | SchemaMatch | CollatedComparison | TextCondition | VectorSearchMatch | InRegion | GeoNear
-    ):
+    if isinstance(node, DocumentNode | CollatedComparison | InRegion):
         return None
     return frozenset({node.path})
