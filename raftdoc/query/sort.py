@@ -27,12 +27,11 @@ from raftdoc.query.values.collation import Collation, PathTree, build_path_tree,
 from raftdoc.query.values.literals import (
     child_pointer,
     invalid_query_error,
-    is_number,
     to_python_number,
     wrong_type_error,
     wrong_value_error,
 )
-from raftdoc.query.values.numbers import as_long
+from raftdoc.query.values.numbers import as_long, is_number
 
 NATURAL: Final = "$natural"
 SORT_FIELDS_MAX: Final = 32

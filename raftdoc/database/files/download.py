@@ -22,7 +22,7 @@ from raftdoc.document import DocumentId, encode_json
 from raftdoc.document.value import id_from_stored_value
 from raftdoc.errors import AccessDenied, Unavailable
 from raftdoc.limits import MIB
-from raftdoc.query.values.literals import as_whole_number
+from raftdoc.query.values.numbers import as_exact_integer
 from raftdoc.routing.requests import Consistency, Request
 
 CHECKED_BYTES_PER_QUERY: Final = 16 * MIB
@@ -119,7 +119,7 @@ class Download:
                 # The reader may see the chunks of its range, but not the earlier ones.
                 request = self._store.build_internal_request(request)
             found, _ = await find_first_page(self._store, request, self._database, CHUNKS, body)
-            right = {as_whole_number(each["n"]) for each in found if each["size"] == file.chunk_bytes}
+            right = {as_exact_integer(each["n"]) for each in found if each["size"] == file.chunk_bytes}
             if len(found) != end - start or right != {*range(start, end)}:
                 raise Unavailable(f"a chunk of {file.name} before chunk {end} is missing, or has the wrong size")
             self._checked[key] = max(end, self._checked.pop(key, 0))

@@ -31,7 +31,7 @@ from raftdoc.errors import InvalidDocument, InvalidName, format_for_message
 from raftdoc.limits import FILE_NAME_BYTES_MAX, INTEGER_MAX, KIB
 from raftdoc.primitives.type_tags import BINARY_TAG, DATE_TAG, OBJECT_ID_TAG
 from raftdoc.query.expressions.calendar import tagged_date
-from raftdoc.query.values.literals import as_whole_number
+from raftdoc.query.values.numbers import as_exact_integer
 
 FILES, CHUNKS, UPKEEP = FILE_COLLECTIONS
 CHUNK_BYTES: Final = 255 * KIB
@@ -143,7 +143,7 @@ def _normalize_sha256(value: object) -> str:
 
 def _read_integer_field(document: dict[str, Any], name: str) -> int:
     """Return a field's value as an integer, whatever its numeric type, or -1 if it is not a whole number."""
-    number = as_whole_number(document.get(name))
+    number = as_exact_integer(document.get(name))
     return -1 if number is None else number
 
 

@@ -19,7 +19,8 @@ from raftdoc.errors import format_for_message
 from raftdoc.errors.mongo_codes import BAD_VALUE, FAILED_TO_PARSE, TYPE_MISMATCH
 from raftdoc.gateway.protocol.failures import MISSING_FIELD, UNKNOWN_FIELD, CommandRefused
 from raftdoc.gateway.protocol.framing import Body
-from raftdoc.query.values.literals import is_number, to_python_number
+from raftdoc.query.values.literals import to_python_number
+from raftdoc.query.values.numbers import is_number
 
 
 class OptionType(NamedTuple):

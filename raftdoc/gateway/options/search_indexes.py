@@ -16,7 +16,7 @@ from raftdoc.gateway.protocol.failures import MISSING_FIELD, CommandRefused
 from raftdoc.query.indexes.definition import IndexDefinition, IndexKind
 from raftdoc.query.indexes.ranked import RANKED_KIND
 from raftdoc.query.indexes.vector import FILTER_KEYWORD, VECTOR_KEYWORD, VECTOR_KIND, vector_fields
-from raftdoc.query.values.literals import as_whole_number, is_number
+from raftdoc.query.values.numbers import as_exact_integer
 
 DEFAULT_NAME: Final = "default"
 DEFAULT_TYPE: Final = "search"
@@ -76,7 +76,7 @@ def _parse_vector_field(field: dict[str, Any]) -> dict[str, Any]:
     if (quantization := field.get("quantization", "none")) not in _QUANTIZATIONS:
         raise CommandRefused(f"quantization must be none or scalar, not {format_for_message(quantization)}", BAD_VALUE)
     count = field["numDimensions"]
-    return {"dimensions": (is_number(count) and as_whole_number(count)) or count, "similarity": field["similarity"]}
+    return {"dimensions": as_exact_integer(count) or count, "similarity": field["similarity"]}
 
 
 def _format_vector_definition(index: IndexDefinition) -> dict[str, Any]:

@@ -62,7 +62,7 @@ class ConvertOptions(NamedTuple):
 def _parse_base(value: Any, pointer: str) -> int | None:
     if value is None or value is MISSING:
         return None
-    whole = as_exact_integer(value) if is_number(value) else None
+    whole = as_exact_integer(value)
     if whole is None or is_long(whole):
         raise invalid_query_error("base must be a whole number", pointer, 3501300)
     if whole not in BASE_FORMATS:
@@ -71,7 +71,7 @@ def _parse_base(value: Any, pointer: str) -> int | None:
 
 
 def _parse_subtype(value: Any, pointer: str) -> int:
-    whole = as_exact_integer(value) if is_number(value) else None
+    whole = as_exact_integer(value)
     if whole is None or is_long(whole):
         raise invalid_query_error(
             "the subtype must be a whole number", pointer, 4341106 if is_number(value) else 4341108

@@ -9,12 +9,7 @@ from decimal import Decimal
 from typing import Final
 
 from raftdoc.document.path import MISSING, is_object
-from raftdoc.document.tagged import (
-    binary_of,
-    date_ms_of,
-    double_value,
-    long_value,
-)
+from raftdoc.document.tagged import binary_of, date_ms_of, double_value, long_value
 from raftdoc.errors import InvalidQuery, format_for_message
 from raftdoc.errors.mongo_codes import CONVERSION_FAILURE, FAILED_TO_PARSE
 from raftdoc.primitives.type_tags import OBJECT_ID_TAG
@@ -290,7 +285,7 @@ def _parse_target_type(wanted: Value, pointer: str) -> tuple[str | None, Value]:
         if wanted != "missing" and wanted not in TYPE_NUMBERS.values():
             raise invalid_query_error(f"there is no type {format_for_message(wanted)}", below, 2)
         return wanted, subtype
-    number = as_exact_integer(wanted) if is_number(wanted) else None
+    number = as_exact_integer(wanted)
     if number == 0:
         return "missing", subtype
     if number is None or number not in TYPE_NUMBERS:

@@ -35,7 +35,7 @@ from raftdoc.query.expressions.scope import (
 )
 from raftdoc.query.expressions.zones import Zone
 from raftdoc.query.values.literals import invalid_query_error, wrong_type_error, wrong_value_error
-from raftdoc.query.values.numbers import as_exact_integer, is_number
+from raftdoc.query.values.numbers import as_exact_integer
 
 _MONTHS_PER_UNIT: Final = {"month": 1, "quarter": 3, "year": 12}
 MS_PER_FIXED_UNIT: Final = {
@@ -116,7 +116,7 @@ def _date_add_operator(sign: int) -> OperatorBuilder:
         if zone is None:
             return None
         ms = require_date_ms(members["startDate"], f"{pointer}/startDate", 5166403)
-        amount = as_exact_integer(members["amount"]) if is_number(members["amount"]) else None
+        amount = as_exact_integer(members["amount"])
         if amount is None:
             raise invalid_query_error("amount must be a whole number", f"{pointer}/amount", 5166405)
         if sign * amount > INTEGER_MAX:
@@ -222,7 +222,7 @@ def _date_trunc(members: dict[str, Value], pointer: str) -> Value:
 
 
 def _parse_bin_size(value: Value, pointer: str) -> int:
-    whole = as_exact_integer(value) if is_number(value) else None
+    whole = as_exact_integer(value)
     if whole is None:
         raise invalid_query_error("binSize must be a whole number", pointer, 5439017)
     if whole < 1:

@@ -40,7 +40,7 @@ from raftdoc.query.expressions.scope import (
 )
 from raftdoc.query.expressions.zones import UTC, Zone, parse_zone
 from raftdoc.query.values.literals import invalid_query_error, wrong_type_error
-from raftdoc.query.values.numbers import as_exact_integer, is_number
+from raftdoc.query.values.numbers import as_exact_integer
 from raftdoc.query.values.type_names import type_name
 
 NOT_A_DATE: Final = 16006
@@ -177,7 +177,7 @@ def _read_date_parts(members: Mapping[str, Value], names: tuple[str, ...], point
         value, below = members.get(name, 0 if name in _TIME_PART_NAMES else 1), f"{pointer}/{name}"
         if is_nullish(value):
             return None
-        part = as_exact_integer(value) if is_number(value) else None
+        part = as_exact_integer(value)
         if part is None:
             raise invalid_query_error("a part of a date must be a whole number", below, 40515)
         if name in ("year", "isoWeekYear"):

@@ -224,7 +224,7 @@ def _top_bottom_operator(*, is_bottom: bool, is_single: bool, not_object: int, m
             given, array = run_count(frame), run_sorted(frame)
             if is_nullish(given) or array is None:
                 return None
-            count = as_exact_integer(given) if is_number(given) else None
+            count = as_exact_integer(given)
             if count is None or count < 0:
                 raise invalid_query_error(
                     "n must be a whole number of at least 0", f"{pointer}/n", 721210 if count is None else 721212
@@ -261,7 +261,7 @@ def parse_element_sorts(spec: Value, pointer: str) -> list[ElementSort]:
 
 
 def _is_descending(direction: Value, pointer: str, mongo_code: int) -> bool:
-    whole = as_exact_integer(direction) if is_number(direction) else None
+    whole = as_exact_integer(direction)
     if whole not in (1, -1):
         raise invalid_query_error("the direction of a sort must be 1 or -1", pointer, mongo_code)
     return whole == -1

@@ -9,13 +9,8 @@ from typing import Any, Final, Literal, NamedTuple, TypeAlias
 from raftdoc.errors.mongo_codes import BAD_VALUE, TYPE_MISMATCH
 from raftdoc.query.expressions.vectors import to_float32_array
 from raftdoc.query.metadata import SCORE
-from raftdoc.query.values.literals import (
-    as_whole_number,
-    invalid_query_error,
-    is_number,
-    wrong_type_error,
-    wrong_value_error,
-)
+from raftdoc.query.values.literals import invalid_query_error, wrong_type_error, wrong_value_error
+from raftdoc.query.values.numbers import as_exact_integer
 
 VECTOR_SCORE: Final = "vectorSearchScore"
 VECTOR_METADATA: Final = frozenset({VECTOR_SCORE, SCORE})
@@ -66,7 +61,7 @@ def parse_vector_search(spec: dict[str, Any], pointer: str) -> VectorSearch:
 
 
 def _parse_count(spec: dict[str, Any], name: str, least: int, pointer: str) -> int:
-    count = as_whole_number(spec[name]) if is_number(spec[name]) else None
+    count = as_exact_integer(spec[name])
     if count is None or not least <= count <= CANDIDATES_MAX:
         raise wrong_value_error(
             name, f"an integer from {least} to {CANDIDATES_MAX}", spec[name], f"{pointer}/{name}", BAD_VALUE

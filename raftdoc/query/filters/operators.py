@@ -35,7 +35,8 @@ from raftdoc.query.filters.ast import (
     TypeIs,
 )
 from raftdoc.query.filters.spatial import NEAR_OPERATORS, REGION_OPERATORS, parse_region_operator
-from raftdoc.query.values.literals import as_whole_number, check_literal, child_pointer, is_number, to_python_number
+from raftdoc.query.values.literals import check_literal, child_pointer, to_python_number
+from raftdoc.query.values.numbers import as_exact_integer, is_number
 from raftdoc.query.values.order import is_truthy
 from raftdoc.query.values.regex import PATTERN_TAG, compile_query_pattern, is_pattern, split_regex_value
 from raftdoc.query.values.type_names import INT32_MAX, TYPE_NAMES, TYPE_NUMBERS, type_name
@@ -156,14 +157,14 @@ def _parse_type_alias(value: JsonValue, pointer: str) -> str:
         return value
     if not is_number(value):
         raise_invalid_query(f"a type must be a name or a number, not {type_name(value)}", pointer, TYPE_MISMATCH)
-    number = as_whole_number(value)
+    number = as_exact_integer(value)
     if number is None or number not in TYPE_NUMBERS:
         raise_invalid_query(f"{to_python_number(value)} is not the number of a type", pointer)
     return TYPE_NUMBERS[number]
 
 
 def _parse_size(path: Path, value: JsonValue, pointer: str) -> FilterNode:
-    size = as_whole_number(value)
+    size = as_exact_integer(value)
     if size is None or not 0 <= size <= INT32_MAX:
         raise_invalid_query(f"$size needs an integer from 0 to {INT32_MAX}, not {format_for_message(value)}", pointer)
     return ArraySize(path, size)
@@ -200,7 +201,7 @@ def _make_bits_parser(op: BitsOp) -> OperatorParser:
             check_literal(value, pointer)
             mask = int.from_bytes(binary_of(value)[1], "little")
         elif is_number(value):
-            number = as_whole_number(value)
+            number = as_exact_integer(value)
             if number is None or number < 0:
                 raise_invalid_query(
                     f"{op} needs a mask that is a whole number of at least 0, not {format_for_message(value)}",
@@ -220,7 +221,7 @@ def _make_bits_parser(op: BitsOp) -> OperatorParser:
 def _parse_bit_positions(positions: list[JsonValue], pointer: str) -> list[int]:
     found = []
     for offset, value in enumerate(positions):
-        position = as_whole_number(value)
+        position = as_exact_integer(value)
         if position is None or position < 0 or position > INT32_MAX:
             raise_invalid_query(
                 f"the position of a bit must be an integer of at least 0, not {format_for_message(value)}",

@@ -30,7 +30,6 @@ from raftdoc.document.types import (
     RANK_NUMBER,
     TYPES_BY_TAG,
 )
-from raftdoc.limits import INTEGER_MAX, INTEGER_MIN
 from raftdoc.primitives.type_tags import BINARY_TAG, REGEX_TAG
 from raftdoc.query.filters.allowance import (
     COMPARED_BYTES_PER_TEST,
@@ -50,6 +49,7 @@ from raftdoc.query.filters.ast import (
     Regex,
     TypeIs,
 )
+from raftdoc.query.values.numbers import as_exact_integer, is_number, truncate_to_long
 from raftdoc.query.values.order import flood_resistant_key
 from raftdoc.query.values.type_names import NUMBER_TYPES, type_name
 
@@ -223,27 +223,13 @@ def make_regex_test(node: Regex, allowance: MatchBudget) -> ValueTest:
     return test
 
 
-def truncate_to_int64(value: ValueOrMissing) -> int | None:
-    """Return a number without its fraction, or None if it is not a finite number within int64."""
-    if isinstance(value, dict) and tag_of(value) in NUMBER_TAGS:
-        value_number = tagged_number_of(value)
-    elif isinstance(value, int | float) and not isinstance(value, bool):
-        value_number = value
-    else:
-        return None
-    if not math.isfinite(value_number):
-        return None
-    whole = int(value_number)
-    return whole if INTEGER_MIN <= whole <= INTEGER_MAX else None
-
-
 def make_mod_test(node: Mod, allowance: MatchBudget) -> ValueTest:
     divisor, remainder = node.divisor, node.remainder
 
     def test(reached: ValueOrMissing) -> bool:
         if type(reached) is dict:
             allowance.left -= TAGGED_VALUE_COST
-        whole = reached if type(reached) is int else truncate_to_int64(reached)
+        whole = reached if type(reached) is int else truncate_to_long(reached) if is_number(reached) else None
         if whole is None:
             return False
         rest = abs(whole) % abs(divisor)
@@ -280,9 +266,4 @@ def _to_bit_pattern(value: ValueOrMissing, allowance: MatchBudget) -> int | None
         if tag_of(value) == BINARY_TAG:
             return allowance.cached_binary_as_int(value)
         allowance.left -= TAGGED_VALUE_COST
-    whole = truncate_to_int64(value)
-    if whole is None or (isinstance(value, float) and value != whole):
-        return None
-    if isinstance(value, dict) and tagged_number_of(value) != whole:
-        return None
-    return whole
+    return as_exact_integer(value)

@@ -17,8 +17,8 @@ from raftdoc.errors import InvalidDocument, InvalidQuery, format_for_message
 from raftdoc.errors.mongo_codes import BAD_VALUE
 from raftdoc.query.expressions.compile import check_field_name
 from raftdoc.query.filters.text import SEARCH_LENGTH_MAX
-from raftdoc.query.values.literals import as_whole_number, child_pointer, invalid_query_error, is_number
-from raftdoc.query.values.numbers import as_float
+from raftdoc.query.values.literals import child_pointer, invalid_query_error
+from raftdoc.query.values.numbers import as_exact_integer, as_float, is_number
 
 SEARCH_STAGE: Final = "$search"
 SEARCH_META_STAGE: Final = "$searchMeta"
@@ -365,7 +365,7 @@ def _as_list(value: Any) -> list[Any]:
 
 def _parse_count(members: dict[str, Any], name: str, allowed: range, default: int, pointer: str) -> int:
     value = members.get(name, default)
-    count = as_whole_number(value) if is_number(value) else None
+    count = as_exact_integer(value)
     if count is None or count not in allowed:
         raise _build_value_error(f"an integer from {allowed[0]} to {allowed[-1]}", value, f"{pointer}/{name}")
     return count

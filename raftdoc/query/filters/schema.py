@@ -10,11 +10,12 @@ from collections.abc import Callable, Hashable
 from dataclasses import dataclass, field
 from typing import Final, NoReturn
 
-from raftdoc.document.tagged import tag_of
+from raftdoc.document.path import is_object
 from raftdoc.document.value import JsonValue
 from raftdoc.errors import InvalidQuery, format_for_message
 from raftdoc.errors.mongo_codes import BAD_VALUE, FAILED_TO_PARSE, TYPE_MISMATCH
-from raftdoc.query.values.literals import as_whole_number, check_literal, child_pointer, is_number, to_python_number
+from raftdoc.query.values.literals import check_literal, child_pointer, to_python_number
+from raftdoc.query.values.numbers import as_exact_integer, is_number
 from raftdoc.query.values.order import unordered_key
 from raftdoc.query.values.regex import Pattern, compile_pattern
 from raftdoc.query.values.type_names import TYPE_NAMES, type_name
@@ -77,7 +78,7 @@ def parse_schema(spec: JsonValue, pointer: str) -> Schema:
     Raises:
         InvalidQuery: a keyword is unknown, is refused, or has a value that is not valid.
     """
-    _require(_is_plain_object(spec), f"a schema must be an object, not {type_name(spec)}", pointer)
+    _require(is_object(spec), f"a schema must be an object, not {type_name(spec)}", pointer)
     assert isinstance(spec, dict), type(spec)
     schema = Schema()
     for keyword, value in spec.items():
@@ -158,7 +159,7 @@ def _make_flag_parser(attribute: str) -> Callable[[Schema, JsonValue, str], None
 
 def _make_count_parser(attribute: str, side: int) -> Callable[[Schema, JsonValue, str], None]:
     def parse_keyword(schema: Schema, value: JsonValue, pointer: str) -> None:
-        whole = as_whole_number(value)
+        whole = as_exact_integer(value)
         if whole is None or whole < 0:
             _raise_invalid_query(
                 f"this keyword needs an integer of at least 0, not {format_for_message(value)}",
@@ -189,7 +190,7 @@ def _parse_items(schema: Schema, value: JsonValue, pointer: str) -> None:
 def _make_schema_or_flag_parser(attribute: str) -> Callable[[Schema, JsonValue, str], None]:
     def parse_keyword(schema: Schema, value: JsonValue, pointer: str) -> None:
         _require(
-            isinstance(value, bool) or _is_plain_object(value),
+            isinstance(value, bool) or is_object(value),
             f"this keyword needs a schema, true or false, not {type_name(value)}",
             pointer,
         )
@@ -198,12 +199,8 @@ def _make_schema_or_flag_parser(attribute: str) -> Callable[[Schema, JsonValue, 
     return parse_keyword
 
 
-def _is_plain_object(value: JsonValue) -> bool:
-    return isinstance(value, dict) and tag_of(value) is None
-
-
 def _require_object(value: JsonValue, pointer: str) -> dict[str, JsonValue]:
-    _require(_is_plain_object(value), f"this keyword needs an object, not {type_name(value)}", pointer)
+    _require(is_object(value), f"this keyword needs an object, not {type_name(value)}", pointer)
     assert isinstance(value, dict), type(value)
     return value
 
@@ -242,7 +239,7 @@ def _parse_dependencies(schema: Schema, value: JsonValue, pointer: str) -> None:
     for name, wanted in _require_object(value, pointer).items():
         at = child_pointer(pointer, name)
         _require(
-            isinstance(wanted, list) or _is_plain_object(wanted),
+            isinstance(wanted, list) or is_object(wanted),
             f"a dependency must be an array of names or a schema, not {type_name(wanted)}",
             at,
         )

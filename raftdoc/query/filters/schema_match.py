@@ -8,7 +8,8 @@ from decimal import Decimal
 from raftdoc.document.path import is_object
 from raftdoc.document.value import JsonValue
 from raftdoc.query.filters.schema import Schema, SchemaDependency
-from raftdoc.query.values.literals import exact_number, is_multiple, is_nan, is_number
+from raftdoc.query.values.literals import exact_number, is_multiple, is_nan
+from raftdoc.query.values.numbers import is_number
 from raftdoc.query.values.order import unordered_key
 from raftdoc.query.values.type_names import NUMBER_TYPES, type_name
 

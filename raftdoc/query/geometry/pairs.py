@@ -9,7 +9,8 @@ from raftdoc.document.tagged import tag_of
 from raftdoc.document.value import JsonValue
 from raftdoc.errors import format_for_message
 from raftdoc.query.geometry.vectors import CoordinatePair, is_valid_lon_lat
-from raftdoc.query.values.literals import is_number, to_python_number
+from raftdoc.query.values.literals import to_python_number
+from raftdoc.query.values.numbers import is_number
 
 
 class InvalidGeometry(ValueError):

@@ -38,7 +38,7 @@ from raftdoc.query.indexes.membership import PartialIndexFilter
 from raftdoc.query.indexes.searches import IndexSearch, Restrictions
 from raftdoc.query.indexes.wildcard import is_wildcard
 from raftdoc.query.indexes.work import IndexingBudget
-from raftdoc.query.values.literals import is_number
+from raftdoc.query.values.numbers import is_number
 
 GEOSPATIAL_LIBRARY: Final = "shapes"
 SPHERE_KEYWORD: Final = "2dsphere"

@@ -26,7 +26,8 @@ from raftdoc.query.projections.tree import (
     ProjectionMode,
     SliceLeaf,
 )
-from raftdoc.query.values.literals import child_pointer, is_number, to_python_number
+from raftdoc.query.values.literals import child_pointer, to_python_number
+from raftdoc.query.values.numbers import is_number
 from raftdoc.query.values.order import is_truthy
 from raftdoc.query.values.type_names import INT32_MAX, type_name
 

@@ -33,7 +33,7 @@ from raftdoc.query.expressions.scope import NOT_CONSTANT, ExpressionScope, Frame
 from raftdoc.query.sort import Sort, parse_sort
 from raftdoc.query.values.collation import Collation
 from raftdoc.query.values.literals import invalid_query_error, wrong_type_error
-from raftdoc.query.values.numbers import as_exact_integer, is_number
+from raftdoc.query.values.numbers import as_exact_integer
 from raftdoc.query.values.type_names import type_name
 
 AccumulatorFactory: TypeAlias = Callable[[Value, EvaluationContext, AccumulatorMemoryBudget], Accumulator]
@@ -221,7 +221,7 @@ def validate_n_argument(value: Value, pointer: str) -> int:
     Raises:
         InvalidQuery: it is not a positive whole number.
     """
-    whole = as_exact_integer(value) if is_number(value) else None
+    whole = as_exact_integer(value)
     if whole is None:
         raise invalid_query_error("n must be a whole number above 0", pointer, INVALID_N_CODE)
     if not 0 < whole <= INTEGER_MAX:

@@ -149,7 +149,7 @@ def build_skip(spec: Value, pointer: str, setting: StageParseContext) -> Skip:
 
 
 def _parse_whole_number(value: Value, pointer: str, mongo_code: int) -> int:
-    whole = as_exact_integer(value) if is_number(value) else None
+    whole = as_exact_integer(value)
     if whole is None or not 0 <= whole <= INTEGER_MAX:
         raise invalid_query_error(
             f"this stage needs a whole number of at least 0, not {format_for_message(value)}", pointer, mongo_code

@@ -23,7 +23,8 @@ from raftdoc.query.updates.context import UpdateContext
 from raftdoc.query.updates.numbers import is_identical
 from raftdoc.query.updates.tree import UpdateAction
 from raftdoc.query.values.collation import Collation, with_collation
-from raftdoc.query.values.literals import as_whole_number, invalid_query_error
+from raftdoc.query.values.literals import invalid_query_error
+from raftdoc.query.values.numbers import as_exact_integer
 from raftdoc.query.values.order import bulk_sort_key, flood_resistant_key
 from raftdoc.query.values.regex import is_pattern
 from raftdoc.query.values.type_names import type_name
@@ -51,7 +52,7 @@ def _require_array(operator: str, value: ValueOrMissing, pointer: str, mongo_cod
 def _as_integer(value: JsonValue) -> int | None:
     """Return a whole number of any numeric type as an int, or None for any other value."""
     if isinstance(value, dict):
-        return as_whole_number(value)
+        return as_exact_integer(value)
     if isinstance(value, bool) or not isinstance(value, int | float) or value != int(value):
         return None
     return int(value)

@@ -19,8 +19,6 @@ from raftdoc.document.path import MISSING, ValueOrMissing
 from raftdoc.document.tagged import (
     DECIMAL_DIGITS_MAX,
     DECIMAL_EXPONENT_MAX,
-    INT32_MAX,
-    INT32_MIN,
     UINT32_MAX,
     date_ms_of,
     double_value,
@@ -36,11 +34,12 @@ from raftdoc.errors import UpdateRefused, format_for_message
 from raftdoc.errors.mongo_codes import BAD_VALUE, TYPE_MISMATCH
 from raftdoc.levels import Feature
 from raftdoc.limits import INTEGER_MAX, INTEGER_MIN
-from raftdoc.primitives.type_tags import DECIMAL_TAG, LONG_TAG, TIMESTAMP_TAG
+from raftdoc.primitives.type_tags import DECIMAL_TAG, TIMESTAMP_TAG
 from raftdoc.query.updates.context import UpdateContext
 from raftdoc.query.updates.tree import UpdateAction
 from raftdoc.query.values.collation import Collation, with_collation
 from raftdoc.query.values.literals import invalid_query_error
+from raftdoc.query.values.numbers import is_long
 
 Number: TypeAlias = "int | float | Decimal"
 
@@ -80,10 +79,6 @@ def as_number(value: ValueOrMissing) -> Number | None:
     return None
 
 
-def _is_long(value: ValueOrMissing) -> bool:
-    return not INT32_MIN <= value <= INT32_MAX if type(value) is int else type(value) is dict and LONG_TAG in value
-
-
 def parse_arithmetic(operator: str, argument: JsonValue, pointer: str) -> UpdateAction:
     """Return the change for `$inc` or `$mul`.
 
@@ -97,7 +92,7 @@ def parse_arithmetic(operator: str, argument: JsonValue, pointer: str) -> Update
         )
     is_sum = operator == "$inc"
 
-    has_long = _is_long(argument)
+    has_long = is_long(argument)
 
     def apply_arithmetic(value: ValueOrMissing, application: UpdateContext) -> ValueOrMissing:
         if value is MISSING and is_sum:
@@ -107,13 +102,13 @@ def parse_arithmetic(operator: str, argument: JsonValue, pointer: str) -> Update
             detail = f"{operator} needs a number, and another value stands there"
             raise UpdateRefused(detail, pointer=pointer, mongo_code=TYPE_MISMATCH)
         result = _add_or_multiply(number, operand, application.level, is_sum=is_sum)
-        is_long = _is_long(value)
+        was_long = is_long(value)
         # An equal result of the same type is a no-op: for example, zero times negative zero changes nothing.
         is_same = type(result) is type(number) and result == number and value is not MISSING
-        if is_same and (is_long or not has_long or type(result) is not int):
+        if is_same and (was_long or not has_long or type(result) is not int):
             return value
         return keep_old_if_identical(
-            value, _to_stored_number(result, pointer, application.level, is_long=is_long or has_long)
+            value, _to_stored_number(result, pointer, application.level, is_wide=was_long or has_long)
         )
 
     return apply_arithmetic
@@ -141,7 +136,7 @@ def _to_decimal(number: Number, level: int) -> Decimal:
     return Decimal(f"{number:.14e}" if number else number)
 
 
-def _to_stored_number(number: Number, pointer: str, level: int, *, is_long: bool) -> JsonValue:
+def _to_stored_number(number: Number, pointer: str, level: int, *, is_wide: bool) -> JsonValue:
     """Return a result as it is stored.
 
     Raises:
@@ -150,7 +145,7 @@ def _to_stored_number(number: Number, pointer: str, level: int, *, is_long: bool
     has_all = level >= Feature.EXTENDED_TYPES
     if isinstance(number, int):
         if INTEGER_MIN <= number <= INTEGER_MAX:
-            return long_value(number) if is_long and has_all else number
+            return long_value(number) if is_wide and has_all else number
     elif isinstance(number, float):
         if has_all or math.isfinite(number):
             return double_value(number)
@@ -201,7 +196,7 @@ def parse_bit(argument: JsonValue, pointer: str) -> UpdateAction:
                 f"{name} of $bit needs an integer, not {format_for_message(given)}", pointer, BAD_VALUE
             )
         steps.append((_BITWISE_OPERATIONS[name], operand))
-    has_long = any(map(_is_long, argument.values()))
+    has_long = any(map(is_long, argument.values()))
 
     def apply_bit(value: ValueOrMissing, application: UpdateContext) -> ValueOrMissing:
         number = 0 if value is MISSING else as_number(value)
@@ -211,7 +206,7 @@ def parse_bit(argument: JsonValue, pointer: str) -> UpdateAction:
         for step, operand in steps:
             number = step(number, operand)
         return keep_old_if_identical(
-            value, _to_stored_number(number, pointer, application.level, is_long=has_long or _is_long(value))
+            value, _to_stored_number(number, pointer, application.level, is_wide=has_long or is_long(value))
         )
 
     return apply_bit

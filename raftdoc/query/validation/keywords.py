@@ -14,7 +14,8 @@ from raftdoc.errors import InvalidRequest
 from raftdoc.query.validation.fault import KeywordCheck, SchemaViolation, ValidationMeter, preview_value
 from raftdoc.query.validation.formats import FORMATS
 from raftdoc.query.validation.patterns import compile_schema_pattern
-from raftdoc.query.values.literals import as_whole_number, check_literal, exact_number, is_multiple, is_nan, is_number
+from raftdoc.query.values.literals import check_literal, exact_number, is_multiple, is_nan
+from raftdoc.query.values.numbers import as_exact_integer, is_number
 from raftdoc.query.values.order import unordered_key
 from raftdoc.query.values.type_names import NUMBER_TYPES, TYPE_NAMES, type_name
 
@@ -194,7 +195,7 @@ def compile_multiple_of(value: JsonValue, at: str) -> KeywordCheck:
 
 def require_count(value: JsonValue, at: str) -> int:
     """Check that a keyword has a whole number that is not negative, and return it."""
-    whole = as_whole_number(value)
+    whole = as_exact_integer(value)
     if whole is None or whole < 0:
         reject_schema(f"a whole number of at least 0 is needed, not {preview_value(value)}", at)
     return whole

@@ -2,17 +2,15 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Container, Iterable
 from decimal import Decimal
 
 from raftdoc.document.path import MissingType
 from raftdoc.document.tagged import tag_of, tagged_number_of
-from raftdoc.document.types import NUMBER_TAGS, check_tagged
+from raftdoc.document.types import check_tagged
 from raftdoc.document.value import JsonValue
 from raftdoc.errors import InvalidDocument, InvalidQuery, escape_pointer_token, format_for_message
 from raftdoc.errors.mongo_codes import BAD_VALUE
-from raftdoc.limits import INTEGER_MAX, INTEGER_MIN
 from raftdoc.query.values.type_names import type_name
 
 
@@ -75,15 +73,8 @@ def check_literal(value: JsonValue, pointer: str) -> None:
                 check_literal(member, child_pointer(pointer, name))
 
 
-def is_number(value: JsonValue) -> bool:
-    """Return whether a value is a number of any type; a boolean is not a number."""
-    if isinstance(value, dict):
-        return tag_of(value) in NUMBER_TAGS
-    return isinstance(value, int | float) and not isinstance(value, bool)
-
-
 def to_python_number(value: JsonValue) -> int | float | Decimal:
-    """Return a number (see `is_number`) as one that Python can compare. Each NaN is a float."""
+    """Return a number as one that Python can compare. Each NaN is a float."""
     if isinstance(value, dict):
         return tagged_number_of(value)
     assert isinstance(value, int | float), type(value)
@@ -91,7 +82,7 @@ def to_python_number(value: JsonValue) -> int | float | Decimal:
 
 
 def exact_number(value: JsonValue) -> Decimal | int:
-    """Return a number (see `is_number`) as it is written: 0.1 is exactly a tenth."""
+    """Return a number as it is written: 0.1 is exactly a tenth."""
     number = to_python_number(value)
     return Decimal(repr(number)) if isinstance(number, float) else number
 
@@ -109,14 +100,3 @@ def is_multiple(number: Decimal | int, divisor: Decimal | int) -> bool:
         return False
     top, bottom = number.as_integer_ratio(), divisor.as_integer_ratio()
     return (top[0] * bottom[1]) % (top[1] * bottom[0]) == 0
-
-
-def as_whole_number(value: JsonValue) -> int | None:
-    """Return a number without a fraction that fits in int64, or None for any other value."""
-    if not is_number(value):
-        return None
-    number = to_python_number(value)
-    if not math.isfinite(number) or number != int(number):
-        return None
-    whole = int(number)
-    return whole if INTEGER_MIN <= whole <= INTEGER_MAX else None

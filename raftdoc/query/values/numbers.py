@@ -120,11 +120,11 @@ def double_as_decimal(value: float) -> Decimal:
     return exact.quantize(Decimal((0, (1,), exact.adjusted() - 14)), context=_FIFTEEN_DIGIT_CONTEXT)
 
 
-def as_exact_integer(value: Number) -> int | None:
-    """Return a number as an int if it is whole and a long can hold it, or None."""
+def as_exact_integer(value: Any) -> int | None:
+    """Return a whole number of any type that a long can hold as an int, or None for any other value."""
     if type(value) is int:
-        return value
-    whole = truncate_to_long(value)
+        return value if INTEGER_MIN <= value <= INTEGER_MAX else None
+    whole = truncate_to_long(value) if is_number(value) else None
     return whole if whole is not None and whole == untag_number(value) else None
 
 

@@ -132,7 +132,7 @@ def parse_integer_offset(value: Value, pointer: str) -> int:
     Raises:
         InvalidQuery: it is not a whole number of 32 bits.
     """
-    whole = as_exact_integer(value) if is_number(value) else None
+    whole = as_exact_integer(value)
     if whole is None or not INT32_MIN <= whole <= INT32_MAX:
         raise invalid_query_error("the offset must be a whole number of 32 bits", pointer, FAILED_TO_PARSE)
     return whole

@@ -197,7 +197,7 @@ def _parse_moving_average(call: _WindowOperatorCall) -> WindowOutput:
     call.require(call.window is None, "cannot have a window")
     call.require(call.sort.fields, "needs a sortBy")
     if "N" in call.operand:
-        count = (as_exact_integer(call.operand["N"]) or 0) if is_number(call.operand["N"]) else 0
+        count = as_exact_integer(call.operand["N"]) or 0
         call.require(count > 0, "needs a whole number above 0 as N")
         alpha = DECIMAL128.divide(2, count + 1)
     else:
