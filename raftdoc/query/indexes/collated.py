@@ -9,11 +9,9 @@ from __future__ import annotations
 from typing import Any, Final
 
 from raftdoc.document import JsonValue
-from raftdoc.errors import NotIndexable
-from raftdoc.errors.mongo_codes import CANNOT_CREATE_INDEX
 from raftdoc.query.indexes.entries import IndexEntries, KeyMaker
 from raftdoc.query.indexes.membership import PartialIndexFilter
-from raftdoc.query.indexes.work import IndexingBudget
+from raftdoc.query.indexes.work import IndexingBudget, not_indexable_error
 from raftdoc.query.values.collation import Collation, PathTree, map_strings
 
 COLLATED_CHARACTERS_MAX: Final = 1 << 20
@@ -47,11 +45,8 @@ class CollatedKeyMaker:
             nonlocal left
             left -= len(text)
             if left < 0:
-                detail = (
-                    f"index {self._name}: the document has more than {COLLATED_CHARACTERS_MAX} characters under its "
-                    "collation"
-                )
-                raise NotIndexable(detail, index=self._name, mongo_code=CANNOT_CREATE_INDEX)
+                detail = f"the document has more than {COLLATED_CHARACTERS_MAX} characters under its collation"
+                raise not_indexable_error(self._name, detail)
             return key(text)
 
         return self._inner.build_entries(map_strings(document, self._reach, collation_key_with_charge), work)

@@ -17,7 +17,7 @@ from zlib import crc32
 from raftdoc.document import JsonValue
 from raftdoc.document.key import ascending_key
 from raftdoc.document.path import MISSING, Path, parse_path, values_at
-from raftdoc.errors import NotIndexable, escape_pointer_token, format_for_message
+from raftdoc.errors import escape_pointer_token, format_for_message
 from raftdoc.errors.mongo_codes import TYPE_MISMATCH
 from raftdoc.levels import Feature
 from raftdoc.query.geometry.edges import ChargeSteps
@@ -37,7 +37,7 @@ from raftdoc.query.indexes.entries import IndexEntries
 from raftdoc.query.indexes.membership import PartialIndexFilter
 from raftdoc.query.indexes.searches import IndexSearch, Restrictions
 from raftdoc.query.indexes.wildcard import is_wildcard
-from raftdoc.query.indexes.work import IndexingBudget
+from raftdoc.query.indexes.work import IndexingBudget, not_indexable_error
 from raftdoc.query.values.numbers import is_number
 
 GEOSPATIAL_LIBRARY: Final = "shapes"
@@ -194,7 +194,7 @@ class GeometryValidator:
                     raise InvalidGeometry(f"the polygons of a document can have {POLYGON_VERTICES_MAX} points at most")
                 check_geometry(shape, spend)
         except InvalidGeometry as error:
-            raise self._build_not_indexable_error(f"{INVALID_GEOMETRY_MESSAGE}: {error}", INVALID_GEOMETRY) from None
+            raise not_indexable_error(self._name, f"{INVALID_GEOMETRY_MESSAGE}: {error}", INVALID_GEOMETRY) from None
 
     def _check_in_plane(self, values: list[Any], low: float, high: float, take_time: ChargeSteps) -> None:
         # As in MongoDB, scalars are ignored.
@@ -203,18 +203,13 @@ class GeometryValidator:
             take_time(POINT_COST_US * len(value))
             for point in [each for each in value if each != []] if is_list else [value]:
                 if not is_coordinate_pair(point):
-                    raise self._build_not_indexable_error(
-                        f"a point must be two numbers, such as [4, 3], not {format_for_message(point)}",
-                        LOCATION_EXPECTED,
-                    )
+                    detail = f"a point must be two numbers, such as [4, 3], not {format_for_message(point)}"
+                    raise not_indexable_error(self._name, detail, LOCATION_EXPECTED)
                 try:
                     pair = parse_coordinates(point, allows_more=True)
                 except InvalidGeometry as error:
-                    raise self._build_not_indexable_error(str(error), INVALID_2D_POINT) from None
+                    raise not_indexable_error(self._name, str(error), INVALID_2D_POINT) from None
                 if min(pair) < low or max(pair) > high:
-                    raise self._build_not_indexable_error(
-                        f"{OUT_OF_BOUNDS_MESSAGE} from {low} to {high}, not {list(pair)}", OUT_OF_BOUNDS
+                    raise not_indexable_error(
+                        self._name, f"{OUT_OF_BOUNDS_MESSAGE} from {low} to {high}, not {list(pair)}", OUT_OF_BOUNDS
                     )
-
-    def _build_not_indexable_error(self, detail: str, mongo_code: int) -> NotIndexable:
-        return NotIndexable(f"index {self._name}: {detail}", index=self._name, mongo_code=mongo_code)

@@ -7,11 +7,10 @@ from typing import Any, NamedTuple, Protocol
 
 from raftdoc.document import JsonValue
 from raftdoc.document.path import MISSING, Path
-from raftdoc.errors import NotIndexable, QueryOverBudget
-from raftdoc.errors.mongo_codes import CANNOT_CREATE_INDEX
+from raftdoc.errors import QueryOverBudget
 from raftdoc.query.filters.filter import Filter
 from raftdoc.query.indexes.partial_filters import parse_partial_filter
-from raftdoc.query.indexes.work import TESTS_PER_STEP, IndexingBudget
+from raftdoc.query.indexes.work import TESTS_PER_STEP, IndexingBudget, not_indexable_error
 from raftdoc.query.spec_size import SHORT_QUERY_LIMITS
 from raftdoc.query.values.collation import Collation
 
@@ -57,8 +56,7 @@ class PartialIndexFilter:
         try:
             is_meant, tests = self._filter.match_with_cost(document)
         except QueryOverBudget as error:
-            detail = f"index {self._name}: its partial filter: {error.detail}"
-            raise NotIndexable(detail, index=self._name, mongo_code=CANNOT_CREATE_INDEX) from None
+            raise not_indexable_error(self._name, f"its partial filter: {error.detail}") from None
         if tests:
             work.spend(tests // TESTS_PER_STEP, self._name)
         return is_meant
@@ -85,7 +83,7 @@ def extract_non_array_values(
         for member in path:
             value = value.get(member, MISSING) if type(value) is dict else MISSING
             if type(value) is list:
-                detail = f"index {name}: {'.'.join(path)} has an array on its path, which {rule.words}"
-                raise NotIndexable(detail, index=name, mongo_code=rule.mongo_code)
+                detail = f"{'.'.join(path)} has an array on its path, which {rule.words}"
+                raise not_indexable_error(name, detail, rule.mongo_code)
         values.append(value)
     return values

@@ -15,7 +15,7 @@ from typing import Any, Final
 from raftdoc.document import JsonValue
 from raftdoc.document.key import BYTE_INVERSION_TABLE, ascending_key
 from raftdoc.document.path import MISSING, parse_path
-from raftdoc.errors import NotIndexable, escape_pointer_token
+from raftdoc.errors import escape_pointer_token
 from raftdoc.levels import CLUSTER_VERSION_MIN
 from raftdoc.limits import DOCUMENT_BYTES_CEILING
 from raftdoc.query.indexes.definition import (
@@ -37,7 +37,13 @@ from raftdoc.query.indexes.keys import (
 )
 from raftdoc.query.indexes.membership import PartialIndexFilter
 from raftdoc.query.indexes.searches import IndexSearch, Restrictions
-from raftdoc.query.indexes.work import LEGACY_ENTRIES_MAX, LEGACY_VALUES_MAX, SHORT_KEY_BYTES, IndexingBudget
+from raftdoc.query.indexes.work import (
+    LEGACY_ENTRIES_MAX,
+    LEGACY_VALUES_MAX,
+    SHORT_KEY_BYTES,
+    IndexingBudget,
+    not_indexable_error,
+)
 
 PARALLEL_ARRAYS: Final = 171
 """MongoDB's error code."""
@@ -329,11 +335,8 @@ class _ArrayExpansion:
             return
         array_paths = {self._paths[field][: depths[field]] for field in arrays}
         if len(array_paths) > 1:
-            raise NotIndexable(
-                f"index {self._name}: arrays in parallel, at {' and '.join(sorted(map('.'.join, array_paths)))}",
-                index=self._name,
-                mongo_code=PARALLEL_ARRAYS,
-            )
+            detail = f"arrays in parallel, at {' and '.join(sorted(map('.'.join, array_paths)))}"
+            raise not_indexable_error(self._name, detail, PARALLEL_ARRAYS)
         self._expand_elements(values, depths, arrays)
 
     def _descend(self, value: Any, field: int, depth: int) -> tuple[Any, int]:

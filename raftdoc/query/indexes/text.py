@@ -15,7 +15,7 @@ from typing import Any, Final, NamedTuple
 from raftdoc.document import JsonValue
 from raftdoc.document.json_writer import encode_json
 from raftdoc.document.path import Path, is_object, parse_path
-from raftdoc.errors import InvalidQuery, NotIndexable, escape_pointer_token, format_for_message
+from raftdoc.errors import InvalidQuery, escape_pointer_token, format_for_message
 from raftdoc.levels import Feature
 from raftdoc.limits import INDEX_FIELDS_MAX
 from raftdoc.query.indexes.definition import IndexDefinition, IndexFields, build_invalid_index_error, parse_direction
@@ -23,7 +23,7 @@ from raftdoc.query.indexes.entries import IndexEntries
 from raftdoc.query.indexes.membership import ArrayNotAllowedRule, PartialIndexFilter, extract_non_array_values
 from raftdoc.query.indexes.searches import IndexSearch, Restrictions
 from raftdoc.query.indexes.wildcard import WILDCARD_NAME
-from raftdoc.query.indexes.work import IndexingBudget
+from raftdoc.query.indexes.work import IndexingBudget, not_indexable_error
 from raftdoc.query.values.languages import ENGLISH, SEGMENTED_LANGUAGES, find_language, is_unspaced_language
 
 TEXT_KEYWORD: Final = "text"
@@ -223,10 +223,10 @@ class TextFieldExtractor:
     def _resolve_language(self, name: JsonValue) -> str:
         language = find_language(name, is_segmented=self._is_segmented) if isinstance(name, str) else None
         if language is None:
-            raise NotIndexable(
-                f"index {self._name}: the field {self._override} must name a language, such as english or none; "
+            raise not_indexable_error(
+                self._name,
+                f"the field {self._override} must name a language, such as english or none; "
                 "the option language_override chooses another field",
-                index=self._name,
-                mongo_code=LANGUAGE_UNKNOWN if isinstance(name, str) else LANGUAGE_NOT_STRING,
+                LANGUAGE_UNKNOWN if isinstance(name, str) else LANGUAGE_NOT_STRING,
             )
         return language

@@ -89,11 +89,7 @@ class IndexingBudget:
         """
         self._left -= steps
         if self._left < self._floor:
-            raise NotIndexable(
-                f"index {name}: the document takes {TOO_MUCH_WORK_MESSAGE}",
-                index=name,
-                mongo_code=CANNOT_CREATE_INDEX,
-            )
+            raise not_indexable_error(name, f"the document takes {TOO_MUCH_WORK_MESSAGE}")
 
     def spend_repeatedly(self, steps: int, times: int, name: str) -> None:
         """The same as calling `spend` that many times."""
@@ -130,8 +126,7 @@ class IndexingBudget:
         """
         bytes_max = INDEX_KEY_BYTES_MAX if self._is_large else SHORT_KEY_BYTES
         if byte_count > bytes_max:
-            detail = f"index {name}: a key of {byte_count} bytes, of at most {bytes_max}"
-            raise NotIndexable(detail, index=name, mongo_code=KEY_TOO_LONG)
+            raise not_indexable_error(name, f"a key of {byte_count} bytes, of at most {bytes_max}", KEY_TOO_LONG)
         self.charge_key_bytes(byte_count, name)
 
     def charge_key_bytes(self, byte_count: int, name: str) -> None:
@@ -161,11 +156,14 @@ class IndexingBudget:
         return known[1]
 
 
+def not_indexable_error(name: str, detail: str, mongo_code: int = CANNOT_CREATE_INDEX) -> NotIndexable:
+    """Return the error for a document that the index with this name rejects."""
+    return NotIndexable(f"index {name}: {detail}", index=name, mongo_code=mongo_code)
+
+
 def _build_too_many_entries_error(name: str) -> NotIndexable:
-    detail = f"index {name}: more than {LEGACY_ENTRIES_MAX} entries of one document"
-    return NotIndexable(detail, index=name, mongo_code=CANNOT_CREATE_INDEX)
+    return not_indexable_error(name, f"more than {LEGACY_ENTRIES_MAX} entries of one document")
 
 
 def _build_over_budget_error(name: str, what: str) -> NotIndexable:
-    detail = f"index {name}: the document has more than {what} in all indexes together"
-    return NotIndexable(detail, index=name, mongo_code=CANNOT_CREATE_INDEX)
+    return not_indexable_error(name, f"the document has more than {what} in all indexes together")
