@@ -123,10 +123,8 @@ def _multiply(values: list[Value], pointer: str) -> Value:
 
 
 def _build_divide(spec: Value, scope: ExpressionScope, pointer: str) -> CompiledExpression:
-    return binary_operator(_make_divide(4848401 if scope.is_group else BAD_VALUE))(spec, scope, pointer)
+    by_zero = 4848401 if scope.is_group else BAD_VALUE
 
-
-def _make_divide(by_zero: int) -> Callable[[Value, Value, str], Value]:
     def divide(left: Value, right: Value, pointer: str) -> Value:
         if is_number(left) and is_number(right):
             if is_zero(right):
@@ -136,14 +134,12 @@ def _make_divide(by_zero: int) -> Callable[[Value, Value, str], Value]:
             return None
         raise invalid_query_error(f"cannot divide {type_name(left)} by {type_name(right)}", pointer, TYPE_MISMATCH)
 
-    return divide
+    return binary_operator(divide)(spec, scope, pointer)
 
 
 def _build_mod(spec: Value, scope: ExpressionScope, pointer: str) -> CompiledExpression:
-    return binary_operator(_make_mod(4848403 if scope.is_group else _MOD_BY_ZERO))(spec, scope, pointer)
+    by_zero = 4848403 if scope.is_group else _MOD_BY_ZERO
 
-
-def _make_mod(by_zero: int) -> Callable[[Value, Value, str], Value]:
     def remainder(left: Value, right: Value, pointer: str) -> Value:
         if type(left) is int and type(right) is int and 0 <= left <= INT32_MAX and 0 < right <= INT32_MAX:
             return left % right
@@ -158,7 +154,7 @@ def _make_mod(by_zero: int) -> Callable[[Value, Value, str], Value]:
             return None
         raise invalid_query_error(f"cannot divide {type_name(left)} by {type_name(right)}", pointer, 16611)
 
-    return remainder
+    return binary_operator(remainder)(spec, scope, pointer)
 
 
 def numeric_operator(function: Callable[[Value, str], Value]) -> OperatorBuilder:

@@ -16,6 +16,7 @@ from raftdoc.query.expressions.operands import (
     bounded_arity_operator,
     check_operand_count,
     compile_operands,
+    context_aware_operator,
     is_nullish,
     unary_operator,
     variadic_operator,
@@ -206,7 +207,7 @@ def _require_array_index(value: Value, pointer: str) -> int:
     return whole
 
 
-def _range(values: list[Value], pointer: str) -> range:
+def _range(values: list[Value], context: EvaluationContext, pointer: str) -> Value:
     start = require_int32(values[0], pointer, not_number=34443, not_whole=34444)
     stop = require_int32(values[1], pointer, not_number=34445, not_whole=34446)
     step = require_int32(values[2], pointer, not_number=34447, not_whole=34448) if len(values) > 2 else 1
@@ -215,21 +216,9 @@ def _range(values: list[Value], pointer: str) -> range:
     numbers = range(start, stop, step)
     if len(numbers) > ARRAY_LENGTH_MAX:
         raise invalid_query_error(f"$range can make at most {ARRAY_LENGTH_MAX} numbers", pointer, EXCEEDED_MEMORY_LIMIT)
-    return numbers
-
-
-def _build_range(spec: Value, scope: ExpressionScope, pointer: str) -> CompiledExpression:
-    check_operand_count(spec, 2, 3, pointer)
-    codes = compile_operands(spec, scope, pointer)
-    runs = [code.run for code in codes]
-
-    def run(frame: Frame) -> Value:
-        numbers = _range([run_operand(frame) for run_operand in runs], pointer)
-        if len(numbers) > UNCHARGED_SIZE_MAX:
-            frame[CONTEXT_SLOT].charge(len(numbers) // ELEMENTS_PER_STEP, pointer)
-        return list(numbers)
-
-    return fold_constants(run, codes, scope)
+    if len(numbers) > UNCHARGED_SIZE_MAX:
+        context.charge(len(numbers) // ELEMENTS_PER_STEP, pointer)
+    return list(numbers)
 
 
 def _reverse_array(array: Value, pointer: str) -> Value:
@@ -275,7 +264,7 @@ OPERATORS: Final[Mapping[str, OperatorBuilder]] = {
     "$concatArrays": variadic_operator(_concat_arrays),
     "$in": _build_in,
     "$indexOfArray": _build_index_of_array,
-    "$range": _build_range,
+    "$range": context_aware_operator(_range, 2, 3),
     "$reverseArray": unary_operator(_reverse_array),
     "$size": unary_operator(_size),
     "$slice": bounded_arity_operator(_slice, 2, 3),

@@ -23,13 +23,7 @@ from raftdoc.query.expressions.binaries import (
 )
 from raftdoc.query.expressions.calendar import extract_time_ms, is_date, tagged_date
 from raftdoc.query.expressions.date_text import parse_date
-from raftdoc.query.expressions.operands import (
-    check_operand_count,
-    compile_named_arguments,
-    compile_operands,
-    is_nullish,
-    unary_operator,
-)
+from raftdoc.query.expressions.operands import compile_named_arguments, compile_operands, is_nullish, unary_operator
 from raftdoc.query.expressions.scope import (
     CompiledExpression,
     ExpressionScope,
@@ -293,12 +287,6 @@ def _parse_target_type(wanted: Value, pointer: str) -> tuple[str | None, Value]:
     return TYPE_NUMBERS[number], subtype
 
 
-def _build_type(spec: Value, scope: ExpressionScope, pointer: str) -> CompiledExpression:
-    check_operand_count(spec, 1, 1, pointer)
-    (operand,) = compile_operands(spec, scope, pointer)
-    return fold_constants(lambda frame: type_name(operand.run(frame)), [operand], scope)
-
-
 def _subtype(value: Value, pointer: str) -> Value:
     if is_nullish(value):
         return None
@@ -320,7 +308,7 @@ OPERATORS: Final[Mapping[str, OperatorBuilder]] = {
     "$toUUID": _shorthand_operator("binData", ConvertOptions("uuid", subtype=UUID_SUBTYPE)),
     "$toArray": _shorthand_operator("array"),
     "$toObject": _shorthand_operator("object"),
-    "$type": _build_type,
+    "$type": unary_operator(lambda value, _: type_name(value)),
     "$subtype": unary_operator(_subtype),
     "$isNumber": unary_operator(lambda value, _: is_number(value)),
 }

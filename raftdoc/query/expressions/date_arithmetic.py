@@ -81,7 +81,7 @@ def _add_months(ms: int, months: int) -> int:
     return date_fields_to_ms(at._replace(year=year, month=month, day=min(at.day, length)))
 
 
-def _add_units(ms: int, unit: str, amount: int, zone: Zone) -> int:
+def add_units(ms: int, unit: str, amount: int, zone: Zone) -> int:
     """Add `amount` units to a date. If the resulting local time is ambiguous, the date keeps its UTC offset."""
     if unit not in _MONTHS_PER_UNIT and unit not in _DAY_BASED_UNITS:
         return ms + amount * MS_PER_FIXED_UNIT[unit]
@@ -91,15 +91,6 @@ def _add_units(ms: int, unit: str, amount: int, zone: Zone) -> int:
     else:
         local_ms = ms + offset_ms + amount * MS_PER_FIXED_UNIT[unit]
     return local_ms - offset_ms if zone.offset_ms_at(local_ms - offset_ms) == offset_ms else zone.utc_ms(local_ms)
-
-
-def add_units_utc(ms: int, unit: str, amount: int) -> int:
-    """Return a date moved by a number of units, in UTC."""
-    return (
-        _add_months(ms, amount * _MONTHS_PER_UNIT[unit])
-        if unit in _MONTHS_PER_UNIT
-        else ms + amount * MS_PER_FIXED_UNIT[unit]
-    )
 
 
 def _check_span(count: int, unit: str, pointer: str) -> None:
@@ -125,7 +116,7 @@ def _date_add_operator(sign: int) -> OperatorBuilder:
             )
         _check_span(amount, unit, f"{pointer}/amount")
         overflow = DURATION_OVERFLOW if unit == "millisecond" else _DATE_OVERFLOW
-        return tagged_date(_add_units(ms, unit, sign * amount, zone), pointer, overflow)
+        return tagged_date(add_units(ms, unit, sign * amount, zone), pointer, overflow)
 
     names = {"startDate": 5166402, "unit": 5166402, "amount": 5166402, "timezone": None}
     return named_arguments_operator(add, names=names, not_object=5166400, unknown=5166401)

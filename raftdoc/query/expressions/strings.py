@@ -214,12 +214,7 @@ def _substr_cp(value: Value, start: Value, length: Value, pointer: str) -> Value
 
 
 def _ternary_operator(function: Callable[[Value, Value, Value, str], Value]) -> OperatorBuilder:
-    return fixed_arity_operator(lambda values, pointer: function(values[0], values[1], values[2], pointer), 3)
-
-
-def fixed_arity_operator(function: Callable[[list[Value], str], Value], count: int) -> OperatorBuilder:
-    """Return the builder of an operator of exactly `count` operands."""
-    return bounded_arity_operator(function, count, count)
+    return bounded_arity_operator(lambda values, pointer: function(values[0], values[1], values[2], pointer), 3, 3)
 
 
 def _str_len_cp(value: Value, pointer: str) -> Value:
@@ -235,10 +230,8 @@ def _str_len_bytes(value: Value, pointer: str) -> Value:
 
 
 def _strcasecmp(left: Value, right: Value, pointer: str) -> Value:
-    first, second = (
-        coerce_to_string(left, pointer).translate(_TO_UPPER),
-        coerce_to_string(right, pointer).translate(_TO_UPPER),
-    )
+    first = coerce_to_string(left, pointer).translate(_TO_UPPER)
+    second = coerce_to_string(right, pointer).translate(_TO_UPPER)
     return (first > second) - (first < second)
 
 

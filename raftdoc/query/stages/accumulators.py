@@ -29,8 +29,9 @@ from raftdoc.query.accumulators.totals import AverageAccumulator, CountAccumulat
 from raftdoc.query.context import EvaluationContext
 from raftdoc.query.expressions.expression import Expression, compile_in_scope, evaluate, new_scope
 from raftdoc.query.expressions.operands import check_named_arguments
-from raftdoc.query.expressions.scope import NOT_CONSTANT, ExpressionScope, Frame, SpecParseState
+from raftdoc.query.expressions.scope import NOT_CONSTANT, ExpressionScope, Frame
 from raftdoc.query.sort import Sort, parse_sort
+from raftdoc.query.stages.stage import StageParseContext
 from raftdoc.query.values.collation import Collation
 from raftdoc.query.values.literals import invalid_query_error, wrong_type_error
 from raftdoc.query.values.numbers import as_exact_integer
@@ -129,7 +130,7 @@ ACCUMULATORS: Final = frozenset(
 
 
 def parse_accumulated_field(
-    name: str, spec: Value, pointer: str, variables: frozenset[str], reading: SpecParseState, *, is_group: bool = True
+    name: str, spec: Value, pointer: str, setting: StageParseContext, *, is_group: bool = True
 ) -> AccumulatedField:
     """Return an accumulated field. pointer is that of its specification.
 
@@ -156,7 +157,7 @@ def parse_accumulated_field(
         raise invalid_query_error("the server runs no JavaScript: use $push, and then $reduce", below, 15952)
     if operator not in ACCUMULATORS:
         raise invalid_query_error(f"there is no accumulator {format_for_message(operator)}", below, 15952)
-    scope = new_scope(variables, is_group=is_group, reading=reading)
+    scope = new_scope(setting.variables, is_group=is_group, reading=setting.reading)
     return _parse_operand(name, operator, operand, scope, below)._replace(operator=operator)
 
 

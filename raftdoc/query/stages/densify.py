@@ -14,9 +14,10 @@ from raftdoc.errors.mongo_codes import FAILED_TO_PARSE
 from raftdoc.limits import DENSIFY_DOCUMENTS_MAX, SCAN_SLICE_BYTES
 from raftdoc.query.context import EvaluationContext
 from raftdoc.query.expressions.calendar import is_date, tagged_date
-from raftdoc.query.expressions.date_arithmetic import add_units_utc, parse_time_unit
+from raftdoc.query.expressions.date_arithmetic import add_units, parse_time_unit
 from raftdoc.query.expressions.operands import is_nullish
 from raftdoc.query.expressions.scope import Value
+from raftdoc.query.expressions.zones import UTC
 from raftdoc.query.external_sort import ExternalSorter
 from raftdoc.query.stages.members import check_stage_fields, get_typed_field, is_string, parse_partition_paths
 from raftdoc.query.stages.sort import add_document
@@ -181,7 +182,7 @@ class _DensifyRun:
         if stage.unit is None:
             partition.next = add(partition.next, stage.step)
         else:
-            partition.next = add_units_utc(partition.next, stage.unit, stage.step)
+            partition.next = add_units(partition.next, stage.unit, stage.step, UTC)
 
 
 def build_densify(spec: Value, pointer: str, setting: StageParseContext) -> Densify:
@@ -203,16 +204,8 @@ def build_densify(spec: Value, pointer: str, setting: StageParseContext) -> Dens
     step, unit = _parse_step(members, below)
     bounds = members["bounds"]
     if not isinstance(bounds, str):
-        return Densify(
-            path,
-            partitions,
-            step,
-            unit,
-            _parse_bounds(bounds, step, unit, f"{below}/bounds"),
-            False,
-            pointer,
-            setting.collation,
-        )
+        explicit = _parse_bounds(bounds, step, unit, f"{below}/bounds")
+        return Densify(path, partitions, step, unit, explicit, False, pointer, setting.collation)
     if bounds not in ("full", "partition"):
         raise wrong_value_error("bounds", '"full", "partition" or an array', bounds, f"{below}/bounds", 5946802)
     if bounds == "partition" and not partitions:

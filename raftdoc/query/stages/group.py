@@ -31,7 +31,7 @@ from raftdoc.query.stages.stage import (
     with_periodic_pauses,
 )
 from raftdoc.query.values.collation import Collation, with_collation
-from raftdoc.query.values.literals import invalid_query_error, wrong_type_error
+from raftdoc.query.values.literals import child_pointer, invalid_query_error, wrong_type_error
 from raftdoc.query.values.numbers import is_number
 from raftdoc.query.values.order import order_key
 from raftdoc.query.values.type_names import type_name
@@ -109,14 +109,11 @@ def build_group(spec: Value, pointer: str, setting: StageParseContext) -> GroupS
     """Parse `$group`: an object with an `_id` and accumulated fields. Raises InvalidQuery if it is invalid."""
     if not is_object(spec):
         raise invalid_query_error(f"$group needs an object, not {type_name(spec)}", pointer, 15947)
-    fields = []
-    for name, value in spec.items():
-        if name != "_id":
-            fields.append(
-                parse_accumulated_field(
-                    name, value, f"{pointer}/{escape_pointer_token(name)}", setting.variables, setting.reading
-                )
-            )
+    fields = [
+        parse_accumulated_field(name, value, child_pointer(pointer, name), setting)
+        for name, value in spec.items()
+        if name != "_id"
+    ]
     if "_id" not in spec:
         raise invalid_query_error("$group needs the member _id", pointer, 15955)
     id = spec["_id"]
@@ -158,7 +155,7 @@ def build_sort_by_count(spec: Value, pointer: str, setting: StageParseContext) -
         )
     elif spec[:1] != "$":
         raise invalid_query_error("the field path of $sortByCount must begin with '$'", pointer, 40148)
-    count = parse_accumulated_field("count", {"$sum": 1}, pointer, setting.variables, setting.reading)
+    count = parse_accumulated_field("count", {"$sum": 1}, pointer, setting)
     return GroupStage(
         setting.compile_expression(spec, pointer), (count,), pointer, by_count=True, collation=setting.collation
     )
@@ -293,7 +290,7 @@ def parse_output_fields(
     """
     if "output" not in spec:
         at = f"{pointer}/output"
-        return (parse_accumulated_field("count", {"$sum": 1}, at, setting.variables, setting.reading, is_group=False),)
+        return (parse_accumulated_field("count", {"$sum": 1}, at, setting, is_group=False),)
     output, below = spec["output"], f"{pointer}/output"
     if not is_object(output):
         raise wrong_type_error("output", "an object", output, below, not_object)
@@ -302,9 +299,7 @@ def parse_output_fields(
             "output cannot have an _id: the _id of a bucket is its lower boundary", f"{below}/_id", 15948
         )
     return tuple(
-        parse_accumulated_field(
-            name, value, f"{below}/{escape_pointer_token(name)}", setting.variables, setting.reading, is_group=False
-        )
+        parse_accumulated_field(name, value, child_pointer(below, name), setting, is_group=False)
         for name, value in output.items()
     )
 

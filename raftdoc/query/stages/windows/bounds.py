@@ -7,8 +7,9 @@ from typing import Final, NamedTuple
 
 from raftdoc.document.path import is_object
 from raftdoc.errors.mongo_codes import FAILED_TO_PARSE
-from raftdoc.query.expressions.date_arithmetic import add_units_utc, parse_time_unit
+from raftdoc.query.expressions.date_arithmetic import add_units, parse_time_unit
 from raftdoc.query.expressions.scope import Value
+from raftdoc.query.expressions.zones import UTC
 from raftdoc.query.sort import Sort
 from raftdoc.query.stages.stage import StageParseContext
 from raftdoc.query.stages.windows.series import PartitionSeries, WindowSpans
@@ -61,7 +62,7 @@ class Window(NamedTuple):
         if self.unit is None:
             limit = as_comparable(add(position, bound.offset))
         else:
-            limit = add_units_utc(position, self.unit, bound.offset)
+            limit = add_units(position, self.unit, bound.offset, UTC)
         return (bisect_right if is_upper else bisect_left)(positions, limit, least, key=as_comparable)
 
     def _check_sort_value_types(self, series: PartitionSeries) -> None:
