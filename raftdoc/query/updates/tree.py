@@ -15,10 +15,11 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from enum import Enum
+from functools import partial, reduce
 from typing import Final, TypeAlias
 
 from raftdoc.document.document import encode_value
-from raftdoc.document.path import MISSING, Path, ValueOrMissing, get_path, is_array_index, is_object
+from raftdoc.document.path import MISSING, Path, ValueOrMissing, is_array_index, is_object
 from raftdoc.document.value import JsonValue
 from raftdoc.errors import InvalidQuery, UpdateRefused
 from raftdoc.errors.mongo_codes import BAD_VALUE
@@ -392,7 +393,7 @@ class _ElementUpdateSelector:
             return None
         known = self._known.get(matching)
         if known is None:
-            child = _merge_all_nodes([self._node.children[name] for name in matching], self.path)
+            child = reduce(partial(_merge_nodes, path=self.path), [self._node.children[name] for name in matching])
             _check_no_rename(child, self.application)
             known = self._known[matching] = child, _cost_per_element(child)
         self.application.charge(known[1], self.pointer)
@@ -403,13 +404,6 @@ def _matches_array_filter(
     node: ArrayNode, identifier: str, element: JsonValue, application: UpdateContext, pointer: str
 ) -> bool:
     return not identifier or application.matches({identifier: element}, node.filters[identifier], pointer)
-
-
-def _merge_all_nodes(nodes: list[Node], path: Path) -> Node:
-    union = nodes[0]
-    for node in nodes[1:]:
-        union = _merge_nodes(union, node, path)
-    return union
 
 
 def _skip_unreachable_paths(
@@ -432,11 +426,3 @@ def _path_not_viable_error(leaf: UpdateLeaf, path: Path, value: ValueOrMissing) 
     what = "an array" if isinstance(value, list) else "a scalar"
     detail = f"{leaf.operator} cannot reach through {'.'.join(path)!r}, where {what} stands"
     return UpdateRefused(detail, pointer=leaf.pointer, mongo_code=PATH_NOT_VIABLE_CODE)
-
-
-def rename_source_value(leaf: UpdateLeaf, application: UpdateContext) -> JsonValue:
-    """Return the value that `$rename` moves. The caller has checked that it exists."""
-    assert leaf.source is not None
-    value = get_path(application.root, leaf.source)
-    assert value is not MISSING, leaf.source
-    return value

@@ -21,7 +21,7 @@ from raftdoc.document.bulky_fields import WIDE_DOCUMENT_BYTES, SplitDocument, sp
 from raftdoc.document.document import encode_value
 from raftdoc.document.field_names import RESERVED_TYPE_NAMES
 from raftdoc.document.order import compare
-from raftdoc.document.path import MISSING, Path, ValueOrMissing
+from raftdoc.document.path import MISSING, Path, ValueOrMissing, get_path
 from raftdoc.document.tagged import tag_of
 from raftdoc.document.value import JsonValue
 from raftdoc.errors import InvalidQuery, UpdateRefused, escape_pointer_token, format_for_message
@@ -63,12 +63,12 @@ from raftdoc.query.updates.pipeline import parse_update_pipeline, run_update_pip
 from raftdoc.query.updates.tree import (
     DOLLAR_PREFIXED_FIELD_CODE,
     MissingPathEffect,
+    Node,
     ObjectNode,
     UpdateAction,
     UpdateLeaf,
     add_leaf,
     apply_node,
-    rename_source_value,
 )
 from raftdoc.query.values.collation import Collation, contains_string
 from raftdoc.query.values.type_names import type_name
@@ -163,7 +163,10 @@ class Update:
             assert isinstance(result, dict), type(result)
             changed = result
         else:
-            changed = _apply_pipeline(content, document, context)
+            made = run_update_pipeline(content, document, context)
+            # Check the depth: expressions can build values nested too deeply to be serialized.
+            encode_value(made)
+            changed = _apply_replacement(document, made)
         return _preserve_id(document, changed)
 
 
@@ -401,10 +404,10 @@ class _UpdateParser:
         if source[:shorter] == target[:shorter]:
             detail = "one path of $rename cannot be inside the other"
             raise InvalidQuery(detail, pointer=pointer, mongo_code=BAD_VALUE)
-        moved = UpdateLeaf("$rename", pointer, _keep_value, source=source)
 
         def move(value: ValueOrMissing, application: UpdateContext) -> ValueOrMissing:
-            return rename_source_value(moved, application)
+            # `UpdateLeaf.is_active` has checked that the source exists.
+            return get_path(application.root, source)
 
         add_leaf(self.root, target, UpdateLeaf("$rename", pointer, move, source=source), self._filters)
         add_leaf(
@@ -429,21 +432,10 @@ def _remove_value(value: ValueOrMissing, application: UpdateContext) -> ValueOrM
     return MISSING
 
 
-def _keep_value(value: ValueOrMissing, application: UpdateContext) -> ValueOrMissing:
-    return value
-
-
-def _has_positional(node: ObjectNode) -> bool:
-    found = node.positional is not None
-    return found or any(_has_positional_below(child) for child in node.children.values())
-
-
-def _has_positional_below(node: Any) -> bool:
-    if isinstance(node, UpdateLeaf):
-        return False
-    if isinstance(node, ObjectNode):
-        return _has_positional(node)
-    return any(_has_positional_below(child) for child in node.children.values())
+def _has_positional(node: Node) -> bool:
+    if isinstance(node, ObjectNode) and node.positional is not None:
+        return True
+    return not isinstance(node, UpdateLeaf) and any(map(_has_positional, node.children.values()))
 
 
 def _apply_replacement(document: dict[str, JsonValue], replacement: dict[str, JsonValue]) -> dict[str, JsonValue]:
@@ -451,17 +443,6 @@ def _apply_replacement(document: dict[str, JsonValue], replacement: dict[str, Js
     if "_id" in document and "_id" not in replacement:
         changed = {"_id": document["_id"], **changed}
     return document if is_identical(document, changed) else changed
-
-
-def _apply_pipeline(
-    pipeline: Pipeline, document: dict[str, JsonValue], context: EvaluationContext
-) -> dict[str, JsonValue]:
-    made = run_update_pipeline(pipeline, document, context)
-    if "_id" in document and "_id" not in made:
-        made = {"_id": document["_id"], **made}
-    # Check the depth: expressions can build values nested too deeply to be serialized.
-    encode_value(made)
-    return document if is_identical(document, made) else made
 
 
 def _preserve_id(before: dict[str, JsonValue], after: dict[str, JsonValue]) -> dict[str, JsonValue]:
