@@ -87,12 +87,22 @@ async def test_an_index_becomes_unique_when_its_duplicates_are_gone(orders: Any)
     assert ([*indexes], indexes["n_1"]) == (["_id_", "n_1"], {"v": 2, "key": [("n", 1)], "unique": True})
 
 
-async def test_min_and_max_bound_the_keys_of_an_index_across_types(orders: Any) -> None:
+async def test_min_and_max_bound_the_keys_of_an_index_across_types(filled: Any) -> None:
+    orders = filled.database.mixed
     await orders.insert_many([{"_id": 1, "a": 1, "b": 1}, {"_id": 2, "a": 1, "b": 2}, {"_id": 3, "a": "x"}, {"_id": 4}])
     await orders.create_index([("a", 1), ("b", -1)], name="ab")
     bound = [("a", 1), ("b", 1)]
     assert [each["_id"] for each in await orders.find(hint="ab").min(bound).to_list()] == [1, 3]
     assert [each["_id"] for each in await orders.find(hint="ab").max(bound).to_list()] == [4, 2]
+
+
+@pytest.mark.parametrize("is_index_collated", [False, True])
+async def test_hinted_sparse_index_serves_a_query_with_another_collation(orders: Any, is_index_collated: bool) -> None:
+    collation = {"locale": "en", "strength": 2}
+    await orders.insert_many([{"_id": 1, "a": "x"}, {"_id": 2}])
+    await orders.create_index("a", name="a", sparse=True, collation=collation if is_index_collated else None)
+    cursor = orders.find({"a": "x"}, hint="a", collation=None if is_index_collated else collation)
+    assert await cursor.to_list() == [{"_id": 1, "a": "x"}]
 
 
 @pytest.mark.extended

@@ -22,6 +22,7 @@ from raftdoc.query.indexes.hashed import HASHED_KEYWORD
 from raftdoc.query.plans.planner import NO_PLAN
 from raftdoc.query.reads.requests import parse_body_collation
 from raftdoc.query.sort import NATURAL
+from raftdoc.query.values.collation import Collation
 
 DOLLAR_IN_PATH_ERROR_CODE: Final = 16410
 
@@ -99,8 +100,11 @@ class HintResolver:
         hint, low, high = command.body.get("hint"), command.get_json("min"), command.get_json("max")
         index = await self.resolve_index(command, collection, hint) if hint else None
         if index is not None and (index.sparse or index.partial is not None):
+            # Under a collation the planner derives less from the filter, so always state the condition.
+            is_collated = index.collation is not None or await self._resolve_collation(command, collection) is not None
+            known = None if is_collated else filter_
             filter_ = add_condition(
-                filter_, await self._database.aside_if_large(command.size, build_membership_condition, index, filter_)
+                filter_, await self._database.aside_if_large(command.size, build_membership_condition, index, known)
             )
         if not low and not high:
             return filter_
@@ -110,12 +114,14 @@ class HintResolver:
             # There is no such collection.
             return filter_
         low, high = [each if isinstance(each, dict) else {} for each in (low, high)]
+        collation = await self._resolve_collation(command, collection)
+        return add_condition(filter_, build_range_condition(index, low, high, collation))
+
+    async def _resolve_collation(self, command: MongoCommand, collection: str) -> Collation | None:
         spec = command.collation() or await self._database.collations.get_default(
             command.request, command.database, collection
         )
-        return add_condition(
-            filter_, build_range_condition(index, low, high, parse_body_collation({"collation": spec}))
-        )
+        return parse_body_collation({"collation": spec})
 
     async def restrict_pipeline(self, command: MongoCommand, collection: str, pipeline: list[Any]) -> list[Any]:
         """Restrict a pipeline's input to the documents that its hint covers. See `restrict_filter`."""
