@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass
 from enum import Enum, StrEnum
+from functools import partial
 from typing import Final, NamedTuple, TypeVar
 
 from raftdoc.access.grants import Verb
@@ -179,6 +180,14 @@ class Operation:
         """The possible media types of a successful response, default first. Empty if the client has no choice."""
         media = next((response.media for response in self.responses if response.schema is not None), ())
         return () if ANY_MEDIA in media else media
+
+
+# The decorators for handlers. A route overrides `access` if it differs from the usual one of its method.
+GET: Final = partial(Operation, method="GET", access=AccessKind.READ)
+POST: Final = partial(Operation, method="POST", access=AccessKind.WRITE)
+PUT: Final = partial(Operation, method="PUT", access=AccessKind.WRITE)
+PATCH: Final = partial(Operation, method="PATCH", access=AccessKind.WRITE)
+DELETE: Final = partial(Operation, method="DELETE", access=AccessKind.WRITE)
 
 
 def declared_operations(resource: type) -> list[tuple[Operation, str]]:

@@ -1,9 +1,9 @@
 """The routes of the HTTP API. Each resource has one module with its declarations, schemas and handlers.
 
-To add a route, write its handler as a method of the resource's class, and decorate it with an `Operation`. Put new
-schemas into the module's SCHEMAS, and new query parameters into its PARAMETERS. The router, the header and privilege
-checks, and `/openapi.json` are derived from these. A new resource also needs a line in `table.RESOURCES`. A write that
-a restore or a copy sends also needs its id in `protocol.restores.FENCED_OPERATIONS`.
+To add a route, write its handler as a method of the resource's class, and decorate it with an `Operation`, such as
+`@GET(...)`. Put new schemas into the module's SCHEMAS, and new query parameters into its PARAMETERS. The router, the
+header and privilege checks, and `/openapi.json` are derived from these. A new resource also needs a line in
+`table.RESOURCES`. A write that a restore or a copy sends also needs its id in `protocol.restores.FENCED_OPERATIONS`.
 
 The resources:
 

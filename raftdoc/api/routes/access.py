@@ -12,7 +12,19 @@ from raftdoc.access.grants import Grant, Verb, check_variables, grants_to_json, 
 from raftdoc.access.passwords import parse_keys
 from raftdoc.access.quotas import USER_LIMITS, Quota, parse_quota_change
 from raftdoc.access.roles import BUILT_IN_ROLES, check_new_role, parse_roles
-from raftdoc.api.operation import ADMIN, REPLAY_HEADERS, AccessKind, Audience, BodyKind, Operation, ResponseSpec
+from raftdoc.api.operation import (
+    ADMIN,
+    DELETE,
+    GET,
+    PATCH,
+    POST,
+    PUT,
+    REPLAY_HEADERS,
+    AccessKind,
+    Audience,
+    BodyKind,
+    ResponseSpec,
+)
 from raftdoc.api.protocol.bodies import parse_body_fields
 from raftdoc.api.protocol.exchange import Call, Response
 from raftdoc.api.protocol.idempotency import exclude_from_fingerprint
@@ -193,9 +205,8 @@ class AccessRoutes:
 
     # The caller's own identity and session ----------------------------------------------------------
 
-    @Operation(
+    @GET(
         id="get_me",
-        method="GET",
         path="/v1/me",
         summary="Show the sender of this request, with all rights.",
         access=AccessKind.LOCAL,
@@ -223,9 +234,8 @@ class AccessRoutes:
             shown_caller["claims"] = orjson.Fragment(caller.identity.claims_json)
         return json_response(shown_caller)
 
-    @Operation(
+    @POST(
         id="log_in",
-        method="POST",
         path="/v1/login",
         summary="Exchange a password for a session: a secret that expires.",
         access=AccessKind.LOCAL,
@@ -244,9 +254,8 @@ class AccessRoutes:
         cookie = format_session_cookie(call, self._authenticator.session_cookie_name, session, SESSION_TTL_MS // 1000)
         return json_response({"session": None, "expires_ms": expires_ms}, fields=cookie)
 
-    @Operation(
+    @POST(
         id="log_out",
-        method="POST",
         path="/v1/logout",
         summary="End the session of the admin page in this browser.",
         access=AccessKind.LOCAL,
@@ -260,12 +269,10 @@ class AccessRoutes:
 
     # Users ------------------------------------------------------------------------------------------
 
-    @Operation(
+    @GET(
         id="list_users",
-        method="GET",
         path=USERS_PATH,
         summary="List the users, by name.",
-        access=AccessKind.READ,
         needs=ADMIN,
         responses=(ResponseSpec(200, "The whole list.", "Users"),),
     )
@@ -274,12 +281,10 @@ class AccessRoutes:
             {"users": [_describe_user(user) for user in await self._accounts.list_users(call.request)]}
         )
 
-    @Operation(
+    @GET(
         id="get_user",
-        method="GET",
         path=USER_PATH,
         summary="Show a user: roles and grants.",
-        access=AccessKind.READ,
         needs=ADMIN,
         responses=(ResponseSpec(200, "The user.", "User"),),
     )
@@ -288,12 +293,10 @@ class AccessRoutes:
             _describe_user(await self._accounts.get_user(call.request, parse_user_name(call.parameters[0])))
         )
 
-    @Operation(
+    @PUT(
         id="put_user",
-        method="PUT",
         path=USER_PATH,
         summary="Create a user, or set other roles and grants. The first user locks the cluster.",
-        access=AccessKind.WRITE,
         needs=ADMIN,
         preconditions=(b"if-none-match",),
         body=BodyKind.ACCOUNT,
@@ -316,12 +319,10 @@ class AccessRoutes:
             call, await self._accounts.set_user(call.request, name, change, must_exist=False, must_be_new=is_new)
         )
 
-    @Operation(
+    @PATCH(
         id="patch_user",
-        method="PATCH",
         path=USER_PATH,
         summary="Change a part of a user. Users may change their own password if they send the old one.",
-        access=AccessKind.WRITE,
         needs=Audience.USERS,
         body=BodyKind.ACCOUNT,
         request="UserSettings",
@@ -334,12 +335,10 @@ class AccessRoutes:
         check_may_change(call.request.caller, name, change)
         return build_change_response(call, await self._accounts.set_user(call.request, name, change, must_exist=True))
 
-    @Operation(
+    @DELETE(
         id="delete_user",
-        method="DELETE",
         path=USER_PATH,
         summary="Delete a user with all tokens.",
-        access=AccessKind.WRITE,
         needs=ADMIN,
         responses=(ResponseSpec(200, "The user was deleted.", "AccessChange", headers=REPLAY_HEADERS),),
         level=Feature.ACCESS_CONTROL,
@@ -351,12 +350,10 @@ class AccessRoutes:
 
     # Roles ------------------------------------------------------------------------------------------
 
-    @Operation(
+    @GET(
         id="list_roles",
-        method="GET",
         path=ROLES_PATH,
         summary="List the roles, by name. The built-in roles come first.",
-        access=AccessKind.READ,
         needs=ADMIN,
         responses=(ResponseSpec(200, "The whole list.", "Roles"),),
     )
@@ -364,12 +361,10 @@ class AccessRoutes:
         own = await self._accounts.list_roles(call.request)
         return json_response({"roles": [*map(_describe_built_in_role, BUILT_IN_ROLES), *map(_describe_role, own)]})
 
-    @Operation(
+    @GET(
         id="get_role",
-        method="GET",
         path=ROLE_PATH,
         summary="Show a role.",
-        access=AccessKind.READ,
         needs=ADMIN,
         responses=(ResponseSpec(200, "The grants of the role.", "Role"),),
     )
@@ -381,12 +376,10 @@ class AccessRoutes:
             else _describe_role(await self._accounts.get_role(call.request, name))
         )
 
-    @Operation(
+    @PUT(
         id="put_role",
-        method="PUT",
         path=ROLE_PATH,
         summary="Create or change a role.",
-        access=AccessKind.WRITE,
         needs=ADMIN,
         preconditions=(b"if-none-match",),
         body=BodyKind.ACCOUNT,
@@ -408,12 +401,10 @@ class AccessRoutes:
             call, await self._accounts.set_role(call.request, name, grants, roles=roles, must_be_new=is_new)
         )
 
-    @Operation(
+    @DELETE(
         id="delete_role",
-        method="DELETE",
         path=ROLE_PATH,
         summary="Delete a role that no user has.",
-        access=AccessKind.WRITE,
         needs=ADMIN,
         responses=(ResponseSpec(200, "It was deleted.", "AccessChange", headers=REPLAY_HEADERS),),
         level=Feature.ACCESS_CONTROL,
@@ -425,12 +416,10 @@ class AccessRoutes:
 
     # Tokens -----------------------------------------------------------------------------------------
 
-    @Operation(
+    @GET(
         id="list_tokens",
-        method="GET",
         path=TOKENS_PATH,
         summary="List your tokens, by name. Administrators see all tokens. The secrets are not stored.",
-        access=AccessKind.READ,
         needs=Audience.USERS,
         responses=(ResponseSpec(200, "The whole list.", "Tokens"),),
     )
@@ -441,12 +430,10 @@ class AccessRoutes:
             {"tokens": [_describe_token(token) for token in tokens if _can_manage_user(caller, token.user)]}
         )
 
-    @Operation(
+    @PUT(
         id="create_token",
-        method="PUT",
         path=TOKEN_PATH,
         summary="Create a token for a program. Only this response contains the secret.",
-        access=AccessKind.WRITE,
         needs=Audience.USERS,
         body=BodyKind.OPTIONS,
         request="TokenSettings",
@@ -506,12 +493,10 @@ class AccessRoutes:
             )
         return last_ms
 
-    @Operation(
+    @DELETE(
         id="delete_token",
-        method="DELETE",
         path=TOKEN_PATH,
         summary="Delete a token. It stops working at once.",
-        access=AccessKind.WRITE,
         needs=Audience.USERS,
         responses=(ResponseSpec(200, "It was deleted.", "AccessChange", headers=REPLAY_HEADERS),),
         level=Feature.ACCESS_CONTROL,

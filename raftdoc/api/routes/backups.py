@@ -9,11 +9,12 @@ import orjson
 from raftdoc.api.operation import (
     ADMIN,
     DATABASE_PATH,
+    DELETE,
+    GET,
     MONITOR,
+    PUT,
     REPLAY_HEADERS,
-    AccessKind,
     BodyKind,
-    Operation,
     ResponseSpec,
 )
 from raftdoc.api.protocol.bodies import parse_body_fields
@@ -82,12 +83,10 @@ class BackupRoutes:
         self._schedules = dependencies.database.backups
         self._folder = dependencies.settings.backup_folder
 
-    @Operation(
+    @GET(
         id="list_backups",
-        method="GET",
         path="/v1/backups",
         summary="List the scheduled backups, by database, and how far they have come.",
-        access=AccessKind.READ,
         needs=MONITOR,
         responses=(ResponseSpec(200, "The whole list.", "Backups"),),
     )
@@ -96,12 +95,10 @@ class BackupRoutes:
             {"backups": [_describe_schedule(each) for each in await self._schedules.list(call.request)]}
         )
 
-    @Operation(
+    @GET(
         id="get_backup",
-        method="GET",
         path=BACKUP_PATH,
         summary="Show the scheduled backups of a database.",
-        access=AccessKind.READ,
         needs=MONITOR,
         responses=(ResponseSpec(200, "The schedule, and how far the backups have come.", "Backup"),),
     )
@@ -110,12 +107,10 @@ class BackupRoutes:
             _describe_schedule(await self._schedules.get(call.request, validate_database_name(call.parameters[0])))
         )
 
-    @Operation(
+    @PUT(
         id="put_backup",
-        method="PUT",
         path=BACKUP_PATH,
         summary="Have the cluster back a database up by itself.",
-        access=AccessKind.WRITE,
         needs=ADMIN,
         body=BodyKind.OPTIONS,
         request="BackupSettings",
@@ -146,12 +141,10 @@ class BackupRoutes:
         created, schedule = await self._schedules.set(call.request, name, destination, settings)
         return json_response(_describe_schedule(schedule), 201 if created else 200, format_catalog_replay_headers(call))
 
-    @Operation(
+    @DELETE(
         id="delete_backup",
-        method="DELETE",
         path=BACKUP_PATH,
         summary="End the scheduled backups of a database. Their files stay.",
-        access=AccessKind.WRITE,
         needs=ADMIN,
         responses=(ResponseSpec(204, "No more backups are written.", headers=REPLAY_HEADERS),),
         level=Feature.BACKUP_SCHEDULES,

@@ -25,7 +25,7 @@ from typing import Any, Final, NamedTuple
 import orjson
 
 from raftdoc.access.grants import Verb
-from raftdoc.api.operation import DATABASE_PATH, NDJSON, AccessKind, Audience, BodyKind, Operation, ResponseSpec
+from raftdoc.api.operation import DATABASE_PATH, NDJSON, POST, Audience, BodyKind, ResponseSpec
 from raftdoc.api.protocol.errors import describe_error
 from raftdoc.api.protocol.exchange import NDJSON_HEADER, Call, Reply, Response, StreamedResponse
 from raftdoc.api.protocol.names import validate_collection_name, validate_database_name
@@ -133,12 +133,10 @@ class BatchRoutes:
         self._parser = dependencies.parser
         self._count_read_lines = dependencies.count_read_lines
 
-    @Operation(
+    @POST(
         id="do_batch",
-        method="POST",
         path=DATABASE_PATH + "/batch",
         summary="Read and write single documents, one operation per line, each with its own outcome.",
-        access=AccessKind.WRITE,
         needs=Audience.SIGHTED,
         level=Feature.BATCH_REQUESTS,
         body=BodyKind.LINES,

@@ -11,11 +11,10 @@ from raftdoc.api.operation import (
     DOCUMENTS_PATH,
     JSON,
     NDJSON,
+    POST,
     REPLAY_HEADERS,
     WRITE,
-    AccessKind,
     BodyKind,
-    Operation,
     ResponseSpec,
 )
 from raftdoc.api.protocol.bodies import check_length, is_body_buffered, read_whole_body, take_buffered_body
@@ -71,12 +70,10 @@ class InsertRoutes:
         self._now_ns = dependencies.database.now_ns
         self._ids = dependencies.ids
 
-    @Operation(
+    @POST(
         id="create_documents",
-        method="POST",
         path=DOCUMENTS_PATH,
         summary="Create one document (JSON) or many (NDJSON). A document without `_id` gets one.",
-        access=AccessKind.WRITE,
         needs=WRITE,
         query=("atomic",),
         preconditions=(b"raftdoc-collection",),

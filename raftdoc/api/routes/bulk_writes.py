@@ -8,11 +8,10 @@ from typing import Any, Final
 from raftdoc.api.operation import (
     COLLECTION_PATH,
     NDJSON,
+    POST,
     REPLAY_HEADERS,
     WRITE,
-    AccessKind,
     BodyKind,
-    Operation,
     ResponseSpec,
 )
 from raftdoc.api.protocol.errors import describe_error
@@ -103,12 +102,10 @@ class BulkWriteRoutes:
         self._now_ns = dependencies.database.now_ns
         self._ids = dependencies.ids
 
-    @Operation(
+    @POST(
         id="write_bulk",
-        method="POST",
         path=COLLECTION_PATH + "/bulk",
         summary="Insert, replace, update and delete documents by id, one per line.",
-        access=AccessKind.WRITE,
         needs=WRITE,
         query=("ordered", "atomic", "past_missing"),
         preconditions=(b"raftdoc-collection",),

@@ -8,12 +8,14 @@ from typing import Any, Final
 from raftdoc.access.caller import Caller
 from raftdoc.api.operation import (
     ADMIN,
+    GET,
     MONITOR,
+    PATCH,
+    POST,
     REPLAY_HEADERS,
     AccessKind,
     Audience,
     BodyKind,
-    Operation,
     ResponseSpec,
 )
 from raftdoc.api.protocol.bodies import parse_body_fields, parse_object
@@ -126,9 +128,8 @@ class ClusterRoutes:
     def __init__(self, dependencies: RouteDependencies) -> None:
         self._database = dependencies.database
 
-    @Operation(
+    @GET(
         id="get_cluster",
-        method="GET",
         path="/v1/cluster",
         summary="Show the cluster as this node sees it.",
         access=AccessKind.LOCAL,
@@ -160,9 +161,8 @@ class ClusterRoutes:
             }
         )
 
-    @Operation(
+    @GET(
         id="list_groups",
-        method="GET",
         path="/v1/cluster/groups",
         summary="List the Raft groups as this node sees them.",
         access=AccessKind.LOCAL,
@@ -175,9 +175,8 @@ class ClusterRoutes:
         groups = self._database.cluster_status().groups
         return json_response({"groups": [_describe_group(group, call.request.caller) for group in groups]})
 
-    @Operation(
+    @POST(
         id="transfer_leader",
-        method="POST",
         path="/v1/cluster/transfer-leader",
         summary="Hand the leadership of a group over.",
         access=AccessKind.MEMBERSHIP,
@@ -198,9 +197,8 @@ class ClusterRoutes:
         await self._database.transfer_leader(GroupId(group), node, call.request.deadline_ns)
         return json_response({"group": group, "to": target}, 202)
 
-    @Operation(
+    @POST(
         id="finish_upgrade",
-        method="POST",
         path="/v1/cluster/finish-upgrade",
         summary="Bring the cluster to the cluster version of this release, once every node runs it.",
         access=AccessKind.MEMBERSHIP,
@@ -216,24 +214,20 @@ class ClusterRoutes:
         info = await self._database.finish_upgrade(call.request)
         return json_response({"level": info.level, "raised": info.is_raised})
 
-    @Operation(
+    @GET(
         id="get_default_placement",
-        method="GET",
         path="/v1/cluster/placement",
         summary="Show the default for the fields that the placement of a database does not set.",
-        access=AccessKind.READ,
         needs=Audience.USERS,
         responses=(ResponseSpec(200, "The fields that are set.", "Placement"),),
     )
     async def get_default_placement(self, call: Call) -> Response:
         return json_response((await self._database.get_default_placement(call.request)).describe())
 
-    @Operation(
+    @PATCH(
         id="set_default_placement",
-        method="PATCH",
         path="/v1/cluster/placement",
         summary="Change fields of the default placement. Existing databases follow it too.",
-        access=AccessKind.WRITE,
         needs=ADMIN,
         body=BodyKind.OPTIONS,
         request="Placement",

@@ -7,12 +7,15 @@ from typing import Any, Final
 from raftdoc.api.operation import (
     COLLECTION_PATH,
     COLLECTIONS_PATH,
+    DELETE,
+    GET,
+    PATCH,
+    POST,
+    PUT,
     REPLAY_HEADERS,
     SCHEMA,
-    AccessKind,
     Audience,
     BodyKind,
-    Operation,
     ResponseSpec,
 )
 from raftdoc.api.protocol.bodies import get_flag, parse_body_fields, parse_object
@@ -106,12 +109,10 @@ class CollectionRoutes:
     def __init__(self, dependencies: RouteDependencies) -> None:
         self._database = dependencies.database
 
-    @Operation(
+    @GET(
         id="list_collections",
-        method="GET",
         path=COLLECTIONS_PATH,
         summary="List the collections of a database, by name, with their sizes.",
-        access=AccessKind.READ,
         needs=Audience.SIGHTED,
         responses=(ResponseSpec(200, "The whole list.", "Collections"),),
     )
@@ -119,12 +120,10 @@ class CollectionRoutes:
         collections = await self._database.list_collections(call.request, validate_database_name(call.parameters[0]))
         return json_response({"collections": [_describe_collection(call, info) for info in collections]})
 
-    @Operation(
+    @PUT(
         id="create_collection",
-        method="PUT",
         path=COLLECTION_PATH,
         summary="Create a collection with options. Without options, the first write also creates it.",
-        access=AccessKind.WRITE,
         needs=SCHEMA,
         body=BodyKind.OPTIONS,
         responses=(
@@ -137,12 +136,10 @@ class CollectionRoutes:
         outcome, info = await self._database.create_collection(call.request, database, name, parse_object(call.body))
         return put_response(call, _describe_collection(call, info), outcome)
 
-    @Operation(
+    @GET(
         id="get_collection",
-        method="GET",
         path=COLLECTION_PATH,
         summary="Show a collection: its options, and the number and size of its documents.",
-        access=AccessKind.READ,
         needs=Audience.SIGHTED,
         responses=(ResponseSpec(200, "Its current state.", "Collection"),),
     )
@@ -152,12 +149,10 @@ class CollectionRoutes:
             _describe_collection(call, await self._database.collection_info(call.request, database, name))
         )
 
-    @Operation(
+    @PATCH(
         id="set_collection",
-        method="PATCH",
         path=COLLECTION_PATH,
         summary="Change options of a collection: its schema, its validator, its cap, the definition of a view.",
-        access=AccessKind.WRITE,
         needs=SCHEMA,
         body=BodyKind.OPTIONS,
         request="CollectionOptions",
@@ -172,12 +167,10 @@ class CollectionRoutes:
         )
         return json_response(_describe_collection(call, info), fields=format_replay_headers(call, outcome))
 
-    @Operation(
+    @POST(
         id="rename_collection",
-        method="POST",
         path=COLLECTION_PATH + "/rename",
         summary="Give a collection another name. It keeps its documents, options and indexes, and the rename is quick.",
-        access=AccessKind.WRITE,
         needs=SCHEMA,
         body=BodyKind.OPTIONS,
         request="NewCollectionName",
@@ -195,12 +188,10 @@ class CollectionRoutes:
         )
         return json_response(_describe_collection(call, info), fields=format_replay_headers(call, outcome))
 
-    @Operation(
+    @POST(
         id="cap_collection",
-        method="POST",
         path=COLLECTION_PATH + "/cap",
         summary="Make a capped collection of the newest documents of a collection, without its indexes.",
-        access=AccessKind.WRITE,
         needs=SCHEMA,
         body=BodyKind.OPTIONS,
         request="CappedCopy",
@@ -218,12 +209,10 @@ class CollectionRoutes:
         outcome, info = await self._database.copy_capped(call.request, database, name, to, bytes_max)
         return json_response(_describe_collection(call, info), fields=format_replay_headers(call, outcome))
 
-    @Operation(
+    @PUT(
         id="set_order",
-        method="PUT",
         path=COLLECTION_PATH + "/order",
         summary="For a restore: give documents the places that they had in the insertion order.",
-        access=AccessKind.WRITE,
         needs=SCHEMA,
         body=BodyKind.OBJECT,
         request="Order",
@@ -242,12 +231,10 @@ class CollectionRoutes:
         await self._database.set_insertion_order(call.request, database, name, numbers)
         return Response(204, "", b"")
 
-    @Operation(
+    @DELETE(
         id="delete_collection",
-        method="DELETE",
         path=COLLECTION_PATH,
         summary="Delete a collection with its documents. A later write creates it again.",
-        access=AccessKind.WRITE,
         needs=SCHEMA,
         responses=(ResponseSpec(204, "It was deleted.", headers=REPLAY_HEADERS),),
     )

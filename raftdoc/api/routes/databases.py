@@ -11,13 +11,16 @@ from raftdoc.access.quotas import DATABASE_LIMITS, NO_QUOTA, parse_quota_change
 from raftdoc.api.operation import (
     DATABASE_PATH,
     DATABASES_PATH,
+    DELETE,
+    GET,
+    PATCH,
+    POST,
+    PUT,
     READ,
     REPLAY_HEADERS,
     SCHEMA,
-    AccessKind,
     Audience,
     BodyKind,
-    Operation,
     ResponseSpec,
 )
 from raftdoc.api.protocol.bodies import parse_body_fields, parse_object
@@ -201,12 +204,10 @@ class DatabaseRoutes:
         self._database = dependencies.database
         self._keep_ms_min = dependencies.settings.changes_keep_ms_min
 
-    @Operation(
+    @GET(
         id="list_databases",
-        method="GET",
         path=DATABASES_PATH,
         summary="List the databases, by name.",
-        access=AccessKind.READ,
         needs=Audience.USERS,
         responses=(ResponseSpec(200, "The whole list.", "Databases"),),
     )
@@ -214,12 +215,10 @@ class DatabaseRoutes:
         databases = await self._database.list_databases(call.request)
         return json_response({"databases": [_describe_database(info) for info in databases]})
 
-    @Operation(
+    @PUT(
         id="create_database",
-        method="PUT",
         path=DATABASE_PATH,
         summary="Create a database. The response comes when it accepts writes.",
-        access=AccessKind.WRITE,
         needs=SCHEMA,
         body=BodyKind.OPTIONS,
         responses=(
@@ -234,12 +233,10 @@ class DatabaseRoutes:
         outcome, info = await self._database.create_database(call.request, name, options, policy, quota)
         return put_response(call, _describe_database(info), outcome)
 
-    @Operation(
+    @GET(
         id="get_database",
-        method="GET",
         path=DATABASE_PATH,
         summary="Show a database.",
-        access=AccessKind.READ,
         needs=Audience.SIGHTED,
         responses=(ResponseSpec(200, "Its current state.", "Database"),),
     )
@@ -247,12 +244,10 @@ class DatabaseRoutes:
         info = await self._database.database_info(call.request, validate_database_name(call.parameters[0]))
         return json_response(_describe_database(info))
 
-    @Operation(
+    @PATCH(
         id="set_database",
-        method="PATCH",
         path=DATABASE_PATH,
         summary="Change settings of a database: its shards, placement or quota, or how long its changes are kept.",
-        access=AccessKind.WRITE,
         needs=SCHEMA,
         body=BodyKind.OPTIONS,
         request="DatabaseSettings",
@@ -282,12 +277,10 @@ class DatabaseRoutes:
         outcome, info = await change
         return json_response(_describe_database(info), fields=format_replay_headers(call, outcome))
 
-    @Operation(
+    @DELETE(
         id="cancel_split",
-        method="DELETE",
         path=DATABASE_PATH + "/split",
         summary="Cancel the split of a database. It keeps the shards that it has.",
-        access=AccessKind.WRITE,
         needs=SCHEMA,
         responses=(ResponseSpec(200, "Its new state.", "Database", headers=REPLAY_HEADERS),),
         level=Feature.SPLITS,
@@ -296,12 +289,10 @@ class DatabaseRoutes:
         outcome, info = await self._database.cancel_split(call.request, validate_database_name(call.parameters[0]))
         return json_response(_describe_database(info), fields=format_replay_headers(call, outcome))
 
-    @Operation(
+    @GET(
         id="list_layouts",
-        method="GET",
         path=DATABASE_PATH + "/layouts",
         summary="Show the state that a database had at the switch of each recent split.",
-        access=AccessKind.READ,
         needs=READ,
         responses=(ResponseSpec(200, "The earlier layouts, the oldest first.", "Layouts"),),
         level=Feature.SPLITS,
@@ -312,12 +303,10 @@ class DatabaseRoutes:
             {"layouts": [*map(_describe_layout, await self._database.list_layout_ends(call.request, name))]}
         )
 
-    @Operation(
+    @POST(
         id="rename_database",
-        method="POST",
         path=DATABASE_PATH + "/rename",
         summary="Give a database another name.",
-        access=AccessKind.WRITE,
         needs=SCHEMA,
         body=BodyKind.OPTIONS,
         request="NewName",
@@ -334,13 +323,11 @@ class DatabaseRoutes:
         outcome, info = await self._database.rename_database(call.request, name, to)
         return json_response(_describe_database(info), fields=format_replay_headers(call, outcome))
 
-    @Operation(
+    @PUT(
         id="note_restore",
-        method="PUT",
         path=DATABASE_PATH + "/restore",
         summary="Say how far the restore of a database has come. Until it is renamed, only requests with "
         "`Raftdoc-Restore` can use it.",
-        access=AccessKind.WRITE,
         needs=SCHEMA,
         body=BodyKind.OPTIONS,
         request="RestoreNote",
@@ -358,12 +345,10 @@ class DatabaseRoutes:
         await self._database.record_restore(call.request, name, note, Index(int(above)) if "above" in body else None)
         return Response(204, "", b"")
 
-    @Operation(
+    @GET(
         id="get_inventory",
-        method="GET",
         path=DATABASE_PATH + "/inventory",
         summary="List the collections together with the definitions of their indexes.",
-        access=AccessKind.READ,
         needs=READ,
         responses=(ResponseSpec(200, "The whole list.", "Inventory"),),
         level=Feature.INDEX_LISTINGS,
@@ -374,12 +359,10 @@ class DatabaseRoutes:
             {"collections": _describe_inventory(await self._database.read_inventory(call.request, name))}
         )
 
-    @Operation(
+    @GET(
         id="get_checksums",
-        method="GET",
         path=DATABASE_PATH + "/checksums",
         summary="Compute a checksum of the documents of each collection: the same for the same ones anywhere.",
-        access=AccessKind.READ,
         needs=READ,
         responses=(ResponseSpec(200, "All checksums, from one consistent snapshot.", "Checksums"),),
         level=Feature.RESTORES,
@@ -391,12 +374,10 @@ class DatabaseRoutes:
         # text.
         return json_response({"checksums": dict(sorted(checksums.items()))})
 
-    @Operation(
+    @DELETE(
         id="delete_database",
-        method="DELETE",
         path=DATABASE_PATH,
         summary="Delete a database with all its collections.",
-        access=AccessKind.WRITE,
         needs=SCHEMA,
         responses=(ResponseSpec(204, "It was deleted.", headers=REPLAY_HEADERS),),
     )

@@ -5,7 +5,17 @@ from __future__ import annotations
 from operator import itemgetter
 from typing import Any, Final
 
-from raftdoc.api.operation import ADMIN, MONITOR, AccessKind, Audience, BodyKind, Operation, ResponseSpec
+from raftdoc.api.operation import (
+    ADMIN,
+    DELETE,
+    GET,
+    MONITOR,
+    PATCH,
+    AccessKind,
+    Audience,
+    BodyKind,
+    ResponseSpec,
+)
 from raftdoc.api.protocol.bodies import parse_body_fields
 from raftdoc.api.protocol.exchange import Call, Response
 from raftdoc.api.protocol.responses import json_response
@@ -228,9 +238,8 @@ class DiagnosticsRoutes:
     def __init__(self, dependencies: RouteDependencies) -> None:
         self._diagnostics = dependencies.database.diagnostics
 
-    @Operation(
+    @GET(
         id="get_health",
-        method="GET",
         path=DIAGNOSTICS_PATH + "/health",
         summary="Show what is wrong in the cluster, and what helps.",
         access=AccessKind.LOCAL,
@@ -250,9 +259,8 @@ class DiagnosticsRoutes:
             }
         )
 
-    @Operation(
+    @GET(
         id="get_history",
-        method="GET",
         path=DIAGNOSTICS_PATH + "/history",
         summary="Show the last hour of the nodes in numbers, for plots.",
         access=AccessKind.LOCAL,
@@ -267,9 +275,8 @@ class DiagnosticsRoutes:
         nodes = [{"node": node, **answer} for node, answer in replies.answers.items()]
         return json_response({"step_ms": STEP_MS, "nodes": nodes, "unreachable": replies.unreachable})
 
-    @Operation(
+    @GET(
         id="get_usage",
-        method="GET",
         path=DIAGNOSTICS_PATH + "/usage",
         summary="Show what each database and user has used of the cluster.",
         access=AccessKind.LOCAL,
@@ -282,9 +289,8 @@ class DiagnosticsRoutes:
         summary = await self._diagnostics.usage.summarize(call.request, call.query.get("database"))
         return json_response(summary._asdict())
 
-    @Operation(
+    @GET(
         id="list_hot_documents",
-        method="GET",
         path=DIAGNOSTICS_PATH + "/contention",
         summary="List the documents that transactions have recently competed for.",
         access=AccessKind.LOCAL,
@@ -295,9 +301,8 @@ class DiagnosticsRoutes:
     async def list_hot_documents(self, call: Call) -> Response:
         return json_response(await self._diagnostics.contention.summarize(call.request))
 
-    @Operation(
+    @GET(
         id="list_requests",
-        method="GET",
         path=DIAGNOSTICS_PATH + "/requests",
         summary="List the requests that the nodes are working on.",
         access=AccessKind.LOCAL,
@@ -313,9 +318,8 @@ class DiagnosticsRoutes:
         )
         return json_response({"requests": requests, "unreachable": replies.unreachable})
 
-    @Operation(
+    @DELETE(
         id="cancel_request",
-        method="DELETE",
         path=DIAGNOSTICS_PATH + "/requests/{request}",
         summary="Cancel a request that a node is working on.",
         access=AccessKind.MEMBERSHIP,
@@ -327,9 +331,8 @@ class DiagnosticsRoutes:
         await self._diagnostics.activity.cancel(call.request, call.parameters[0])
         return Response(204, "", b"")
 
-    @Operation(
+    @GET(
         id="list_slow",
-        method="GET",
         path=DIAGNOSTICS_PATH + "/slow",
         summary="List the requests that took long.",
         access=AccessKind.LOCAL,
@@ -345,9 +348,8 @@ class DiagnosticsRoutes:
         requests.sort(key=itemgetter("started_ms"), reverse=True)
         return json_response({"slow_ms": slow.threshold_ms, "requests": requests, "unreachable": replies.unreachable})
 
-    @Operation(
+    @PATCH(
         id="set_slow",
-        method="PATCH",
         path=DIAGNOSTICS_PATH + "/slow",
         summary="Set on all nodes from when on a request is slow, until they start again.",
         access=AccessKind.MEMBERSHIP,
@@ -369,9 +371,8 @@ class DiagnosticsRoutes:
         replies = await self._diagnostics.slow.set_threshold_on_all_nodes(call.request, slow_ms)
         return json_response({"slow_ms": slow_ms, "unreachable": replies.unreachable})
 
-    @Operation(
+    @GET(
         id="list_all_indexes",
-        method="GET",
         path=DIAGNOSTICS_PATH + "/indexes",
         summary="List the indexes of all databases, with their sizes and their use.",
         access=AccessKind.LOCAL,

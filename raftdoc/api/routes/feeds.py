@@ -20,10 +20,10 @@ from raftdoc.api.operation import (
     COLLECTION_PATH,
     DATABASE_PATH,
     EVENT_STREAM,
+    GET,
     JSON,
     NDJSON,
     READ,
-    AccessKind,
     Operation,
     ResponseSpec,
 )
@@ -69,12 +69,10 @@ FEED_MEDIA_TYPES: Final = EVENT_STREAM, NDJSON, JSON
 
 
 def _declare_feed_operation(id: str, path: str, summary: str) -> Operation:
-    return Operation(
+    return GET(
         id=id,
-        method="GET",
         path=path,
         summary=summary,
-        access=AccessKind.READ,
         needs=READ,
         query=("since", "filter", "snapshot", "until"),
         responses=(

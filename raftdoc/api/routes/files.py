@@ -17,14 +17,17 @@ from raftdoc.access.grants import Verb
 from raftdoc.api.operation import (
     ANY_MEDIA,
     DATABASE_PATH,
+    DELETE,
     FILE_SEGMENT,
+    GET,
+    POST,
+    PUT,
     READ,
     REPLAY_HEADERS,
     TAG_HEADERS,
     WRITE,
     AccessKind,
     BodyKind,
-    Operation,
     ResponseSpec,
 )
 from raftdoc.api.protocol.bodies import get_required, parse_body_fields, read_body_chunks
@@ -144,12 +147,10 @@ class FileRoutes:
         self._database = dependencies.database
         self._retention_ms = dependencies.settings.idempotency_retention_ms
 
-    @Operation(
+    @GET(
         id="list_files",
-        method="GET",
         path=FILES_PATH,
         summary="List files by name.",
-        access=AccessKind.READ,
         needs=READ,
         collection=FILES,
         query=("prefix", "limit", "cursor"),
@@ -172,12 +173,10 @@ class FileRoutes:
             onward = self._database.cursor_key().encode_cursor(scope, CURSOR_PREFIX + found.after.encode())
         return json_response({"files": [_describe_file(file) for file in found.files], "cursor": onward})
 
-    @Operation(
+    @GET(
         id="get_file",
-        method="GET",
         path=FILE_PATH,
         summary="Get a file, or some of its bytes.",
-        access=AccessKind.READ,
         needs=READ,
         collection=FILES,
         query=(SIGNATURE_PARAMETER,),
@@ -216,12 +215,10 @@ class FileRoutes:
             pieces = _prepend_chunk(await anext(pieces, b""), pieces)
         return StreamedResponse(status, fields + _format_display_headers(file), pieces, stop - start)
 
-    @Operation(
+    @PUT(
         id="put_file",
-        method="PUT",
         path=FILE_PATH,
         summary="Store a file under a name, replacing an earlier one.",
-        access=AccessKind.WRITE,
         needs=WRITE,
         collection=FILES,
         query=(SIGNATURE_PARAMETER,),
@@ -259,12 +256,10 @@ class FileRoutes:
             fields += f"Location: {call.path}\r\n"
         return json_response(_describe_file(written.file), 201 if written.is_new else 200, fields)
 
-    @Operation(
+    @DELETE(
         id="delete_file",
-        method="DELETE",
         path=FILE_PATH,
         summary="Delete a file.",
-        access=AccessKind.WRITE,
         needs=WRITE,
         collection=FILES,
         preconditions=(b"if-match",),
@@ -279,9 +274,8 @@ class FileRoutes:
         written = await self._database.files.delete(call.request, database, name, condition=condition, key=key)
         return Response(204, format_replay_headers(call, written), b"")
 
-    @Operation(
+    @POST(
         id="sign_url",
-        method="POST",
         path=DATABASE_PATH + "/signed-urls",
         summary="Get a URL that downloads or uploads one file without credentials, for a limited time.",
         access=AccessKind.READ,

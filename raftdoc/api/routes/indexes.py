@@ -7,12 +7,14 @@ from typing import Any, Final
 from raftdoc import limits
 from raftdoc.api.operation import (
     COLLECTION_PATH,
+    DELETE,
+    GET,
+    PATCH,
+    POST,
     REPLAY_HEADERS,
     SCHEMA,
-    AccessKind,
     Audience,
     BodyKind,
-    Operation,
     ResponseSpec,
 )
 from raftdoc.api.protocol.bodies import parse_object
@@ -145,12 +147,10 @@ class IndexRoutes:
     def __init__(self, dependencies: RouteDependencies) -> None:
         self._database = dependencies.database
 
-    @Operation(
+    @GET(
         id="list_indexes",
-        method="GET",
         path=INDEXES_PATH,
         summary="List the indexes of a collection, in the order of their creation.",
-        access=AccessKind.READ,
         needs=Audience.SIGHTED,
         responses=(ResponseSpec(200, "All indexes, including those that are not ready.", "Indexes"),),
     )
@@ -159,12 +159,10 @@ class IndexRoutes:
         found = await self._database.list_indexes(call.request, database, collection)
         return json_response({"indexes": [_describe_index(call, status) for status in found]})
 
-    @Operation(
+    @POST(
         id="create_index",
-        method="POST",
         path=INDEXES_PATH,
         summary="Create an index. It is built in the background, and used when it is ready.",
-        access=AccessKind.WRITE,
         needs=SCHEMA,
         preconditions=(b"raftdoc-collection",),
         body=BodyKind.OPTIONS,
@@ -186,12 +184,10 @@ class IndexRoutes:
         fields += format_location_header(call.path, status.info.definition.name, parameter="name_type")
         return json_response(_describe_index(call, status), 201, fields)
 
-    @Operation(
+    @POST(
         id="create_indexes",
-        method="POST",
         path=COLLECTION_PATH + "/create-indexes",
         summary="Create several indexes, or none. They become ready together, or all fail.",
-        access=AccessKind.WRITE,
         needs=SCHEMA,
         body=BodyKind.OPTIONS,
         request="IndexesRequest",
@@ -217,12 +213,10 @@ class IndexRoutes:
         fields = format_replay_headers(call, made.outcome)
         return json_response(described, 201 if made.outcome.created else 200, fields)
 
-    @Operation(
+    @PATCH(
         id="change_index",
-        method="PATCH",
         path=INDEX_PATH,
         summary="Hide an index, or change its expiry time or its uniqueness, without a build.",
-        access=AccessKind.WRITE,
         needs=SCHEMA,
         body=BodyKind.OPTIONS,
         request="IndexChanges",
@@ -235,13 +229,11 @@ class IndexRoutes:
         done = await self._database.change_index(call.request, database, collection, name, parse_object(call.body))
         return json_response(_describe_index(call, done.status), 200, format_replay_headers(call, done.outcome))
 
-    @Operation(
+    @GET(
         id="get_index",
-        method="GET",
         path=INDEX_PATH,
         query=("name_type",),
         summary="Show an index and the progress of its build.",
-        access=AccessKind.READ,
         needs=Audience.SIGHTED,
         responses=(ResponseSpec(200, "The index.", "Index"),),
     )
@@ -251,13 +243,11 @@ class IndexRoutes:
             _describe_index(call, await self._database.get_index(call.request, database, collection, name))
         )
 
-    @Operation(
+    @DELETE(
         id="delete_index",
-        method="DELETE",
         path=INDEX_PATH,
         query=("name_type",),
         summary="Delete an index.",
-        access=AccessKind.WRITE,
         needs=SCHEMA,
         responses=(ResponseSpec(204, "The index was deleted.", headers=REPLAY_HEADERS),),
     )

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any, Final
 
 from raftdoc.access.issuers import ISSUER_FIELDS, parse_issuer, parse_issuer_name
-from raftdoc.api.operation import ADMIN, REPLAY_HEADERS, AccessKind, BodyKind, Operation, ResponseSpec
+from raftdoc.api.operation import ADMIN, DELETE, GET, PUT, REPLAY_HEADERS, BodyKind, ResponseSpec
 from raftdoc.api.protocol.bodies import parse_body_fields
 from raftdoc.api.protocol.exchange import Call, Response
 from raftdoc.api.protocol.preconditions import is_create_only
@@ -56,24 +56,20 @@ class IssuerRoutes:
         self._accounts = dependencies.database.accounts
         self._keys = dependencies.database.issuer_keys
 
-    @Operation(
+    @GET(
         id="list_issuers",
-        method="GET",
         path=ISSUERS_PATH,
         summary="List the issuers, by name.",
-        access=AccessKind.READ,
         needs=ADMIN,
         responses=(ResponseSpec(200, "The whole list.", "Issuers"),),
     )
     async def list_issuers(self, call: Call) -> Response:
         return json_response({"issuers": [*map(self._describe, await self._accounts.list_issuers(call.request))]})
 
-    @Operation(
+    @GET(
         id="get_issuer",
-        method="GET",
         path=ISSUER_PATH,
         summary="Show an issuer, and the ids of its keys.",
-        access=AccessKind.READ,
         needs=ADMIN,
         responses=(ResponseSpec(200, "The issuer.", "Issuer"),),
     )
@@ -81,12 +77,10 @@ class IssuerRoutes:
         name = parse_issuer_name(call.parameters[0])
         return json_response(self._describe(await self._accounts.get_issuer(call.request, name)))
 
-    @Operation(
+    @PUT(
         id="put_issuer",
-        method="PUT",
         path=ISSUER_PATH,
         summary="Trust the tokens of an identity provider. The issuer `anonymous` admits requests without a token.",
-        access=AccessKind.WRITE,
         needs=ADMIN,
         preconditions=(b"if-none-match",),
         body=BodyKind.ACCOUNT,
@@ -107,12 +101,10 @@ class IssuerRoutes:
         error = await self._keys.fetch_now(name, call.request.deadline_ns)
         return build_change_response(call, change, {"keys_error": error} if error else None)
 
-    @Operation(
+    @DELETE(
         id="delete_issuer",
-        method="DELETE",
         path=ISSUER_PATH,
         summary="Delete an issuer. Its tokens stop working at once.",
-        access=AccessKind.WRITE,
         needs=ADMIN,
         responses=(ResponseSpec(200, "It was deleted.", "AccessChange", headers=REPLAY_HEADERS),),
         level=Feature.ISSUERS,

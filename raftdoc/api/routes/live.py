@@ -13,10 +13,10 @@ from raftdoc.api.operation import (
     DATABASE_PATH,
     EVENT_STREAM,
     JSON,
+    POST,
     AccessKind,
     Audience,
     BodyKind,
-    Operation,
     ResponseSpec,
 )
 from raftdoc.api.protocol.bodies import parse_object
@@ -91,9 +91,8 @@ class LiveRoutes:
         self._live = dependencies.database.live
         self._parser = dependencies.parser
 
-    @Operation(
+    @POST(
         id="follow_queries",
-        method="POST",
         path=DATABASE_PATH + "/live",
         summary="Keep the results of several queries current.",
         access=AccessKind.READ,

@@ -6,12 +6,13 @@ from typing import Any, Final
 
 from raftdoc.api.operation import (
     ADMIN,
+    DELETE,
+    GET,
     MONITOR,
+    POST,
     REPLAY_HEADERS,
-    AccessKind,
     Audience,
     BodyKind,
-    Operation,
     ResponseSpec,
 )
 from raftdoc.api.protocol.bodies import get_flag, parse_body_fields
@@ -122,12 +123,10 @@ class MemberRoutes:
     def __init__(self, dependencies: RouteDependencies) -> None:
         self._database = dependencies.database
 
-    @Operation(
+    @GET(
         id="list_members",
-        method="GET",
         path=MEMBERS_PATH,
         summary="List the nodes, including removed ones.",
-        access=AccessKind.READ,
         needs=MONITOR,
         responses=(ResponseSpec(200, "All nodes, by id.", "Memberships"),),
     )
@@ -135,12 +134,10 @@ class MemberRoutes:
         members = await self._database.list_members(call.request)
         return json_response({"members": [member._asdict() for member in members]})
 
-    @Operation(
+    @GET(
         id="get_member",
-        method="GET",
         path=MEMBERS_PATH + "/{node}",
         summary="Show a node.",
-        access=AccessKind.READ,
         needs=MONITOR,
         responses=(ResponseSpec(200, "Its current state.", "Membership"),),
     )
@@ -148,12 +145,10 @@ class MemberRoutes:
         member = await self._database.get_member(call.request, _parse_member_id(call.parameters[0]))
         return json_response(member._asdict())
 
-    @Operation(
+    @POST(
         id="add_member",
-        method="POST",
         path=MEMBERS_PATH,
         summary="Let a node join. `raftdoc serve --join` sends this request.",
-        access=AccessKind.WRITE,
         needs=ADMIN,
         body=BodyKind.OPTIONS,
         request="JoinRequest",
@@ -168,12 +163,10 @@ class MemberRoutes:
         outcome, member = await self._database.add_member(call.request, _parse_joining_node(call))
         return _build_change_response(call, "join", member, 202 if outcome.created else 200)
 
-    @Operation(
+    @DELETE(
         id="remove_member",
-        method="DELETE",
         path=MEMBERS_PATH + "/{node}",
         summary="Remove a node, dead or alive. Its replicas move to other nodes first.",
-        access=AccessKind.WRITE,
         needs=ADMIN,
         responses=(
             ResponseSpec(
@@ -186,12 +179,10 @@ class MemberRoutes:
             call, "remove", await self._database.remove_member(call.request, _parse_member_id(call.parameters[0]))
         )
 
-    @Operation(
+    @POST(
         id="drain_member",
-        method="POST",
         path="/v1/cluster/drain",
         summary="Move the replicas of a node to other nodes. It stays a member.",
-        access=AccessKind.WRITE,
         needs=ADMIN,
         body=BodyKind.OPTIONS,
         request="DrainRequest",
@@ -208,12 +199,10 @@ class MemberRoutes:
         node = _parse_member_id(_read_string_field(body, "node"), pointer="/node")
         return _build_change_response(call, "drain", await self._database.drain_member(call.request, node, undo=undo))
 
-    @Operation(
+    @POST(
         id="rebalance",
-        method="POST",
         path="/v1/cluster/rebalance",
         summary="Distribute replicas and leaders evenly now, or only show the necessary steps.",
-        access=AccessKind.WRITE,
         needs=ADMIN,
         body=BodyKind.OPTIONS,
         request="RebalanceRequest",
@@ -237,12 +226,10 @@ class MemberRoutes:
             shown, 202, f"Location: {OPERATIONS_PATH}/{info.operation}\r\n{format_catalog_replay_headers(call)}"
         )
 
-    @Operation(
+    @GET(
         id="get_operation",
-        method="GET",
         path="/v1/operations/{operation}",
         summary="Show the progress of a long change.",
-        access=AccessKind.READ,
         needs=Audience.USERS,
         responses=(ResponseSpec(200, "The progress.", "Operation"),),
     )

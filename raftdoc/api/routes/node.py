@@ -9,7 +9,7 @@ from typing import Final
 import orjson
 
 import raftdoc
-from raftdoc.api.operation import MONITOR, PLAIN_TEXT, AccessKind, Audience, Operation, ResponseSpec
+from raftdoc.api.operation import GET, MONITOR, PLAIN_TEXT, AccessKind, Audience, ResponseSpec
 from raftdoc.api.protocol.exchange import JSON_HEADER, Call, Response
 from raftdoc.api.protocol.responses import json_response
 from raftdoc.api.routes.dependencies import RouteDependencies
@@ -47,9 +47,8 @@ class NodeRoutes:
         self._registry = dependencies.registry
         self._description = cache(lambda: Response(200, JSON_HEADER, orjson.dumps(dependencies.describe_api())))
 
-    @Operation(
+    @GET(
         id="welcome",
-        method="GET",
         path="/",
         summary="Describe this server, with links to start from.",
         access=AccessKind.LOCAL,
@@ -67,9 +66,8 @@ class NodeRoutes:
             }
         )
 
-    @Operation(
+    @GET(
         id="livez",
-        method="GET",
         path="/livez",
         summary="Answer 200 while the process runs.",
         access=AccessKind.LOCAL,
@@ -79,9 +77,8 @@ class NodeRoutes:
     def livez(self, call: Call) -> Response:
         return json_response({"status": "alive"})
 
-    @Operation(
+    @GET(
         id="readyz",
-        method="GET",
         path="/readyz",
         summary="Answer 200 if this node is ready, else 503 with the reasons.",
         access=AccessKind.LOCAL,
@@ -94,9 +91,8 @@ class NodeRoutes:
             raise NotReady(tuple(missing))
         return json_response({"status": "ready"})
 
-    @Operation(
+    @GET(
         id="metrics",
-        method="GET",
         path="/metrics",
         summary="Show the metrics of this node in the text format of Prometheus.",
         access=AccessKind.LOCAL,
@@ -106,9 +102,8 @@ class NodeRoutes:
     def metrics(self, call: Call) -> Response:
         return Response(200, f"Content-Type: {CONTENT_TYPE}\r\n", self._registry.format_exposition().encode())
 
-    @Operation(
+    @GET(
         id="openapi",
-        method="GET",
         path="/openapi.json",
         summary="Show this description.",
         access=AccessKind.LOCAL,

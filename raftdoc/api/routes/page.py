@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 import raftdoc
-from raftdoc.api.operation import FILE_SEGMENT, AccessKind, Audience, Operation, ResponseSpec
+from raftdoc.api.operation import FILE_SEGMENT, GET, AccessKind, Audience, ResponseSpec
 from raftdoc.api.protocol.exchange import Call, Response
 from raftdoc.api.protocol.origin_checks import PUBLIC_CORS_HEADER
 from raftdoc.api.protocol.preconditions import parse_tags
@@ -74,9 +74,8 @@ class AdminPageRoutes:
     def __init__(self, dependencies: RouteDependencies) -> None:
         self._files = cache(read_files)
 
-    @Operation(
+    @GET(
         id="find_page",
-        method="GET",
         path=ADMIN_PAGE_PATH.removesuffix("/"),
         summary="Lead to the admin page.",
         access=AccessKind.LOCAL,
@@ -86,9 +85,8 @@ class AdminPageRoutes:
     def redirect_to_page(self, call: Call) -> Response:
         return Response(308, f"Location: {ADMIN_PAGE_PATH}\r\n", b"")
 
-    @Operation(
+    @GET(
         id="get_page",
-        method="GET",
         path=ADMIN_PAGE_PATH,
         summary="Show the admin page.",
         access=AccessKind.LOCAL,
@@ -98,9 +96,8 @@ class AdminPageRoutes:
             ResponseSpec(304, "The page still has the entity tag of If-None-Match.", headers=("ETag",)),
         ),
     )
-    @Operation(
+    @GET(
         id="get_page_file",
-        method="GET",
         path=ADMIN_PAGE_PATH + FILE_SEGMENT,
         summary="Get a file of the admin page, or the JavaScript client `raftdoc.js`. The name may have slashes.",
         access=AccessKind.LOCAL,

@@ -13,12 +13,11 @@ from raftdoc.api.operation import (
     DOCUMENT_PATH,
     JSON_PATCH,
     MERGE_PATCH,
+    PATCH,
     PATCH_MEDIA,
     REPLAY_HEADERS,
     WRITE,
-    AccessKind,
     BodyKind,
-    Operation,
     ResponseSpec,
 )
 from raftdoc.api.protocol.exchange import Call, HandlerResult, Response
@@ -70,12 +69,10 @@ class PatchRoutes:
         self._parser = dependencies.parser
         self._bytes_max = dependencies.settings.document_bytes_max
 
-    @Operation(
+    @PATCH(
         id="patch_document",
-        method="PATCH",
         path=DOCUMENT_PATH,
         summary="Change a document: by a merge patch, a JSON patch, or update operators.",
-        access=AccessKind.WRITE,
         needs=WRITE,
         query=("id_type",),
         preconditions=(b"if-match",),

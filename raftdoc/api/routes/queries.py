@@ -16,8 +16,10 @@ from raftdoc import limits
 from raftdoc.api.operation import (
     ARROW,
     COLLECTION_PATH,
+    GET,
     JSON,
     NDJSON,
+    POST,
     READ,
     READ_WRITE,
     REPLAY_HEADERS,
@@ -109,9 +111,8 @@ _PREFERS_READ_SET: Final = re.compile(r"(?:^|,)\s*read-set\s*(?:,|$)", re.IGNORE
 def _declare_query_operation(
     id: str, name: str, summary: str, request: str, answer: str, *, streams: bool = False
 ) -> Operation:
-    return Operation(
+    return POST(
         id=id,
-        method="POST",
         path=f"{COLLECTION_PATH}/{name}",
         summary=summary,
         access=AccessKind.READ,
@@ -319,12 +320,10 @@ class QueryRoutes:
         self._parser = dependencies.parser
         self._arrow = ArrowStreams(dependencies)
 
-    @Operation(
+    @GET(
         id="list_documents",
-        method="GET",
         path=f"{COLLECTION_PATH}/docs",
         summary="List documents in the order of their ids. A filter and a sort are possible.",
-        access=AccessKind.READ,
         needs=READ,
         query=("filter", "search", "sort", "fields", "limit", "cursor", "skip"),
         responses=(ResponseSpec(200, "One page.", "Page", media=RESULT_MEDIA_TYPES, line="PageLine"),),
@@ -333,12 +332,10 @@ class QueryRoutes:
         body = build_find_body(call.query)
         return await self._find(call, requests.parse_find(body))
 
-    @Operation(
+    @GET(
         id="list_violations",
-        method="GET",
         path=f"{COLLECTION_PATH}/violations",
         summary="List the documents that break the schema of their collection, in the order of their ids.",
-        access=AccessKind.READ,
         needs=READ,
         query=("limit", "cursor"),
         responses=(ResponseSpec(200, "One page. An empty page with a cursor is not the last one.", "Violations"),),
@@ -410,9 +407,8 @@ class QueryRoutes:
         disclosure = ReadSources.from_request(call.request, *call.parameters).disclosure(call.request.caller)
         return self._build_values_response(call, answer._replace(members=redact(answer.members, disclosure)))
 
-    @Operation(
+    @POST(
         id="aggregate_documents",
-        method="POST",
         path=f"{COLLECTION_PATH}/aggregate",
         summary="Run a pipeline of stages. A last stage $out or $merge writes the result to a collection.",
         access=AccessKind.READ,

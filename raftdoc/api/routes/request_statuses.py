@@ -7,7 +7,7 @@ from typing import Any, Final
 
 import orjson
 
-from raftdoc.api.operation import DATABASE_PATH, AccessKind, Audience, Operation, ResponseSpec
+from raftdoc.api.operation import DATABASE_PATH, GET, Audience, ResponseSpec
 from raftdoc.api.protocol.errors import list_error_codes, status_of_code
 from raftdoc.api.protocol.exchange import Call, Response
 from raftdoc.api.protocol.names import validate_database_name
@@ -61,24 +61,20 @@ class RequestStatusRoutes:
     def __init__(self, dependencies: RouteDependencies) -> None:
         self._database = dependencies.database
 
-    @Operation(
+    @GET(
         id="get_request",
-        method="GET",
         path=DATABASE_PATH + "/requests/{key}",
         summary="Show the result of the write with this idempotency key.",
-        access=AccessKind.READ,
         needs=Audience.SIGHTED,
         responses=(ResponseSpec(200, "The stored result.", "RequestRecord"),),
     )
     async def get_request(self, call: Call) -> Response:
         return await self._look_up_request(call, validate_database_name(call.parameters[0]))
 
-    @Operation(
+    @GET(
         id="get_catalog_request",
-        method="GET",
         path="/v1/requests/{key}",
         summary="Show the result of the change of a database, of access or of the cluster with this idempotency key.",
-        access=AccessKind.READ,
         needs=Audience.USERS,
         responses=(ResponseSpec(200, "The stored result.", "RequestRecord"),),
     )

@@ -11,7 +11,15 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, Final, NamedTuple
 
-from raftdoc.api.operation import DATABASE_PATH, REPLAY_HEADERS, AccessKind, Audience, BodyKind, Operation, ResponseSpec
+from raftdoc.api.operation import (
+    DATABASE_PATH,
+    POST,
+    REPLAY_HEADERS,
+    AccessKind,
+    Audience,
+    BodyKind,
+    ResponseSpec,
+)
 from raftdoc.api.protocol.bodies import parse_request_fields
 from raftdoc.api.protocol.exchange import Call, HandlerResult, Reply, Response
 from raftdoc.api.protocol.names import validate_collection_name, validate_database_name
@@ -165,12 +173,10 @@ class TransactionRoutes:
         self._ids = dependencies.ids
         self._bytes_max = dependencies.settings.document_bytes_max
 
-    @Operation(
+    @POST(
         id="commit_transaction",
-        method="POST",
         path=DATABASE_PATH + "/txn",
         summary="Write to several collections if all checks pass: everything, or nothing.",
-        access=AccessKind.WRITE,
         needs=Audience.SIGHTED,
         body=BodyKind.WRITES,
         request="TransactionRequest",
@@ -181,9 +187,8 @@ class TransactionRoutes:
         parse = partial(_parse_transaction, identify=LineIdAssigner(call, self._ids), bytes_max=self._bytes_max)
         return self._parser.parse_then(call, parse, self._commit)
 
-    @Operation(
+    @POST(
         id="take_snapshot",
-        method="POST",
         path=DATABASE_PATH + "/snapshots",
         summary="Name the present state of a database, so that later queries can read it.",
         access=AccessKind.READ,

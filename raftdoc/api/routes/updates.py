@@ -9,12 +9,11 @@ import orjson
 
 from raftdoc.api.operation import (
     COLLECTION_PATH,
+    POST,
     READ_WRITE,
     REPLAY_HEADERS,
     WRITE,
-    AccessKind,
     BodyKind,
-    Operation,
     ResponseSpec,
 )
 from raftdoc.api.protocol.bodies import get_flag, get_required, parse_request_fields
@@ -137,12 +136,10 @@ class UpdateRoutes:
         self._bytes_max = dependencies.settings.document_bytes_max
         self._ids = dependencies.ids
 
-    @Operation(
+    @POST(
         id="update_documents",
-        method="POST",
         path=COLLECTION_PATH + "/update",
         summary="Update all documents that a filter matches, or the first one.",
-        access=AccessKind.WRITE,
         needs=WRITE,
         query=("atomic",),
         body=BodyKind.OBJECT,
@@ -155,12 +152,10 @@ class UpdateRoutes:
     def update(self, call: Call) -> HandlerResult:
         return self._parser.parse_then(call, partial(parse_request_fields, known=UPDATE_FIELDS), self._update)
 
-    @Operation(
+    @POST(
         id="delete_documents",
-        method="POST",
         path=COLLECTION_PATH + "/delete",
         summary="Delete all documents that a filter matches, or the first one.",
-        access=AccessKind.WRITE,
         needs=WRITE,
         query=("atomic",),
         body=BodyKind.OBJECT,
@@ -170,12 +165,10 @@ class UpdateRoutes:
     def delete(self, call: Call) -> HandlerResult:
         return self._parser.parse_then(call, partial(parse_request_fields, known=DELETE_FIELDS), self._delete)
 
-    @Operation(
+    @POST(
         id="find_and_modify",
-        method="POST",
         path=COLLECTION_PATH + "/find-and-modify",
         summary="Update, replace or delete one document, and return it as it was before or after.",
-        access=AccessKind.WRITE,
         needs=READ_WRITE,
         body=BodyKind.OBJECT,
         request="FindAndModifyRequest",
