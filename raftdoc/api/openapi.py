@@ -15,6 +15,7 @@ from raftdoc.api.operation import (
     JSON,
     NDJSON,
     PATCH_MEDIA,
+    REPLAY_HEADERS,
     AccessKind,
     Audience,
     BodyKind,
@@ -389,6 +390,8 @@ def _describe_request_body(operation: Operation) -> dict[str, Any]:
 
 def _describe_response(response: ResponseSpec, operation: Operation) -> dict[str, Any]:
     names = (*_COMMON_RESPONSE_HEADERS, *response.headers)
+    if response.is_replayable and b"idempotency-key" in operation.accepted_headers:
+        names += REPLAY_HEADERS
     if operation.access is not AccessKind.LOCAL:
         names += _STATE_HEADERS
     if operation.access is AccessKind.READ:

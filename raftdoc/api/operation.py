@@ -124,6 +124,8 @@ class ResponseSpec(NamedTuple):
     """Names in `openapi.RESPONSE_HEADERS`, in addition to the headers implied by the operation's `AccessKind`."""
     line: str | None = None
     """The schema of one line of a streamed body, if that is not `schema`."""
+    is_replayable: bool = True
+    """Whether the response has the REPLAY_HEADERS, if its operation accepts an idempotency key."""
 
 
 Method = TypeVar("Method", bound=Callable[..., object])

@@ -19,7 +19,6 @@ from raftdoc.api.operation import (
     PATCH,
     POST,
     PUT,
-    REPLAY_HEADERS,
     AccessKind,
     Audience,
     BodyKind,
@@ -302,8 +301,8 @@ class AccessRoutes:
         body=BodyKind.ACCOUNT,
         request="UserSettings",
         responses=(
-            ResponseSpec(201, "The user was created.", "AccessChange", headers=REPLAY_HEADERS),
-            ResponseSpec(200, "The user existed, and was changed.", "AccessChange", headers=REPLAY_HEADERS),
+            ResponseSpec(201, "The user was created.", "AccessChange"),
+            ResponseSpec(200, "The user existed, and was changed.", "AccessChange"),
         ),
         errors=(412,),
         level=Feature.ACCESS_CONTROL,
@@ -327,7 +326,7 @@ class AccessRoutes:
         body=BodyKind.ACCOUNT,
         request="UserSettings",
         is_body_required=False,
-        responses=(ResponseSpec(200, "The user was changed.", "AccessChange", headers=REPLAY_HEADERS),),
+        responses=(ResponseSpec(200, "The user was changed.", "AccessChange"),),
         level=Feature.ACCESS_CONTROL,
     )
     async def patch_user(self, call: Call) -> Response:
@@ -340,7 +339,7 @@ class AccessRoutes:
         path=USER_PATH,
         summary="Delete a user with all tokens.",
         needs=ADMIN,
-        responses=(ResponseSpec(200, "The user was deleted.", "AccessChange", headers=REPLAY_HEADERS),),
+        responses=(ResponseSpec(200, "The user was deleted.", "AccessChange"),),
         level=Feature.ACCESS_CONTROL,
     )
     async def delete_user(self, call: Call) -> Response:
@@ -385,8 +384,8 @@ class AccessRoutes:
         body=BodyKind.ACCOUNT,
         request="RoleSettings",
         responses=(
-            ResponseSpec(201, "It was created.", "AccessChange", headers=REPLAY_HEADERS),
-            ResponseSpec(200, "It existed, and was changed.", "AccessChange", headers=REPLAY_HEADERS),
+            ResponseSpec(201, "It was created.", "AccessChange"),
+            ResponseSpec(200, "It existed, and was changed.", "AccessChange"),
         ),
         errors=(412,),
         level=Feature.ACCESS_CONTROL,
@@ -406,7 +405,7 @@ class AccessRoutes:
         path=ROLE_PATH,
         summary="Delete a role that no user has.",
         needs=ADMIN,
-        responses=(ResponseSpec(200, "It was deleted.", "AccessChange", headers=REPLAY_HEADERS),),
+        responses=(ResponseSpec(200, "It was deleted.", "AccessChange"),),
         level=Feature.ACCESS_CONTROL,
     )
     async def delete_role(self, call: Call) -> Response:
@@ -438,7 +437,7 @@ class AccessRoutes:
         body=BodyKind.OPTIONS,
         request="TokenSettings",
         is_body_required=False,
-        responses=(ResponseSpec(201, "It was created.", "NewToken", headers=REPLAY_HEADERS),),
+        responses=(ResponseSpec(201, "It was created.", "NewToken"),),
         level=Feature.ACCESS_CONTROL,
     )
     async def create_token(self, call: Call) -> Response:
@@ -498,7 +497,7 @@ class AccessRoutes:
         path=TOKEN_PATH,
         summary="Delete a token. It stops working at once.",
         needs=Audience.USERS,
-        responses=(ResponseSpec(200, "It was deleted.", "AccessChange", headers=REPLAY_HEADERS),),
+        responses=(ResponseSpec(200, "It was deleted.", "AccessChange"),),
         level=Feature.ACCESS_CONTROL,
     )
     async def delete_token(self, call: Call) -> Response:

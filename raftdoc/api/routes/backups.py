@@ -13,7 +13,6 @@ from raftdoc.api.operation import (
     GET,
     MONITOR,
     PUT,
-    REPLAY_HEADERS,
     BodyKind,
     ResponseSpec,
 )
@@ -115,8 +114,8 @@ class BackupRoutes:
         body=BodyKind.OPTIONS,
         request="BackupSettings",
         responses=(
-            ResponseSpec(201, "The backups begin.", "Backup", headers=REPLAY_HEADERS),
-            ResponseSpec(200, "There was a schedule, and it was changed.", "Backup", headers=REPLAY_HEADERS),
+            ResponseSpec(201, "The backups begin.", "Backup"),
+            ResponseSpec(200, "There was a schedule, and it was changed.", "Backup"),
         ),
         level=Feature.BACKUP_SCHEDULES,
     )
@@ -146,7 +145,7 @@ class BackupRoutes:
         path=BACKUP_PATH,
         summary="End the scheduled backups of a database. Their files stay.",
         needs=ADMIN,
-        responses=(ResponseSpec(204, "No more backups are written.", headers=REPLAY_HEADERS),),
+        responses=(ResponseSpec(204, "No more backups are written."),),
         level=Feature.BACKUP_SCHEDULES,
     )
     async def delete(self, call: Call) -> Response:

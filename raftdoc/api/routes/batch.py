@@ -142,7 +142,13 @@ class BatchRoutes:
         body=BodyKind.LINES,
         request="BatchLine",
         responses=(
-            ResponseSpec(200, "One line for each operation, as soon as it is done.", "BatchResultsLine", (NDJSON,)),
+            ResponseSpec(
+                200,
+                "One line for each operation, as soon as it is done.",
+                "BatchResultsLine",
+                (NDJSON,),
+                is_replayable=False,
+            ),
         ),
     )
     async def post(self, call: Call) -> Reply:

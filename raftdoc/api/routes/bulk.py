@@ -12,7 +12,6 @@ from raftdoc.api.operation import (
     JSON,
     NDJSON,
     POST,
-    REPLAY_HEADERS,
     WRITE,
     BodyKind,
     ResponseSpec,
@@ -79,22 +78,10 @@ class InsertRoutes:
         preconditions=(b"raftdoc-collection",),
         body=BodyKind.DOCUMENTS,
         responses=(
+            ResponseSpec(201, "The one document was created.", "Written", headers=("Location", "ETag")),
+            ResponseSpec(200, "All documents were created. There is one line per document.", "ResultsLine", (NDJSON,)),
             ResponseSpec(
-                201, "The one document was created.", "Written", headers=("Location", "ETag", *REPLAY_HEADERS)
-            ),
-            ResponseSpec(
-                200,
-                "All documents were created. There is one line per document.",
-                "ResultsLine",
-                (NDJSON,),
-                REPLAY_HEADERS,
-            ),
-            ResponseSpec(
-                207,
-                "Some documents were not created. There is one line per document.",
-                "ResultsLine",
-                (NDJSON,),
-                REPLAY_HEADERS,
+                207, "Some documents were not created. There is one line per document.", "ResultsLine", (NDJSON,)
             ),
         ),
     )

@@ -9,7 +9,6 @@ from raftdoc.api.operation import (
     COLLECTION_PATH,
     NDJSON,
     POST,
-    REPLAY_HEADERS,
     WRITE,
     BodyKind,
     ResponseSpec,
@@ -112,19 +111,12 @@ class BulkWriteRoutes:
         body=BodyKind.LINES,
         request="BulkLine",
         responses=(
-            ResponseSpec(
-                200,
-                "All lines were done. There is one result line for each.",
-                "BulkResultsLine",
-                (NDJSON,),
-                REPLAY_HEADERS,
-            ),
+            ResponseSpec(200, "All lines were done. There is one result line for each.", "BulkResultsLine", (NDJSON,)),
             ResponseSpec(
                 207,
                 "Some lines were not done. There is one result line for each line that was tried.",
                 "BulkResultsLine",
                 (NDJSON,),
-                REPLAY_HEADERS,
             ),
         ),
     )

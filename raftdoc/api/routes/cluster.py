@@ -12,7 +12,6 @@ from raftdoc.api.operation import (
     MONITOR,
     PATCH,
     POST,
-    REPLAY_HEADERS,
     AccessKind,
     Audience,
     BodyKind,
@@ -231,7 +230,7 @@ class ClusterRoutes:
         needs=ADMIN,
         body=BodyKind.OPTIONS,
         request="Placement",
-        responses=(ResponseSpec(200, "The new default.", "Placement", headers=REPLAY_HEADERS),),
+        responses=(ResponseSpec(200, "The new default.", "Placement"),),
         level=Feature.REGIONS,
     )
     async def set_default_placement(self, call: Call) -> Response:

@@ -12,7 +12,6 @@ from raftdoc.api.operation import (
     PATCH,
     POST,
     PUT,
-    REPLAY_HEADERS,
     SCHEMA,
     Audience,
     BodyKind,
@@ -127,8 +126,8 @@ class CollectionRoutes:
         needs=SCHEMA,
         body=BodyKind.OPTIONS,
         responses=(
-            ResponseSpec(201, "It was created.", "Collection", headers=("Location", *REPLAY_HEADERS)),
-            ResponseSpec(200, "It existed already, with the same options.", "Collection", headers=REPLAY_HEADERS),
+            ResponseSpec(201, "It was created.", "Collection", headers=("Location",)),
+            ResponseSpec(200, "It existed already, with the same options.", "Collection"),
         ),
     )
     async def create_collection(self, call: Call) -> Response:
@@ -157,7 +156,7 @@ class CollectionRoutes:
         body=BodyKind.OPTIONS,
         request="CollectionOptions",
         is_body_required=False,
-        responses=(ResponseSpec(200, "Its new state.", "Collection", headers=REPLAY_HEADERS),),
+        responses=(ResponseSpec(200, "Its new state.", "Collection"),),
         level=Feature.COLLECTION_OPTIONS,
     )
     async def set_collection(self, call: Call) -> Response:
@@ -174,7 +173,7 @@ class CollectionRoutes:
         needs=SCHEMA,
         body=BodyKind.OPTIONS,
         request="NewCollectionName",
-        responses=(ResponseSpec(200, "What it is now.", "Collection", headers=REPLAY_HEADERS),),
+        responses=(ResponseSpec(200, "What it is now.", "Collection"),),
         level=Feature.RENAMES,
     )
     async def rename_collection(self, call: Call) -> Response:
@@ -195,7 +194,7 @@ class CollectionRoutes:
         needs=SCHEMA,
         body=BodyKind.OPTIONS,
         request="CappedCopy",
-        responses=(ResponseSpec(200, "The capped collection.", "Collection", headers=REPLAY_HEADERS),),
+        responses=(ResponseSpec(200, "The capped collection.", "Collection"),),
         level=Feature.COLLECTION_KINDS,
     )
     async def cap_collection(self, call: Call) -> Response:
@@ -216,7 +215,7 @@ class CollectionRoutes:
         needs=SCHEMA,
         body=BodyKind.OBJECT,
         request="Order",
-        responses=(ResponseSpec(204, "They have these places."),),
+        responses=(ResponseSpec(204, "They have these places.", is_replayable=False),),
         level=Feature.COLLECTION_KINDS,
     )
     async def set_order(self, call: Call) -> Response:
@@ -236,7 +235,7 @@ class CollectionRoutes:
         path=COLLECTION_PATH,
         summary="Delete a collection with its documents. A later write creates it again.",
         needs=SCHEMA,
-        responses=(ResponseSpec(204, "It was deleted.", headers=REPLAY_HEADERS),),
+        responses=(ResponseSpec(204, "It was deleted."),),
     )
     async def delete_collection(self, call: Call) -> Response:
         database, name = validate_namespace(call.parameters)

@@ -17,7 +17,6 @@ from raftdoc.api.operation import (
     POST,
     PUT,
     READ,
-    REPLAY_HEADERS,
     SCHEMA,
     Audience,
     BodyKind,
@@ -222,8 +221,8 @@ class DatabaseRoutes:
         needs=SCHEMA,
         body=BodyKind.OPTIONS,
         responses=(
-            ResponseSpec(201, "It was created.", "Database", headers=("Location", *REPLAY_HEADERS)),
-            ResponseSpec(200, "It existed already, with the same options.", "Database", headers=REPLAY_HEADERS),
+            ResponseSpec(201, "It was created.", "Database", headers=("Location",)),
+            ResponseSpec(200, "It existed already, with the same options.", "Database"),
         ),
     )
     async def create_database(self, call: Call) -> Response:
@@ -252,7 +251,7 @@ class DatabaseRoutes:
         body=BodyKind.OPTIONS,
         request="DatabaseSettings",
         is_body_required=False,
-        responses=(ResponseSpec(200, "Its new state.", "Database", headers=REPLAY_HEADERS),),
+        responses=(ResponseSpec(200, "Its new state.", "Database"),),
     )
     async def set_database(self, call: Call) -> Response:
         name, body = validate_database_name(call.parameters[0]), parse_object(call.body)
@@ -282,7 +281,7 @@ class DatabaseRoutes:
         path=DATABASE_PATH + "/split",
         summary="Cancel the split of a database. It keeps the shards that it has.",
         needs=SCHEMA,
-        responses=(ResponseSpec(200, "Its new state.", "Database", headers=REPLAY_HEADERS),),
+        responses=(ResponseSpec(200, "Its new state.", "Database"),),
         level=Feature.SPLITS,
     )
     async def cancel_split(self, call: Call) -> Response:
@@ -310,7 +309,7 @@ class DatabaseRoutes:
         needs=SCHEMA,
         body=BodyKind.OPTIONS,
         request="NewName",
-        responses=(ResponseSpec(200, "What it is now.", "Database", headers=REPLAY_HEADERS),),
+        responses=(ResponseSpec(200, "What it is now.", "Database"),),
         level=Feature.RENAMES,
     )
     async def rename_database(self, call: Call) -> Response:
@@ -331,7 +330,7 @@ class DatabaseRoutes:
         needs=SCHEMA,
         body=BodyKind.OPTIONS,
         request="RestoreNote",
-        responses=(ResponseSpec(204, "It is noted."),),
+        responses=(ResponseSpec(204, "It is noted.", is_replayable=False),),
         level=Feature.RESTORES,
     )
     async def save_restore_checkpoint(self, call: Call) -> Response:
@@ -379,7 +378,7 @@ class DatabaseRoutes:
         path=DATABASE_PATH,
         summary="Delete a database with all its collections.",
         needs=SCHEMA,
-        responses=(ResponseSpec(204, "It was deleted.", headers=REPLAY_HEADERS),),
+        responses=(ResponseSpec(204, "It was deleted."),),
     )
     async def delete_database(self, call: Call) -> Response:
         outcome = await self._database.drop_database(call.request, validate_database_name(call.parameters[0]))

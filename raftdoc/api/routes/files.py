@@ -23,7 +23,6 @@ from raftdoc.api.operation import (
     POST,
     PUT,
     READ,
-    REPLAY_HEADERS,
     TAG_HEADERS,
     WRITE,
     AccessKind,
@@ -225,8 +224,8 @@ class FileRoutes:
         preconditions=(b"if-match", b"if-none-match"),
         body=BodyKind.FILE,
         responses=(
-            ResponseSpec(201, "It was created.", "File", headers=("Location", "ETag", *REPLAY_HEADERS)),
-            ResponseSpec(200, "It was replaced.", "File", headers=("ETag", *REPLAY_HEADERS)),
+            ResponseSpec(201, "It was created.", "File", headers=("Location", "ETag")),
+            ResponseSpec(200, "It was replaced.", "File", headers=("ETag",)),
         ),
         level=Feature.FILES,
         errors=(412,),
@@ -263,7 +262,7 @@ class FileRoutes:
         needs=WRITE,
         collection=FILES,
         preconditions=(b"if-match",),
-        responses=(ResponseSpec(204, "It was deleted.", headers=REPLAY_HEADERS),),
+        responses=(ResponseSpec(204, "It was deleted."),),
         level=Feature.FILES,
         errors=(412,),
     )

@@ -11,7 +11,6 @@ from raftdoc.api.operation import (
     GET,
     PATCH,
     POST,
-    REPLAY_HEADERS,
     SCHEMA,
     Audience,
     BodyKind,
@@ -168,8 +167,8 @@ class IndexRoutes:
         body=BodyKind.OPTIONS,
         request="IndexRequest",
         responses=(
-            ResponseSpec(201, "The index was created.", "Index", headers=("Location", *REPLAY_HEADERS)),
-            ResponseSpec(200, "The same index existed already.", "Index", headers=REPLAY_HEADERS),
+            ResponseSpec(201, "The index was created.", "Index", headers=("Location",)),
+            ResponseSpec(200, "The same index existed already.", "Index"),
         ),
     )
     async def create(self, call: Call) -> Response:
@@ -192,8 +191,8 @@ class IndexRoutes:
         body=BodyKind.OPTIONS,
         request="IndexesRequest",
         responses=(
-            ResponseSpec(201, "Those that were missing were created.", "Indexes", headers=REPLAY_HEADERS),
-            ResponseSpec(200, "All existed already.", "Indexes", headers=REPLAY_HEADERS),
+            ResponseSpec(201, "Those that were missing were created.", "Indexes"),
+            ResponseSpec(200, "All existed already.", "Indexes"),
         ),
         level=Feature.INDEX_COHORTS,
     )
@@ -221,7 +220,7 @@ class IndexRoutes:
         body=BodyKind.OPTIONS,
         request="IndexChanges",
         query=("name_type",),
-        responses=(ResponseSpec(200, "Its new state.", "Index", headers=REPLAY_HEADERS),),
+        responses=(ResponseSpec(200, "Its new state.", "Index"),),
         level=Feature.INDEX_CHANGES,
     )
     async def change(self, call: Call) -> Response:
@@ -249,7 +248,7 @@ class IndexRoutes:
         query=("name_type",),
         summary="Delete an index.",
         needs=SCHEMA,
-        responses=(ResponseSpec(204, "The index was deleted.", headers=REPLAY_HEADERS),),
+        responses=(ResponseSpec(204, "The index was deleted."),),
     )
     async def delete(self, call: Call) -> Response:
         (database, collection), name = validate_namespace(call.parameters), _parse_index_name(call)

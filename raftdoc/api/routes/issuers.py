@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any, Final
 
 from raftdoc.access.issuers import ISSUER_FIELDS, parse_issuer, parse_issuer_name
-from raftdoc.api.operation import ADMIN, DELETE, GET, PUT, REPLAY_HEADERS, BodyKind, ResponseSpec
+from raftdoc.api.operation import ADMIN, DELETE, GET, PUT, BodyKind, ResponseSpec
 from raftdoc.api.protocol.bodies import parse_body_fields
 from raftdoc.api.protocol.exchange import Call, Response
 from raftdoc.api.protocol.preconditions import is_create_only
@@ -86,8 +86,8 @@ class IssuerRoutes:
         body=BodyKind.ACCOUNT,
         request="IssuerSettings",
         responses=(
-            ResponseSpec(201, "It was created.", "IssuerChange", headers=REPLAY_HEADERS),
-            ResponseSpec(200, "It existed, and was replaced.", "IssuerChange", headers=REPLAY_HEADERS),
+            ResponseSpec(201, "It was created.", "IssuerChange"),
+            ResponseSpec(200, "It existed, and was replaced.", "IssuerChange"),
         ),
         errors=(412,),
         level=Feature.ISSUERS,
@@ -106,7 +106,7 @@ class IssuerRoutes:
         path=ISSUER_PATH,
         summary="Delete an issuer. Its tokens stop working at once.",
         needs=ADMIN,
-        responses=(ResponseSpec(200, "It was deleted.", "AccessChange", headers=REPLAY_HEADERS),),
+        responses=(ResponseSpec(200, "It was deleted.", "AccessChange"),),
         level=Feature.ISSUERS,
     )
     async def delete_issuer(self, call: Call) -> Response:

@@ -10,7 +10,6 @@ from raftdoc.api.operation import (
     GET,
     MONITOR,
     POST,
-    REPLAY_HEADERS,
     Audience,
     BodyKind,
     ResponseSpec,
@@ -44,7 +43,6 @@ MEMBERS_PATH: Final = "/v1/cluster/members"
 OPERATIONS_PATH: Final = "/v1/operations"
 JOIN_FIELDS: Final = ("id", "store_id", "cluster_id", "http", "peer", "host")
 TEXT_CHARS_MAX: Final = 1024
-CHANGE_HEADERS: Final = ("Location", *REPLAY_HEADERS)
 
 
 SCHEMAS: Final[dict[str, Schema]] = {
@@ -154,9 +152,9 @@ class MemberRoutes:
         request="JoinRequest",
         responses=(
             ResponseSpec(
-                202, "The node joins. The operation shows when it is a member.", "MemberChange", headers=CHANGE_HEADERS
+                202, "The node joins. The operation shows when it is a member.", "MemberChange", headers=("Location",)
             ),
-            ResponseSpec(200, "The node was known already.", "MemberChange", headers=CHANGE_HEADERS),
+            ResponseSpec(200, "The node was known already.", "MemberChange", headers=("Location",)),
         ),
     )
     async def add(self, call: Call) -> Response:
@@ -170,7 +168,7 @@ class MemberRoutes:
         needs=ADMIN,
         responses=(
             ResponseSpec(
-                202, "The node leaves. The operation shows when it is removed.", "MemberChange", headers=CHANGE_HEADERS
+                202, "The node leaves. The operation shows when it is removed.", "MemberChange", headers=("Location",)
             ),
         ),
     )
@@ -188,7 +186,7 @@ class MemberRoutes:
         request="DrainRequest",
         responses=(
             ResponseSpec(
-                202, "The replicas move. The operation shows the progress.", "MemberChange", headers=CHANGE_HEADERS
+                202, "The replicas move. The operation shows the progress.", "MemberChange", headers=("Location",)
             ),
         ),
     )
@@ -209,9 +207,14 @@ class MemberRoutes:
         is_body_required=False,
         responses=(
             ResponseSpec(
-                202, "Rebalancing has begun. The operation shows the progress.", "Rebalancing", headers=CHANGE_HEADERS
+                202, "Rebalancing has begun. The operation shows the progress.", "Rebalancing", headers=("Location",)
             ),
-            ResponseSpec(200, "Nothing was started: there is nothing to do, or it was a dry run.", "Rebalancing"),
+            ResponseSpec(
+                200,
+                "Nothing was started: there is nothing to do, or it was a dry run.",
+                "Rebalancing",
+                is_replayable=False,
+            ),
         ),
     )
     async def rebalance(self, call: Call) -> Response:

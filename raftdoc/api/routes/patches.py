@@ -15,7 +15,6 @@ from raftdoc.api.operation import (
     MERGE_PATCH,
     PATCH,
     PATCH_MEDIA,
-    REPLAY_HEADERS,
     WRITE,
     BodyKind,
     ResponseSpec,
@@ -78,12 +77,7 @@ class PatchRoutes:
         preconditions=(b"if-match",),
         body=BodyKind.PATCH,
         responses=(
-            ResponseSpec(
-                200,
-                "The document was changed, or had the new state already.",
-                "Written",
-                headers=("ETag", *REPLAY_HEADERS),
-            ),
+            ResponseSpec(200, "The document was changed, or had the new state already.", "Written", headers=("ETag",)),
         ),
         errors=(412,),
     )

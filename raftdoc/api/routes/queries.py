@@ -22,7 +22,6 @@ from raftdoc.api.operation import (
     POST,
     READ,
     READ_WRITE,
-    REPLAY_HEADERS,
     AccessKind,
     BodyKind,
     Operation,
@@ -418,12 +417,7 @@ class QueryRoutes:
         request="AggregateRequest",
         responses=(
             ResponseSpec(
-                200,
-                "The result; nothing if it was written.",
-                "Page",
-                media=RESULT_MEDIA_TYPES,
-                headers=REPLAY_HEADERS,
-                line="PageLine",
+                200, "The result; nothing if it was written.", "Page", media=RESULT_MEDIA_TYPES, line="PageLine"
             ),
         ),
         errors=(422, 507),

@@ -14,7 +14,6 @@ from typing import Any, Final, NamedTuple
 from raftdoc.api.operation import (
     DATABASE_PATH,
     POST,
-    REPLAY_HEADERS,
     AccessKind,
     Audience,
     BodyKind,
@@ -180,7 +179,7 @@ class TransactionRoutes:
         needs=Audience.SIGHTED,
         body=BodyKind.WRITES,
         request="TransactionRequest",
-        responses=(ResponseSpec(200, "All writes were done.", "Transaction", headers=REPLAY_HEADERS),),
+        responses=(ResponseSpec(200, "All writes were done.", "Transaction"),),
         errors=(412,),
     )
     def commit(self, call: Call) -> HandlerResult:

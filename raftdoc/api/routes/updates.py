@@ -11,7 +11,6 @@ from raftdoc.api.operation import (
     COLLECTION_PATH,
     POST,
     READ_WRITE,
-    REPLAY_HEADERS,
     WRITE,
     BodyKind,
     ResponseSpec,
@@ -145,8 +144,8 @@ class UpdateRoutes:
         body=BodyKind.OBJECT,
         request="UpdateRequest",
         responses=(
-            ResponseSpec(200, "The result.", "Updated", headers=REPLAY_HEADERS),
-            ResponseSpec(207, "The update could not be applied to some documents.", "Updated", headers=REPLAY_HEADERS),
+            ResponseSpec(200, "The result.", "Updated"),
+            ResponseSpec(207, "The update could not be applied to some documents.", "Updated"),
         ),
     )
     def update(self, call: Call) -> HandlerResult:
@@ -160,7 +159,7 @@ class UpdateRoutes:
         query=("atomic",),
         body=BodyKind.OBJECT,
         request="DeleteRequest",
-        responses=(ResponseSpec(200, "The number of deleted documents.", "Deleted", headers=REPLAY_HEADERS),),
+        responses=(ResponseSpec(200, "The number of deleted documents.", "Deleted"),),
     )
     def delete(self, call: Call) -> HandlerResult:
         return self._parser.parse_then(call, partial(parse_request_fields, known=DELETE_FIELDS), self._delete)
@@ -172,9 +171,7 @@ class UpdateRoutes:
         needs=READ_WRITE,
         body=BodyKind.OBJECT,
         request="FindAndModifyRequest",
-        responses=(
-            ResponseSpec(200, "The document; null if there was none.", "FoundAndModified", headers=REPLAY_HEADERS),
-        ),
+        responses=(ResponseSpec(200, "The document; null if there was none.", "FoundAndModified"),),
         errors=(410,),
     )
     def find_and_modify(self, call: Call) -> HandlerResult:
