@@ -22,7 +22,7 @@ from raftdoc.api.operation import (
     Operation,
     ResponseSpec,
 )
-from raftdoc.api.protocol.errors import STATUS_BY_ERROR, list_error_codes
+from raftdoc.api.protocol.errors import RETRYABLE_STATUSES, STATUS_BY_ERROR, list_error_codes
 from raftdoc.api.protocol.restores import ATTEMPT_ID_PATTERN, FENCED_OPERATIONS
 from raftdoc.api.routes.openapi_schemas import (
     COUNT_SCHEMA,
@@ -33,6 +33,7 @@ from raftdoc.api.routes.openapi_schemas import (
     array_of,
     make_schema_explicit,
     object_of,
+    optional_object_of,
     ref,
 )
 from raftdoc.api.routes.table import OPERATIONS, QUERY_PARAMETERS, ROUTE_SCHEMAS
@@ -146,40 +147,16 @@ RESPONSE_HEADERS: Final[dict[str, tuple[str, Schema]]] = {
 _COMMON_RESPONSE_HEADERS: Final = ("Raftdoc-Node", "X-Request-Id", "Cache-Control")
 _STATE_HEADERS: Final = ("Raftdoc-Index", "Raftdoc-Leader", "Raftdoc-Snapshot")
 _REQUEST_HEADERS_BY_ACCESS: Final = {
-    AccessKind.LOCAL: ("Raftdoc-Timeout", "Raftdoc-Page", "X-Request-Id"),
-    AccessKind.READ: (
-        "Raftdoc-Timeout",
-        "Raftdoc-Consistency",
-        "Raftdoc-Max-Staleness",
-        "Raftdoc-Min-Index",
-        "Prefer",
-        "Raftdoc-Page",
-        "X-Request-Id",
-    ),
-    AccessKind.WRITE: (
-        "Raftdoc-Timeout",
-        "Raftdoc-Consistency",
-        "Idempotency-Key",
-        "Idempotency-Scope",
-        "Prefer",
-        "Raftdoc-Page",
-        "X-Request-Id",
-    ),
-    AccessKind.MEMBERSHIP: ("Raftdoc-Timeout", "Raftdoc-Page", "X-Request-Id"),
+    AccessKind.READ: ("Raftdoc-Consistency", "Raftdoc-Max-Staleness", "Raftdoc-Min-Index", "Prefer"),
+    AccessKind.WRITE: ("Raftdoc-Consistency", "Idempotency-Key", "Idempotency-Scope", "Prefer"),
 }
 _ERROR_HEADERS: Final = {
     405: ("Allow",),
     415: ("Accept-Patch",),
     416: ("Content-Range",),
     401: ("WWW-Authenticate",),
-    429: ("Retry-After",),
-    503: ("Retry-After",),
-    507: ("Retry-After",),
-    409: ("Idempotency-Replayed",),
-    410: ("Idempotency-Replayed",),
-    404: ("Idempotency-Replayed",),
-    412: ("Idempotency-Replayed",),
-    422: ("Idempotency-Replayed",),
+    **dict.fromkeys(RETRYABLE_STATUSES, ("Retry-After",)),
+    **dict.fromkeys((404, 409, 410, 412, 422), ("Idempotency-Replayed",)),
 }
 
 
@@ -223,26 +200,17 @@ def _problem_field_schemas() -> Schema:
     }
 
 
-_OPTIONAL_PROBLEM_FIELDS: Final = (
-    "errors",
-    "limit",
-    "turn",
-    "leader",
-    "first",
-    "retry_after_ms",
-    "mongo_code",
-    "index",
-    "key",
-    "rule",
-)
+_REQUIRED_PROBLEM_FIELDS: Final = ("type", "title", "status", "code", "retryable", "outcome")
 
 SCHEMAS: Final[dict[str, Schema]] = ROUTE_SCHEMAS | {
-    "Problem": object_of(
-        _problem_field_schemas(), optional=_OPTIONAL_PROBLEM_FIELDS, description="RFC 9457 problem details."
+    "Problem": optional_object_of(
+        _problem_field_schemas(),
+        required=(*_REQUIRED_PROBLEM_FIELDS, "detail", "node", "request_id"),
+        description="RFC 9457 problem details.",
     ),
-    "ResultProblem": object_of(
+    "ResultProblem": optional_object_of(
         {name: schema for name, schema in _problem_field_schemas().items() if name not in ("node", "request_id")},
-        optional=(*_OPTIONAL_PROBLEM_FIELDS, "detail"),
+        required=_REQUIRED_PROBLEM_FIELDS,
     ),
 }
 
@@ -319,7 +287,7 @@ def _describe_head_operation(operation: Operation) -> dict[str, Any]:
 
 
 def _request_header_names(operation: Operation) -> list[str]:
-    names = list(_REQUEST_HEADERS_BY_ACCESS[operation.access])
+    names = ["Raftdoc-Timeout", *_REQUEST_HEADERS_BY_ACCESS.get(operation.access, ()), "Raftdoc-Page", "X-Request-Id"]
     if EVENT_STREAM in operation.media_types:
         names.append("Last-Event-ID")
     if operation.body is BodyKind.FILE:

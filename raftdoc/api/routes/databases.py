@@ -38,6 +38,7 @@ from raftdoc.api.routes.openapi_schemas import (
     Schema,
     array_of,
     object_of,
+    optional_object_of,
     quota_schema,
     ref,
 )
@@ -80,9 +81,9 @@ _PLACEMENT_FIELDS: Final[Schema] = {
 }
 
 SCHEMAS: Final[dict[str, Schema]] = {
-    "Placement": object_of(_PLACEMENT_FIELDS, optional=tuple(_PLACEMENT_FIELDS))
+    "Placement": optional_object_of(_PLACEMENT_FIELDS)
     | {"description": "Where a database's replicas are. A change keeps the fields that it omits; null unsets one."},
-    "Database": object_of(
+    "Database": optional_object_of(
         {
             "name": STRING_SCHEMA,
             "group": COUNT_SCHEMA | {"description": "The group of its primary shard."},
@@ -110,18 +111,7 @@ SCHEMAS: Final[dict[str, Schema]] = {
                 ],
             },
         },
-        optional=(
-            "parts",
-            "auto_parts",
-            "placement",
-            "effective_placement",
-            "read_replicas",
-            "quota",
-            "counted_bytes",
-            "split",
-            "layout",
-            "changes",
-        ),
+        required=("name", "group", "created_ms", "options", "replicas"),
     ),
     "DatabaseQuota": quota_schema(
         bytes="The size of its documents and indexes.", requests_per_s="The rate of requests, over all nodes."
@@ -160,11 +150,11 @@ SCHEMAS: Final[dict[str, Schema]] = {
             "load": CPU_LOAD_SCHEMA,
         }
     ),
-    "DatabaseSettings": object_of(
+    "DatabaseSettings": optional_object_of(
         {
             "changes": {
                 "description": "true or an object keeps the change log on; false switches it off and deletes it.",
-                "anyOf": [{"type": "boolean"}, object_of(_CHANGES_SETTINGS, optional=tuple(_CHANGES_SETTINGS))],
+                "anyOf": [{"type": "boolean"}, optional_object_of(_CHANGES_SETTINGS)],
             },
             "parts": {
                 "description": "Starts a split into this number of shards. `auto` splits the database as it grows.",
@@ -178,8 +168,7 @@ SCHEMAS: Final[dict[str, Schema]] = {
                 "description": "Changes these limits. Only an administrator can raise or remove one. null removes all.",
                 "anyOf": [ref("DatabaseQuota"), {"type": "null"}],
             },
-        },
-        optional=("changes", "parts", "placement", "quota"),
+        }
     ),
     "Databases": object_of({"databases": array_of(ref("Database"))}),
     "NewName": object_of({"to": STRING_SCHEMA | {"description": "The new name."}}),

@@ -34,7 +34,16 @@ from raftdoc.api.protocol.request_fields import accepted_media, parse_index_toke
 from raftdoc.api.protocol.rights import check_rights
 from raftdoc.api.protocol.targets import read_flag
 from raftdoc.api.routes.dependencies import RouteDependencies
-from raftdoc.api.routes.openapi_schemas import COUNT_SCHEMA, STRING_SCHEMA, Parameter, Schema, array_of, ref
+from raftdoc.api.routes.openapi_schemas import (
+    COUNT_SCHEMA,
+    STRING_SCHEMA,
+    Parameter,
+    Schema,
+    array_of,
+    object_of,
+    optional_object_of,
+    ref,
+)
 from raftdoc.api.routes.query_parameters import build_find_body
 from raftdoc.auth.permissions import grant_filter_of, require_whole_database
 from raftdoc.database.changes.batches import ChangeFeedEvent, EventBatch, FeedBatch
@@ -122,20 +131,17 @@ PARAMETERS: Final[dict[str, Parameter]] = {
 }
 
 SCHEMAS: Final[dict[str, Schema]] = {
-    "Changes": {
-        "type": "object",
-        "properties": {
+    "Changes": optional_object_of(
+        {
             "changes": array_of(ref("Change")),
             "waits_for": _WAITS_FOR_SCHEMA,
             "token": STRING_SCHEMA
             | {"description": "The token for `since` to continue after these documents, on any node."},
         },
-        "required": ["changes", "token"],
-        "additionalProperties": False,
-    },
-    "Change": {
-        "type": "object",
-        "properties": {
+        required=("changes", "token"),
+    ),
+    "Change": optional_object_of(
+        {
             "op": {
                 "enum": list(_CHANGE_OPERATIONS),
                 "description": "`enter`, `leave`: the document matches the filter from now on, or no longer does. "
@@ -165,19 +171,13 @@ SCHEMAS: Final[dict[str, Schema]] = {
             "token": STRING_SCHEMA
             | {"description": "The token for `since` to continue after this change, on any node."},
         },
-        "required": ["op", "token"],
-        "additionalProperties": False,
-    },
+        required=("op", "token"),
+    ),
     "ChangeLine": {
         "description": "A change, or the problem that ends the feed.",
         "anyOf": [
             ref("Change"),
-            {
-                "type": "object",
-                "properties": {"$error": ref("ResultProblem")},
-                "required": ["$error"],
-                "additionalProperties": False,
-            },
+            object_of({"$error": ref("ResultProblem")}),
         ],
     },
 }

@@ -33,6 +33,7 @@ from raftdoc.api.routes.openapi_schemas import (
     Schema,
     array_of,
     object_of,
+    optional_object_of,
     ref,
 )
 from raftdoc.auth.permissions import can_read_all
@@ -137,7 +138,7 @@ SCHEMAS: Final[dict[str, Schema]] = {
         optional=(*(name for name in _INDEX_OPTIONS if name not in ("name", "fields", "unique", "sparse")), "derived"),
     ),
     "IndexesRequest": object_of({"indexes": array_of(ref("IndexRequest"))}),
-    "IndexChanges": object_of(_CHANGEABLE_OPTIONS, optional=tuple(_CHANGEABLE_OPTIONS)),
+    "IndexChanges": optional_object_of(_CHANGEABLE_OPTIONS),
     "Indexes": object_of({"indexes": array_of(ref("Index"))}),
 }
 

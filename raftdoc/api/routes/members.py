@@ -30,6 +30,7 @@ from raftdoc.api.routes.openapi_schemas import (
     Schema,
     array_of,
     object_of,
+    optional_object_of,
     ref,
 )
 from raftdoc.cluster.descriptions import JoiningNode, MembershipInfo, RebalancingStep
@@ -81,8 +82,8 @@ SCHEMAS: Final[dict[str, Schema]] = {
         {"node": NODE, "undo": {"type": "boolean", "description": "Allow replicas on the node again."}},
         optional=("undo",),
     ),
-    "RebalanceRequest": object_of(
-        {"dry_run": {"type": "boolean", "description": "Only show the necessary steps."}}, optional=("dry_run",)
+    "RebalanceRequest": optional_object_of(
+        {"dry_run": {"type": "boolean", "description": "Only show the necessary steps."}}
     ),
     "Rebalancing": object_of(
         {

@@ -65,10 +65,6 @@ COLLATION: Final[Schema] = {
 UPSERT: Final[Schema] = FLAG_SCHEMA | {"description": "Create a document if the filter matches none."}
 
 
-def write_line_schema(verb: str, arguments: Schema) -> Schema:
-    return optional_object_of({verb: arguments}, required=(verb,))
-
-
 def with_collection_field(line: Schema, **more: Schema) -> Schema:
     """Extend the schema of a bulk line with a required `collection`, and the optional fields `more`."""
     return optional_object_of(
@@ -77,10 +73,10 @@ def with_collection_field(line: Schema, **more: Schema) -> Schema:
 
 
 WRITE_LINES: Final = (
-    write_line_schema("insert", ref("Document")),
-    write_line_schema("replace", ref("ReplaceOne")),
-    write_line_schema("update", ref("UpdateOne")),
-    write_line_schema("delete", ref("DeleteOne")),
+    object_of({"insert": ref("Document")}),
+    object_of({"replace": ref("ReplaceOne")}),
+    object_of({"update": ref("UpdateOne")}),
+    object_of({"delete": ref("DeleteOne")}),
 )
 TIME_MS: Final[Schema] = COUNT_SCHEMA | {"description": "Milliseconds since 1970, UTC."}
 NODE: Final[Schema] = STRING_SCHEMA | {"description": "The id of a node."}
@@ -224,6 +220,6 @@ def quota_schema(**descriptions: str) -> Schema:
     limits = {
         name: {"type": ["integer", "null"], "minimum": 1, "description": text} for name, text in descriptions.items()
     }
-    return object_of(limits, optional=tuple(limits)) | {
+    return optional_object_of(limits) | {
         "description": "In a change, a missing limit stays as it is, and null removes it."
     }

@@ -50,6 +50,8 @@ from raftdoc.api.routes.openapi_schemas import (
     STRING_SCHEMA,
     Parameter,
     Schema,
+    array_of,
+    object_of,
     optional_object_of,
     ref,
 )
@@ -125,15 +127,10 @@ def _declare_query_operation(
 
 
 _STATS_SCHEMA: Final[Schema] = ref("Stats")
-_OBJECT_ARRAY_SCHEMA: Final[Schema] = {"type": "array", "items": {"type": "object"}}
+_OBJECT_ARRAY_SCHEMA: Final[Schema] = array_of({"type": "object"})
 _READ_SET_FIELDS: Final[Schema] = {
-    "read_set": {
-        "type": "array",
-        "items": optional_object_of(
-            {"collection": STRING_SCHEMA, "filter": {"type": "object"}}, required=("collection", "filter")
-        ),
-        "description": "With `Prefer: read-set`: the documents on which the result depends.",
-    }
+    "read_set": array_of(object_of({"collection": STRING_SCHEMA, "filter": {"type": "object"}}))
+    | {"description": "With `Prefer: read-set`: the documents on which the result depends."}
 }
 _READ_PROJECTION_SCHEMA: Final[Schema] = {
     "type": "object",
@@ -210,7 +207,7 @@ PARAMETERS: Final[dict[str, Parameter]] = {
 }
 
 SCHEMAS: Final[dict[str, Schema]] = {
-    "Stats": optional_object_of(
+    "Stats": object_of(
         {
             "docs_examined": COUNT_OR_NULL_SCHEMA | {"description": "Null: the user may read only some documents."},
             "keys_examined": COUNT_OR_NULL_SCHEMA | {"description": "Entries of an index; null: the same."},
@@ -219,24 +216,21 @@ SCHEMAS: Final[dict[str, Schema]] = {
                 "description": "The index that was read; null: the documents themselves, or the same.",
             },
             "time_ms": {"type": "number", "minimum": 0},
-        },
-        required=("docs_examined", "keys_examined", "index", "time_ms"),
+        }
     ),
     "Page": _result_schema({"documents": _OBJECT_ARRAY_SCHEMA, "cursor": _CURSOR_SCHEMA}, _READ_SET_FIELDS),
     "Violations": _result_schema(
         {
-            "violations": {
-                "type": "array",
-                "items": optional_object_of(
+            "violations": array_of(
+                object_of(
                     {
                         "_id": {},
                         "pointer": {"type": "string", "description": "The location in the document, a JSON Pointer."},
                         "rule": {"type": "string", "description": "The keyword of the schema, a JSON Pointer."},
                         "detail": {"type": "string"},
-                    },
-                    required=("_id", "pointer", "rule", "detail"),
-                ),
-            },
+                    }
+                )
+            ),
             "cursor": _CURSOR_SCHEMA,
         }
     ),
@@ -245,8 +239,8 @@ SCHEMAS: Final[dict[str, Schema]] = {
         "description": "A document; or the last line. If it is missing, the list is incomplete.",
         "anyOf": [
             {"type": "object"},
-            optional_object_of({"$end": ref("PageEnd")}, required=("$end",)),
-            optional_object_of({"$error": ref("ResultProblem")}, required=("$error",)),
+            object_of({"$end": ref("PageEnd")}),
+            object_of({"$error": ref("ResultProblem")}),
         ],
     },
     "QueryRequest": optional_object_of(

@@ -36,6 +36,8 @@ from raftdoc.api.routes.openapi_schemas import (
     WRITE_FILTER,
     WRITE_LINES,
     Schema,
+    array_of,
+    object_of,
     optional_object_of,
     ref,
     with_collection_field,
@@ -82,7 +84,7 @@ CHECK_FIELDS: Final = frozenset({"collection", "id", "since", "projection", *CHE
 
 
 def _schema_for_check(properties: Schema) -> Schema:
-    return optional_object_of({"collection": STRING_SCHEMA} | properties, required=("collection", *properties))
+    return object_of({"collection": STRING_SCHEMA} | properties)
 
 
 SCHEMAS: Final[dict[str, Schema]] = {
@@ -134,25 +136,14 @@ SCHEMAS: Final[dict[str, Schema]] = {
                 "description": "Lines of a bulk, each with its collection. They are done in this order.",
             },
             "answer": {"description": "Is kept with the idempotency key, and comes with the outcome of the request."},
-        },
-        required=(),
+        }
     ),
     "SnapshotRequest": optional_object_of(
-        {"checks": {"type": "array", "description": "Checks of a transaction, which must hold in the snapshot."}},
-        required=(),
+        {"checks": {"type": "array", "description": "Checks of a transaction, which must hold in the snapshot."}}
     ),
-    "Snapshot": optional_object_of(
-        {"at": STRING_SCHEMA | {"description": "For `at` of a query, and for `since` of a check."}}, required=("at",)
-    ),
-    "Transaction": optional_object_of(
-        {
-            "results": {
-                "type": "array",
-                "items": ref("BulkResultsLine"),
-                "description": "The result of each write.",
-            }
-        },
-        required=("results",),
+    "Snapshot": object_of({"at": STRING_SCHEMA | {"description": "For `at` of a query, and for `since` of a check."}}),
+    "Transaction": object_of(
+        {"results": array_of(ref("BulkResultsLine")) | {"description": "The result of each write."}}
     ),
 }
 

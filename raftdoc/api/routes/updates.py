@@ -35,6 +35,8 @@ from raftdoc.api.routes.openapi_schemas import (
     UPSERT,
     WRITE_FILTER,
     Schema,
+    array_of,
+    object_of,
     optional_object_of,
 )
 from raftdoc.database.updates.plan import UpdateSpec
@@ -102,17 +104,14 @@ SCHEMAS: Final[dict[str, Schema]] = {
             "upserted_id": _ID_OR_NULL,
             "refused": COUNT_SCHEMA
             | {"description": "The number of matching documents to which the update could not be applied."},
-            "errors": {
-                "type": "array",
-                "items": optional_object_of({"_id": ID, "error": RESULT_PROBLEM}, required=("_id", "error")),
-                "description": "The first of these errors.",
-            },
+            "errors": array_of(object_of({"_id": ID, "error": RESULT_PROBLEM}))
+            | {"description": "The first of these errors."},
             "operation": _OPERATION_SCHEMA,
         },
         required=("matched", "modified", "upserted_id"),
     ),
     "Deleted": optional_object_of({"deleted": COUNT_SCHEMA, "operation": _OPERATION_SCHEMA}, required=("deleted",)),
-    "FoundAndModified": optional_object_of(
+    "FoundAndModified": object_of(
         {
             "matched": COUNT_SCHEMA,
             "modified": COUNT_SCHEMA,
@@ -122,8 +121,7 @@ SCHEMAS: Final[dict[str, Schema]] = {
                 "description": "The entity tag after the write; null: the document does not exist.",
             },
             "document": {"type": ["object", "null"]},
-        },
-        required=("matched", "modified", "upserted_id", "etag", "document"),
+        }
     ),
 }
 
