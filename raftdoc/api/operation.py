@@ -99,7 +99,7 @@ _COMMON_HEADERS = {
     b"transfer-encoding",
     b"x-request-id",
 }
-_HEADERS_BY_ACCESS: Final = {
+HEADERS_BY_ACCESS: Final = {
     AccessKind.LOCAL: frozenset(_COMMON_HEADERS | {b"if-none-match"}),
     AccessKind.READ: frozenset(
         _COMMON_HEADERS | {b"if-none-match", b"raftdoc-consistency", b"raftdoc-max-staleness", b"raftdoc-min-index"}
@@ -170,7 +170,7 @@ class Operation:
     @property
     def accepted_headers(self) -> frozenset[bytes]:
         """The request headers that this operation accepts."""
-        return _HEADERS_BY_ACCESS[self.access] | frozenset(self.preconditions)
+        return HEADERS_BY_ACCESS[self.access] | frozenset(self.preconditions)
 
     @property
     def has_database(self) -> bool:

@@ -7,6 +7,7 @@ from collections.abc import Callable
 from functools import lru_cache
 from typing import Final, NamedTuple
 
+from raftdoc.api.operation import HEADERS_BY_ACCESS
 from raftdoc.errors import (
     HeadersTooLarge,
     InvalidRequest,
@@ -26,34 +27,9 @@ from raftdoc.limits import (
 )
 
 _RECOGNIZED_HEADERS: Final = frozenset(
-    {
-        b"accept",
-        b"accept-encoding",
-        b"authorization",
-        b"content-encoding",
-        b"content-length",
-        b"content-range",
-        b"content-type",
-        b"expect",
-        b"idempotency-key",
-        b"idempotency-scope",
-        b"if-match",
-        b"if-modified-since",
-        b"if-none-match",
-        b"if-unmodified-since",
-        b"last-event-id",
-        b"origin",
-        b"raftdoc-collection",
-        b"raftdoc-consistency",
-        b"raftdoc-max-staleness",
-        b"raftdoc-min-index",
-        b"raftdoc-page",
-        b"raftdoc-restore",
-        b"raftdoc-timeout",
-        b"transfer-encoding",
-        b"x-request-id",
-    }
-)
+    {b"content-range", b"if-match", b"if-unmodified-since", b"raftdoc-collection"}
+).union(*HEADERS_BY_ACCESS.values())
+"""The headers that are never ignored: an operation either uses or rejects them."""
 _IGNORED_HEADERS: Final = frozenset({b"raftdoc-forwarded"})
 _LIST_HEADERS: Final = frozenset(
     {b"accept", b"accept-encoding", b"content-encoding", b"expect", b"if-match", b"if-none-match"}
