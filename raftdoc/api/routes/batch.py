@@ -33,7 +33,7 @@ from raftdoc.api.protocol.request_fields import accepted_media, check_idempotenc
 from raftdoc.api.routes.bulk_lines import VERBS, UnconditionalPut, parse_put, parse_write
 from raftdoc.api.routes.bulk_writes import result_line
 from raftdoc.api.routes.dependencies import RouteDependencies
-from raftdoc.api.routes.ndjson import NdjsonParser, make_id_assigner_for_key, read_lines
+from raftdoc.api.routes.ndjson import NdjsonParser, make_id_assigner, read_lines
 from raftdoc.api.routes.openapi_schemas import (
     COUNT_SCHEMA,
     ETAG,
@@ -56,8 +56,8 @@ from raftdoc.errors import (
     LoginRequired,
     NotFound,
     RaftdocError,
+    check_known_fields,
     invalid_field_error,
-    unknown_field_error,
 )
 from raftdoc.levels import Feature
 from raftdoc.limits import BODY_DEPTH_MAX, MIB
@@ -265,9 +265,7 @@ class BatchRoutes:
         if not isinstance(value, dict):
             raise InvalidRequest("a line must be an object", pointer="")
         kinds = [name for name in value if name in LINE_KINDS]
-        for name in value:
-            if name not in LINE_FIELDS:
-                raise unknown_field_error(name, LINE_FIELDS)
+        check_known_fields(value, LINE_FIELDS)
         if len(kinds) != 1 or "collection" not in value:
             raise InvalidRequest(
                 f"a line must have a collection, and exactly one of {', '.join(LINE_KINDS)}", pointer=""
@@ -299,7 +297,7 @@ class BatchRoutes:
         bytes_max = self._settings.document_bytes_max
         if kind == "replace" and (put := parse_put(arguments, bytes_max=bytes_max)) is not None:
             return put
-        identify = make_id_assigner_for_key(key, "batch", self._ids)
+        identify = make_id_assigner(key, "batch", self._ids)
         return parse_write(kind, arguments, 0, identify=identify, bytes_max=bytes_max, byte_count=len(line))
 
     # Execution ------------------------------------------------------------------------------------

@@ -22,7 +22,7 @@ from raftdoc.api.protocol.exchange import NDJSON_HEADER, Call, HandlerResult, Re
 from raftdoc.api.protocol.idempotency import attach_idempotency_key
 from raftdoc.api.protocol.names import validate_namespace
 from raftdoc.api.protocol.preconditions import format_etag
-from raftdoc.api.protocol.request_fields import accepted_media, media_type
+from raftdoc.api.protocol.request_fields import accepted_media, idempotency_key, media_type
 from raftdoc.api.protocol.responses import format_replay_headers
 from raftdoc.api.protocol.targets import read_flag
 from raftdoc.api.routes.dependencies import RouteDependencies
@@ -107,7 +107,7 @@ class InsertRoutes:
 
     def _build_body_parser(self, call: Call) -> Callable[[bytes], IdentifiedDocument]:
         """Return a function that parses a body into a document with an id."""
-        identify, parse = make_id_assigner(call, self._ids), self._parse
+        identify, parse = make_id_assigner(idempotency_key(call.fields), call.path, self._ids), self._parse
         return lambda body: identify(parse(body), 0)
 
     def _create(self, call: Call, item: IdentifiedDocument) -> HandlerResult:

@@ -23,9 +23,9 @@ from raftdoc.errors import (
     InvalidId,
     InvalidRequest,
     RaftdocError,
+    check_known_fields,
     format_for_message,
     invalid_field_error,
-    unknown_field_error,
 )
 from raftdoc.limits import BODY_DEPTH_MAX
 from raftdoc.query.filters.filter import parse_filter
@@ -99,9 +99,7 @@ class _Arguments:
     """The fields of one line's operation."""
 
     def __init__(self, members: dict[str, Any], known: frozenset[str]) -> None:
-        for name in members:
-            if name not in known:
-                raise unknown_field_error(name, known)
+        check_known_fields(members, known)
         if "_id" not in members:
             raise InvalidRequest("the member _id is missing", pointer="/_id")
         self.members = members

@@ -34,6 +34,7 @@ from raftdoc.api.protocol.request_fields import accepted_media, parse_index_toke
 from raftdoc.api.protocol.rights import check_rights
 from raftdoc.api.protocol.targets import read_flag
 from raftdoc.api.routes.dependencies import RouteDependencies
+from raftdoc.api.routes.ndjson import format_error_line
 from raftdoc.api.routes.openapi_schemas import (
     COUNT_SCHEMA,
     STRING_SCHEMA,
@@ -278,7 +279,7 @@ class FeedRoutes:
             return StreamedResponse(
                 200,
                 NDJSON_HEADER + NO_BUFFERING_HEADER,
-                self._stream(call, feed, result, _format_ndjson, _format_ndjson_error),
+                self._stream(call, feed, result, _format_ndjson, format_error_line),
             )
         events = self._stream(call, feed, result, _format_sse_events, format_sse_error)
         return StreamedResponse(200, EVENT_STREAM_HEADERS, events)
@@ -528,10 +529,6 @@ def _format_sse_events(lines: list[FeedLine]) -> bytes:
     return b"".join(
         [b"event: %b\nid: %b\ndata: %b\n\n" % (line.operation.encode(), line.token, line.text) for line in lines]
     )
-
-
-def _format_ndjson_error(error: RaftdocError) -> bytes:
-    return orjson.dumps({"$error": describe_error(error)}) + b"\n"
 
 
 def format_sse_error(error: RaftdocError) -> bytes:

@@ -1,4 +1,4 @@
-"""Reads the NDJSON body of a bulk or a batch, and assigns ids to its documents.
+"""Reads the NDJSON body of a bulk or a batch, assigns ids to its documents, and writes NDJSON responses.
 
 Lines are parsed as they arrive, in time slices that never block the event loop for long. Nothing is proposed until the
 last line is known to be valid.
@@ -15,6 +15,7 @@ from typing import Final, Generic, TypeAlias, TypeVar
 import orjson
 
 from raftdoc.api.protocol.bodies import is_body_buffered, read_body_chunks, take_buffered_body
+from raftdoc.api.protocol.errors import describe_error
 from raftdoc.api.protocol.exchange import Call
 from raftdoc.api.protocol.idempotency import begin_fingerprint
 from raftdoc.api.protocol.parsing import CallBodyParser, is_large
@@ -42,13 +43,11 @@ LineReader: TypeAlias = Callable[[bytes, int], tuple[T, int]]
 """Takes a line and its position among the non-empty lines. Returns the parsed line and its size in bytes."""
 
 
-def make_id_assigner(call: Call, ids: IdGenerator) -> IdAssigner:
-    """Return a function that determines a document's id, generating one if the document has none."""
-    return make_id_assigner_for_key(idempotency_key(call.fields), call.path, ids)
+def make_id_assigner(key: str | None, path: str, ids: IdGenerator) -> IdAssigner:
+    """Return a function that determines a document's id, generating one if the document has none.
 
-
-def make_id_assigner_for_key(key: str | None, path: str, ids: IdGenerator) -> IdAssigner:
-    """Like `make_id_assigner`, given an idempotency key and the path within which that key is unique."""
+    `key` is the idempotency key, which is unique within `path`.
+    """
 
     def assign_id(parsed: ParsedDocument, position: int) -> IdentifiedDocument:
         normal, id_ = parsed
@@ -161,6 +160,11 @@ async def stream_lines(lines: Iterable[object]) -> AsyncIterator[bytes]:
             piece.clear()
             await slices.start_next_slice()
     yield bytes(piece)
+
+
+def format_error_line(error: RaftdocError) -> bytes:
+    """Return the line that ends a stream which has failed after its status was sent."""
+    return orjson.dumps({"$error": describe_error(error)}) + b"\n"
 
 
 class NdjsonParser(Generic[T]):

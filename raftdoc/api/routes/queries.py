@@ -28,7 +28,6 @@ from raftdoc.api.operation import (
     ResponseSpec,
 )
 from raftdoc.api.protocol.bodies import parse_object
-from raftdoc.api.protocol.errors import describe_error
 from raftdoc.api.protocol.exchange import (
     JSON_HEADER,
     NDJSON_HEADER,
@@ -43,6 +42,7 @@ from raftdoc.api.protocol.responses import format_replay_headers
 from raftdoc.api.routes.arrow_streams import RESULT_MEDIA_TYPES, ArrowStreams, result_media
 from raftdoc.api.routes.dependencies import RouteDependencies
 from raftdoc.api.routes.generated_ids import derive_line_id
+from raftdoc.api.routes.ndjson import format_error_line
 from raftdoc.api.routes.openapi_schemas import (
     COLLATION,
     COUNT_OR_NULL_SCHEMA,
@@ -341,7 +341,7 @@ class QueryRoutes:
             after = decode_position(self._database.cursor_key().decode_cursor(scope, request.cursor))
             request = replace(request, query=request.query._replace(after=after))
         page = await self._run_query(call, request, answers.make_violations_work)
-        rest = orjson.dumps({"cursor": self._seal_cursor(scope, page), **self._result_metadata(call, page.stats)})
+        rest = orjson.dumps(self._trailer_fields(call, self._seal_cursor(scope, page), page.stats))
         return Response(200, JSON_HEADER, b'{"violations":[%b],%b' % (b",".join(page.documents), rest[1:]))
 
     @_declare_query_operation("query_documents", "query", "Find documents.", "QueryRequest", "Page", streams=True)
@@ -494,7 +494,7 @@ class QueryRoutes:
         except Fatal:
             raise
         except RaftdocError as error:
-            yield orjson.dumps({"$error": describe_error(error)}) + b"\n"
+            yield format_error_line(error)
             return
         yield self._format_trailer(call, count, None, first.stats)
 
@@ -505,7 +505,7 @@ class QueryRoutes:
             async for documents in pages:
                 yield before + b",".join(documents)
                 before = b","
-        yield b"]," + orjson.dumps({"cursor": None, **self._result_metadata(call, first.stats)})[1:]
+        yield b"]," + orjson.dumps(self._trailer_fields(call, None, first.stats))[1:]
 
     async def _iter_stored_pages(self, call: Call, first: FindResult) -> AsyncGenerator[Sequence[bytes], None]:
         """Yield the pages of a stored result. Each page gets the full timeout, however slowly the client reads."""
@@ -584,13 +584,11 @@ class QueryRoutes:
         now_ms = call.request.now_ms = (begin.now_ms or self._database.wall_ms()) if has_time else None
         media = result_media(call)
         page = await self._fetch_page(call, request, query, begin, query.limit)
-        if media == ARROW:
-            return await self._build_documents_reply(call, page, self._seal_cursor(scope, page, now_ms))
         if media == NDJSON:
             return StreamedResponse(
                 200, NDJSON_HEADER, self._stream_find_ndjson(call, request, query, scope, page, now_ms)
             )
-        return self._build_page_response(call, page, self._seal_cursor(scope, page, now_ms))
+        return await self._build_documents_reply(call, page, self._seal_cursor(scope, page, now_ms))
 
     async def _fetch_page(
         self, call: Call, request: ReadRequest[Any], query: FindQuery, begin: Continuation, limit: int
@@ -604,19 +602,16 @@ class QueryRoutes:
         if begin.after is not None:
             query = requests.resume_query_after(query, begin.after, limit=limit)
         request = replace(request, query=query)
+        find = partial(self._run_query, call, request, answers.make_find_work)
         if query.sort is not None and self._database.level >= Feature.RETAINED_RESULTS:
             if row_count := requested_read_ahead(call.message.header.fields.get(b"prefer", b""), limit):
-                return await self._run_query(
-                    call, request, answers.make_find_work, Paging(limit, query.bytes_max, row_count)
-                )
+                return await find(Paging(limit, query.bytes_max, row_count))
             if row_count := estimate_rows_to_sort(limit, begin):
                 # Computing later pages may need more memory than the node has, or fail on a document. That must not
                 # fail this page.
                 with suppress(InvalidQuery):
-                    return await self._run_query(
-                        call, request, answers.make_find_work, Paging(limit, query.bytes_max, row_count)
-                    )
-        return await self._run_query(call, request, answers.make_find_work)
+                    return await find(Paging(limit, query.bytes_max, row_count))
+        return await find()
 
     async def _stream_find_ndjson(
         self,
@@ -650,7 +645,7 @@ class QueryRoutes:
             except Fatal:
                 raise
             except RaftdocError as error:
-                yield orjson.dumps({"$error": describe_error(error)}) + b"\n"
+                yield format_error_line(error)
                 return
         stats = ReadStats(documents_examined, keys_examined, page.stats.index_name)
         yield self._format_trailer(call, count, self._seal_cursor(scope, page, now_ms), stats)
@@ -673,7 +668,7 @@ class QueryRoutes:
 
     def _build_page_response(self, call: Call, page: FindResult, cursor: str | None) -> Response:
         documents = b",".join(page.documents)
-        rest = orjson.dumps({"cursor": cursor, **self._result_metadata(call, page.stats)})
+        rest = orjson.dumps(self._trailer_fields(call, cursor, page.stats))
         return Response(200, JSON_HEADER, b'{"documents":[%b],%b' % (documents, rest[1:]))
 
     def _build_values_response(self, call: Call, answer: ValuesResult) -> Response:
@@ -779,16 +774,13 @@ class QueryRoutes:
         return answer
 
     def _parse_request(self, call: Call, read: Callable[[JsonObject], ReadRequest[Q]]) -> Awaitable[ReadRequest[Q]]:
-        return self._parse_body(call, partial(self._parse_with_pending, read))
+        parse, deadline_ns = partial(_read_body, partial(self._parse_with_pending, read)), call.request.deadline_ns
+        return self._parser.parse(parse, call.body, deadline_ns, at_once_bytes=_inline_parse_bytes_max(call.body))
 
     def _parse_then(
         self, call: Call, read: Callable[[JsonObject], T], act: Callable[[Call, T], HandlerResult]
     ) -> HandlerResult:
         return self._parser.parse_then(call, partial(_read_body, read), act, _inline_parse_bytes_max(call.body))
-
-    def _parse_body(self, call: Call, read: Callable[[JsonObject], T]) -> Awaitable[T]:
-        parse, deadline_ns = partial(_read_body, read), call.request.deadline_ns
-        return self._parser.parse(parse, call.body, deadline_ns, at_once_bytes=_inline_parse_bytes_max(call.body))
 
     def _parse_with_pending(self, read: Callable[[JsonObject], ReadRequest[Q]], body: JsonObject) -> ReadRequest[Q]:
         pending = body.pop("pending", None)
