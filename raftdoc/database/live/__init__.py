@@ -2,6 +2,7 @@
 
     streams      one client's queries: follows its rights, and turns results into states
     hub          follows one database for all streams on this node, and decides which queries run again
+    runs         starts the runs of one database, shares them between streams, and indexes their read sets
     evaluation   runs one query in a snapshot, and reports its read set
     memory       bounds the memory of queries and results
     queries      parses the queries of a stream

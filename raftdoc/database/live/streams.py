@@ -9,9 +9,10 @@ from typing import Final, NamedTuple
 from raftdoc.access.caller import has_same_rights
 from raftdoc.database.live.edits import build_edits
 from raftdoc.database.live.evaluation import build_scopes, derive_cover
-from raftdoc.database.live.hub import STOPPING_MESSAGE, LiveHub, LiveResources, Run, Subscriber, WantedQuery
+from raftdoc.database.live.hub import STOPPING_MESSAGE, LiveHub
 from raftdoc.database.live.memory import PARSED_SIZE_FACTOR, QUERY_OVERHEAD_BYTES, LiveMemory
 from raftdoc.database.live.queries import LiveQuery, NamedQueries
+from raftdoc.database.live.runs import LiveResources, Run, Subscriber, WantedQuery
 from raftdoc.database.store import DocumentStore
 from raftdoc.database.transaction_snapshots import Snapshot
 from raftdoc.document import encode_json
@@ -170,7 +171,7 @@ class _Stream:
         subscriber, now_ns = self._subscriber, self._now_ns()
         for run in subscriber.runs.values():
             if run.is_valid and run.has_expired(now_ns):
-                self._hub.invalidate(run)
+                self._hub.runs.invalidate(run)
         if self._round_due_ns is None:
             rests_ns = [run.rest_until_ns for run in subscriber.runs.values() if not run.is_valid]
             self._round_due_ns = max(rests_ns, default=None) if self._is_resolved else now_ns
@@ -227,7 +228,7 @@ class _Stream:
                 edits[name] = its_edits
         known, self._sent_errors = self._sent_errors, errors
         new_errors = {name: each for name, each in errors.items() if name not in known or known[name].args != each.args}
-        self._hub.hold(subscriber, subscriber.runs.values())
+        self._hub.runs.hold(subscriber, subscriber.runs.values())
         return LiveState(subscriber.snapshot, edits, new_errors)
 
 

@@ -16,7 +16,7 @@ import pytest
 
 from raftdoc.access.grants import Grant, Verb
 from raftdoc.database.changes.audience import SubscriptionIndex
-from raftdoc.database.live import hub
+from raftdoc.database.live import runs
 from raftdoc.database.transactions.spec import TransactionWrite
 from raftdoc.database.writes.bulk_writes import BulkItem
 from raftdoc.document import id_key
@@ -175,13 +175,13 @@ async def test_the_model_catches_a_hub_that_ignores_old_documents(monkeypatch: p
 
 
 async def test_the_model_catches_a_run_that_ignores_its_snapshot(monkeypatch: pytest.MonkeyPatch) -> None:
-    evaluate = hub.evaluate
+    evaluate = runs.evaluate
 
     async def evaluate_now(store: Any, request: Request, *rest: Any) -> Any:
         request.at = ()
         return await evaluate(store, request, *rest)
 
-    monkeypatch.setattr(hub, "evaluate", evaluate_now)
+    monkeypatch.setattr(runs, "evaluate", evaluate_now)
     with pytest.raises(ExceptionGroup) as caught:
         await check_scenario(2)
     assert caught.group_contains(AssertionError)

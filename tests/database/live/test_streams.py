@@ -13,7 +13,7 @@ import pytest_asyncio
 
 from raftdoc.access.grants import Grant, Verb
 from raftdoc.database.changes.scope import FeedScope
-from raftdoc.database.live import evaluation, hub, memory
+from raftdoc.database.live import evaluation, hub, memory, runs
 from raftdoc.errors import (
     TRANSIENT_ERRORS,
     AccessDenied,
@@ -343,7 +343,7 @@ async def test_a_node_without_a_replica_does_not_share_a_result_of_newer_rights(
         for user in ("bob", "cy"):
             await shop.grant(user, {"team": "red"})
         (node,) = [id for id in world.ids if shop.record.group not in world.node(id).replicas]
-        evaluate = hub.evaluate
+        evaluate = runs.evaluate
 
         async def promote_and_evaluate(store: Any, request: Any, *rest: Any) -> Any:
             monkeypatch.undo()
@@ -355,7 +355,7 @@ async def test_a_node_without_a_replica_does_not_share_a_result_of_newer_rights(
             async with open_live(world, ALL, on=node, user=user) as reader:
                 return reader.ids("all")
 
-        monkeypatch.setattr(hub, "evaluate", promote_and_evaluate)
+        monkeypatch.setattr(runs, "evaluate", promote_and_evaluate)
         assert await asyncio.gather(read_first("bob"), read_first("cy")) == [["o1", "o2"], ["o1"]]
 
 
@@ -420,7 +420,7 @@ async def test_a_busy_capped_collection_is_read_in_its_snapshot_or_fails_by_its_
     monkeypatch.setattr(rewind, "SCANNED_CHANGES_MAX", 0 if is_lost else 100)
     await shop.database.create_collection(shop.request(), "shop", "log", {"cap_bytes": 4096, "cap_documents": 1})
     await shop.put("first", "log")
-    evaluate, numbers = hub.evaluate, itertools.count()
+    evaluate, numbers = runs.evaluate, itertools.count()
 
     async def evict_and_evaluate(store: Any, request: Any, database: str, query: Any, cover: Any) -> Any:
         if query.collection == "log":
@@ -430,7 +430,7 @@ async def test_a_busy_capped_collection_is_read_in_its_snapshot_or_fails_by_its_
                 process.database.components.queries.earlier_states.close()
         return await evaluate(store, request, database, query, cover)
 
-    monkeypatch.setattr(hub, "evaluate", evict_and_evaluate)
+    monkeypatch.setattr(runs, "evaluate", evict_and_evaluate)
     async with open_live(shop.world, ALL | {"log": {"collection": "log"}}) as reader:
         assert isinstance(reader.results["log"], Compacted) if is_lost else reader.ids("log") == ["first"]
         await shop.put("o1")
@@ -450,7 +450,7 @@ async def test_the_values_that_a_join_has_looked_up_count_as_memory(shop: Shop) 
 
 
 async def test_a_slow_query_does_not_delay_other_streams(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
-    evaluate, may_finish = hub.evaluate, asyncio.Event()
+    evaluate, may_finish = runs.evaluate, asyncio.Event()
 
     async def hold_carts(store: Any, request: Any, database: str, query: Any, cover: Any) -> Any:
         if query.collection == "carts":
@@ -461,7 +461,7 @@ async def test_a_slow_query_does_not_delay_other_streams(shop: Shop, monkeypatch
         async with open_live(shop.world, ALL | {"carts": {"collection": "carts"}}) as reader:
             return reader.results
 
-    monkeypatch.setattr(hub, "evaluate", hold_carts)
+    monkeypatch.setattr(runs, "evaluate", hold_carts)
     slow = asyncio.ensure_future(read_both())
     await shop.world.wait_until("both queries run", lambda: shop.metric("runs_total") == 2)
     async with open_live(shop.world, ALL) as reader:
