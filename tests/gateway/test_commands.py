@@ -106,6 +106,21 @@ async def test_a_pipeline_can_run_without_a_source_collection(client: Any, order
         await orders.insert_one({})
 
 
+@pytest.mark.parametrize(
+    "first", [{"$match": {"$text": {"$search": "ink"}}}, {"$search": {"text": {"query": "ink", "path": "name"}}}]
+)
+async def test_a_search_in_a_missing_collection_finds_nothing(client: Any, orders: Any, first: Any) -> None:
+    await orders.insert_one({"_id": 1})
+    assert await (await client.shop.nothing.aggregate([first])).to_list() == []
+    assert await (await client.shop.nothing.aggregate([first, {"$unionWith": "orders"}])).to_list() == [{"_id": 1}]
+
+
+async def test_a_pipeline_without_input_joins_a_view_whose_source_is_missing(client: Any, orders: Any) -> None:
+    await orders.insert_one({"_id": 1})
+    await client.shop.command("create", "all", viewOn="drafts", pipeline=[{"$unionWith": "orders"}])
+    assert await (await client.shop.nothing.aggregate([{"$unionWith": "all"}])).to_list() == [{"_id": 1}]
+
+
 async def test_a_group_by_true_is_not_mistaken_for_a_count(orders: Any) -> None:
     """In Python, `True == 1`."""
     await orders.insert_one({})

@@ -11,8 +11,8 @@ from raftdoc.access.caller import Caller, has_same_rights
 from raftdoc.access.grants import Verb
 from raftdoc.auth.permissions import follows_files, grant_filter_of
 from raftdoc.database.changes.scope import FeedScope, FeedScopeParameters
-from raftdoc.database.empty_input import run_on_no_documents
-from raftdoc.database.live.queries import LiveQuery, build_query_without_input, has_generating_stage
+from raftdoc.database.empty_input import has_generating_stage, run_on_joined_collection, run_on_no_documents
+from raftdoc.database.live.queries import LiveQuery, build_stand_in_query
 from raftdoc.database.read_set import QueryReadSet
 from raftdoc.database.store import DocumentStore
 from raftdoc.document import encode_json
@@ -36,7 +36,7 @@ from raftdoc.limits import LIVE_DOCUMENTS_MAX, LIVE_RESULT_BYTES_MAX, LIVE_RUN_M
 from raftdoc.query.filters.portable import extract_portable_conditions
 from raftdoc.query.reads.answers import FindResult
 from raftdoc.read_sets.collations import drop_string_conditions
-from raftdoc.read_sets.dependencies import ReadSetEntry, derive_read_set, joined_collections, uses_synonyms
+from raftdoc.read_sets.dependencies import ReadSetEntry, derive_read_set, uses_synonyms
 from raftdoc.routing.requests import Request
 from raftdoc.routing.rpc.encoding import RemoteCosts
 
@@ -118,18 +118,27 @@ async def _run(store: DocumentStore, request: Request, database: str, query: Liv
         except (IsView, DefaultCollation):
             await _run_indirectly(store, request, database, query, evaluation)
         return
-    if not has_generating_stage(body := query.read.body):
-        return
-    # The collection is missing, but the pipeline still has a result. It can run on any collection that it joins.
-    for name in dict.fromkeys([*joined_collections(body["pipeline"]), query.collection]):
-        rest = await store.aside_if_large(0, build_query_without_input, name, body, is_brief=False)
+    if has_generating_stage(query.read.body.get("pipeline", [])):
+        await _run_without_input(store, request, database, query, evaluation)
+
+
+async def _run_without_input(
+    store: DocumentStore, request: Request, database: str, query: LiveQuery, evaluation: Evaluation
+) -> None:
+    """Run a pipeline that has a result although its collection is missing."""
+
+    async def run_on(collection: str, stages: list[Any]) -> Evaluation | None:
+        stand_in = await store.aside_if_large(0, build_stand_in_query, query, collection, stages, is_brief=False)
         with suppress_missing("collection"):
-            await _run_indirectly(store, request, database, rest, evaluation)
-            return
-    assert rest.work.paging is not None
-    step = replace(request, deadline_ns=store.now_ns() + LIVE_RUN_MS_MAX * NS_PER_MS)
-    answer = await run_on_no_documents(store, step, rest.read.query.pipeline, rest.work.paging, is_brief=False)
-    evaluation.documents = _take_documents(store, answer)
+            await _run_indirectly(store, request, database, stand_in, evaluation)
+            return evaluation
+        return None
+
+    if await run_on_joined_collection(request, query.read.body["pipeline"], run_on) is None:
+        assert query.work.paging is not None
+        step = replace(request, deadline_ns=store.now_ns() + LIVE_RUN_MS_MAX * NS_PER_MS)
+        answer = await run_on_no_documents(store, step, query.read.query.pipeline, query.work.paging, is_brief=False)
+        evaluation.documents = _take_documents(store, answer)
 
 
 async def _run_directly(

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from itertools import dropwhile
 from typing import Any, Final, NamedTuple, TypeAlias
 
 from raftdoc.document import encode_json
@@ -19,8 +18,6 @@ from raftdoc.query.values.collation import specification_of
 _OPTION_FIELDS: Final = ("collation", "hint", "require_index")
 FIND_FIELDS: Final = ("collection", "filter", "sort", "projection", "skip", "limit", *_OPTION_FIELDS)
 PIPELINE_FIELDS: Final = ("collection", "pipeline", *_OPTION_FIELDS)
-_GENERATING_STAGES: Final = ("$unionWith", "$facet", "$documents")
-"""The stages that can yield documents without input."""
 
 
 class LiveQuery(NamedTuple):
@@ -56,16 +53,9 @@ def parse_live_request(body: dict[str, Any]) -> NamedQueries:
     return queries
 
 
-def has_generating_stage(body: dict[str, Any]) -> bool:
-    return any(not stage.keys().isdisjoint(_GENERATING_STAGES) for stage in body.get("pipeline", ()))
-
-
-def build_query_without_input(collection: str, body: dict[str, Any]) -> LiveQuery:
-    """Return a query that runs a pipeline on a collection, but reads none of its documents."""
-    # The earlier stages yield nothing, and some of them would have to come first.
-    stages = [*dropwhile(lambda stage: stage.keys().isdisjoint(_GENERATING_STAGES), body["pipeline"])]
-    pipeline = stages if "$documents" in stages[0] else [{"$match": {"_id": {"$in": []}}}, *stages]
-    collation = body.get("collation") or specification_of(None)
+def build_stand_in_query(query: LiveQuery, collection: str, pipeline: list[Any]) -> LiveQuery:
+    """Return a query that runs a pipeline on another collection, without taking its default collation."""
+    collation = query.read.body.get("collation") or specification_of(None)
     return _parse_query({"collection": collection, "pipeline": pipeline, "collation": collation})
 
 

@@ -23,7 +23,7 @@ from raftdoc.gateway.monitoring.profiler import ENTRIES_MAX
 from raftdoc.gateway.protocol.failures import NOT_SUPPORTED, NOT_SUPPORTED_IN_TRANSACTION, CommandRefused
 from raftdoc.gateway.protocol.framing import Body
 from raftdoc.gateway.reads.cursors import CursorRegistry
-from raftdoc.gateway.reads.without_input import DOCUMENTS_STAGE, run_without_input
+from raftdoc.gateway.reads.without_input import run_on_documents
 from raftdoc.gateway.request.command import CommandSpec, MongoCommand
 from raftdoc.gateway.topology.sharded_cluster import EmulatedShardedCluster
 from raftdoc.node.parser import InputParser
@@ -89,7 +89,7 @@ class ComputedCollectionReads:
                 NOT_SUPPORTED_IN_TRANSACTION,
             )
         entries = (await maybe_await(self._list_documents(command)))[:: -1 if is_reversed else 1]
-        return await run_without_input(self._database, command, [{DOCUMENTS_STAGE: {"$literal": entries}}, *stages])
+        return await run_on_documents(self._database, command, entries, stages)
 
     async def _open_cursor(self, command: MongoCommand, found: FindResult) -> Body:
         made = PipelineBatchSource(self._sources, found, command.request.caller)

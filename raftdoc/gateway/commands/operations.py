@@ -20,7 +20,7 @@ from raftdoc.gateway.options.field_types import NUMBER, to_number, wrong_value_e
 from raftdoc.gateway.options.ignored import ALWAYS_IGNORED_OPTIONS
 from raftdoc.gateway.protocol.failures import ILLEGAL_OPERATION, CommandRefused
 from raftdoc.gateway.protocol.framing import Body
-from raftdoc.gateway.reads.without_input import DOCUMENTS_STAGE, run_without_input
+from raftdoc.gateway.reads.without_input import run_on_documents
 from raftdoc.gateway.request.command import (
     COMMON_FIELDS,
     CommandSpec,
@@ -57,8 +57,8 @@ class CurrentOpCommands:
 
     async def current_op(self, command: MongoCommand) -> Body:
         asked = {name: value for name, value in command.body.items() if name not in CURRENT_OP_OPTIONS}
-        source = await build_current_op_source(self._database, command, is_own=command.get_flag(OWN_OPS_OPTION))
-        found = await run_without_input(self._database, command, [source, {"$match": bson_to_json(asked)}])
+        rows = await list_current_operations(self._database, command, is_own=command.get_flag(OWN_OPS_OPTION))
+        found = await run_on_documents(self._database, command, rows, [{"$match": bson_to_json(asked)}])
         pages = self._database.results.iter_pages(command.request, found)
         return {"inprog": [decode_to_bson_values(each) async for page in pages for each in page], "ok": 1.0}
 
@@ -106,18 +106,13 @@ def is_current_op_pipeline(body: Body) -> bool:
     return body.get("aggregate") == 1 and isinstance(first, dict) and CURRENT_OP_STAGE in first
 
 
-async def build_current_op_source(database: Database, command: MongoCommand, *, is_own: bool) -> dict[str, Any]:
-    """Return a stage that yields the in-flight requests, oldest first. With `is_own`, only those of the caller."""
+async def list_current_operations(database: Database, command: MongoCommand, *, is_own: bool) -> list[Body]:
+    """Return the in-flight requests, oldest first. With `is_own`, only those of the caller."""
     reported = await database.diagnostics.activity.list_requests(command.build_step_request(), only=None)
     requests = sorted((each for answer in reported.answers.values() for each in answer), key=itemgetter("started_ms"))
     caller = command.request.caller
     name = None if caller is None else caller.name
-    # Use $literal, so that nothing in a request is evaluated as an expression.
-    return {
-        DOCUMENTS_STAGE: [
-            {"$literal": _format_operation(each)} for each in requests if not is_own or each["user"] == name
-        ]
-    }
+    return [_format_operation(each) for each in requests if not is_own or each["user"] == name]
 
 
 def lists_only_own_operations(stage: dict[str, Any]) -> bool:

@@ -24,8 +24,8 @@ from raftdoc.gateway.codec.documents import INLINE_CONVERSION_BYTES_MAX, encode_
 from raftdoc.gateway.codec.encoding import DocumentArray
 from raftdoc.gateway.commands.batches import CursorDependencies, FindBatchSource, PipelineBatchSource, find_paging
 from raftdoc.gateway.commands.operations import (
-    build_current_op_source,
     is_current_op_pipeline,
+    list_current_operations,
     lists_only_own_operations,
 )
 from raftdoc.gateway.commands.report_stages import OPTIONS_BY_REPORT_STAGE, run_report_stage
@@ -51,12 +51,7 @@ from raftdoc.gateway.protocol.failures import (
 )
 from raftdoc.gateway.protocol.framing import Body
 from raftdoc.gateway.reads.cursors import BATCH_BYTES, FIRST_BATCH_DOCUMENTS, FIRST_PAGE_SIZE, CursorRegistry
-from raftdoc.gateway.reads.without_input import (
-    DOCUMENTS_STAGE,
-    run_without_collections,
-    run_without_input,
-    with_empty_input,
-)
+from raftdoc.gateway.reads.without_input import DOCUMENTS_STAGE, run_on_documents, run_without_input
 from raftdoc.gateway.request.command import (
     CommandResult,
     CommandSpec,
@@ -73,7 +68,6 @@ from raftdoc.gateway.writes.outputs import OutputStageRunner
 from raftdoc.levels import Feature
 from raftdoc.limits import LIST_LIMIT_MAX, QUERY_PARSED_AT_ONCE_BYTES_MAX
 from raftdoc.node.parser import InputParser
-from raftdoc.query.aggregate import SEARCH_STAGES
 from raftdoc.query.filters.named import extract_filter_id
 from raftdoc.query.plans.inline_cost import bson_vector_bytes, can_run_inline
 from raftdoc.query.reads import answers, requests
@@ -86,7 +80,6 @@ from raftdoc.query.reads.viewed import extract_result_fields, find_to_pipeline, 
 from raftdoc.query.sort import NATURAL, replace_natural_sort
 from raftdoc.query.stages.stage import MALFORMED_STAGE_CODE
 from raftdoc.query.values.collation import contains_string
-from raftdoc.read_sets.dependencies import joined_collections
 from raftdoc.routing.fast_path import MaybeAwaitable, maybe_await
 
 Q = TypeVar("Q")
@@ -516,14 +509,11 @@ class ReadCommands:
     ) -> FindResult:
         """Run a pipeline in the way that its first stage requires, and return the first page of the result."""
         if is_current_op_pipeline(command.body):
-            first, *rest = pipeline
-            source = await build_current_op_source(self._database, command, is_own=lists_only_own_operations(first))
-            return await run_without_input(self._database, command, [source, *rest])
+            rows = await list_current_operations(self._database, command, is_own=lists_only_own_operations(pipeline[0]))
+            return await run_on_documents(self._database, command, rows, pipeline[1:])
         if pipeline and pipeline[0].keys() & OPTIONS_BY_REPORT_STAGE:
             rows = await run_report_stage(self._database, self._usage, command, collection, pipeline[0])
-            return await run_without_input(
-                self._database, command, [{DOCUMENTS_STAGE: {"$literal": rows}}, *pipeline[1:]]
-            )
+            return await run_on_documents(self._database, command, rows, pipeline[1:])
         if collection is None:
             if not pipeline or DOCUMENTS_STAGE not in pipeline[0]:
                 detail = f"a pipeline without a collection must begin with {DOCUMENTS_STAGE}"
@@ -533,14 +523,10 @@ class ReadCommands:
             own = await build_collection_stats(
                 self._database, command, collection, pipeline[0][COLLECTION_STATS_STAGE], self._usage
             )
-            return await run_without_input(
-                self._database, command, [{DOCUMENTS_STAGE: [{"$literal": own}]}, *pipeline[1:]]
-            )
+            return await run_on_documents(self._database, command, [own], pipeline[1:])
         if pipeline and LIST_STAGE in pipeline[0]:
             found = await list_search_indexes(self._database, command, collection, pipeline[0][LIST_STAGE])
-            return await run_without_input(
-                self._database, command, [{DOCUMENTS_STAGE: {"$literal": found}}, *pipeline[1:]]
-            )
+            return await run_on_documents(self._database, command, found, pipeline[1:])
         counted = _extract_count_filter(pipeline)
         if counted is not None and "hint" not in command.body:
             count = await self._count(command, collection, {"filter": counted})
@@ -562,24 +548,22 @@ class ReadCommands:
     async def _run_pipeline_or_empty(self, command: MongoCommand, collection: str, body: dict[str, Any]) -> FindResult:
         """Run the pipeline in `body` on a collection that may not exist, and return the first page."""
         pipeline = body["pipeline"]
-        found = await self._run_pipeline(command, collection, body)
-        if found is None and any("$geoNear" in stage for stage in pipeline[:1]):
+        if (found := await self._run_pipeline(command, collection, body)) is not None:
+            return found
+        if any("$geoNear" in stage for stage in pipeline[:1]):
             raise CommandRefused(
                 f"$geoNear needs an index, but there is no collection {collection}", NAMESPACE_NOT_FOUND
             )
-        if found is None and _is_search_without_joins(pipeline):
-            return await run_without_collections(self._database, command, pipeline)
-        if found is None and self._transactions.get_for_running_command(command) is not None:
-            # The joined collections may have buffered writes, and may exist only because of those writes.
-            for joined in dict.fromkeys(joined_collections(pipeline)):
-                # Safety: this query's commit check must not include the groups of the previous query, which may have
-                # read another database.
-                command.request.indexes = command.request.oldest = ()
-                found = await self._run_pipeline(command, joined, {"pipeline": with_empty_input(pipeline)})
-                if found is not None:
-                    return found
-            return await run_without_collections(self._database, command, pipeline)
-        return await run_without_input(self._database, command, pipeline) if found is None else found
+
+        async def run_in_transaction(joined: str, stages: list[Any]) -> FindResult | None:
+            # Safety: this query's commit check must not include the groups of the previous query, which may have read
+            # another database.
+            command.request.indexes = command.request.oldest = ()
+            return await self._run_pipeline(command, joined, {"pipeline": stages})
+
+        # The joined collections may have buffered writes, and may exist only because of those writes.
+        run = None if self._transactions.get_for_running_command(command) is None else run_in_transaction
+        return await run_without_input(self._database, command, pipeline, run)
 
     async def _run_pipeline(self, command: MongoCommand, collection: str, body: dict[str, Any]) -> FindResult | None:
         """Run a pipeline on a collection. Return the first page, or None if the collection does not exist."""
@@ -756,12 +740,6 @@ def _has_only_filter(body: Body) -> bool:
     if asked and (any(body[option] for option in asked - {"batchSize"}) or _parse_batch_size(body) == 0):
         return False
     return "collation" not in body
-
-
-def _is_search_without_joins(pipeline: list[Any]) -> bool:
-    """Return whether a pipeline has no joins, and starts with a search stage that no `$match` may precede."""
-    is_search = any(name in stage for stage in pipeline[:1] for name in SEARCH_STAGES)
-    return is_search and not any(joined_collections(pipeline))
 
 
 def _insert_sort_stage(pipeline: list[Any], order: JsonValue) -> list[Any]:

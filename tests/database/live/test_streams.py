@@ -242,6 +242,23 @@ async def test_a_pipeline_that_needs_no_input_has_its_result_while_its_collectio
         assert reader.ids("given") == [1, "c1"]
 
 
+@pytest.mark.parametrize(
+    ("pipeline", "result"),
+    [
+        ([{"$densify": {"field": "n", "range": {"step": 1, "bounds": [0, 2]}}}], [{"n": 0}, {"n": 1}]),
+        ([{"$unionWith": "all"}], [{"_id": "c1"}]),
+        ([{"$match": {"$text": {"$search": "ink"}}}, {"$facet": {"all": []}}], [{"all": []}]),
+        ([{"$geoNear": {"near": [0, 0], "distanceField": "d"}}, {"$facet": {"all": []}}], [{"all": []}]),
+    ],
+    ids=["densify", "view of a missing source", "text", "near"],
+)
+async def test_stages_produce_documents_while_the_collection_is_missing(shop: Shop, pipeline: Any, result: Any) -> None:
+    await shop.put("c1", "carts")
+    await shop.create_view("all", "drafts", [{"$unionWith": "carts"}])
+    async with open_live(shop.world, {"made": {"collection": "orders", "pipeline": pipeline}}) as reader:
+        assert reader.results == {"made": result}
+
+
 async def test_a_default_collation_applies_to_the_result_and_to_the_read_set(shop: Shop) -> None:
     await shop.database.create_collection(
         shop.request(), "shop", "orders", {"collation": {"locale": "en", "strength": 1}}
