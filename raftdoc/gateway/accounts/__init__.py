@@ -5,5 +5,5 @@ unenforced  the same commands for test suites, on users whose privileges are not
 roles       createRole, updateRole, dropRole, rolesInfo, grantPrivilegesToRole, revokePrivilegesFromRole
 privileges  converts between MongoDB privileges and grants
 role_names  converts between MongoDB role names and the cluster's role names
-changes     helpers shared by the commands that change an account
+changes     helpers shared by the commands on users and roles
 """

@@ -151,14 +151,16 @@ def custom_role_name(name: MongoRoleName) -> str:
         raise CommandRefused(f"the name of the role is not valid: {error.detail}", BAD_VALUE) from None
 
 
+def role_not_found_error(name: MongoRoleName) -> CommandRefused:
+    role, database = map(format_bson_for_message, name)
+    return CommandRefused(f"Could not find role: {role} in {database}", ROLE_NOT_FOUND)
+
+
 def _check_role_covered(name: MongoRoleName, roles: list[str]) -> None:
     """Reject a role that has no equivalent, unless one of `roles` includes all of its privileges."""
     nearest = ROLES_WITHOUT_EQUIVALENT.get(name.role)
     if nearest is None:
-        detail = (
-            f"Could not find role: {format_bson_for_message(name.role)} in {format_bson_for_message(name.database)}"
-        )
-        raise CommandRefused(detail, ROLE_NOT_FOUND)
+        raise role_not_found_error(name)
     covering = (
         {"root"} if nearest == "root" else {"root", "owner", MongoRoleName(nearest, name.database).to_cluster_name()}
     )

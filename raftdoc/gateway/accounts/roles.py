@@ -4,15 +4,19 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping
+from functools import partial
 from typing import Final
 
-from raftdoc.access.grants import Grant, Verb
+from raftdoc.access.grants import Grant
 from raftdoc.access.roles import grants_of_role
 from raftdoc.auth.accounts import AccessChange
 from raftdoc.database.database import Database
 from raftdoc.errors import PreconditionFailed
 from raftdoc.errors.mongo_codes import BAD_VALUE
-from raftdoc.gateway.accounts.changes import build_account_request, build_change_response, get_account_name
+from raftdoc.gateway.accounts.changes import (
+    declare_account_command,
+    get_account_name,
+)
 from raftdoc.gateway.accounts.privileges import add_grants, grants_to_privileges, privileges_to_grants, remove_grants
 from raftdoc.gateway.accounts.role_names import (
     CLUSTER_ROLES,
@@ -45,38 +49,34 @@ class RoleCommands:
         self._timeout_ms = settings.request_timeout_ms
 
     def command_specs(self) -> Mapping[str, CommandSpec]:
-        admin, settings = (Verb.ADMIN,), frozenset({"privileges", "roles"})
+        declare = partial(declare_account_command, self._timeout_ms)
+        shown = ("showPrivileges", "showBuiltinRoles", "showAuthenticationRestrictions")
         return {
-            "createRole": CommandSpec(self.create, settings, admin, is_of_account=True),
-            "updateRole": CommandSpec(self.update, settings, admin, is_of_account=True),
-            "grantPrivilegesToRole": CommandSpec(self.grant, frozenset({"privileges"}), admin, is_of_account=True),
-            "revokePrivilegesFromRole": CommandSpec(self.revoke, frozenset({"privileges"}), admin, is_of_account=True),
-            "grantRolesToRole": CommandSpec(self.grant_roles, frozenset({"roles"}), admin, is_of_account=True),
-            "revokeRolesFromRole": CommandSpec(self.revoke_roles, frozenset({"roles"}), admin, is_of_account=True),
-            "dropRole": CommandSpec(self.drop, needs=admin, is_of_account=True),
-            "rolesInfo": CommandSpec(
-                self.describe,
-                frozenset({"showPrivileges", "showBuiltinRoles", "showAuthenticationRestrictions"}),
-                admin,
-                is_of_account=True,
-                only_looks=True,
-            ),
+            "createRole": declare(self.create, "privileges", "roles"),
+            "updateRole": declare(self.update, "privileges", "roles"),
+            "grantPrivilegesToRole": declare(partial(self._change_grants, add_grants), "privileges"),
+            "revokePrivilegesFromRole": declare(partial(self._change_grants, remove_grants), "privileges"),
+            "grantRolesToRole": declare(self.grant_roles, "roles"),
+            "revokeRolesFromRole": declare(self.revoke_roles, "roles"),
+            "dropRole": declare(self.drop),
+            "rolesInfo": declare(self.describe, *shown, only_looks=True),
         }
 
-    async def create(self, command: MongoCommand) -> Body:
-        name, request = _parse_command_role(command), build_account_request(command, self._timeout_ms)
-        grants, roles = _parse_command_grants(command), _parse_inherited_roles(command)
+    async def create(self, command: MongoCommand) -> AccessChange:
+        name, grants = _parse_command_role(command), _parse_command_grants(command)
+        roles = _parse_inherited_roles(command)
         try:
-            return await _await_change(self._accounts.set_role(request, name, grants, roles=roles, must_be_new=True))
+            return await _await_change(
+                self._accounts.set_role(command.request, name, grants, roles=roles, must_be_new=True)
+            )
         except PreconditionFailed:
             raise CommandRefused(
                 f'Role "{get_account_name(command)}@{command.database}" already exists', ROLE_EXISTS
             ) from None
 
-    async def update(self, command: MongoCommand) -> Body:
+    async def update(self, command: MongoCommand) -> AccessChange:
         """Replace a role's privileges, its inherited roles, or both. An omitted field stays unchanged."""
-        name, request = _parse_command_role(command), build_account_request(command, self._timeout_ms)
-        roles = _parse_inherited_roles(command)
+        name, roles, request = _parse_command_role(command), _parse_inherited_roles(command), command.request
         if roles is not None and "privileges" not in command.body:
             return await _await_change(
                 self._accounts.change_inherited_roles(request, name, granted=roles, revoked=None)
@@ -85,43 +85,29 @@ class RoleCommands:
         await self._accounts.get_role(request, name)
         return await _await_change(self._accounts.set_role(request, name, grants, roles=roles))
 
-    async def grant_roles(self, command: MongoCommand) -> Body:
-        name, request = _parse_command_role(command), build_account_request(command, self._timeout_ms)
+    async def grant_roles(self, command: MongoCommand) -> AccessChange:
+        name = _parse_command_role(command)
         roles = require_roles(command, parse_command_roles(command))
-        return await _await_change(self._accounts.change_inherited_roles(request, name, granted=roles))
+        return await _await_change(self._accounts.change_inherited_roles(command.request, name, granted=roles))
 
-    async def revoke_roles(self, command: MongoCommand) -> Body:
-        name, request = _parse_command_role(command), build_account_request(command, self._timeout_ms)
+    async def revoke_roles(self, command: MongoCommand) -> AccessChange:
+        name = _parse_command_role(command)
         roles = require_roles(command, parse_command_roles(command, allows_patterns=True))
-        return await _await_change(self._accounts.change_inherited_roles(request, name, revoked=roles))
-
-    async def grant(self, command: MongoCommand) -> Body:
-        return await self._change_grants(command, add_grants)
-
-    async def revoke(self, command: MongoCommand) -> Body:
-        return await self._change_grants(command, remove_grants)
+        return await _await_change(self._accounts.change_inherited_roles(command.request, name, revoked=roles))
 
     async def _change_grants(
-        self, command: MongoCommand, change: Callable[[tuple[Grant, ...], tuple[Grant, ...]], tuple[Grant, ...]]
-    ) -> Body:
+        self, change: Callable[[tuple[Grant, ...], tuple[Grant, ...]], tuple[Grant, ...]], command: MongoCommand
+    ) -> AccessChange:
         name, given = _parse_command_role(command), _parse_command_grants(command)
         if not given:
             raise CommandRefused(f"{command.name} must have at least one privilege", BAD_VALUE)
-        request = build_account_request(command, self._timeout_ms)
-        return build_change_response(await self._accounts.change_grants(request, name, lambda own: change(own, given)))
+        return await self._accounts.change_grants(command.request, name, lambda own: change(own, given))
 
-    async def drop(self, command: MongoCommand) -> Body:
-        return build_change_response(
-            await self._accounts.drop_role(
-                build_account_request(command, self._timeout_ms), _parse_command_role(command)
-            )
-        )
+    async def drop(self, command: MongoCommand) -> AccessChange:
+        return await self._accounts.drop_role(command.request, _parse_command_role(command))
 
     async def describe(self, command: MongoCommand) -> Body:
-        records = {
-            record.name: record
-            for record in await self._accounts.list_roles(build_account_request(command, self._timeout_ms))
-        }
+        records = {record.name: record for record in await self._accounts.list_roles(command.request)}
         shown, size = [], 0
         for name in _parse_requested_roles(command, records):
             own = name.to_cluster_name()
@@ -148,10 +134,10 @@ class RoleCommands:
         return {"roles": shown, "ok": 1.0}
 
 
-async def _await_change(change: Awaitable[AccessChange]) -> Body:
-    """Return the response to a change of a role. A cycle is reported with MongoDB's code."""
+async def _await_change(change: Awaitable[AccessChange]) -> AccessChange:
+    """Await a change of a role, and report a cycle with MongoDB's code."""
     with report_conflict_as(INVALID_ROLE_MODIFICATION):
-        return build_change_response(await change)
+        return await change
 
 
 def _list_privileges(name: str, records: Mapping[str, RoleRecord]) -> list[Body]:

@@ -22,21 +22,20 @@ from raftdoc.database.store import find_first_page
 from raftdoc.document import encode_json
 from raftdoc.errors import DuplicateKey, InvalidRequest, LastAdministrator, LoginRequired, NotFound
 from raftdoc.errors.mongo_codes import BAD_VALUE
-from raftdoc.gateway.accounts.role_names import RESERVED_ROLE_NAMES, parse_role_name
+from raftdoc.gateway.accounts.role_names import RESERVED_ROLE_NAMES, parse_role_name, role_not_found_error
 from raftdoc.gateway.accounts.users import (
     USER_EXISTS,
     parse_command_password,
     parse_command_user,
     parse_requested_users,
 )
-from raftdoc.gateway.protocol.failures import ROLE_NOT_FOUND, CommandRefused
+from raftdoc.gateway.protocol.failures import CommandRefused
 from raftdoc.gateway.protocol.framing import Body
 from raftdoc.gateway.request.command import (
     ADMIN_DATABASE,
     CommandHandler,
     CommandSpec,
     MongoCommand,
-    format_bson_for_message,
 )
 from raftdoc.gateway.request.databases import write_creating_database
 from raftdoc.gateway.settings import GatewaySettings
@@ -196,11 +195,7 @@ class UnenforcedUsers:
         custom = {role.name for role in await self._database.accounts.list_roles(command.request)}
         for name in names:
             if name.role not in RESERVED_ROLE_NAMES and name.to_cluster_name() not in custom:
-                detail = (
-                    f"Could not find role: {format_bson_for_message(name.role)} in "
-                    f"{format_bson_for_message(name.database)}"
-                )
-                raise CommandRefused(detail, ROLE_NOT_FOUND)
+                raise role_not_found_error(name)
         return [name.to_document() for name in names]
 
 

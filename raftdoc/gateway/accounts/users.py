@@ -8,16 +8,19 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Mapping
+from functools import partial
 from typing import Final
 
-from raftdoc.access.grants import Verb
 from raftdoc.access.passwords import MECHANISM
 from raftdoc.access.roles import effective_grants
-from raftdoc.auth.accounts import UserChange, check_may_change, parse_user_name
+from raftdoc.auth.accounts import AccessChange, UserChange, check_may_change, parse_user_name
 from raftdoc.database.database import Database
 from raftdoc.errors import InvalidName, PreconditionFailed
 from raftdoc.errors.mongo_codes import BAD_VALUE, TYPE_MISMATCH
-from raftdoc.gateway.accounts.changes import build_account_request, build_change_response, get_account_name
+from raftdoc.gateway.accounts.changes import (
+    declare_account_command,
+    get_account_name,
+)
 from raftdoc.gateway.accounts.privileges import grants_to_privileges
 from raftdoc.gateway.accounts.role_names import format_roles, parse_command_roles, require_roles, to_mongo_role_name
 from raftdoc.gateway.options.field_types import wrong_value_error
@@ -26,13 +29,12 @@ from raftdoc.gateway.protocol.framing import Body
 from raftdoc.gateway.request.command import ADMIN_DATABASE, CommandSpec, MongoCommand
 from raftdoc.gateway.settings import GatewaySettings
 from raftdoc.limits import USERS_MAX
-from raftdoc.routing.requests import Request
 from raftdoc.statemachine.catalog.access_records import UserRecord, decode_grants, expand_roles
 
 USER_EXISTS: Final = 51003
 EXTERNAL_DATABASE: Final = "$external"
 """The database of users who have no password, and log in with a certificate."""
-USER_FIELDS: Final = frozenset({"pwd", "roles", "mechanisms", "digestPassword"})
+USER_FIELDS: Final = ("pwd", "roles", "mechanisms", "digestPassword")
 
 
 class UserCommands:
@@ -41,71 +43,50 @@ class UserCommands:
         self._timeout_ms = settings.request_timeout_ms
 
     def command_specs(self) -> Mapping[str, CommandSpec]:
-        admin, roles = (Verb.ADMIN,), frozenset({"roles"})
+        declare = partial(declare_account_command, self._timeout_ms)
+        shown = ("showPrivileges", "showCustomData", "showAuthenticationRestrictions")
         return {
-            "createUser": CommandSpec(self.create, USER_FIELDS, admin, is_of_account=True),
+            "createUser": declare(self.create, *USER_FIELDS),
             # Users may change their own password, so the handler checks the privilege itself.
-            "updateUser": CommandSpec(self.update, USER_FIELDS, does=admin, is_of_account=True),
-            "dropUser": CommandSpec(self.drop, needs=admin, is_of_account=True),
-            "grantRolesToUser": CommandSpec(self.grant, roles, admin, is_of_account=True),
-            "revokeRolesFromUser": CommandSpec(self.revoke, roles, admin, is_of_account=True),
-            "usersInfo": CommandSpec(
-                self.describe,
-                frozenset({"showPrivileges", "showCustomData", "showAuthenticationRestrictions"}),
-                admin,
-                is_of_account=True,
-                only_looks=True,
-            ),
+            "updateUser": declare(self.update, *USER_FIELDS, needs=()),
+            "dropUser": declare(self.drop),
+            "grantRolesToUser": declare(self.grant, "roles"),
+            "revokeRolesFromUser": declare(self.revoke, "roles"),
+            "usersInfo": declare(self.describe, *shown, only_looks=True),
         }
 
-    def _build_request(self, command: MongoCommand) -> Request:
-        return build_account_request(command, self._timeout_ms)
-
-    async def create(self, command: MongoCommand) -> Body:
-        name, change = (
-            parse_command_user(command),
-            UserChange(parse_command_password(command), roles=parse_command_roles(command), grants=()),
-        )
+    async def create(self, command: MongoCommand) -> AccessChange:
+        name = parse_command_user(command)
+        change = UserChange(parse_command_password(command), roles=parse_command_roles(command), grants=())
         if change.password is None and command.database != EXTERNAL_DATABASE:
             raise CommandRefused(f"createUser must have a pwd, except in the database {EXTERNAL_DATABASE}", BAD_VALUE)
-        request = self._build_request(command)
         try:
-            return build_change_response(
-                await self._accounts.set_user(request, name, change, must_exist=False, must_be_new=True)
-            )
+            return await self._accounts.set_user(command.request, name, change, must_exist=False, must_be_new=True)
         except PreconditionFailed:
             detail = f'User "{name}@{command.database}" already exists: a name means the same user in all databases'
             raise CommandRefused(detail, USER_EXISTS) from None
 
-    async def update(self, command: MongoCommand) -> Body:
+    async def update(self, command: MongoCommand) -> AccessChange:
         name, roles = parse_command_user(command), parse_command_roles(command) if "roles" in command.body else None
         change = UserChange(parse_command_password(command), roles=roles)
         check_may_change(command.request.caller, name, change)
         if change == UserChange():
             raise CommandRefused("updateUser must have a pwd or roles", BAD_VALUE)
-        return build_change_response(
-            await self._accounts.set_user(self._build_request(command), name, change, must_exist=True)
-        )
+        return await self._accounts.set_user(command.request, name, change, must_exist=True)
 
-    async def drop(self, command: MongoCommand) -> Body:
-        return build_change_response(
-            await self._accounts.drop_user(self._build_request(command), parse_command_user(command))
-        )
+    async def drop(self, command: MongoCommand) -> AccessChange:
+        return await self._accounts.drop_user(command.request, parse_command_user(command))
 
-    async def grant(self, command: MongoCommand) -> Body:
+    async def grant(self, command: MongoCommand) -> AccessChange:
         roles = require_roles(command, parse_command_roles(command))
-        return build_change_response(
-            await self._accounts.change_roles(self._build_request(command), parse_command_user(command), granted=roles)
-        )
+        return await self._accounts.change_roles(command.request, parse_command_user(command), granted=roles)
 
-    async def revoke(self, command: MongoCommand) -> Body:
+    async def revoke(self, command: MongoCommand) -> AccessChange:
         roles = require_roles(command, parse_command_roles(command, allows_patterns=True))
-        return build_change_response(
-            await self._accounts.change_roles(self._build_request(command), parse_command_user(command), revoked=roles)
-        )
+        return await self._accounts.change_roles(command.request, parse_command_user(command), revoked=roles)
 
     async def describe(self, command: MongoCommand) -> Body:
-        users = {user.name: user for user in await self._accounts.list_users(self._build_request(command))}
+        users = {user.name: user for user in await self._accounts.list_users(command.request)}
         asked = command.body[command.name]
         is_all = asked == {"forAllDBs": True}
         if not is_all and asked != 1:
