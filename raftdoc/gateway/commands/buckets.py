@@ -77,10 +77,10 @@ class BucketCommands:
     async def _read_buckets(self, usual: CommandSpec, command: MongoCommand) -> Body:
         name = command.collection_name()
         series = name.removeprefix(BUCKETS_PREFIX)
-        _require_right(command, Verb.READ, series)
+        command.require_right(Verb.READ, series)
         if (layout := await self._get_bucket_layout(command, series)) is None:
             # An ordinary collection may have such a name.
-            _require_right(command, Verb.READ, name)
+            command.require_right(Verb.READ, name)
             return await maybe_await(usual.handle(command))
         options = {option for option in command.body.keys() & _QUERY_OPTIONS if command.body[option]}
         if command.name not in ("find", "count") or options or command.is_in_transaction:
@@ -101,7 +101,7 @@ class BucketCommands:
         and exit with status 0.
         """
         series, buckets = command.collection_name().removeprefix(BUCKETS_PREFIX), command.get_writes("documents")
-        _require_right(command, Verb.WRITE, series)
+        command.require_right(Verb.WRITE, series)
         if (layout := await self._get_bucket_layout(command, series)) is None:
             raise _cannot_restore_error(series, "it does not exist, or is not a time series")
         try:
@@ -145,11 +145,6 @@ def _pack_array(layout: BucketLayout, measurements: DocumentArray) -> DocumentAr
 
 def _unpack_all(layout: BucketLayout, buckets: list[Any]) -> list[dict[str, Any]]:
     return [measurement for bucket in buckets for measurement in unpack_bucket(layout, bucket)]
-
-
-def _require_right(command: MongoCommand, verb: Verb, collection: str) -> None:
-    if command.request.caller is not None:
-        command.request.caller.rights.require(verb, command.database, collection)
 
 
 def _cannot_restore_error(series: str, reason: str) -> CommandRefused:

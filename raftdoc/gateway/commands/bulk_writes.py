@@ -93,10 +93,9 @@ class BulkWriteCommands:
         operations, is_ordered = await _parse_operations(command), command.is_ordered
         # Safety: an invalid option must be rejected before the first write.
         size, errors_only = parse_count_field(command.cursor_options(), "batchSize"), command.get_flag("errorsOnly")
-        for names in {(each.database, each.collection) for each in operations}:
-            if command.request.caller is not None:
-                command.request.caller.rights.require(Verb.WRITE, *names)
-            await self._database.check_not_restoring(command.request, names[0])
+        for database, collection in {(each.database, each.collection) for each in operations}:
+            command.require_right(Verb.WRITE, collection, database=database)
+            await self._database.check_not_restoring(command.request, database)
         made = {each.database for each in operations if each.kind == "insert" or each.asked.get("upsert")}
         now_ms = self._database.wall_ms()
         results: list[tuple[BulkWriteOperation, StatementResult]] = []

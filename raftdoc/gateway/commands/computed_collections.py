@@ -133,8 +133,7 @@ class ClusterCollectionReads:
         may_monitor = caller is None or caller.rights.is_allowed(Verb.MONITOR)
         if may_monitor and not command.is_in_transaction and not await self._is_stored(command, collection):
             return await maybe_await(self._computed[command.name].handle(command))
-        if caller is not None:
-            caller.rights.require(Verb.READ, command.database, collection)
+        command.require_right(Verb.READ, collection)
         return await maybe_await(usual.handle(command))
 
     async def _is_stored(self, command: MongoCommand, collection: str) -> bool:

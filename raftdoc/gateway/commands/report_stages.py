@@ -63,7 +63,7 @@ async def run_report_stage(
         return bson_to_json(_list_sessions(database, usage, command, options))
     if collection is None:
         raise CommandRefused(f"{name} must run on a collection", INVALID_NAMESPACE)
-    _require_monitor(command)
+    command.require_right(Verb.MONITOR)
     collection = await _resolve_view(database, command, collection, name)
     try:
         info = await get_stored_collection(database, command, collection)
@@ -91,8 +91,7 @@ async def _resolve_view(database: Database, command: MongoCommand, collection: s
         if info.options["pipeline"]:
             raise CommandRefused(f"{stage} is only valid as the first stage in a pipeline", NOT_FIRST_STAGE_CODE)
         collection = info.options["view_on"]
-        if command.request.caller is not None:
-            command.request.caller.rights.require(Verb.READ, command.database, collection)
+        command.require_right(Verb.READ, collection)
     return collection
 
 
@@ -103,11 +102,6 @@ def _check_options(name: str, options: object) -> None:
         code = FAILED_TO_PARSE if name == PLAN_CACHE_STAGE else TYPE_MISMATCH
         raise wrong_value_error(f"the options of {name}", "an object", options, code)
     check_known_fields(name, options, OPTIONS_BY_REPORT_STAGE[name])
-
-
-def _require_monitor(command: MongoCommand) -> None:
-    if command.request.caller is not None:
-        command.request.caller.rights.require(Verb.MONITOR, command.database)
 
 
 async def _list_index_stats(database: Database, command: MongoCommand, collection: str) -> list[Body]:
@@ -140,7 +134,7 @@ def _list_sessions(database: Database, usage: CommandUsageStats, command: MongoC
     own = "" if caller is None else caller.name
     is_all, users = parse_flag(options, "allUsers"), _parse_user_names(options.get("users")) or {own}
     if is_all or users != {own}:
-        _require_monitor(command)
+        command.require_right(Verb.MONITOR)
     usage.sessions.record_use(command, now_ns)
     rows = []
     for (session_id, user), used_ns in usage.sessions.list_live(now_ns):

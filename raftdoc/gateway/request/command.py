@@ -341,6 +341,11 @@ class MongoCommand:
         """Return a new request with the same caller and deadline, for one step of the command."""
         return self.request.subrequest()
 
+    def require_right(self, verb: Verb, collection: str = "", *, database: str = "") -> None:
+        """Raise AccessDenied unless the caller has a right, by default on the command's database."""
+        if self.request.caller is not None:
+            self.request.caller.rights.require(verb, database or self.database, collection)
+
     def collection_name(self, name: str = "") -> str:
         """Return the collection name in the command's first field, or in the field `name`.
 

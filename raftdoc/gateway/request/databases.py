@@ -37,9 +37,7 @@ async def write_creating_database(
         # hide the first run's writes.
         if error.what != "database" or error.outcome != "not_applied":
             raise
-    caller = command.request.caller
-    if caller is not None:
-        caller.rights.require(Verb.SCHEMA, name or command.database)
+    command.require_right(Verb.SCHEMA, database=name)
     options: dict[str, object] = {"parts": command.shard_count} if command.shard_count > 1 else {}
     try:
         with mark_errors_not_applied():
