@@ -13,7 +13,7 @@ from typing import Any, Final
 
 from raftdoc.access.grants import Verb
 from raftdoc.database.database import Database
-from raftdoc.errors import InvalidDocument, NotFound
+from raftdoc.errors import InvalidDocument
 from raftdoc.gateway.codec.buckets import BucketLayout, pack_buckets, unpack_bucket
 from raftdoc.gateway.codec.encoding import DocumentArray, build_document_array, iter_array_documents
 from raftdoc.gateway.commands.batches import FindBatchSource
@@ -23,6 +23,7 @@ from raftdoc.gateway.protocol.failures import NOT_SUPPORTED, CommandRefused
 from raftdoc.gateway.protocol.framing import Body
 from raftdoc.gateway.reads.cursors import CursorBatch, CursorRegistry
 from raftdoc.gateway.request.command import WRITES_MAX, CommandSpec, MongoCommand
+from raftdoc.gateway.request.databases import find_collection
 from raftdoc.gateway.writes.inserts import InsertRunner
 from raftdoc.limits import MIB
 from raftdoc.node.parser import InputParser
@@ -68,11 +69,8 @@ class BucketCommands:
 
     async def _get_bucket_layout(self, command: MongoCommand, series: str) -> BucketLayout | None:
         """Return the layout of a time series, or None if there is no time series with this name."""
-        try:
-            infos = await self._database.list_collections(command.build_step_request(), command.database, series)
-        except NotFound:
-            return None
-        return next((bucket_layout(info.options) for info in infos if "time_series" in info.options), None)
+        info = await find_collection(self._database, command.build_step_request(), command.database, series)
+        return bucket_layout(info.options) if info is not None and "time_series" in info.options else None
 
     async def _read_buckets(self, usual: CommandSpec, command: MongoCommand) -> Body:
         name = command.collection_name()

@@ -27,7 +27,7 @@ from raftdoc.gateway.options.field_types import NUMBER, coerce_to_int64, wrong_v
 from raftdoc.gateway.protocol.failures import ILLEGAL_OPERATION, MISSING_FIELD, NAMESPACE_NOT_FOUND, CommandRefused
 from raftdoc.gateway.protocol.framing import Body
 from raftdoc.gateway.request.command import CommandSpec, MongoCommand, parse_namespace, validate_namespace
-from raftdoc.gateway.request.databases import is_ordered_by_default, write_creating_database
+from raftdoc.gateway.request.databases import find_collection, is_ordered_by_default, write_creating_database
 from raftdoc.gateway.request.listed_indexes import visible_indexes
 from raftdoc.gateway.transactions.open_transactions import TransactionRegistry
 from raftdoc.levels import Feature
@@ -64,11 +64,6 @@ class CollectionCommands:
             "cloneCollectionAsCapped": CommandSpec(self.clone_as_capped, frozenset({"toCollection", "size"}), schema),
         }
 
-    async def _find_collection(self, command: MongoCommand, database: str, collection: str) -> CollectionInfo | None:
-        with suppress(NotFound):
-            return next(iter(await self._database.list_collections(command.request, database, collection)), None)
-        return None
-
     def _drop_unsupported_options(self, options: dict[str, Any]) -> dict[str, Any]:
         """Return `options` without `annotations`, which have no effect, if the cluster version is too old for them."""
         is_early = self._database.level < Feature.COLLECTION_KINDS
@@ -80,7 +75,7 @@ class CollectionCommands:
         with _translate_option_errors():
             check_options(options)
             wanted = build_initial_options(options)
-        found = await self._find_collection(command, command.database, collection)
+        found = await find_collection(self._database, command.request, command.database, collection)
         if (transaction := self._transactions.get_for_running_command(command)) is not None:
             # Safety: defer the create to the commit even if the collection exists now. Another client may drop it, and
             # no commit check would notice.
@@ -106,7 +101,7 @@ class CollectionCommands:
     async def modify(self, command: MongoCommand) -> Body:
         """Change the options of a collection or of an index. An empty validator removes the current one."""
         collection = command.collection_name()
-        found = await self._find_collection(command, command.database, collection)
+        found = await find_collection(self._database, command.request, command.database, collection)
         if found is None:
             raise _namespace_not_found_error(command, collection)
         changes = self._drop_unsupported_options(
@@ -173,7 +168,7 @@ class CollectionCommands:
             return
         if not isinstance(uuid, Binary) or uuid.subtype != UUID_SUBTYPE:
             raise wrong_value_error("a collection", "named by a UUID here", uuid, TYPE_MISMATCH)
-        found = await self._find_collection(command, database, collection)
+        found = await find_collection(self._database, command.request, database, collection)
         if found is None or uuid_of(found) != uuid:
             raise CommandRefused(f"{database}.{collection} does not have this UUID", UUID_MISMATCH)
 
@@ -187,7 +182,10 @@ class CollectionCommands:
                 raise wrong_value_error(name, "a string", value, TYPE_MISMATCH)
         collection, to = command.collection_name(), validate_namespace(command.database, command.body["toCollection"])
         command.to = command.namespace(to)
-        if to == collection and await self._find_collection(command, command.database, to) is not None:
+        if (
+            to == collection
+            and await find_collection(self._database, command.request, command.database, to) is not None
+        ):
             raise CommandRefused(f"Collection {command.to} already exists.", NAMESPACE_EXISTS)
         return await self._copy_capped(command, collection, to)
 

@@ -6,7 +6,6 @@ Each command runs as a pipeline over the computed documents.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from typing import Any
@@ -15,7 +14,6 @@ import orjson
 
 from raftdoc.access.grants import Verb
 from raftdoc.database.database import Database
-from raftdoc.errors import NotFound
 from raftdoc.gateway.codec.converter import BsonBatchConverter
 from raftdoc.gateway.codec.values import bson_to_json
 from raftdoc.gateway.commands.batches import CursorDependencies, PipelineBatchSource
@@ -25,6 +23,7 @@ from raftdoc.gateway.protocol.framing import Body
 from raftdoc.gateway.reads.cursors import CursorRegistry
 from raftdoc.gateway.reads.without_input import run_on_documents
 from raftdoc.gateway.request.command import CommandSpec, MongoCommand
+from raftdoc.gateway.request.databases import find_collection
 from raftdoc.gateway.topology.sharded_cluster import EmulatedShardedCluster
 from raftdoc.node.parser import InputParser
 from raftdoc.query.pipeline_specs import has_write_stage
@@ -131,17 +130,12 @@ class ClusterCollectionReads:
     async def _read(self, usual: CommandSpec, command: MongoCommand) -> Body:
         collection, caller = command.collection_name(), command.request.caller
         may_monitor = caller is None or caller.rights.is_allowed(Verb.MONITOR)
-        if may_monitor and not command.is_in_transaction and not await self._is_stored(command, collection):
-            return await maybe_await(self._computed[command.name].handle(command))
+        if may_monitor and not command.is_in_transaction:
+            stored = await find_collection(self._database, command.build_step_request(), command.database, collection)
+            if stored is None:
+                return await maybe_await(self._computed[command.name].handle(command))
         command.require_right(Verb.READ, collection)
         return await maybe_await(usual.handle(command))
-
-    async def _is_stored(self, command: MongoCommand, collection: str) -> bool:
-        with suppress(NotFound):
-            return bool(
-                await self._database.list_collections(command.build_step_request(), command.database, collection)
-            )
-        return False
 
     async def _list_documents(self, command: MongoCommand) -> list[Any]:
         documents = await self._collections[command.namespace(command.collection_name())](command)

@@ -27,7 +27,7 @@ from raftdoc.gateway.commands.index_builds import IndexBuildWaiter
 from raftdoc.gateway.commands.reads import ReadCommands
 from raftdoc.gateway.protocol.failures import ILLEGAL_OPERATION, CommandRefused
 from raftdoc.gateway.request.command import MongoCommand
-from raftdoc.gateway.request.databases import write_creating_database
+from raftdoc.gateway.request.databases import find_collection, write_creating_database
 from raftdoc.limits import NS_PER_S
 from raftdoc.query.indexes.definition import IndexDefinition
 from raftdoc.routing.fast_path import maybe_await
@@ -122,9 +122,8 @@ class CollectionMover:
                 "a capped collection or a time series cannot move to another database: use mongodump and mongorestore"
             )
             raise CommandRefused(detail, ILLEGAL_OPERATION)
-        with suppress(NotFound):
-            if not drop_target and await self._database.list_collections(command.build_step_request(), *target):
-                raise Conflict(f"there is a collection {target} already")
+        if not drop_target and await find_collection(self._database, command.build_step_request(), *target) is not None:
+            raise Conflict(f"there is a collection {target} already")
 
     async def _copy(self, command: MongoCommand, source: Namespace, copy: Namespace, contents: _Contents) -> None:
         in_target = command.with_database(copy.database)

@@ -5,7 +5,7 @@
     listed_indexes  the indexes visible to drivers, and their lookup by name or key pattern
     retries    derives the idempotency key of a retryable write
     new_ids    generates ObjectIds for documents without an id
-    databases  creates a database on its first write
+    databases  looks collections up, and creates a database on its first write
     operation_times  the `operationTime` of responses
 
 See `retries` for how a retried write is applied only once, and `command` for command timeouts.

@@ -1,8 +1,9 @@
-"""Creates a database on its first write, as MongoDB clients expect, and a collection if it needs options."""
+"""Looks collections up, and creates a database on its first write and a collection if it needs options."""
 
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from typing import TypeVar
 
 from raftdoc.access.grants import Verb
@@ -15,6 +16,7 @@ from raftdoc.gateway.protocol.failures import DATABASE_DROP_PENDING, CommandRefu
 from raftdoc.gateway.request.command import MongoCommand
 from raftdoc.routing.outcomes import mark_errors_not_applied
 from raftdoc.routing.requests import Request
+from raftdoc.statemachine.outcome import CollectionInfo
 
 T = TypeVar("T")
 
@@ -61,6 +63,13 @@ def write_creating_collection(
         return await write()
 
     return write_creating_database(database, command, create_and_write)
+
+
+async def find_collection(database: Database, request: Request, name: str, collection: str) -> CollectionInfo | None:
+    """Return a collection or a view of the database `name`, or None if either does not exist."""
+    with suppress(NotFound):
+        return next(iter(await database.list_collections(request, name, collection)), None)
+    return None
 
 
 def is_ordered_by_default(command: MongoCommand, collection: str) -> bool:

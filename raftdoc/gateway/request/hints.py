@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from contextlib import suppress
 from typing import Any, Final
 
 from raftdoc.database.database import Database
@@ -16,6 +15,7 @@ from raftdoc.gateway.options.index_names import driver_visible_name
 from raftdoc.gateway.options.index_specifications import matches_key_pattern
 from raftdoc.gateway.protocol.failures import CommandRefused
 from raftdoc.gateway.request.command import MongoCommand
+from raftdoc.gateway.request.databases import find_collection
 from raftdoc.gateway.request.listed_indexes import visible_indexes
 from raftdoc.query.indexes.definition import ID_INDEX_NAME, IndexDefinition
 from raftdoc.query.indexes.hashed import HASHED_KEYWORD
@@ -84,11 +84,8 @@ class HintResolver:
         order = effective_sort(None, hint) or index_sort_order(await self.resolve_index(command, collection, hint))
         if order is None and hint in (ID_INDEX_NAME, {"_id": 1}):
             # Without a sort, a collection that keeps its insertion order would be read in that order.
-            with suppress(NotFound):
-                found = await self._database.list_collections(
-                    command.build_step_request(), command.database, collection
-                )
-                return {"_id": 1} if any("insertion_order" in each.options for each in found) else None
+            info = await find_collection(self._database, command.build_step_request(), command.database, collection)
+            return {"_id": 1} if info is not None and "insertion_order" in info.options else None
         return order
 
     async def restrict_filter(self, command: MongoCommand, collection: str, filter_: JsonValue) -> JsonValue:
