@@ -20,6 +20,7 @@ from raftdoc.errors import InvalidCursor, NotFound, RaftdocError
 from raftdoc.gateway.codec.converter import BsonBatchConverter
 from raftdoc.gateway.codec.encoding import DocumentArray
 from raftdoc.gateway.protocol.failures import CURSOR_NOT_FOUND, QUERY_PLAN_KILLED, CommandRefused
+from raftdoc.gateway.protocol.framing import Body
 from raftdoc.gateway.reads.cursors import BATCH_BYTES, FIRST_PAGE_SIZE, CursorBatch, CursorRegistry
 from raftdoc.gateway.request.command import MongoCommand
 from raftdoc.ids import GroupId, Index
@@ -238,6 +239,20 @@ class FindBatchSource:
             # Fail, because simply ending the cursor would look as if the client had read all documents.
             raise CommandRefused(f"collection dropped: {'.'.join(self._names)}", QUERY_PLAN_KILLED)
         return page
+
+
+async def open_pipeline_cursor(
+    sources: CursorDependencies,
+    command: MongoCommand,
+    collection: str,
+    first: MaybeAwaitable[FindResult],
+    size: int | None,
+) -> Body:
+    """Open a cursor on the result of a pipeline, given its first page. Return the response with the first batch."""
+    made = PipelineBatchSource(sources, await maybe_await(first), command.request.caller)
+    return await sources.cursors.open(
+        command, command.namespace(collection), made.fetch, size, held_bytes=made.held_bytes, close=made.close
+    )
 
 
 class PipelineBatchSource:

@@ -26,7 +26,7 @@ from raftdoc.gateway.options.field_types import (
 )
 from raftdoc.gateway.protocol.failures import MISSING_FIELD, UNAUTHORIZED, UNKNOWN_FIELD, CommandRefused
 from raftdoc.gateway.protocol.framing import Body
-from raftdoc.gateway.reads.cursors import CursorBatch, CursorRegistry
+from raftdoc.gateway.reads.cursors import CursorRegistry
 from raftdoc.gateway.request.command import (
     CommandSpec,
     MongoCommand,
@@ -152,22 +152,13 @@ class BulkWriteCommands:
             if not line["ok"] or not errors_only:
                 shown.append(line)
 
-        left = [*shown]
-
-        async def fetch(_: MongoCommand, size: int | None) -> CursorBatch:
-            batch = left[:size]
-            del left[: len(batch)]
-            return CursorBatch(batch, is_last=not left)
-
+        open_cursor = partial(self._cursors.open_list, command, CURSOR_NAMESPACE, shown)
         try:
-            opened = await self._cursors.open(
-                command, CURSOR_NAMESPACE, fetch, len(shown) + 1 if size is None else size
-            )
+            opened = await open_cursor(len(shown) + 1 if size is None else size)
         except OverBudget:
             # Safety: an error would hide that the writes were applied. Return all results in one batch, which needs no
             # cursor.
-            left[:] = shown
-            opened = await self._cursors.open(command, CURSOR_NAMESPACE, fetch, len(shown))
+            opened = await open_cursor(len(shown))
         return {**opened, **counts}
 
 

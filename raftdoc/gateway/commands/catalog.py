@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections import deque
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
 from hashlib import blake2b
@@ -30,7 +29,7 @@ from raftdoc.gateway.protocol.failures import (
     CommandRefused,
 )
 from raftdoc.gateway.protocol.framing import Body
-from raftdoc.gateway.reads.cursors import CursorBatch, CursorRegistry
+from raftdoc.gateway.reads.cursors import CursorRegistry
 from raftdoc.gateway.request.command import CommandSpec, MongoCommand, format_bson_for_message, validate_namespace
 from raftdoc.gateway.request.listed_indexes import visible_indexes
 from raftdoc.limits import NS_PER_S
@@ -209,7 +208,7 @@ class CatalogCommands:
         # Drivers look a collection up by name before creating it. Fetch only that one, because a database can have
         # thousands.
         name = wanted.get("name") if isinstance(wanted, dict) else None
-        documents: deque[Body] = deque()
+        documents = []
         for info in await self._get_collections(command, name if isinstance(name, str) else None):
             shown = _format_collection(info)
             if command.get_flag("nameOnly"):
@@ -217,16 +216,9 @@ class CatalogCommands:
             if await matches(shown):
                 documents.append(shown)
         size = command.cursor_options().get("batchSize")
-
-        async def fetch(_command: MongoCommand, count: int | None) -> CursorBatch:
-            batch = [documents.popleft() for _ in range(min(count or len(documents), len(documents)))]
-            return CursorBatch(batch, not documents, LISTING_ENTRY_BYTES * len(documents))
-
         size = len(documents) or None if size is None else coerce_to_int64(size)
         namespace = command.namespace("$cmd.listCollections")
-        return await self._cursors.open(
-            command, namespace, fetch, size, held_bytes=LISTING_ENTRY_BYTES * len(documents)
-        )
+        return await self._cursors.open_list(command, namespace, documents, size, entry_bytes=LISTING_ENTRY_BYTES)
 
     async def collection_stats(self, command: MongoCommand) -> Body:
         collection = command.collection_name()

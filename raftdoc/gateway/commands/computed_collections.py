@@ -16,7 +16,7 @@ from raftdoc.access.grants import Verb
 from raftdoc.database.database import Database
 from raftdoc.gateway.codec.converter import BsonBatchConverter
 from raftdoc.gateway.codec.values import bson_to_json
-from raftdoc.gateway.commands.batches import CursorDependencies, PipelineBatchSource
+from raftdoc.gateway.commands.batches import CursorDependencies, open_pipeline_cursor
 from raftdoc.gateway.monitoring.profiler import ENTRIES_MAX
 from raftdoc.gateway.protocol.failures import NOT_SUPPORTED, NOT_SUPPORTED_IN_TRANSACTION, CommandRefused
 from raftdoc.gateway.protocol.framing import Body
@@ -62,9 +62,8 @@ class ComputedCollectionReads:
         stages = _build_stages(
             command, command.get_json("filter"), None if is_natural else sort, command.get_json("projection")
         )
-        return await self._open_cursor(
-            command, await self._run_pipeline(command, stages, is_reversed=sort == {NATURAL: -1})
-        )
+        found = await self._run_pipeline(command, stages, is_reversed=sort == {NATURAL: -1})
+        return await open_pipeline_cursor(self._sources, command, command.collection_name(), found, ENTRIES_MAX)
 
     async def count(self, command: MongoCommand) -> Body:
         found = await self._run_pipeline(
@@ -79,7 +78,8 @@ class ComputedCollectionReads:
             raise CommandRefused(
                 f"a pipeline over {command.collection_name()} cannot have $out or $merge", NOT_SUPPORTED
             )
-        return await self._open_cursor(command, await self._run_pipeline(command, stages))
+        found = await self._run_pipeline(command, stages)
+        return await open_pipeline_cursor(self._sources, command, command.collection_name(), found, ENTRIES_MAX)
 
     async def _run_pipeline(self, command: MongoCommand, stages: list[Any], *, is_reversed: bool = False) -> FindResult:
         if command.is_in_transaction:
@@ -89,17 +89,6 @@ class ComputedCollectionReads:
             )
         entries = (await maybe_await(self._list_documents(command)))[:: -1 if is_reversed else 1]
         return await run_on_documents(self._database, command, entries, stages)
-
-    async def _open_cursor(self, command: MongoCommand, found: FindResult) -> Body:
-        made = PipelineBatchSource(self._sources, found, command.request.caller)
-        return await self._sources.cursors.open(
-            command,
-            command.namespace(command.collection_name()),
-            made.fetch,
-            ENTRIES_MAX,
-            held_bytes=made.held_bytes,
-            close=made.close,
-        )
 
 
 class ClusterCollectionReads:

@@ -39,7 +39,7 @@ from raftdoc.gateway.protocol.failures import (
     report_conflict_as,
 )
 from raftdoc.gateway.protocol.framing import Body
-from raftdoc.gateway.reads.cursors import CursorBatch, CursorRegistry
+from raftdoc.gateway.reads.cursors import CursorRegistry
 from raftdoc.gateway.request.command import CommandSpec, MongoCommand
 from raftdoc.gateway.request.listed_indexes import (
     find_single_index,
@@ -113,15 +113,9 @@ class IndexCommands:
         documents = [*([] if "time_series" in options else [of_id]), *map(format_index, visible_indexes(found))]
         if has_builds:
             documents = [{"spec": each} for each in documents]
-
-        async def fetch(_: MongoCommand, size: int | None) -> CursorBatch:
-            batch = documents[:size]
-            del documents[:size]
-            return CursorBatch(batch, is_last=not documents)
-
         size = to_number(command.cursor_options().get("batchSize"))
         first = None if size is None else 0 if isnan(size) else int(min(size, len(documents)))
-        return await self._cursors.open(command, command.namespace(collection), fetch, first)
+        return await self._cursors.open_list(command, command.namespace(collection), documents, first)
 
     async def create_indexes(self, command: MongoCommand) -> Body:
         collection = command.collection_name()

@@ -22,7 +22,12 @@ from raftdoc.gateway.change_streams.streams import CHANGE_STREAM_STAGE, ChangeSt
 from raftdoc.gateway.codec.converter import BsonBatchConverter
 from raftdoc.gateway.codec.documents import INLINE_CONVERSION_BYTES_MAX, encode_values
 from raftdoc.gateway.codec.encoding import DocumentArray
-from raftdoc.gateway.commands.batches import CursorDependencies, FindBatchSource, PipelineBatchSource, find_paging
+from raftdoc.gateway.commands.batches import (
+    CursorDependencies,
+    FindBatchSource,
+    find_paging,
+    open_pipeline_cursor,
+)
 from raftdoc.gateway.commands.operations import (
     is_current_op_pipeline,
     list_current_operations,
@@ -319,15 +324,7 @@ class ReadCommands:
             count = first if is_single else limit
             stages = find_to_pipeline(request.body, request.query.skip, count)
             page = await self._run_on_view(command, collection, stages, request.body)
-        return await self._open_pipeline_cursor(command, collection, page, size)
-
-    async def _open_pipeline_cursor(
-        self, command: MongoCommand, collection: str, page: MaybeAwaitable[FindResult], size: int | None
-    ) -> Body:
-        made = PipelineBatchSource(self._sources, await maybe_await(page), command.request.caller)
-        return await self._cursors.open(
-            command, command.namespace(collection), made.fetch, size, held_bytes=made.held_bytes, close=made.close
-        )
+        return await open_pipeline_cursor(self._sources, command, collection, page, size)
 
     async def scan(self, command: MongoCommand, collection: str, page_bytes: int) -> FindBatchSource:
         """Return a batch producer over all documents of a collection, for a command that transforms them."""
@@ -487,7 +484,7 @@ class ReadCommands:
             is_last = len(started.documents) <= (size or FIRST_BATCH_DOCUMENTS)
             if is_last and (batch := self._converter.try_convert_inline(started.documents)) is not None:
                 return _build_single_batch_response(command.namespace(collection), batch)
-        return None if started is None else self._open_pipeline_cursor(command, collection, started, size)
+        return None if started is None else open_pipeline_cursor(self._sources, command, collection, started, size)
 
     async def _aggregate(self, command: MongoCommand, collection: str | None, pipeline: list[Any]) -> Body:
         if pipeline and CHANGE_STREAM_STAGE in pipeline[0]:
@@ -502,7 +499,7 @@ class ReadCommands:
             # Safety: ignore the batch size. A size of 0 would keep a cursor open, and if the node had no capacity for
             # it, the driver would retry the command and write again.
             found, size = _build_complete_result([]), None
-        return await self._open_pipeline_cursor(command, collection or "$cmd.aggregate", found, size)
+        return await open_pipeline_cursor(self._sources, command, collection or "$cmd.aggregate", found, size)
 
     async def _dispatch_pipeline(
         self, command: MongoCommand, collection: str | None, pipeline: list[Any]

@@ -8,6 +8,7 @@ refer to a result stored on a node (`database.reads.results`), which is released
 from __future__ import annotations
 
 import asyncio
+from collections import deque
 from collections.abc import Awaitable, Callable, Collection
 from contextlib import suppress
 from dataclasses import dataclass
@@ -166,6 +167,18 @@ class CursorRegistry:
             if close is not None and not id:
                 close()
         return _build_cursor_response("firstBatch", batch, id, namespace)
+
+    async def open_list(
+        self, command: MongoCommand, namespace: str, documents: list[Any], size: int | None, *, entry_bytes: int = 0
+    ) -> dict[str, Any]:
+        """Like `open`, for documents that are already in memory. Each one counts as `entry_bytes` until it is sent."""
+        left = deque(documents)
+
+        async def fetch(_: MongoCommand, count: int | None) -> CursorBatch:
+            batch = [left.popleft() for _ in range(min(count or len(left), len(left)))]
+            return CursorBatch(batch, not left, entry_bytes * len(left))
+
+        return await self.open(command, namespace, fetch, size, held_bytes=entry_bytes * len(left))
 
     async def get_more(self, command: MongoCommand, id: int, namespace: str, size: int | None) -> dict[str, Any]:
         """Return the response with a cursor's next batch.
