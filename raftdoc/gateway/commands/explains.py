@@ -100,7 +100,8 @@ class ExplainCommands:
         collection = inner.collection_name()
         # The collection is in the nested command, so the dispatcher has not checked the privileges for it.
         grant_filter_of(inner.request, Verb.READ, inner.database, collection)
-        body = inner.with_collation({**_translate_query(inner), **await self._resolve_hint(inner, collection)})
+        query, hint = _translate_query(inner), await self._hints.resolve_name(inner, collection)
+        body = inner.with_collation(query if hint is None else {**query, "hint": hint})
         if inner.name == "aggregate" and isinstance(body["pipeline"], list):
             body["pipeline"] = await self._hints.restrict_pipeline(inner, collection, body["pipeline"])
         elif inner.name != "aggregate" and (
@@ -113,9 +114,7 @@ class ExplainCommands:
         if inner.name != "aggregate":
             planner["parsedQuery"] = inner.body.get("filter") or inner.body.get("query") or {}
         try:
-            found = await self._run_query(
-                inner, await self._parse_request(inner, requests.parse_explain, body), answers.make_explain_work
-            )
+            found = await self._run_query(inner, requests.parse_explain, body, answers.make_explain_work)
             returned, costs = found.members["returned"], [found.stats]
             if is_whole and inner.name != "aggregate":
                 # The explain query read only one page of documents, so run the full query for its stats.
@@ -147,19 +146,15 @@ class ExplainCommands:
     async def _run_to_completion(self, command: MongoCommand, body: Body) -> tuple[int, list[ReadStats]]:
         """Run a find, count or distinct to completion. Return the result count and the stats of each query."""
         if command.name == "distinct":
-            asked = await self._parse_request(
-                command, requests.parse_distinct, {**body, "field": command.get_json("key")}
-            )
-            different = await self._run_query(command, asked, answers.make_distinct_work)
+            asked = {**body, "field": command.get_json("key")}
+            different = await self._run_query(command, requests.parse_distinct, asked, answers.make_distinct_work)
             return len(different.members["values"]), [different.stats]
         if command.name == "count":
             skip, limit = command.skip_and_limit()
-            counted = await self._run_query(
-                command, await self._parse_request(command, requests.parse_count, body), answers.make_count_work
-            )
+            counted = await self._run_query(command, requests.parse_count, body, answers.make_count_work)
             return min(limit or sys.maxsize, max(0, counted.members["count"] - skip)), [counted.stats]
         limit = command.get_integer("limit", 0) or sys.maxsize
-        request = await self._parse_request(command, requests.parse_find, body)
+        request = await self._database.aside_if_large(command.size, requests.parse_find, body)
         query, returned, costs = requests.with_page_bytes(request.query, BATCH_BYTES), 0, []
         while True:
             work = PreparedRead.from_request(replace(request, query=query), answers.make_find_work)
@@ -178,25 +173,16 @@ class ExplainCommands:
                 return returned, costs
             query = requests.resume_query_after(query, page.after, limit=min(limit - returned, LIST_LIMIT_MAX))
 
-    async def _parse_request(
-        self, command: MongoCommand, parse: Callable[[Body], ReadRequest[Query]], body: Body
-    ) -> ReadRequest[Query]:
-        return await self._database.aside_if_large(command.size, parse, body)
-
     async def _run_query(
-        self, command: MongoCommand, request: ReadRequest[Query], work: Callable[[Query], ReadWork[ResultT]]
+        self,
+        command: MongoCommand,
+        parse: Callable[[Body], ReadRequest[Query]],
+        body: Body,
+        make_work: Callable[[Query], ReadWork[ResultT]],
     ) -> ResultT:
-        return await self._database.run_query(
-            command.request,
-            command.database,
-            command.collection_name(),
-            PreparedRead.from_request(request, work),
-            max_time_ms=None,
-        )
-
-    async def _resolve_hint(self, command: MongoCommand, collection: str) -> Body:
-        name = await self._hints.resolve_name(command, collection)
-        return {} if name is None else {"hint": name}
+        work = PreparedRead.from_request(await self._database.aside_if_large(command.size, parse, body), make_work)
+        names = command.database, command.collection_name()
+        return await self._database.run_query(command.request, *names, work, max_time_ms=None)
 
 
 def rewrite_as_explain(body: Body) -> Body:

@@ -596,11 +596,8 @@ class ReadCommands:
         self, command: MongoCommand, collection: str, body: dict[str, Any], limit: int | None = None
     ) -> int:
         request = await self._parse_request(command, collection, requests.parse_count, body)
-        return int(
-            (await self._run_count_or_distinct(command, collection, request, answers.make_count_work, limit)).get(
-                "count", 0
-            )
-        )
+        fields = await self._run_count_or_distinct(command, collection, request, answers.make_count_work, limit)
+        return int(fields.get("count", 0))
 
     async def _run_count_or_distinct(
         self,
@@ -641,9 +638,8 @@ class ReadCommands:
             "hint": await self._hints.resolve_name(command, collection),
         }
         request = await self._parse_request(command, collection, requests.parse_distinct, body)
-        values = (await self._run_count_or_distinct(command, collection, request, answers.make_distinct_work)).get(
-            "values", []
-        )
+        fields = await self._run_count_or_distinct(command, collection, request, answers.make_distinct_work)
+        values = fields.get("values", [])
         is_brief = can_run_inline(values) or _are_few_plain_scalars(values)
         convert = partial(encode_values, values)
         return {"values": convert() if is_brief else await self._parser.run_without_rejecting(convert), "ok": 1.0}
