@@ -144,7 +144,7 @@ class CatalogCommands:
         index_count = 0
         for start in range(0, len(stored), CONCURRENT_SIZE_READS_MAX):
             some = stored[start : start + CONCURRENT_SIZE_READS_MAX]
-            index_count += sum(await fan_out(self._count_indexes(command, name) for name in some))
+            index_count += sum(await fan_out(count_indexes(self._database, command, name) for name in some))
         index_bytes = await estimate_index_bytes(self._database, command) if index_count > len(stored) else 0
         sizes = {} if index_bytes is None else {"indexSize": index_bytes, "totalSize": size + index_bytes}
         return {
@@ -160,17 +160,6 @@ class CatalogCommands:
             "scaleFactor": scale,
             "ok": 1.0,
         }
-
-    async def _count_indexes(self, command: MongoCommand, collection: str) -> int:
-        """Return the number of a collection's indexes including `_id`, or 0 if it has just been dropped."""
-        try:
-            return 1 + len(
-                visible_indexes(
-                    await self._database.list_indexes(command.build_step_request(), command.database, collection)
-                )
-            )
-        except NotFound:
-            return 0
 
     async def database_hash(self, command: MongoCommand) -> Body:
         """Return the same checksums as the HTTP API.
@@ -225,6 +214,15 @@ class CatalogCommands:
         asked = {"storageStats": {"scale": command.body.get("scale")}}
         stats = await build_collection_stats(self._database, command, collection, asked)
         return {"ns": stats["ns"], **stats["storageStats"], "ok": 1.0}
+
+
+async def count_indexes(database: Database, command: MongoCommand, collection: str) -> int:
+    """Return the number of a collection's indexes including `_id`, or 0 if it does not exist."""
+    try:
+        found = await database.list_indexes(command.build_step_request(), command.database, collection)
+    except NotFound:
+        return 0
+    return 1 + len(visible_indexes(found))
 
 
 def uuid_of(info: CollectionInfo) -> Binary:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from typing import Any, Final
 
 from bson.binary import UUID_SUBTYPE, Binary
@@ -13,7 +13,7 @@ from raftdoc.database.database import Database
 from raftdoc.database.store import ensure_collection
 from raftdoc.errors import Conflict, InvalidName, InvalidQuery, InvalidRequest, NotFound
 from raftdoc.errors.mongo_codes import FAILED_TO_PARSE, INVALID_NAMESPACE, INVALID_OPTIONS, TYPE_MISMATCH
-from raftdoc.gateway.commands.catalog import uuid_of
+from raftdoc.gateway.commands.catalog import count_indexes, uuid_of
 from raftdoc.gateway.commands.index_changes import INDEX_FIELDS, change_index
 from raftdoc.gateway.commands.moves import CollectionMover, Namespace
 from raftdoc.gateway.options.collection_options import (
@@ -28,7 +28,6 @@ from raftdoc.gateway.protocol.failures import ILLEGAL_OPERATION, MISSING_FIELD, 
 from raftdoc.gateway.protocol.framing import Body
 from raftdoc.gateway.request.command import CommandSpec, MongoCommand, parse_namespace, validate_namespace
 from raftdoc.gateway.request.databases import find_collection, is_ordered_by_default, write_creating_database
-from raftdoc.gateway.request.listed_indexes import visible_indexes
 from raftdoc.gateway.transactions.open_transactions import TransactionRegistry
 from raftdoc.levels import Feature
 from raftdoc.query.collections.options import (
@@ -125,13 +124,8 @@ class CollectionCommands:
         return answer
 
     async def drop(self, command: MongoCommand) -> Body:
-        collection, index_count = command.collection_name(), 1
-        with suppress(NotFound):
-            index_count += len(
-                visible_indexes(
-                    await self._database.list_indexes(command.build_step_request(), command.database, collection)
-                )
-            )
+        collection = command.collection_name()
+        index_count = await count_indexes(self._database, command, collection) or 1
         try:
             await self._database.drop_collection(command.request, command.database, collection)
         except NotFound:
