@@ -129,6 +129,22 @@ async def test_a_pipeline_over_a_missing_collection_sees_the_writes_in_those_tha
         assert await (await shop.missing.aggregate(pipeline, session=session)).to_list() == [{"_id": 1}]
 
 
+@pytest.mark.parametrize(("parts", "id"), [(1, 0), *[(3, id) for id in range(6)]])
+async def test_a_pipeline_over_a_missing_collection_conflicts_with_writes_to_those_that_it_joins(
+    world: InProcessCluster, client: Any, shop: Any, parts: int, id: int
+) -> None:
+    await recreate_shop(world, client, parts)
+    await shop.orders.insert_many([{"_id": each, "n": 0} for each in range(6)])
+    async with client.start_session() as session:
+        await session.start_transaction()
+        await shop.orders.insert_one({"_id": "own"}, session=session)
+        joined = await shop.missing.aggregate([{"$unionWith": "orders"}], session=session)
+        assert len(await joined.to_list()) == 7
+        await shop.orders.update_one({"_id": id}, {"$inc": {"n": 1}})
+        with pytest.raises(OperationFailure, match="WriteConflict"):
+            await session.commit_transaction()
+
+
 async def test_every_write_can_be_in_a_transaction(client: Any, shop: Any) -> None:
     async with client.start_session() as session, await session.start_transaction():
         await shop.orders.insert_many([{"_id": number, "n": number} for number in range(5)], session=session)
