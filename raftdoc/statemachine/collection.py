@@ -114,13 +114,20 @@ class Collection:
         """Return the index with this name, or None."""
         return next((index for index in self.indexes if index.definition.name == name), None)
 
-    def add_to_totals(self, key: bytes, value: bytes) -> None:
-        """Add a document to the totals."""
+    def count_change(self, key: bytes, old: bytes | None, new: bytes | None) -> None:
+        """Update the totals for the change of one stored value. None means that the document does not exist."""
         if self.watch:
             self.end_watch()
-        self.document_count += 1
-        self.document_bytes += len(value) - DOCUMENT_HEADER.size
-        self.digest = (self.digest + digest_of(key, value)) & DIGEST_MASK
+        digest = self.digest
+        if old is not None:
+            self.document_count -= 1
+            self.document_bytes -= len(old) - DOCUMENT_HEADER.size
+            digest -= digest_of(key, old)
+        if new is not None:
+            self.document_count += 1
+            self.document_bytes += len(new) - DOCUMENT_HEADER.size
+            digest += digest_of(key, new)
+        self.digest = digest & DIGEST_MASK
 
     def add_many_to_totals(self, count: int, byte_count: int, digest: int) -> None:
         """Add documents to the totals, given their count, total body size and combined digest."""
@@ -129,14 +136,6 @@ class Collection:
         self.document_count += count
         self.document_bytes += byte_count
         self.digest = (self.digest + digest) & DIGEST_MASK
-
-    def remove_from_totals(self, key: bytes, value: bytes) -> None:
-        """Remove a document from the totals."""
-        if self.watch:
-            self.end_watch()
-        self.document_count -= 1
-        self.document_bytes -= len(value) - DOCUMENT_HEADER.size
-        self.digest = (self.digest - digest_of(key, value)) & DIGEST_MASK
 
     def encode_descriptor(self) -> bytes:
         fields: tuple[Any, ...] = (self.id, self.created_ms, self.options)

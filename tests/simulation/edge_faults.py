@@ -172,8 +172,8 @@ STATE = (
     InjectedBug(
         "a document that is replaced counted twice",
         "raftdoc.statemachine.documents.writes",
-        "    if old is not None:\n        collection.remove_from_totals(key, old)\n    collection.add_to_totals",
-        "    collection.add_to_totals",
+        "collection.count_change(key, old, value)",
+        "collection.count_change(key, None, value)",
     ),
     InjectedBug(
         "the number of a dropped collection given again after a restart",

@@ -80,9 +80,7 @@ def write_document(
             raise
     revision = decided or staged.allocate_revisions()
     value = DOCUMENT_HEADER.pack(revision, staged.time_ms, DOCUMENT_FORMAT) + document
-    if old is not None:
-        collection.remove_from_totals(key, old)
-    collection.add_to_totals(key, value)
+    collection.count_change(key, old, value)
     staged.changes[key] = value
     number, order = 0, collection.order
     if order is not None:
@@ -166,7 +164,7 @@ def delete_document(target: DatabaseSlice, collection: Collection, id_key: bytes
     if collection.indexes:
         update_indexes(target, collection, id_key, old, None)
     number = 0 if collection.order is None else collection.order.remove(staged, id_key)
-    collection.remove_from_totals(key, old)
+    collection.count_change(key, old, None)
     staged.changes[key] = None
     # A deletion is a change of the document like any other, and uses a revision.
     revision = decided or staged.allocate_revisions()

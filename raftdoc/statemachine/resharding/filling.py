@@ -105,12 +105,11 @@ def _store_copies(
             continue
         if old is not None:
             update_indexes(target, collection, id_key, old, None)
-            collection.remove_from_totals(key, old)
             removed.add(id_key)
         if value is not None:
-            collection.add_to_totals(key, value)
             new_keys.append(id_key)
             bodies.append(value[DOCUMENT_HEADER.size :])
+        collection.count_change(key, old, value)
         staged.changes[key] = value
     incomplete = [index for index in collection.indexes if index.left_out and removed and tolerates_duplicates(target)]
     for index in incomplete:
