@@ -56,7 +56,8 @@ class QueuedCommandInfo(NamedTuple):
     bulk: tuple[str, str | None] | None
 
 
-class Proposal(NamedTuple):
+@dataclass(slots=True, eq=False)
+class Proposal:
     command: bytes
     waiter: ProposalWaiter
     deadline_ns: int
@@ -266,14 +267,13 @@ class ProposalQueue:
         waiting_bulks = set[tuple[str, str | None]]()
         ready = sending.waiter if sending.is_complete else None
         for proposal in queued:
-            command, waiter, deadline_ns, deferral = proposal
-            waits = self._is_large(command) and waiter is not ready
+            command, deferral = proposal.command, proposal.deferral
+            waits = self._is_large(command) and proposal.waiter is not ready
             if waits or waiting_bulks:
                 bulk = unordered_bulk_key(command) if deferral is None else deferral.bulk
                 if waits or bulk in waiting_bulks:
-                    held.append(
-                        Proposal(command, waiter, deadline_ns, deferral or QueuedCommandInfo(estimate(command), bulk))
-                    )
+                    proposal.deferral = deferral or QueuedCommandInfo(estimate(command), bulk)
+                    held.append(proposal)
                     if bulk is not None:
                         waiting_bulks.add(bulk)
                     continue
@@ -311,22 +311,23 @@ class ProposalQueue:
         effort_max = LONG_IN_FLIGHT_US_MAX + self.round_trip_ns // NS_PER_US
         waiting_bulks = set()
         for proposal in queued:
-            command, waiter, deadline_ns, deferral = proposal
-            if deferral is not None and self.queued:
-                effort, bulk = deferral
+            if proposal.deferral is not None and self.queued:
+                effort, bulk = proposal.deferral
+            # Re-estimate the first waiting command, because the commands before it have changed the data.
+            elif (effort := estimate(proposal.command)) or self.queued:
+                bulk = unordered_bulk_key(proposal.command)
             else:
-                # Re-estimate the first waiting command, because the commands before it have changed the data.
-                effort = estimate(command)
-                bulk = unordered_bulk_key(command) if effort or self.queued else None
+                proposal.deferral = None
+                taken.append(proposal)
+                continue
             is_too_long = effort and (self.queued or (under_way and under_way + effort > effort_max))
             if is_too_long or (bulk is not None and bulk in waiting_bulks):
-                self.queued.append(
-                    proposal if deferral else Proposal(command, waiter, deadline_ns, QueuedCommandInfo(effort, bulk))
-                )
+                proposal.deferral = proposal.deferral or QueuedCommandInfo(effort, bulk)
+                self.queued.append(proposal)
                 waiting_bulks.add(bulk)
             else:
-                info = QueuedCommandInfo(effort, bulk) if effort else None
-                taken.append(proposal if info == deferral else Proposal(command, waiter, deadline_ns, info))
+                proposal.deferral = QueuedCommandInfo(effort, bulk) if effort else None
+                taken.append(proposal)
                 under_way += effort
         return taken
 
@@ -436,10 +437,12 @@ def split_into_batches(proposals: list[Proposal], weigh: Callable[[bytes], int] 
     """Split a non-empty list of proposals into one list per entry, limited by count and by weight in bytes."""
     if len(proposals) == 1:
         return [proposals]
+    sizes = [weigh(proposal.command) for proposal in proposals]
+    if len(sizes) <= ENTRY_COMMANDS_MAX and sum(sizes) <= ENTRY_BYTES_MAX:
+        return [proposals]
     cuts: list[list[Proposal]] = []
     start = byte_count = 0
-    for position, proposal in enumerate(proposals):
-        size = weigh(proposal.command)
+    for position, size in enumerate(sizes):
         if position > start and (position - start >= ENTRY_COMMANDS_MAX or byte_count + size > ENTRY_BYTES_MAX):
             cuts.append(proposals[start:position])
             start, byte_count = position, 0
