@@ -119,6 +119,7 @@ _BODY_HEADERS: Final = frozenset({b"accept", b"content-length", b"idempotency-ke
 _SLOW_BODY_HEADERS: Final = frozenset({b"content-encoding", b"expect"})
 """The headers that may need a response before the body arrives."""
 TIMEOUT_NS_MAX: Final = REQUEST_TIMEOUT_MS_MAX * NS_PER_MS
+TIMEOUT_STATUS: Final = HTTPStatus.GATEWAY_TIMEOUT.value
 IDENTITY_CODING: Final = AcceptedCoding(None, False)
 STREAMED_BODIES: Final = frozenset({BodyKind.DOCUMENTS, BodyKind.LINES, BodyKind.FILE})
 """The kinds of body that the handler itself reads as they arrive."""
@@ -199,11 +200,11 @@ class Dispatcher:
         now_ns = self._now_ns()
         call = Call(message, payload, channel, now_ns, Request(now_ns + self._timeout_ns))
         call.request.deadline_max_ns = now_ns + TIMEOUT_NS_MAX
-        result = self._run_catching_errors(call, self._validate_and_route)
-        if type(result) is Response:
-            self._respond(call, result)
-        else:
-            self._deliver(call, result)
+        try:
+            result = self._validate_and_route(call)
+        except Exception as error:  # noqa: BLE001  # one of the edges, see `_handle_error`
+            result = self._handle_error(call, error)
+        self._deliver(call, result)
 
     def reject_malformed(self, message: RequestHead, channel: Channel, error: RaftdocError) -> None:
         """Respond with an error to bytes that are not a valid request."""
@@ -218,7 +219,7 @@ class Dispatcher:
         awaitable, finish = (
             (result.awaitable, result.finish) if isinstance(result, DeferredResult) else (result, _return_unchanged)
         )
-        future = asyncio.ensure_future(awaitable)
+        future = awaitable if isinstance(awaitable, asyncio.Future) else asyncio.ensure_future(awaitable)
         self.waiting[future] = call
         future.add_done_callback(partial(self._on_handler_done, call, finish))
         if not call.route.is_change:
@@ -228,39 +229,38 @@ class Dispatcher:
 
     def _on_handler_done(self, call: Call, finish: Callable[[Any], Reply], future: asyncio.Future[Any]) -> None:
         del self.waiting[future]
-        if future.cancelled() and call.request.is_cancelled:
-            self._deliver(call, self._build_error_response(call, Cancelled(CANCELLED_MESSAGE)))
-            return
         if future.cancelled():
-            # Either the server is stopping, so the outcome is unknown, or the client of a read has disconnected.
-            self._admission.finish(call.request)
-            if self._audit is not None:
-                self._audit.record_unknown_outcome(call)
-            if call.request.span is not None:
-                call.request.span.end("aborted")
-            call.channel.abort()
+            self._on_handler_cancelled(call)
             return
-        self._deliver(call, self._run_catching_errors(call, lambda call: finish(self._get_future_result(call, future))))
+        try:
+            value, route = future.result(), call.route
+            if not route.is_change and call.request.caller is None and route.needs is not Audience.EVERYBODY:
+                # Safety: during the wait, this node may have learned that the cluster requires a login.
+                self._authenticator.renew_caller(None)
+            result: HandlerResult = finish(value)
+        except Exception as error:  # noqa: BLE001  # one of the edges, see `_handle_error`
+            result = self._handle_error(call, error)
+        self._deliver(call, result)
         if not self.waiting:
             # Flush now, because no other response can be written in this event loop iteration.
             call.channel.flush()
 
-    def _get_future_result(self, call: Call, future: asyncio.Future[Any]) -> Any:
-        """Return the result of the future that a call was waiting for.
-
-        Raises:
-            LoginRequired: the call is an anonymous read, and this node has since learned that the cluster requires a
-                login.
-        """
-        result, route = future.result(), call.route
-        if not route.is_change and call.request.caller is None and route.needs is not Audience.EVERYBODY:
-            self._authenticator.renew_caller(None)
-        return result
+    def _on_handler_cancelled(self, call: Call) -> None:
+        if call.request.is_cancelled:
+            self._deliver(call, self._build_error_response(call, Cancelled(CANCELLED_MESSAGE)))
+            return
+        # Either the server is stopping, so the outcome is unknown, or the client of a read has disconnected.
+        self._admission.finish(call.request)
+        if self._audit is not None:
+            self._audit.record_unknown_outcome(call)
+        if call.request.span is not None:
+            call.request.span.end("aborted")
+        call.channel.abort()
 
     def _respond(self, call: Call, reply: Reply) -> None:
         # The lines of a batch or bulk are executed while its response is streamed, so it keeps its slot until then.
         if call.request.queue is not None and (type(reply) is Response or call.route.body is not BodyKind.LINES):
-            self._admission.finish(call.request, has_timed_out=reply.status == HTTPStatus.GATEWAY_TIMEOUT)
+            self._admission.finish(call.request, has_timed_out=reply.status == TIMEOUT_STATUS)
         length = reply.length if type(reply) is StreamedResponse else None
         if length is None:
             reply = self._apply_client_preferences(call, reply)
@@ -397,7 +397,7 @@ class Dispatcher:
             query, call.is_pretty = extract_pretty_flag(query)
         if path.startswith(f"{self._prefix}/"):
             path = path.removeprefix(self._prefix)
-        call.message = call.message._replace(target=f"{path}?{query}" if query else path)
+        call.message.target = f"{path}?{query}" if query else path
         return path, query
 
     def _apply_request_options(self, call: Call, terms: RequestOptions) -> None:
@@ -444,7 +444,7 @@ class Dispatcher:
     async def _authenticate_signed_url(self, call: Call) -> Reply:
         """Continue with a call as the signer of its URL. Any other credential of the request is ignored."""
         # Without the signature, a retry under an idempotency key is the same request even with a renewed URL.
-        call.message = call.message._replace(target=call.path)
+        call.message.target = call.path
         action, signature = FileAction(call.route.method, *call.parameters), call.query[SIGNATURE_PARAMETER]
         terms = verify_signature(self._database.cursor_key(), action, signature, self._database.wall_ms())
         call.url_terms = terms
@@ -465,7 +465,7 @@ class Dispatcher:
             try:
                 call.channel.on_login(caller.account)
             except TooManyConnections:
-                call.message = call.message._replace(is_last=True)
+                call.message.is_last = True
                 if not must_always_work(call):
                     raise
             # Safety: the next request on the connection must not inherit the signer of a URL.
@@ -638,30 +638,23 @@ class Dispatcher:
 
     # Error handling -------------------------------------------------------------------------------
 
-    def _run_catching_errors(self, call: Call, act: Callable[[Call], HandlerResult]) -> HandlerResult:
-        """Return the result of `act`, or the error response for an exception that it raises."""
-        try:
-            return act(call)
-        except Fatal as error:
+    def _handle_error(self, call: Call, error: Exception) -> HandlerResult:
+        """Return the response for an exception of a check or a handler."""
+        if isinstance(error, Fatal) or not isinstance(error, RaftdocError):
+            # An unexpected error is logged, and the client gets a response without details.
             return self._build_internal_error_response(call, error)
-        except RaftdocError as error:
-            # Break a reference cycle: the traceback has this frame, which refers to the task that has the error.
-            error.__traceback__ = None
-            # Safety: forward only if nothing was applied, or the other node would repeat what the request wrote here.
-            may_go_on = isinstance(error, NotHosted) and error.outcome == "not_applied"
-            if may_go_on and call.route.has_database and call.route.body not in STREAMED_BODIES:
-                # The database has moved or been created since the request arrived, and its nodes are known by now.
-                forwarded = self._forwarding.forward(call)
-                if forwarded is not None:
-                    return forwarded
-            return (
-                self._build_error_response(call, error)
-                if call.payload.is_whole
-                else self._discard_body_and_reject(call, error)
-            )
-        except Exception as error:  # noqa: BLE001  # one of the edges, see below
-            # An unexpected error in a handler is logged, and the client gets a response without details.
-            return self._build_internal_error_response(call, error)
+        # Break a reference cycle: the traceback has the caller's frame, which refers to the task that has the error.
+        error.__traceback__ = None
+        # Safety: forward only if nothing was applied, or the other node would repeat what the request wrote here.
+        may_go_on = isinstance(error, NotHosted) and error.outcome == "not_applied"
+        if may_go_on and call.route.has_database and call.route.body not in STREAMED_BODIES:
+            # The database has moved or been created since the request arrived, and its nodes are known by now.
+            forwarded = self._forwarding.forward(call)
+            if forwarded is not None:
+                return forwarded
+        if call.payload.is_whole:
+            return self._build_error_response(call, error)
+        return self._discard_body_and_reject(call, error)
 
     def _build_error_response(self, call: Call, error: RaftdocError) -> Response:
         if isinstance(error, NotFound) and error.what == "database":

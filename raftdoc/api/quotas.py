@@ -31,7 +31,7 @@ def enforce_quotas(traffic: TrafficLimiter, call: Call, database: str) -> None:
         try:
             traffic.add_connection(call.channel, caller)
         except TooManyConnections:
-            call.message = call.message._replace(is_last=True)
+            call.message.is_last = True
             raise
     _, error = traffic.admit(database, caller)
     if error is not None:

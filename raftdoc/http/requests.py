@@ -8,7 +8,8 @@ value of `traceparent` differs in every request of an application that traces, s
 from __future__ import annotations
 
 import re
-from typing import Final, NamedTuple
+from dataclasses import dataclass
+from typing import Final
 
 from raftdoc.errors import HeadersTooLarge, MalformedHttp, RaftdocError, TargetTooLong
 from raftdoc.http.bodies import NO_BODY, BodyBuffer, BodyFraming, FlowControl, select_framing
@@ -41,7 +42,8 @@ _HEAD_TERMINATOR: Final = b"\r\n\r\n"
 _EMPTY_HEADER: Final = parse_header(b"")
 
 
-class RequestHead(NamedTuple):
+@dataclass(slots=True)
+class RequestHead:
     """A request without its body."""
 
     method: str
