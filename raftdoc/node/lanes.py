@@ -74,9 +74,9 @@ class Lane:
                 self.limit += 1 / self.limit if is_saturated else 1
         elif is_saturated and took_ns > self.fastest_ns + SLOWDOWN_NS_MAX:
             self.limit = max(floor, self.limit - 1)
-        elif self.limit < max(USUAL_LIMIT, 2 * self.running_count):
+        elif self.limit < USUAL_LIMIT or self.limit < 2 * self.running_count:
             self.limit += 0.5 if is_saturated else 1
-        else:
+        elif self.limit > USUAL_LIMIT:
             # Keep the limit near twice the use, so that an old peak does not admit a whole flood.
             self.limit = max(USUAL_LIMIT, self.limit - UNUSED_LIMIT_DECAY)
 

@@ -286,10 +286,10 @@ class CommandWriter:
         """
         request.group = group
         request.leader, applied_index = self._router.leader_and_applied_index(group)
-        index = max(outcome.entry_index or outcome.revision >> REVISION_ORDINAL_BITS, applied_index)
         # Keep the maximum, so that the index covers all writes of the request, in whichever order they complete.
-        before = dict(request.indexes).get(group, 0)
-        request.indexes = ((group, Index(max(before, index))),)
+        before = dict(request.indexes).get(group, 0) if request.indexes else 0
+        index = max(outcome.entry_index or outcome.revision >> REVISION_ORDINAL_BITS, applied_index, before)
+        request.indexes = ((group, Index(index)),)
         database, collection, document, items, refusal, is_sent_whole = names
         if refusal is not None and not outcome.is_ok:
             raise refusal(outcome)
