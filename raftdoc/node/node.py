@@ -72,9 +72,6 @@ class PeerEventListener(Protocol):
     def on_peer_hung(self, peer: NodeId) -> None:
         """Handle a hung peer. Its links are up, so nothing is lost, but a response may never arrive."""
 
-    def close(self) -> None:
-        """Fail all waiting requests, because the node runs no more turns."""
-
 
 class Node:
     """Hosts the replicas of this process. Every method must be called on the event loop."""
@@ -85,6 +82,8 @@ class Node:
     """None if this node does not export traces."""
     is_calling: Callable[[NodeId], bool] | None = None
     """Returns whether an RPC other than a long poll waits for a peer. The RPC client sets this."""
+    flushes_wanted = 0
+    """The number of forced flushes still to run, whether or not one is due. They allow the log to be truncated."""
 
     def __init__(
         self,
@@ -119,8 +118,6 @@ class Node:
         """The cluster version, according to the local catalog."""
         self.access_index = Index(0)
         """The catalog index of the latest known access change that may have revoked a right."""
-        self.flushes_wanted = 0
-        """The number of forced flushes still to run, whether or not one is due. They allow the log to be truncated."""
         self.renamed_at: Final[dict[GroupId, Index]] = {}
         """For the groups of renamed databases, the catalog index of the rename."""
         self._now_ns = clock.now_ns
@@ -151,7 +148,8 @@ class Node:
         self.boot_ids: dict[NodeId, BootId | None] = {}
         """The latest known boot id of each peer."""
         self.handlers: dict[type, Callable[[NodeId, GroupId, Any], None]] = {**self.relays.handlers}
-        self._companions: list[PeerEventListener] = []
+        self._peer_listeners: list[PeerEventListener] = []
+        self._close_callbacks: list[Callable[[], None]] = []
         transport.set_receiver(self.receive, self.relays.on_link_broken)
 
     # Inputs from other components -----------------------------------------------------------------
@@ -167,9 +165,13 @@ class Node:
         """
         self.handlers[kind] = handler
 
-    def add_peer_listener(self, companion: PeerEventListener) -> None:
-        """Register a companion to be notified of broken links, hung peers and shutdown."""
-        self._companions.append(companion)
+    def add_peer_listener(self, listener: PeerEventListener) -> None:
+        """Register a component to be notified of broken links and hung peers."""
+        self._peer_listeners.append(listener)
+
+    def call_on_close(self, callback: Callable[[], None]) -> None:
+        """Register a function that fails waiting requests or releases state, once the node runs no more turns."""
+        self._close_callbacks.append(callback)
 
     def fail(self, error: BaseException) -> None:
         """Stop the node because of a fatal error."""
@@ -186,8 +188,8 @@ class Node:
         """Handle a broken path to a peer: its link, or its relay."""
         now_ns = self._now_ns()
         self.forwarding.on_peer_unreachable(peer)
-        for companion in self._companions:
-            companion.on_peer_unreachable(peer)
+        for listener in self._peer_listeners:
+            listener.on_peer_unreachable(peer)
         self.staleness.forget_peer(peer)
         self.round_trips.forget_peer(peer)
         self.applying.forget_peer(peer)
@@ -268,7 +270,7 @@ class Node:
         return (
             self._is_scheduled
             or any(replica.proposals.waiting_count for replica in self.awake_replicas.values())
-            or any(companion.has_pending_responses for companion in self._companions)
+            or any(listener.has_pending_responses for listener in self._peer_listeners)
         )
 
     # Requests from the database layer -------------------------------------------------------------
@@ -529,8 +531,8 @@ class Node:
         cut_off = self.round_trips.remote & self.staleness.peers_silent_for(self.election_timeout_ns)
         for peer in sorted(self.staleness.silent_peers() | cut_off):
             self.forwarding.on_peer_hung(peer, self.has_other_leader)
-            for companion in self._companions:
-                companion.on_peer_hung(peer)
+            for listener in self._peer_listeners:
+                listener.on_peer_hung(peer)
 
     def close(self) -> None:
         """Stop running turns, and fail all waiting requests."""
@@ -540,8 +542,8 @@ class Node:
             replica.close(error)
         self.snapshots.close()
         self.forwarding.close(error)
-        for companion in self._companions:
-            companion.close()
+        for callback in self._close_callbacks:
+            callback()
         self.executors.close()
         self.fairness.close()
 

@@ -216,6 +216,9 @@ class FakeRpcNode:
     def add_peer_listener(self, companion: Any) -> None:
         self.companions.append(companion)
 
+    def call_on_close(self, callback: Callable[[], None]) -> None:
+        """Do nothing: the tests close the companions themselves."""
+
     def fail(self, error: BaseException) -> None:
         self.failures.append(error)
 

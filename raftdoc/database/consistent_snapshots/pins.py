@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from raftdoc.errors import NoLeader
-from raftdoc.ids import GroupId, Index, NodeId
+from raftdoc.ids import GroupId, Index
 from raftdoc.limits import NS_PER_MS, NS_PER_S
 from raftdoc.node.node import Node
 from raftdoc.node.replica import Replica
@@ -41,7 +41,7 @@ class SnapshotPins:
     def __init__(self, node: Node) -> None:
         self._node = node
         self._kept: dict[SnapshotPin, dict[GroupId, _PinnedState]] = {}
-        node.add_peer_listener(self)
+        node.call_on_close(self.close)
 
     def __len__(self) -> int:
         return sum(map(len, self._kept.values()))
@@ -104,18 +104,6 @@ class SnapshotPins:
         kept.is_over = True
         if not kept.is_read:
             kept.reader.close()
-
-    # Callbacks for `Node.add_peer_listener` -----------------------------------------------------------------
-
-    @property
-    def has_pending_responses(self) -> bool:
-        return False
-
-    def on_peer_unreachable(self, peer: NodeId) -> None:
-        """Do nothing: the states that are pinned for a peer expire on their own."""
-
-    def on_peer_hung(self, peer: NodeId) -> None:
-        """Do nothing: the states that are pinned for a peer expire on their own."""
 
     def close(self) -> None:
         for pin in list(self._kept):

@@ -18,7 +18,7 @@ from functools import partial
 from operator import attrgetter
 from typing import Final
 
-from raftdoc.ids import Index, NodeId
+from raftdoc.ids import Index
 from raftdoc.limits import NS_PER_MS, NS_PER_S
 from raftdoc.node.node import Node
 from raftdoc.node.replica import Replica
@@ -58,7 +58,7 @@ class RecentStateCache:
         self._now_ns = node.clock.now_ns
         self._states: dict[Replica, list[_CachedState]] = {}
         """The cached states of each replica, oldest first."""
-        node.add_peer_listener(self)
+        node.call_on_close(self.close)
 
     def cache_current_state(self, replica: Replica) -> None:
         """Cache the current state of a replica, because a snapshot of it is being taken."""
@@ -128,18 +128,6 @@ class RecentStateCache:
             del self._states[replica]
         if not state.is_lent:
             state.snapshot.close()
-
-    # Callbacks for `Node.add_peer_listener` -----------------------------------------------------------------
-
-    @property
-    def has_pending_responses(self) -> bool:
-        return False
-
-    def on_peer_unreachable(self, peer: NodeId) -> None:
-        """Do nothing: no state belongs to a peer."""
-
-    def on_peer_hung(self, peer: NodeId) -> None:
-        """Do nothing: no state belongs to a peer."""
 
     def close(self) -> None:
         for replica, states in [*self._states.items()]:

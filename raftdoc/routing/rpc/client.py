@@ -62,6 +62,7 @@ class RpcClient:
         node.register_handler(ResponsePiece, self._on_response_piece)
         node.is_calling = self._is_calling
         node.add_peer_listener(self)
+        node.call_on_close(self.close)
 
     @property
     def has_pending_responses(self) -> bool:

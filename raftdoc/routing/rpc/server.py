@@ -50,6 +50,7 @@ class RpcServer:
         node.register_handler(ResponsePieceAck, self._on_ack)
         node.register_handler(CallCancelled, self._on_cancel)
         node.add_peer_listener(self)
+        node.call_on_close(self.close)
 
     @property
     def has_pending_responses(self) -> bool:
