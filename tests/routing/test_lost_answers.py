@@ -63,7 +63,7 @@ def drop_next_response(monkeypatch: pytest.MonkeyPatch, *, to: Op | None = None)
     def propose_and_drop_response(node: Node, replica: Replica, proposal: Proposal, **options: Any) -> None:
         if to in (None, proposal.command[1]):
             monkeypatch.setattr(Node, "propose", propose)
-            proposal = proposal._replace(waiter=ResponseDroppingWaiter(proposal.waiter))
+            proposal.waiter = ResponseDroppingWaiter(proposal.waiter)
         propose(node, replica, proposal, **options)
 
     monkeypatch.setattr(Node, "propose", propose_and_drop_response)
