@@ -8,17 +8,7 @@ from typing import Final
 
 import orjson
 
-from raftdoc.api.operation import (
-    DOCUMENT_PATH,
-    READ,
-    REPLAY_HEADERS,
-    TAG_HEADERS,
-    WRITE,
-    AccessKind,
-    BodyKind,
-    Operation,
-    ResponseSpec,
-)
+from raftdoc.api.operation import DELETE, DOCUMENT_PATH, GET, PUT, READ, TAG_HEADERS, WRITE, BodyKind, ResponseSpec
 from raftdoc.api.protocol.exchange import JSON_HEADER, Call, HandlerResult, Response
 from raftdoc.api.protocol.names import validate_collection_name, validate_database_name, validate_namespace
 from raftdoc.api.protocol.packing import VARY_ACCEPT_ENCODING
@@ -85,12 +75,10 @@ class DocumentRoutes:
         self._parser = dependencies.parser
         self._bytes_max = dependencies.settings.document_bytes_max
 
-    @Operation(
+    @GET(
         id="get_document",
-        method="GET",
         path=DOCUMENT_PATH,
         summary="Get a document.",
-        access=AccessKind.READ,
         needs=READ,
         query=("id_type",),
         preconditions=(b"if-match",),
@@ -142,19 +130,17 @@ class DocumentRoutes:
             return Response(304, f"ETag: {tag.decode()}\r\n{modified}{vary}", b"")
         return Response(200, f'{JSON_HEADER}ETag: "{revision:x}"\r\n{modified}', body)
 
-    @Operation(
+    @PUT(
         id="put_document",
-        method="PUT",
         path=DOCUMENT_PATH,
         summary="Create or replace a document.",
-        access=AccessKind.WRITE,
         needs=WRITE,
         query=("id_type",),
         preconditions=(b"if-match", b"if-none-match", b"raftdoc-collection"),
         body=BodyKind.DOCUMENT,
         responses=(
-            ResponseSpec(201, "It was created.", "Written", headers=("Location", "ETag", *REPLAY_HEADERS)),
-            ResponseSpec(200, "It was replaced.", "Written", headers=("ETag", *REPLAY_HEADERS)),
+            ResponseSpec(201, "It was created.", "Written", headers=("Location", "ETag")),
+            ResponseSpec(200, "It was replaced.", "Written", headers=("ETag",)),
         ),
         errors=(412,),
     )
@@ -197,16 +183,14 @@ class DocumentRoutes:
             fields += f"Location: {call.message.target}\r\n"
         return build_write_response(status, name, outcome.revision, fields)
 
-    @Operation(
+    @DELETE(
         id="delete_document",
-        method="DELETE",
         path=DOCUMENT_PATH,
         summary="Delete a document.",
-        access=AccessKind.WRITE,
         needs=WRITE,
         query=("id_type",),
         preconditions=(b"if-match",),
-        responses=(ResponseSpec(204, "It was deleted.", headers=REPLAY_HEADERS),),
+        responses=(ResponseSpec(204, "It was deleted."),),
         errors=(412,),
     )
     def delete(self, call: Call) -> HandlerResult:
