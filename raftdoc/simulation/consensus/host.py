@@ -6,7 +6,7 @@ and reads, then every Ready, then apply.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
 from random import Random
 from typing import Any, Protocol
 
@@ -26,7 +26,7 @@ from raftdoc.simulation.consensus.plan import MS, ConsensusRunPlan
 from raftdoc.statemachine.database_machine import DatabaseMachine
 from raftdoc.statemachine.effort import UNLIMITED_EFFORT
 from raftdoc.statemachine.idempotency.records import IdempotencyLimits
-from raftdoc.statemachine.outcome import IdempotencyUsage, Outcome
+from raftdoc.statemachine.outcome import Outcome
 from raftdoc.storage.keyspace import GroupKeys
 from raftdoc.storage.log.log import LogRecord
 
@@ -68,57 +68,17 @@ class HostWorld(Protocol):
         """Announce, from the leader to the other nodes, the index up to which every member has the log."""
 
 
-class ObservedStateMachine:
-    """A state machine that reports to the world what it applies. See `raftdoc.node.replica.StateMachine`."""
+class ObservedStateMachine(DatabaseMachine):
+    """A state machine that reports to the world what it applies."""
 
-    __slots__ = ("_host", "database")
-
-    def __init__(self, host: SimulatedHost, database: DatabaseMachine) -> None:
+    def __init__(self, host: SimulatedHost, keys: GroupKeys, request_bounds: IdempotencyLimits) -> None:
+        super().__init__(host.disk_model.engine, keys, request_bounds=request_bounds)
         self._host = host
-        self.database = database
-
-    @property
-    def applied_index(self) -> Index:
-        return self.database.applied_index
-
-    @property
-    def log_time_ms(self) -> int:
-        return self.database.log_time_ms
-
-    @property
-    def state_format(self) -> int:
-        return self.database.state_format
-
-    @property
-    def document_bytes(self) -> int:
-        return self.database.document_bytes
-
-    @property
-    def idempotency_usage(self) -> IdempotencyUsage:
-        return self.database.idempotency_usage
-
-    def digest(self) -> dict[str, str]:
-        return self.database.digest()
 
     def apply(self, entries: Sequence[Entry], effort_max: int = UNLIMITED_EFFORT) -> list[list[Outcome]]:
-        outcomes = self.database.apply(entries, effort_max)
+        outcomes = super().apply(entries, effort_max)
         self._host.world.on_applied(self._host, entries[: len(outcomes)], outcomes)
         return outcomes
-
-    def command_weight(self, command: bytes) -> int:
-        return self.database.command_weight(command)
-
-    def find_uncached_for_entries(self, entries: Iterable[Entry]) -> None:
-        """Return None, because the whole state is in memory."""
-
-    def speculate_entry(self, entry: Entry) -> None:
-        self.database.speculate_entry(entry)
-
-    def estimate_apply_us(self, command: bytes) -> int:
-        return self.database.estimate_apply_us(command)
-
-    def compute_next_entry(self, entry: Entry) -> None:
-        self.database.compute_next_entry(entry)
 
 
 class SimulatedHost:
@@ -222,11 +182,7 @@ class SimulatedHost:
 
     def open_state_machine(self, incarnation: Incarnation) -> ObservedStateMachine:
         """Load the state machine of an incarnation."""
-        keys = GroupKeys(GROUP, incarnation)
-        database = DatabaseMachine(
-            self.disk_model.engine, keys, request_bounds=IdempotencyLimits(self._plan.requests_max)
-        )
-        return ObservedStateMachine(self, database)
+        return ObservedStateMachine(self, GroupKeys(GROUP, incarnation), IdempotencyLimits(self._plan.requests_max))
 
     def _build_raft_settings(self) -> RaftSettings:
         plan = self._plan

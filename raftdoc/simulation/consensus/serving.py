@@ -109,7 +109,7 @@ def _wait_applied(host: SimulatedHost, index: Index, waiter: ReadWaiter) -> None
 def _read_document(host: SimulatedHost, key: str, way: str) -> NodeReply:
     machine = host.machine
     try:
-        stored = machine.database.get(COLLECTION, id_key(key))
+        stored = machine.get(COLLECTION, id_key(key))
     except NotFound:
         stored = None
     if stored is None:
