@@ -8,10 +8,9 @@ unknown when the client gives up, and the client continues under a new process n
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from hashlib import blake2b
 from random import Random
-from typing import Any, Final, Protocol
+from typing import Any, Final
 
 from raftdoc.errors import NotLeader
 from raftdoc.ids import UUID_PAYLOAD_BITS, Index, NodeId, make_time_based_uuid
@@ -19,8 +18,8 @@ from raftdoc.limits import NS_PER_MS
 from raftdoc.raft.invariants import require
 from raftdoc.simulation.consensus.clock import WALL_START_MS
 from raftdoc.simulation.consensus.disk import GROUP
-from raftdoc.simulation.consensus.host import COLLECTION, SimulatedHost
-from raftdoc.simulation.consensus.plan import MS, ConsensusRunPlan
+from raftdoc.simulation.consensus.host import COLLECTION, HostWorld, SimulatedHost
+from raftdoc.simulation.consensus.plan import MS
 from raftdoc.simulation.consensus.serving import NodeReply, serve_read, serve_write
 from raftdoc.simulation.history import HistoryEvent, HistoryRecorder, RaftPosition
 from raftdoc.statemachine import commands
@@ -44,23 +43,6 @@ OBSERVING_ERROR_CODES: Final = {
 """The error codes that reveal something about the state, mapped to their names in the history."""
 
 
-class ConsensusClientWorld(Protocol):
-    """The methods of the world that clients need."""
-
-    now_ns: int
-    hosts: dict[NodeId, SimulatedHost]
-    decided: dict[str, RaftPosition]
-    """The log position where the write of an idempotency key was first applied."""
-    is_calm: bool
-    loses_answers: bool
-
-    def schedule(self, delay_ns: int, act: Callable[..., None], *arguments: Any) -> None: ...
-
-    def count(self, name: str) -> None: ...
-
-    def trace_event(self, kind: str, sender: str, peer: str, text: str) -> None: ...
-
-
 def session_of_process(process: int) -> int:
     return process % PROCESS_NUMBER_STRIDE
 
@@ -68,17 +50,10 @@ def session_of_process(process: int) -> int:
 class Client:
     """One client. `number` is lower than PROCESS_NUMBER_STRIDE."""
 
-    def __init__(
-        self,
-        world: ConsensusClientWorld,
-        number: int,
-        plan: ConsensusRunPlan,
-        random: Random,
-        recorder: HistoryRecorder,
-    ) -> None:
+    def __init__(self, world: HostWorld, number: int, random: Random, recorder: HistoryRecorder) -> None:
         self._world = world
         self._number = number
-        self._plan = plan
+        self._plan = world.plan
         self._random = random
         self._recorder = recorder
         self._process = number

@@ -22,7 +22,9 @@ from raftdoc.raft import PersistTask, Raft, RaftSettings, Ready, Role
 from raftdoc.raft.messages import Entry, Message
 from raftdoc.simulation.consensus.clock import SimulatedClock
 from raftdoc.simulation.consensus.disk import GROUP, Disk, DurableLogState
+from raftdoc.simulation.consensus.network import Network
 from raftdoc.simulation.consensus.plan import MS, ConsensusRunPlan
+from raftdoc.simulation.history import RaftPosition
 from raftdoc.statemachine.database_machine import DatabaseMachine
 from raftdoc.statemachine.effort import UNLIMITED_EFFORT
 from raftdoc.statemachine.idempotency.records import IdempotencyLimits
@@ -34,10 +36,16 @@ COLLECTION = "registers"
 
 
 class HostWorld(Protocol):
-    """The methods of the world that a host needs."""
+    """What hosts, clients and snapshot streams need from the world. They cannot import it, because it creates them."""
 
+    plan: ConsensusRunPlan
     now_ns: int
     is_calm: bool
+    loses_answers: bool
+    network: Network
+    hosts: dict[NodeId, SimulatedHost]
+    decided: dict[str, RaftPosition]
+    """The log position where the write of an idempotency key was first applied."""
 
     def schedule(self, delay_ns: int, act: Callable[..., None], *arguments: Any) -> None: ...
 
@@ -64,6 +72,8 @@ class HostWorld(Protocol):
 
     def count(self, name: str) -> None: ...
 
+    def trace_event(self, kind: str, sender: str, peer: str, text: str) -> None: ...
+
     def broadcast_min_match_index(self, host: SimulatedHost, index: Index) -> None:
         """Announce, from the leader to the other nodes, the index up to which every member has the log."""
 
@@ -84,9 +94,7 @@ class ObservedStateMachine(DatabaseMachine):
 class SimulatedHost:
     """A node, across restarts. `replica` belongs to the latest boot, whether or not the node is running."""
 
-    def __init__(
-        self, world: HostWorld, number: int, node: NodeId, plan: ConsensusRunPlan, disk: Disk, clock: SimulatedClock
-    ):
+    def __init__(self, world: HostWorld, number: int, node: NodeId, disk: Disk, clock: SimulatedClock) -> None:
         self.world = world
         self.number = number
         self.node = node
@@ -106,7 +114,7 @@ class SimulatedHost:
         self.machine: ObservedStateMachine
         self._quiescent: QuiescentGroups
         self._boot_ids: dict[NodeId, BootId] = {}
-        self._plan = plan
+        self._plan = world.plan
         self._is_turning = False
         self._is_writing = False
         self._is_applying = False

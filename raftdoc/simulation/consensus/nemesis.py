@@ -7,13 +7,12 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from random import Random
-from typing import Any, Final, Protocol
+from typing import Final, Protocol
 
 from raftdoc.ids import NodeId
 from raftdoc.raft import CatchUpStatus, MembershipChange, Rejection, Role
-from raftdoc.simulation.consensus.host import SimulatedHost
-from raftdoc.simulation.consensus.network import Network
-from raftdoc.simulation.consensus.plan import MS, ConsensusRunPlan
+from raftdoc.simulation.consensus.host import HostWorld, SimulatedHost
+from raftdoc.simulation.consensus.plan import MS
 from raftdoc.simulation.consensus.streams import SnapshotStreams
 
 DECISION_SEED_MULTIPLIER: Final = 1_000_003
@@ -22,22 +21,10 @@ HEAL_PROBABILITY: Final = 0.4
 POWER_LOSS_PROBABILITY: Final = 0.7
 
 
-class ConsensusNemesisWorld(Protocol):
-    """What `Nemesis` needs from the world that owns it."""
+class ConsensusNemesisWorld(HostWorld, Protocol):
+    """What `Nemesis` needs from the world, in addition to what a host needs."""
 
-    plan: ConsensusRunPlan
-    now_ns: int
-    is_calm: bool
-    loses_answers: bool
-    network: Network
-    hosts: dict[NodeId, SimulatedHost]
     streams: SnapshotStreams
-
-    def schedule(self, delay_ns: int, act: Callable[..., None], *arguments: Any) -> None: ...
-
-    def count(self, name: str) -> None: ...
-
-    def trace_event(self, kind: str, sender: str, peer: str, text: str) -> None: ...
 
     def crash(self, host: SimulatedHost, down_ns: int, *, loses_power: bool = True) -> None: ...
 

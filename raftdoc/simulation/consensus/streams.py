@@ -6,17 +6,15 @@ between them. The windowing and retransmission protocol (`raftdoc.node.snapshot_
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from random import Random
-from typing import Any, Final, NamedTuple, Protocol
+from typing import Final, NamedTuple
 
 from raftdoc.ids import BootId, Incarnation, NodeId
 from raftdoc.raft import SnapshotMeta, SnapshotOffer, SnapshotVerdict
 from raftdoc.raft.invariants import require
 from raftdoc.simulation.consensus.disk import GROUP
-from raftdoc.simulation.consensus.host import SimulatedHost
-from raftdoc.simulation.consensus.network import Network
-from raftdoc.simulation.consensus.plan import MS, ConsensusRunPlan
+from raftdoc.simulation.consensus.host import HostWorld, SimulatedHost
+from raftdoc.simulation.consensus.plan import MS
 from raftdoc.statemachine.digest import DigestBuilder, find_differing_names
 from raftdoc.storage.engine import EngineBusy
 from raftdoc.storage.keyspace import GroupKeys
@@ -37,26 +35,10 @@ class SnapshotStream(NamedTuple):
     digest: dict[str, str]
 
 
-class SnapshotStreamWorld(Protocol):
-    """What `SnapshotStreams` needs from the world that owns it."""
-
-    plan: ConsensusRunPlan
-    now_ns: int
-    is_calm: bool
-    network: Network
-    hosts: dict[NodeId, SimulatedHost]
-
-    def schedule(self, delay_ns: int, act: Callable[..., None], *arguments: Any) -> None: ...
-
-    def count(self, name: str) -> None: ...
-
-    def trace_event(self, kind: str, sender: str, peer: str, text: str) -> None: ...
-
-
 class SnapshotStreams:
     """The snapshot transfers of one world."""
 
-    def __init__(self, world: SnapshotStreamWorld, random: Random) -> None:
+    def __init__(self, world: HostWorld, random: Random) -> None:
         self._world = world
         self._random = random
         self._old: list[SnapshotStream] = []

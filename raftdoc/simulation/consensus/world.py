@@ -80,8 +80,7 @@ class ConsensusWorld:
         self.hosts = {name: self._create_host(number, name, configuration, random) for number, name in enumerate(names)}
         self.invariants = InvariantChecker(self.hosts)
         self.clients = [
-            Client(self, number, plan, Random(random.getrandbits(62)), self.recorder)
-            for number in range(plan.client_count)
+            Client(self, number, Random(random.getrandbits(62)), self.recorder) for number in range(plan.client_count)
         ]
         self.streams = SnapshotStreams(self, Random(random.getrandbits(62)))
         self.nemesis = Nemesis(self, seed, suppressed)
@@ -90,7 +89,7 @@ class ConsensusWorld:
         rate = 1 + random.choice((0.0, 0.5, 1.0)) * self.plan.clock_rate_error
         clock = SimulatedClock(lambda: self.now_ns, offset_ns=random.randrange(1, 10_000) * MS, rate=rate)
         mine = configuration if name in configuration.voters else Configuration(())
-        return SimulatedHost(self, number, name, self.plan, Disk(self.plan.segment_bytes, mine), clock)
+        return SimulatedHost(self, number, name, Disk(self.plan.segment_bytes, mine), clock)
 
     # Running ----------------------------------------------------------------------------------------
 

@@ -12,13 +12,12 @@ from typing import Final, Protocol
 
 from raftdoc.ids import CATALOG_GROUP, GroupId, NodeId
 from raftdoc.raft.quorum import has_quorum
-from raftdoc.simulation.nodes.event_loop import VirtualLoop
-from raftdoc.simulation.nodes.gateway import ClientGateway
+from raftdoc.simulation.nodes.actors import ActorWorld
 from raftdoc.simulation.nodes.members import MembershipChanger
 from raftdoc.simulation.nodes.network import Network
 from raftdoc.simulation.nodes.placement_operator import PlacementOperator
-from raftdoc.simulation.nodes.plan import MS, NodeRunPlan
-from raftdoc.simulation.nodes.process import SimulatedMachine, SimulatedProcess
+from raftdoc.simulation.nodes.plan import MS
+from raftdoc.simulation.nodes.process import SimulatedProcess
 
 DECISION_SEED_MULTIPLIER: Final = 1_000_003
 TARGET_LEADER_PROBABILITY: Final = 0.6
@@ -30,32 +29,18 @@ PERMANENT_FAULT_DECISIONS: Final = 4
 PERMANENT_FAULT_DELAYS_S: Final = (0.01, 0.3, 1.5)
 
 
-class NodeNemesisWorld(Protocol):
-    """What `Nemesis` needs from the world that owns it."""
+class NodeNemesisWorld(ActorWorld, Protocol):
+    """What `Nemesis` needs from the world, in addition to what the other actors need."""
 
-    plan: NodeRunPlan
-    loop: VirtualLoop
-    is_calm: bool
-    machines: dict[NodeId, SimulatedMachine]
-    processes: dict[NodeId, SimulatedProcess]
     network: Network
-    gateway: ClientGateway
     members: MembershipChanger
     placements: PlacementOperator
 
     def crash(self, process: SimulatedProcess, down_ns: int, *, is_noticed: bool, loses_power: bool = True) -> None: ...
 
-    def stop(self, process: SimulatedProcess, down_ns: int | None) -> None: ...
-
     def pause(self, process: SimulatedProcess, duration_ns: int) -> None: ...
 
     def transfer_leadership(self, process: SimulatedProcess, group: GroupId, target: NodeId | None) -> None: ...
-
-    def addresses(self) -> list[NodeId]: ...
-
-    def increment_counter(self, name: str) -> None: ...
-
-    def trace_event(self, kind: str, sender: str, peer: str, text: str) -> None: ...
 
 
 class Nemesis:

@@ -14,12 +14,10 @@ from raftdoc.raft.invariants import require
 from raftdoc.raft.messages import Entry, EntryKind
 from raftdoc.routing.fingerprints import NO_FINGERPRINT
 from raftdoc.simulation.history import RaftPosition
-from raftdoc.simulation.nodes.acknowledged import AcknowledgedWrites
-from raftdoc.simulation.nodes.event_loop import VirtualLoop
-from raftdoc.simulation.nodes.ledger import GROUP, ChangeLedger
+from raftdoc.simulation.nodes.actors import ActorWorld
+from raftdoc.simulation.nodes.ledger import GROUP
 from raftdoc.simulation.nodes.placement_monitor import PlacementMonitor
-from raftdoc.simulation.nodes.plan import NodeRunPlan
-from raftdoc.simulation.nodes.process import SimulatedMachine, SimulatedProcess
+from raftdoc.simulation.nodes.process import SimulatedProcess
 from raftdoc.statemachine.catalog.machine import CatalogMachine
 from raftdoc.statemachine.commands import Op
 from raftdoc.statemachine.commands.ops import Command, command_from_array, decode
@@ -34,24 +32,12 @@ from raftdoc.storage.keyspace import GroupKeys
 NON_FINAL_CODES = frozenset(("key_expired", "key_ahead", "key_reused", MOVED, LOCKED, ABORTED))
 
 
-class MonitoredWorld(Protocol):
-    """What `InvariantMonitor` needs from the world that owns it."""
+class MonitoredWorld(ActorWorld, Protocol):
+    """What `InvariantMonitor` needs from the world, in addition to what the actors need."""
 
-    plan: NodeRunPlan
-    loop: VirtualLoop
     counts: Counter[str]
-    acknowledged: AcknowledgedWrites
-    ledger: ChangeLedger
-    machines: dict[NodeId, SimulatedMachine]
-    processes: dict[NodeId, SimulatedProcess]
-
-    def ledger_of(self, group: GroupId) -> ChangeLedger: ...
 
     def on_crash_point(self, process: SimulatedProcess, point: str) -> None: ...
-
-    def increment_counter(self, name: str) -> None: ...
-
-    def trace_event(self, kind: str, sender: str, peer: str, text: str) -> None: ...
 
 
 class InvariantMonitor:
