@@ -146,7 +146,7 @@ class Client:
         host = self._choose_host()
         self._world.trace_event("request", f"c{self._number}", host.node, str(self._invoked and self._invoked.f))
         self._world.schedule(self._random_delay_ns(), self._deliver_request, host, self._attempt)
-        self._world.schedule(self._plan.timeout_ns, self._on_timeout, self._attempt)
+        self._world.schedule(self._plan.timeout_ns, self._on_no_response, self._attempt, "timeout")
 
     def _choose_host(self) -> SimulatedHost:
         hosts = self._world.hosts
@@ -161,7 +161,7 @@ class Client:
         if invoked is None or attempt != self._attempt:
             return
         if not host.is_up:
-            world.schedule(self._random_delay_ns(), self._on_connection_refused, attempt)
+            world.schedule(self._random_delay_ns(), self._on_no_response, attempt, "connection_refused")
         elif world.now_ns < host.paused_until_ns:
             world.schedule(host.paused_until_ns - world.now_ns, self._deliver_request, host, attempt)
         elif self._command:
@@ -202,19 +202,14 @@ class Client:
             self._may_have_happened = happened_before
         self._leader = error.leader if isinstance(error, NotLeader) else None
         self._world.count(f"error_{error.code}")
-        self._retry_or_abort(attempt, error.code)
+        self._retry_or_abort(error.code)
 
-    def _on_connection_refused(self, attempt: int) -> None:
+    def _on_no_response(self, attempt: int, error: str) -> None:
         if self._invoked is not None and attempt == self._attempt:
             self._leader = None
-            self._retry_or_abort(attempt, "connection_refused")
+            self._retry_or_abort(error)
 
-    def _on_timeout(self, attempt: int) -> None:
-        if self._invoked is not None and attempt == self._attempt:
-            self._leader = None
-            self._retry_or_abort(attempt, "timeout")
-
-    def _retry_or_abort(self, attempt: int, error: str) -> None:
+    def _retry_or_abort(self, error: str) -> None:
         """Schedule a retry after a backoff, or give up if no attempts are left."""
         if self._attempts_left > 0:
             self._attempt += 1

@@ -241,7 +241,7 @@ class SimulatedHost:
             self._run_turn()
         elif not self._is_turning:
             self._is_turning = True
-            self.world.schedule(self.world.random_duration_ns(self._plan.turn_ns), self._run_deferred_turn, self.boot)
+            self._schedule(self.world.random_duration_ns(self._plan.turn_ns), self._run_deferred_turn)
 
     def report_clock_jump(self) -> None:
         """Report a clock jump to the core, as the watchdog does before any other event is handled."""
@@ -249,13 +249,21 @@ class SimulatedHost:
             self.core.on_clock_suspect(self.clock())
             self.process_core_output()
 
-    def _run_deferred_turn(self, boot: int) -> None:
-        if self.is_up and self.boot == boot:
-            if self.world.now_ns < self.paused_until_ns:
-                self.world.schedule(self.paused_until_ns - self.world.now_ns, self._run_deferred_turn, boot)
-                return
-            self._is_turning = False
-            self._run_turn()
+    def run_in_boot(self, boot: int, act: Callable[..., None], *arguments: Any) -> None:
+        """Run an event, unless the node has crashed since `boot`. A paused node runs it when it resumes."""
+        if not self.is_up or self.boot != boot:
+            return
+        if self.world.now_ns < self.paused_until_ns:
+            self.world.schedule(self.paused_until_ns - self.world.now_ns, self.run_in_boot, boot, act, *arguments)
+        else:
+            act(*arguments)
+
+    def _schedule(self, delay_ns: int, act: Callable[..., None], *arguments: Any) -> None:
+        self.world.schedule(delay_ns, self.run_in_boot, self.boot, act, *arguments)
+
+    def _run_deferred_turn(self) -> None:
+        self._is_turning = False
+        self._run_turn()
 
     def _tick(self, boot: int) -> None:
         if not self.is_up or self.boot != boot:
@@ -272,7 +280,7 @@ class SimulatedHost:
             self.replica.tick(verdict, now_ns)
         self.process_core_output()
         if self.is_up and self.replica.is_busy:
-            self._apply(boot)
+            self._apply()
 
     def _tick_quiescence(self, verdict: HealthVerdict, now_ns: int) -> None:
         """Run the quiescence logic, which a real node runs for many groups, for the single group."""
@@ -353,14 +361,9 @@ class SimulatedHost:
         wait_ns = max(0, self.slow_disk_until_ns - self.world.now_ns) + self.world.random_duration_ns(
             self._plan.persist_ns
         )
-        self.world.schedule(wait_ns, self._on_write_done, self.boot, count)
+        self._schedule(wait_ns, self._on_write_done, count)
 
-    def _on_write_done(self, boot: int, count: int) -> None:
-        if not self.is_up or self.boot != boot:
-            return
-        if self.world.now_ns < self.paused_until_ns:
-            self.world.schedule(self.paused_until_ns - self.world.now_ns, self._on_write_done, boot, count)
-            return
+    def _on_write_done(self, count: int) -> None:
         self._is_writing = False
         self.disk_model.sync()
         for _ in range(count):
@@ -404,17 +407,12 @@ class SimulatedHost:
             self._plan.apply_ns
         )
         if not wait_ns:
-            self._apply(self.boot)
+            self.run_in_boot(self.boot, self._apply)
             return
         self._is_applying = True
-        self.world.schedule(wait_ns, self._apply, self.boot)
+        self._schedule(wait_ns, self._apply)
 
-    def _apply(self, boot: int) -> None:
-        if not self.is_up or self.boot != boot:
-            return
-        if self.world.now_ns < self.paused_until_ns:
-            self.world.schedule(self.paused_until_ns - self.world.now_ns, self._apply, boot)
-            return
+    def _apply(self) -> None:
         self._is_applying = False
         while self.replica.to_apply and self.replica.apply(self.clock()):
             pass

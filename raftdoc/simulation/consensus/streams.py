@@ -143,13 +143,12 @@ class SnapshotStreams:
     def _report_result(self, stream: SnapshotStream, is_ok: bool) -> None:
         """Report the result to the sender, unless it has crashed. A paused sender gets it when it resumes."""
         sender = self._world.hosts[stream.sender]
-        if not sender.is_up or sender.boot != stream.sender_epoch:
-            return
-        if self._world.now_ns < sender.paused_until_ns:
-            self._world.schedule(sender.paused_until_ns - self._world.now_ns, self._report_result, stream, is_ok)
-        else:
+
+        def report() -> None:
             sender.core.on_snapshot_status(stream.peer, is_ok, sender.clock())
             sender.process_core_output()
+
+        sender.run_in_boot(stream.sender_epoch, report)
 
     def _is_peer_reachable(self, stream: SnapshotStream) -> bool:
         peer = self._world.hosts[stream.peer]
