@@ -2,6 +2,7 @@
 
     history      the clients' operations and their responses, one event per line
     checkers     pure functions: history in, verdict out
+    judge        runs the checkers that every level needs
     consensus    simulates each node's consensus core, state machine and disk model on one event heap
     nodes        simulates whole nodes, as the server builds them, on an event loop with virtual time
     levels       the simulation levels, and the coverage that a sweep of each must reach

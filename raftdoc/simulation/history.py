@@ -24,6 +24,8 @@ from raftdoc.ids import GroupId, Index, NodeId, Term
 
 NEMESIS_PROCESS: Final = -1
 """The process that injects faults. Its operations are in the history, but the data checkers ignore them."""
+PROCESS_NUMBER_STRIDE: Final = 1000
+"""A simulated client's process numbers are the client's number plus multiples of this."""
 
 EventType: TypeAlias = Literal["invoke", "ok", "fail", "info"]
 

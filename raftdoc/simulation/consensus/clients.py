@@ -21,7 +21,7 @@ from raftdoc.simulation.consensus.disk import GROUP
 from raftdoc.simulation.consensus.host import COLLECTION, HostWorld, SimulatedHost
 from raftdoc.simulation.consensus.plan import MS
 from raftdoc.simulation.consensus.serving import NodeReply, serve_read, serve_write
-from raftdoc.simulation.history import HistoryEvent, HistoryRecorder, RaftPosition
+from raftdoc.simulation.history import PROCESS_NUMBER_STRIDE, HistoryEvent, HistoryRecorder, RaftPosition
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.outcome import Idempotency, Outcome
 
@@ -31,8 +31,6 @@ LONG_RETENTION_COUNT: Final = 1_000_000
 age or by count.
 """
 CUSTOM_KEY_PROBABILITY: Final = 0.3
-PROCESS_NUMBER_STRIDE: Final = 1000
-"""A client's process numbers are the client's number plus multiples of this."""
 READ_OPERATION_NAMES: Final = {"linearizable": "get", "follower": "get", "stale": "stale-get", "min_index": "min-get"}
 OBSERVING_ERROR_CODES: Final = {
     "precondition_failed": "precondition_failed",
@@ -41,10 +39,6 @@ OBSERVING_ERROR_CODES: Final = {
     "collection_not_found": "document_not_found",
 }
 """The error codes that reveal something about the state, mapped to their names in the history."""
-
-
-def session_of_process(process: int) -> int:
-    return process % PROCESS_NUMBER_STRIDE
 
 
 class Client:

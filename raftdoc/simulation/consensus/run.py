@@ -2,15 +2,16 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable, Mapping
 from typing import Final
 
 from xxhash import xxh3_64_hexdigest
 
 from raftdoc.errors import RaftdocError
 from raftdoc.simulation.consensus.drawing import draw_trace
-from raftdoc.simulation.consensus.judge import check_history
 from raftdoc.simulation.consensus.world import ConsensusWorld
-from raftdoc.simulation.history import encode_event
+from raftdoc.simulation.history import HistoryEvent, encode_event
+from raftdoc.simulation.judge import check_history
 from raftdoc.simulation.seed_result import SeedResult
 from raftdoc.storage.engine import EngineBusy
 
@@ -38,7 +39,7 @@ def run_seed(seed: int, *, suppressed: frozenset[int] = frozenset(), trace: bool
     verdict = "ok"
     try:
         world.run()
-        check_history(world)
+        check_history(world.recorder.events, world.effects, world.counts)
     except BUG_EXCEPTIONS as error:
         verdict = f"{type(error).__name__}: {' '.join(map(str, error.args))}"
         world.trace_event("broken", "", "", verdict)
@@ -48,16 +49,15 @@ def run_seed(seed: int, *, suppressed: frozenset[int] = frozenset(), trace: bool
         is_ok=verdict == "ok",
         verdict=verdict,
         steps=world.steps,
-        trace_hash=_hash_run(world),
+        trace_hash=hash_run(world.hash, world.recorder.events, world.counts),
         counters=dict(world.counts),
         decision_count=world.nemesis.decision_count,
         trace=draw_trace(list(world.hosts), world.trace or []),
     )
 
 
-def _hash_run(world: ConsensusWorld) -> str:
+def hash_run(steps_hash: int, events: Iterable[HistoryEvent], counts: Mapping[str, int]) -> str:
     """Return the hash of every step, of the history, and of the counters."""
-    lines = [encode_event(event) for event in world.recorder.events]
-    counts = sorted(world.counts.items())
-    digest: str = xxh3_64_hexdigest(b"\n".join([*lines, repr(counts).encode(), b"%d" % world.hash]))
+    lines = [*map(encode_event, events), repr(sorted(counts.items())).encode(), b"%d" % steps_hash]
+    digest: str = xxh3_64_hexdigest(b"\n".join(lines))
     return digest

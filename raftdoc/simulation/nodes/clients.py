@@ -32,7 +32,7 @@ from raftdoc.query.reads.answers import make_aggregate_work, make_find_work
 from raftdoc.query.reads.prepared import PreparedRead
 from raftdoc.query.reads.requests import parse_aggregate, parse_find
 from raftdoc.routing.requests import UNKNOWN_AGE_MS, Request
-from raftdoc.simulation.history import HistoryEvent, RaftPosition
+from raftdoc.simulation.history import PROCESS_NUMBER_STRIDE, HistoryEvent, RaftPosition
 from raftdoc.simulation.nodes.actors import ActorWorld
 from raftdoc.simulation.nodes.clock import WALL_START_MS
 from raftdoc.simulation.nodes.gateway import (
@@ -56,8 +56,6 @@ BANK_COLLECTION: Final = "bank"
 """A collection of accounts. Transactions move money between them."""
 ACCOUNT_COUNT: Final = 4
 INDEX_NAME: Final = "by_v"
-PROCESS_NUMBER_STRIDE: Final = 1000
-"""A client's process numbers are the client's number plus multiples of this."""
 READ_OPERATION_NAMES: Final = {"linearizable": "get", "stale": "stale-get", "min_index": "min-get"}
 
 
@@ -85,10 +83,6 @@ class DocumentReadResult(NamedTuple):
     node: NodeId
     staleness_ms: int | None
     """The maximum age of the state as reported by the node, or None if it was not reported."""
-
-
-def session_of_process(process: int) -> int:
-    return process % PROCESS_NUMBER_STRIDE
 
 
 class Client:

@@ -1,25 +1,22 @@
-"""Checks the clients' history at the end of a run (invariant I13)."""
+"""Adds the checkers of this level's workloads to those of `simulation.judge`."""
 
 from __future__ import annotations
+
+from functools import partial
 
 from raftdoc.raft.invariants import require
 from raftdoc.simulation.checkers.feeds import check_feeds
 from raftdoc.simulation.checkers.filtered_writes import HISTORY_KEYS as FILTERED_WRITE_KEYS
 from raftdoc.simulation.checkers.filtered_writes import check_filtered_writes
-from raftdoc.simulation.checkers.linearizability import SearchLimits, check_linearizability
 from raftdoc.simulation.checkers.list_append import check_list_append
-from raftdoc.simulation.checkers.models import REGISTER_MODEL
 from raftdoc.simulation.checkers.outputs import check_outputs
-from raftdoc.simulation.checkers.resolution import apply_resolution, resolve_writes
-from raftdoc.simulation.checkers.sanity import check_sanity
-from raftdoc.simulation.checkers.sessions import check_sessions
 from raftdoc.simulation.checkers.sets import check_counter
 from raftdoc.simulation.checkers.swaps import check_swaps
 from raftdoc.simulation.checkers.unique import check_unique
-from raftdoc.simulation.checkers.verdict import CheckVerdict
-from raftdoc.simulation.checkers.witness import check_witness
-from raftdoc.simulation.history import Operation, RaftPosition, events_to_operations
-from raftdoc.simulation.nodes.clients import COUNTER_ID, session_of_process
+from raftdoc.simulation.checkers.verdict import CheckReport
+from raftdoc.simulation.history import Operation, RaftPosition
+from raftdoc.simulation.judge import SEARCH_LIMITS, check_history
+from raftdoc.simulation.nodes.clients import COUNTER_ID
 from raftdoc.simulation.nodes.duty import DUTY_COLLECTION
 from raftdoc.simulation.nodes.filtered_writes import FilteredWriteClient
 from raftdoc.simulation.nodes.lists import LISTS_COLLECTION
@@ -32,43 +29,29 @@ from raftdoc.simulation.nodes.unique import UNIQUE_COLLECTION, UniqueClient
 from raftdoc.simulation.nodes.world import World
 from raftdoc.statemachine.idempotency.records import DERIVED_KEY_SEPARATOR
 
-WEAK_READ_OPERATIONS = frozenset(("stale-get", "min-get"))
-SEARCH_LIMITS = SearchLimits(configurations_max=200_000, steps_max=2_000_000)
+NON_REGISTER_KEYS = {
+    COUNTER_ID,
+    LISTS_COLLECTION,
+    DUTY_COLLECTION,
+    PRIVATE_HISTORY_KEY,
+    REPORT_COLLECTION,
+    SHARED_NAME,
+    UNIQUE_COLLECTION,
+    *FILTERED_WRITE_KEYS,
+}
 
 
-def check_history(world: World) -> None:
-    """Check the history of a finished world.
-
-    Raises:
-        InvariantBroken: I13 does not hold, or a checker could not decide.
-    """
-    events = world.recorder.events
+def check_world(world: World) -> None:
+    """Check the history of a finished world. Raises like `check_history`."""
     if world.readers:
         world.ledger.check()
-    history = events_to_operations(events)
-    resolution = resolve_writes(history, _effects_to_resolve(world))
-    registers = [
-        operation
-        for operation in history
-        if operation.key
-        not in {
-            COUNTER_ID,
-            LISTS_COLLECTION,
-            DUTY_COLLECTION,
-            PRIVATE_HISTORY_KEY,
-            REPORT_COLLECTION,
-            SHARED_NAME,
-            UNIQUE_COLLECTION,
-            *FILTERED_WRITE_KEYS,
-        }
-    ]
-    strong = [operation for operation in registers if operation.f not in WEAK_READ_OPERATIONS]
-    counted = [operation for operation in history if operation.key == COUNTER_ID]
-    reports = (
-        resolution.report,
-        check_witness(registers, REGISTER_MODEL, placed=resolution.placed, stale_reads=WEAK_READ_OPERATIONS),
-        check_linearizability(apply_resolution(strong, resolution), REGISTER_MODEL, SEARCH_LIMITS),
-        check_counter(counted),
+    effects, check_others = _effects_to_resolve(world), partial(_check_workloads, world)
+    check_history(world.recorder.events, effects, world.counts, other_keys=NON_REGISTER_KEYS, check_others=check_others)
+
+
+def _check_workloads(world: World, history: list[Operation]) -> list[CheckReport]:
+    return [
+        check_counter([operation for operation in history if operation.key == COUNTER_ID]),
         check_list_append(history),
         check_outputs(history),
         check_swaps(history),
@@ -76,15 +59,7 @@ def check_history(world: World) -> None:
         check_filtered_writes(history, SEARCH_LIMITS),
         check_feeds(world.ledger.changes, [reading for reader in world.readers for reading in reader.readings]),
         *[check_feeds(ledger.changes, [one]) for reader in world.shard_readers for ledger, one in reader.transcripts()],
-        check_sessions(history, _session_of),
-        check_sanity(events, ok_min={"get": 1}),
-    )
-    world.counts["unknown_applied"] += resolution.applied_count
-    world.counts["unknown_never"] += resolution.never_count
-    for report in reports:
-        require(
-            report.verdict is CheckVerdict.OK, f"I13: {report.checker}: {report.verdict.value}", *report.details[:3]
-        )
+    ]
 
 
 def _effects_to_resolve(world: World) -> dict[str, list[RaftPosition]]:
@@ -123,7 +98,3 @@ def _effects_to_resolve(world: World) -> dict[str, list[RaftPosition]]:
         else:
             effects[key] = positions
     return effects
-
-
-def _session_of(operation: Operation) -> object:
-    return None if operation.f == "stale-get" else session_of_process(operation.process)

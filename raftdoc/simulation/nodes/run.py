@@ -9,12 +9,9 @@ from contextlib import contextmanager
 from random import Random
 from typing import Final
 
-from xxhash import xxh3_64_hexdigest
-
 from raftdoc.simulation.consensus.drawing import draw_trace
-from raftdoc.simulation.consensus.run import BUG_EXCEPTIONS
-from raftdoc.simulation.history import encode_event
-from raftdoc.simulation.nodes.judge import check_history
+from raftdoc.simulation.consensus.run import BUG_EXCEPTIONS, hash_run
+from raftdoc.simulation.nodes.judge import check_world
 from raftdoc.simulation.nodes.plan import NodeRunPlan, random_region_plan
 from raftdoc.simulation.nodes.world import World
 from raftdoc.simulation.seed_result import SeedResult
@@ -44,7 +41,7 @@ def run_seed(
     with _silence_logging():
         try:
             world.run()
-            check_history(world)
+            check_world(world)
         except BUG_EXCEPTIONS as error:
             verdict = f"{type(error).__name__}: {' '.join(map(str, error.args))}"
             world.trace_event("broken", "", "", verdict)
@@ -56,7 +53,7 @@ def run_seed(
         is_ok=verdict == "ok",
         verdict=verdict,
         steps=world.loop.steps,
-        trace_hash=_hash_run(world),
+        trace_hash=hash_run(world.watch.hash, world.recorder.events, world.counts),
         counters=dict(world.counts),
         decision_count=world.nemesis.decision_count,
         trace=draw_trace(list(world.machines), world.trace or []),
@@ -80,11 +77,3 @@ def _silence_logging() -> Iterator[None]:
         yield
     finally:
         logging.disable(before)
-
-
-def _hash_run(world: World) -> str:
-    """Return the hash of every turn, of the history, and of the counters."""
-    lines = [encode_event(event) for event in world.recorder.events]
-    counts = sorted(world.counts.items())
-    digest: str = xxh3_64_hexdigest(b"\n".join([*lines, repr(counts).encode(), b"%d" % world.watch.hash]))
-    return digest
