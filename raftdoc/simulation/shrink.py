@@ -25,9 +25,9 @@ class ShrinkResult(NamedTuple):
     run_count: int
 
 
-def shrink(failed: SeedResult, run_seed: SeedRunner, *, runs_max: int = RUNS_MAX) -> ShrinkResult:
+def shrink(failed: SeedResult, run_seed: SeedRunner) -> ShrinkResult:
     """Return a run of the same seed that violates the same invariant with fewer fault decisions."""
-    search = _ShrinkSearch(failed, run_seed, runs_max)
+    search = _ShrinkSearch(failed, run_seed)
     needed: Sequence[int] = range(failed.decision_count)
     if search.fails_with(()):
         needed = ()
@@ -47,17 +47,16 @@ def shrink(failed: SeedResult, run_seed: SeedRunner, *, runs_max: int = RUNS_MAX
 
 
 class _ShrinkSearch:
-    def __init__(self, failed: SeedResult, run_seed: SeedRunner, runs_max: int) -> None:
+    def __init__(self, failed: SeedResult, run_seed: SeedRunner) -> None:
         self.smallest = failed
         self.suppressed: frozenset[int] = frozenset()
         self.run_count = 0
         self._failed = failed
         self._run_seed = run_seed
-        self._runs_max = runs_max
 
     @property
     def has_runs_left(self) -> bool:
-        return self.run_count < self._runs_max
+        return self.run_count < RUNS_MAX
 
     def fails_with(self, needed: Sequence[int]) -> bool:
         """Return whether the seed violates the same invariant with only these decisions."""

@@ -16,6 +16,7 @@ TIME_WIDTH: Final = 12
 LINES_MAX: Final = 4000
 """The maximum number of lines. The end of a run is kept, because it is the interesting part."""
 TraceEvent = tuple[int, str, str, str, str]
+"""(time in ns, kind, from, to, text)."""
 
 _DISPLAYED_FIELDS: Final = (
     "term",
@@ -33,7 +34,7 @@ _ENTRY_PATTERN: Final = re.compile(r"Entry\(index=(\d+), term=(\d+)")
 
 
 def draw_trace(nodes: Sequence[str], trace: Sequence[TraceEvent]) -> list[str]:
-    """Return the lines of the diagram. Each item of `trace` is (time in ns, kind, from, to, text)."""
+    """Return the lines of the diagram."""
     if not trace:
         return []
     columns = {node: position for position, node in enumerate(nodes)}

@@ -22,6 +22,7 @@ from raftdoc.raft.messages import Entry, EntryKind, Message
 from raftdoc.simulation.consensus.clients import Client
 from raftdoc.simulation.consensus.clock import SimulatedClock
 from raftdoc.simulation.consensus.disk import GROUP, Disk
+from raftdoc.simulation.consensus.drawing import TraceEvent
 from raftdoc.simulation.consensus.host import SimulatedHost
 from raftdoc.simulation.consensus.nemesis import Nemesis
 from raftdoc.simulation.consensus.network import Network
@@ -43,8 +44,6 @@ LEADER_LOSS_GRACE_NS: Final = 200 * MS
 """The time beyond an election timeout that a quiescent follower may take to notice that its leader is lost."""
 STEPS_MAX: Final = 400_000
 ROLE_NUMBERS: Final = {role: number for number, role in enumerate(Role)}
-TraceEvent = tuple[int, str, str, str, str]
-"""(time, kind, from, to, what)."""
 
 
 class ConsensusWorld:

@@ -31,7 +31,7 @@ class SimulatedEngine(MemoryEngine):
 
     def __init__(self) -> None:
         super().__init__()
-        self.on_flushed: Callable[[], None] = _do_nothing
+        self.on_flushed: Callable[[], None] = lambda: None
 
     def flush(self) -> None:
         super().flush()
@@ -196,7 +196,3 @@ class SimulatedWriter:
         for ticket in tickets:
             assert self._unfinished[0] is ticket, "completions come in the order of submission"
             self._unfinished.popleft()
-
-
-def _do_nothing() -> None:
-    pass

@@ -24,6 +24,7 @@ from raftdoc.ids import GroupId, NodeId
 from raftdoc.levels import CLUSTER_VERSION_MAX
 from raftdoc.limits import NS_PER_MS, NS_PER_S
 from raftdoc.raft.invariants import InvariantBroken, require
+from raftdoc.simulation.consensus.drawing import TraceEvent
 from raftdoc.simulation.history import HistoryRecorder
 from raftdoc.simulation.nodes.acknowledged import AcknowledgedWrites
 from raftdoc.simulation.nodes.clients import (
@@ -93,8 +94,6 @@ LIVENESS_POLL_NS: Final = 100 * MS
 DEAD_TASKS_TIMEOUT_S: Final = 20.0
 CRASH_WITHIN_NS: Final = {"write": 1, "flush": 80 * MS, "install": 5 * MS}
 AnyClient = TypeVar("AnyClient", bound=Client)
-TraceEvent = tuple[int, str, str, str, str]
-"""(time, kind, from, to, what)."""
 
 
 class World:
