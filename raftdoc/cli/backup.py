@@ -26,7 +26,7 @@ from raftdoc.cli.connection import (
 )
 from raftdoc.cli.placement import add_placement_option
 from raftdoc.limits import SHARDS_MAX
-from raftdoc.tools.console import EXIT_FAILURE, EXIT_USAGE, print_error
+from raftdoc.tools.console import CannotRun, CommandFailed
 
 if TYPE_CHECKING:
     from raftdoc.client.client import AsyncClient
@@ -205,15 +205,12 @@ def run(arguments: argparse.Namespace) -> int:
     try:
         return act(arguments)
     except RaftdocError as error:
-        print_error(format_client_error(arguments, error))
+        raise CommandFailed(format_client_error(arguments, error)) from None
     except InvalidRequest as error:
         # Not a response: the arguments were rejected locally.
-        print_error(error.detail)
-        return EXIT_USAGE
+        raise CannotRun(error.detail) from None
     except OSError as error:
-        print_error(str(error))
-        return EXIT_USAGE
-    return EXIT_FAILURE
+        raise CannotRun(str(error)) from None
 
 
 def _parse_document_name(text: str) -> str:

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 from raftdoc.cli.commands import Subparsers, add_command, integer_in_range, parse_database_argument, parse_path_argument
 from raftdoc.cli.connection import add_connection_options, build_client_options, get_admin_client, resolve_urls
 from raftdoc.limits import SHARDS_MAX
-from raftdoc.tools.console import EXIT_FAILURE, EXIT_IO_ERROR, EXIT_USAGE, print_error
+from raftdoc.tools.console import EXIT_FAILURE, EXIT_IO_ERROR, CannotRun, CommandFailed, print_error
 
 if TYPE_CHECKING:
     from raftdoc.tools.bench.neighbours import HeavyResult
@@ -112,10 +112,9 @@ def run(arguments: argparse.Namespace) -> int:
     from raftdoc.tools.bench.report import as_json, describe
 
     if arguments.through == "client" and arguments.workload not in CLIENT_WORKLOADS:
-        print_error(
+        raise CannotRun(
             f"--through client is for the workloads {', '.join(CLIENT_WORKLOADS)}, not for {arguments.workload}"
         )
-        return EXIT_USAGE
     plan = LoadPlan(
         urls=resolve_urls(arguments),
         options=build_client_options(arguments),
@@ -138,8 +137,7 @@ def run(arguments: argparse.Namespace) -> int:
             # Check that the file is writable now, so that a failure does not waste a whole run.
             arguments.plot.touch()
         except OSError as error:
-            print_error(f"the picture cannot be written: {error}")
-            return EXIT_USAGE
+            raise CannotRun(f"the picture cannot be written: {error}") from None
     watch = None if arguments.plot is None else LoadWatch(get_admin_client(arguments))
     seconds: list[LoadProgress] = []
 
@@ -150,8 +148,7 @@ def run(arguments: argparse.Namespace) -> int:
     try:
         report = run_load(plan, on_progress, watch=watch)
     except (LoadFailed, ValueError) as error:
-        print_error(str(error))
-        return EXIT_FAILURE
+        raise CommandFailed(str(error)) from None
     try:
         if watch is not None:
             arguments.plot.write_text(plot(seconds, watch.stop()))

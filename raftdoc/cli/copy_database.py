@@ -18,7 +18,7 @@ from raftdoc.cli.connection import (
 from raftdoc.cli.placement import add_placement_option
 from raftdoc.limits import SHARDS_MAX
 from raftdoc.platform.current import system
-from raftdoc.tools.console import EXIT_FAILURE, CannotRun, format_count, print_best_effort, print_error
+from raftdoc.tools.console import CannotRun, CommandFailed, format_count, print_best_effort, print_error
 from raftdoc.tools.progress import Progress
 
 if TYPE_CHECKING:
@@ -109,8 +109,7 @@ def run(arguments: argparse.Namespace) -> int:
         with Progress("records") as progress:
             asyncio.run(_copy(arguments, progress))
     except RaftdocError as error:
-        print_error(format_client_error(arguments, error))
-        return EXIT_FAILURE
+        raise CommandFailed(format_client_error(arguments, error)) from None
     return 0
 
 

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any
 from raftdoc.cli.commands import Subparsers, add_command, integer_in_range
 from raftdoc.cli.connection import DEFAULT_URL
 from raftdoc.limits import CORES_MAX
-from raftdoc.tools.console import EXIT_FAILURE, print_error
+from raftdoc.tools.console import CommandFailed, print_error
 
 if TYPE_CHECKING:
     from raftdoc.testing.regions import SimulatedRegions
@@ -178,8 +178,7 @@ def run(arguments: argparse.Namespace) -> int:
             print_error("this cluster has spoken HTTPS; without --tls it speaks plain HTTP")
         taken = taken_ports(directory)
         if taken:
-            print_error(*taken, "stop the program that uses this port, or choose another --port")
-            return EXIT_FAILURE
+            raise CommandFailed(*taken, "stop the program that uses this port, or choose another --port")
         code = _run_cluster(directory, regions)
         if code == 0 and not arguments.ephemeral:
             print_error(f"stopped. The same command starts the cluster again, with the data in {arguments.data}")

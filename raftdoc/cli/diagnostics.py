@@ -11,7 +11,7 @@ from urllib.parse import quote
 from raftdoc.cli.commands import Subparsers, add_group, integer_in_range
 from raftdoc.cli.connection import add_admin_command, format_client_error, get_admin_client
 from raftdoc.client.errors import RaftdocError
-from raftdoc.tools.console import EXIT_FAILURE, print_error
+from raftdoc.tools.console import EXIT_FAILURE, CommandFailed, print_error
 from raftdoc.tools.diagnostics import (
     describe_health,
     describe_history,
@@ -110,10 +110,9 @@ def _run_health(arguments: argparse.Namespace) -> int:
     except RaftdocError as error:
         if error.code not in ("no_leader", "deadline_exceeded") or arguments.secret_file:
             raise
-        print_error(
+        raise CommandFailed(
             format_client_error(arguments, error), "to ask this node, add --secret-file with the secret of the cluster"
-        )
-        return EXIT_FAILURE
+        ) from None
     _print_response(arguments, health, describe_health(health))
     return 0 if health["status"] == "ok" else EXIT_FAILURE
 

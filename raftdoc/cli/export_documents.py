@@ -20,7 +20,7 @@ from raftdoc.cli.connection import (
 from raftdoc.errors import MalformedJson, format_for_message
 from raftdoc.platform.current import system
 from raftdoc.tools.batches import BATCH_TIMEOUT_S
-from raftdoc.tools.console import EXIT_FAILURE, EXIT_READER_GONE, EXIT_USAGE, format_count, print_error
+from raftdoc.tools.console import EXIT_READER_GONE, CannotRun, CommandFailed, format_count
 from raftdoc.tools.progress import Progress
 from raftdoc.tools.transfer.files.bad_file import BadFile
 from raftdoc.tools.transfer.files.names import SEPARATORS, STDIO_NAME, format_of, is_device, normalize_output_name
@@ -85,23 +85,19 @@ def run(arguments: argparse.Namespace) -> int:
     fields = [name.strip() for name in arguments.fields.split(",")] if arguments.fields else None
     fault = _find_argument_error(arguments, kind, fields, is_folder=is_folder)
     if fault is not None:
-        print_error(fault)
-        return EXIT_USAGE
+        raise CannotRun(fault)
     assert kind is not None
     try:
         with warn_if_reads_filtered(arguments, arguments.collection, "documents", "the export has no others"):
             count = _export_to_folder(arguments, fields) if is_folder else _export_to_file(arguments, kind, fields)
     except BadFile as error:
-        print_error(str(error))
-        return EXIT_USAGE
+        raise CannotRun(str(error)) from None
     except OSError as error:
         if system.is_broken_pipe(error):
             return EXIT_READER_GONE
-        print_error(f"{arguments.file} cannot be written: {error}")
-        return EXIT_USAGE
+        raise CannotRun(f"{arguments.file} cannot be written: {error}") from None
     except RaftdocError as error:
-        print_error(format_client_error(arguments, error))
-        return EXIT_FAILURE
+        raise CommandFailed(format_client_error(arguments, error)) from None
     if arguments.file != STDIO_NAME and not is_device(Path(arguments.file)):
         print(f"{format_count(count, 'document')} written to {arguments.file}")
     return 0

@@ -9,7 +9,7 @@ from typing import Final
 
 from raftdoc.cli.commands import Subparsers, add_command, integer_in_range, parse_path_argument
 from raftdoc.platform.current import system
-from raftdoc.tools.console import EXIT_FAILURE, print_error, program_command
+from raftdoc.tools.console import CommandFailed, print_error, program_command
 
 DESCRIPTION = """\
 Writes a folder for each host: settings, a certificate, the cluster's secret, a unit for systemd, the first user, a key
@@ -107,8 +107,7 @@ def run(arguments: argparse.Namespace) -> int:
         else:
             _add_node(arguments.dir, arguments.add, arguments.join, arguments.region, arguments.zone)
     except (ValueError, OSError) as error:
-        print_error(str(error))
-        return EXIT_FAILURE
+        raise CommandFailed(str(error)) from None
     if reason := system.explain_linux_only("systemd"):
         print_error(f"{reason}: install these folders on Linux hosts")
     return 0

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 from raftdoc.cli.commands import Subparsers, add_command, integer_in_range
 from raftdoc.errors import Fatal
 from raftdoc.ids import GroupId, Index
-from raftdoc.tools.console import EXIT_CONFIGURATION, EXIT_FAILURE, print_error
+from raftdoc.tools.console import EXIT_CONFIGURATION, EXIT_FAILURE, CommandFailed, print_error
 
 if TYPE_CHECKING:
     from raftdoc.tools.recovery.stopped_node import StoppedNode
@@ -85,8 +85,9 @@ def _print_entries(node: StoppedNode, group: GroupId, first: Index, count: int) 
     from raftdoc.tools.recovery.stopped_node import describe_entry
 
     if group not in node.log.groups:
-        print_error(f"the log has no group {group}; it has {', '.join(map(str, sorted(node.log.groups))) or 'none'}")
-        return EXIT_FAILURE
+        raise CommandFailed(
+            f"the log has no group {group}; it has {', '.join(map(str, sorted(node.log.groups))) or 'none'}"
+        )
     shown = first - 1
     for entry in node.entries(group, first, count):
         print(describe_entry(entry))

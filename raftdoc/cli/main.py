@@ -127,16 +127,10 @@ def main(argv: Sequence[str] | None = None) -> int:
         return 0
     code: int = 0 if arguments.command in DISPLAY_ONLY_COMMANDS else EXIT_READER_GONE
     try:
-        code = _run(arguments, argv)
+        code = _run_and_report(arguments, argv)
         sys.stdout.flush()
     except KeyboardInterrupt:
         return EXIT_INTERRUPTED
-    except CannotRun as error:
-        print_error(str(error))
-        return EXIT_USAGE
-    except CommandFailed as error:
-        print_error(*map(str, error.args))
-        return EXIT_FAILURE
     except Unreachable as error:
         return report_unavailable(error)
     except RaftdocError as error:
@@ -159,6 +153,18 @@ def main(argv: Sequence[str] | None = None) -> int:
         print_error(f"the output cannot be written: {error.strerror}")
         return EXIT_IO_ERROR
     return code
+
+
+def _run_and_report(arguments: argparse.Namespace, argv: Sequence[str]) -> int:
+    """Run a command, and print why it failed. The caller flushes the output, which a failed command may have too."""
+    try:
+        return _run(arguments, argv)
+    except CannotRun as error:
+        print_error(str(error))
+        return EXIT_USAGE
+    except CommandFailed as error:
+        print_error(*map(str, error.args))
+        return EXIT_FAILURE
 
 
 def _run(arguments: argparse.Namespace, argv: Sequence[str]) -> int:

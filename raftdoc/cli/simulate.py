@@ -8,7 +8,7 @@ from time import monotonic
 from typing import TYPE_CHECKING
 
 from raftdoc.cli.commands import Subparsers, add_command, integer_in_range, parse_path_argument
-from raftdoc.tools.console import EXIT_FAILURE, EXIT_USAGE, print_error
+from raftdoc.tools.console import EXIT_FAILURE, CannotRun, CommandFailed
 
 if TYPE_CHECKING:
     from raftdoc.simulation.seed_result import SeedResult
@@ -59,8 +59,7 @@ def add_parser(commands: Subparsers) -> None:
 
 def run(arguments: argparse.Namespace) -> int:
     if arguments.trace and arguments.seeds > 1:
-        print_error("--trace draws one seed: leave --seeds out")
-        return EXIT_USAGE
+        raise CannotRun("--trace draws one seed: leave --seeds out")
     if arguments.trace:
         return _print_trace(arguments.level, arguments.seed)
     return _run_sweep(arguments)
@@ -83,11 +82,9 @@ def _run_sweep(arguments: argparse.Namespace) -> int:
     try:
         found = run_sweep(arguments.level, seeds, jobs=arguments.jobs, resume=arguments.resume, on_result=progress.show)
     except (ValueError, OSError) as error:
-        print_error(f"--resume: {error}")
-        return EXIT_USAGE
+        raise CannotRun(f"--resume: {error}") from None
     except WorkerDied as error:
-        print_error(str(error))
-        return EXIT_FAILURE
+        raise CommandFailed(str(error)) from None
     progress.finish(found)
     for result in found.failed:
         print(f"seed {result.seed}: {result.verdict}\n  repeat: {_format_replay_command(result)}")

@@ -13,13 +13,7 @@ from raftdoc.cli.commands import Subparsers, add_command, add_group, parse_non_e
 from raftdoc.cli.connection import add_connection_options, create_client
 from raftdoc.platform.current import system
 from raftdoc.tools.batches import BATCH_TIMEOUT_S
-from raftdoc.tools.console import (
-    EXIT_READER_GONE,
-    EXIT_USAGE,
-    format_table,
-    json_line,
-    print_error,
-)
+from raftdoc.tools.console import EXIT_READER_GONE, CannotRun, format_table, json_line
 from raftdoc.tools.transfer.files.names import normalize_output_name
 
 if TYPE_CHECKING:
@@ -100,8 +94,9 @@ def _add_subcommand(
             except OSError as error:
                 if system.is_broken_pipe(error):
                     return EXIT_READER_GONE
-                print_error(f"{error.filename or 'the standard input or output'}: {error.strerror or error}")
-                return EXIT_USAGE
+                raise CannotRun(
+                    f"{error.filename or 'the standard input or output'}: {error.strerror or error}"
+                ) from None
 
     parser = add_command(group, name, start, summary=summary, description=description)
     add_connection_options(parser)

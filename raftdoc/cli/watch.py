@@ -13,7 +13,7 @@ from raftdoc.cli.connection import add_connection_options, create_client, format
 from raftdoc.tools.console import (
     EXIT_FAILURE,
     EXIT_NO_PERMISSION,
-    EXIT_USAGE,
+    CannotRun,
     discard_output,
     json_line,
     print_error,
@@ -69,8 +69,7 @@ def run(arguments: argparse.Namespace) -> int:
     try:
         filter = json.loads(arguments.filter or "null", object_pairs_hook=reject_duplicate_keys)
     except ValueError as error:
-        print_error(f"--filter is not valid JSON: {error}")
-        return EXIT_USAGE
+        raise CannotRun(f"--filter is not valid JSON: {error}") from None
     since = None if arguments.since == "now" else arguments.since
     with create_client(arguments) as client:
         database = client.database(arguments.database)
@@ -83,8 +82,7 @@ def run(arguments: argparse.Namespace) -> int:
             discard_output()
             raise
         except InvalidUse as error:
-            print_error(error.detail)
-            return EXIT_USAGE
+            raise CannotRun(error.detail) from None
         except LoginRequired as error:
             # A feed is terminated when its access token expires or is deleted.
             print_error(format_client_error(arguments, error), *_resume_hint(changes.token))

@@ -6,7 +6,7 @@ import time
 from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import quote
 
-from raftdoc.tools.console import print_error, show
+from raftdoc.tools.console import CommandFailed, show
 from raftdoc.tools.membership import require_success, send_request
 from raftdoc.tools.progress import Progress
 
@@ -43,8 +43,7 @@ def split(control: AdminClient, database: str, parts: int | str | None, wait_s: 
         show(f"the split of {database} is {under_way['state']}, and continues. {under_way['detail']}".strip())
         return 1 if wait_s else 0
     if parts is not None and _shard_count(info) != parts and under_way is not None:
-        print_error(f"the split was cancelled: {under_way['detail']}")
-        return 1
+        raise CommandFailed(f"the split was cancelled: {under_way['detail']}")
     show(_describe_shards(info))
     return 0
 

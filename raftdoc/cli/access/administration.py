@@ -6,7 +6,7 @@ import time
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Final
 
-from raftdoc.tools.console import EXIT_FAILURE, print_error
+from raftdoc.tools.console import CommandFailed, print_error
 
 if TYPE_CHECKING:
     from raftdoc.client.access import AccessChange
@@ -26,8 +26,7 @@ def warn_pending_nodes(nodes: Sequence[str]) -> None:
 def report_drop(kind: str, name: str, change: AccessChange | None) -> int:
     """Report the deletion of a record, and return the exit code. `change` is None if it did not exist."""
     if change is None:
-        print_error(f"there is no {kind} {name}")
-        return EXIT_FAILURE
+        raise CommandFailed(f"there is no {kind} {name}")
     print(f"deleted {name}")
     warn_pending_nodes(change.pending)
     return 0

@@ -19,7 +19,7 @@ from raftdoc.cli.connection import (
     format_login_command,
     resolve_urls,
 )
-from raftdoc.tools.console import EXIT_FAILURE, CannotRun, format_table, print_error
+from raftdoc.tools.console import CannotRun, CommandFailed, format_table, print_error
 
 if TYPE_CHECKING:
     from raftdoc.client.blocking import Client
@@ -90,11 +90,11 @@ def _add_user(arguments: argparse.Namespace) -> int:
     with create_client(arguments) as client:
         was_locked = client.whoami()["locked"]
         if _user_exists(client, name):
-            print_error(f"there is a user {name}: `raftdoc user change` gives him other roles")
-            return EXIT_FAILURE
+            raise CommandFailed(f"there is a user {name}: `raftdoc user change` gives him other roles")
         if not was_locked and not arguments.roles and not arguments.grants:
-            print_error("the first user locks the cluster, and must be able to administrate it: add --role root")
-            return EXIT_FAILURE
+            raise CommandFailed(
+                "the first user locks the cluster, and must be able to administrate it: add --role root"
+            )
         password = None if arguments.no_password else obtain_new_password(arguments, name)
         with _print_password_if_uncertain(arguments, password):
             change = client.create_user(

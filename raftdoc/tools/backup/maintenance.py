@@ -14,7 +14,7 @@ from raftdoc.tools.backup.chains import BackupChain, newest_chain
 from raftdoc.tools.backup.compaction import prune
 from raftdoc.tools.backup.manifest import ArchiveError, FileUnavailable, Manifest, format_time
 from raftdoc.tools.backup.verify import verify_chain
-from raftdoc.tools.console import EXIT_FAILURE, format_count, format_table, print_error, show
+from raftdoc.tools.console import EXIT_FAILURE, CommandFailed, format_count, format_table, print_error, show
 
 
 def suggest_restore_workarounds(archive: BackupArchive, listing: BackupListing, damaged: Manifest) -> list[str]:
@@ -122,15 +122,15 @@ def prune_backups(archive: BackupArchive, keep_ms: int) -> int:
         helps = (
             "try again when the file can be read" if isinstance(error, FileUnavailable) else "run `create --full` first"
         )
-        print_error(*listing.faults, f"{error}. The newest backups are not verified, so nothing was deleted: {helps}")
-        return EXIT_FAILURE
+        raise CommandFailed(
+            *listing.faults, f"{error}. The newest backups are not verified, so nothing was deleted: {helps}"
+        ) from None
     count = prune(archive, listing, time.time_ns() // 1_000_000, keep_ms)
     print_error(*listing.faults)
     show(f"{archive.database}: {format_count(count, 'backup')} deleted")
     if not listing.chains:
         unusable = f"there is no backup of {archive.database} in {archive.target} that can be used"
-        print_error(unusable if listing.faults else archive.no_backup_message)
-        return EXIT_FAILURE
+        raise CommandFailed(unusable if listing.faults else archive.no_backup_message)
     return 0
 
 

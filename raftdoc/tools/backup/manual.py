@@ -19,7 +19,7 @@ from raftdoc.tools.backup.new_database import NewDatabase
 from raftdoc.tools.backup.restore import Restored, newest_of, restore, restore_document, warn_if_ambiguous
 from raftdoc.tools.backup.restore_collections import CollectionChoice, restore_collections
 from raftdoc.tools.backup.take import BackupReader
-from raftdoc.tools.console import EXIT_FAILURE, format_count, print_error, show
+from raftdoc.tools.console import EXIT_FAILURE, CommandFailed, format_count, print_error, show
 from raftdoc.tools.progress import Progress
 
 ClientFactory: TypeAlias = Callable[[], AsyncClient]
@@ -121,12 +121,10 @@ def _restore_documents(connect: ClientFactory, archive: BackupArchive, at_ms: in
     found = newest_of(archive.read_records(moment.chain, moment), only)
     missing = [name for name, record in found.items() if record is None]
     if missing:
-        print_error(f"the backup does not have {', '.join(missing)} at this moment: nothing was written")
-        print_error(
-            """an id that is not text, such as an ObjectId, must be JSON: --only 'orders/{"$oid": "65f0..."}'"""
+        raise CommandFailed(
+            f"the backup does not have {', '.join(missing)} at this moment: nothing was written",
+            """an id that is not text, such as an ObjectId, must be JSON: --only 'orders/{"$oid": "65f0..."}'""",
         )
-        return EXIT_FAILURE
-
     written: list[str] = []
 
     async def write() -> None:

@@ -9,7 +9,7 @@ from typing import Any, Final
 from raftdoc.client.blocking import Client
 from raftdoc.client.errors import RaftdocError
 from raftdoc.tools.backup.manifest import format_time
-from raftdoc.tools.console import EXIT_FAILURE, format_table, print_error, show
+from raftdoc.tools.console import EXIT_FAILURE, CommandFailed, format_table, print_error, show
 
 POLL_INTERVAL_S: Final = 0.2
 POLLS_MAX: Final = 50
@@ -26,8 +26,7 @@ def show_schedules(client: Client, database: str | None) -> int:
     """Print the schedule of a database, or those of all databases, and return the exit code."""
     found = [each for each in client.backups() if database in (None, each["database"])]
     if not found and database is not None and database not in client.list_database_names():
-        print_error(f"there is no database {database!r} that you may see")
-        return EXIT_FAILURE
+        raise CommandFailed(f"there is no database {database!r} that you may see")
     if not found and database is None:
         print_error("no database that you may see has a schedule")
     show(format_table(("database", "to", "keep", "up to", "verified up to", "node"), [_row(each) for each in found]))
@@ -57,11 +56,10 @@ def _wait_for_first_status(client: Client, begun: dict[str, Any]) -> dict[str, A
 def _report_start(backup: dict[str, Any], destination: str) -> int:
     database = backup["database"]
     if backup["fault"]:
-        print_error(
+        raise CommandFailed(
             f"{database}: the schedule is set, but its backups fail: {backup['fault']}",
             "the cluster tries again by itself: `raftdoc backup schedule` shows when they work",
         )
-        return EXIT_FAILURE
     show(f"{database}: the cluster writes backups to {destination}")
     if not backup["until_ms"]:
         show("the first one is not complete yet: `raftdoc backup schedule` shows how far they have come")

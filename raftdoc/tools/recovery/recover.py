@@ -6,7 +6,7 @@ from hashlib import sha256
 from pathlib import Path
 
 from raftdoc.ids import CATALOG_GROUP, NodeId
-from raftdoc.tools.console import EXIT_FAILURE, format_table, print_error, show
+from raftdoc.tools.console import CommandFailed, format_table, show
 from raftdoc.tools.recovery import rewrite as recovery
 from raftdoc.tools.recovery.agreement import compute_agreement, plans_for_node
 from raftdoc.tools.recovery.checks import check_node, find_process_errors, find_report_error, find_survivor_errors
@@ -36,8 +36,7 @@ def recover(path: Path, survivors: tuple[NodeId, ...], files: list[Path], *, is_
         me, own = node.identity.node, report_of(node)
         reports = {file: read_report(file) for file in files}
         if refusal := find_report_error(own, reports, survivors):
-            print_error(refusal)
-            return EXIT_FAILURE
+            raise CommandFailed(refusal)
         is_guess = not files and len(survivors) > 1
         if is_guess:
             catalog, todo = node.catalog, list(recovery.plans(node, survivors))
@@ -51,8 +50,7 @@ def recover(path: Path, survivors: tuple[NodeId, ...], files: list[Path], *, is_
             changed = list(plans_for_node(node, own, agreement))
     reasons = find_survivor_errors(own.cluster, catalog, me, survivors)
     if reasons := reasons or find_process_errors(path, catalog, me, survivors):
-        print_error(*reasons)
-        return EXIT_FAILURE
+        raise CommandFailed(*reasons)
     lost, damaged = recovery.lost_databases(catalog, survivors), recovery.damaged_databases(catalog, survivors)
     show(_describe(todo, catalog))
     for record in damaged:
@@ -65,13 +63,11 @@ def recover(path: Path, survivors: tuple[NodeId, ...], files: list[Path], *, is_
     if is_guess:
         show(WITHOUT_REPORTS)
     if not changed:
-        print_error(f"there is nothing to recover on node {me}: start the survivors")
-        return EXIT_FAILURE
+        raise CommandFailed(f"there is nothing to recover on node {me}: start the survivors")
     if not is_accepted:
-        print_error(
+        raise CommandFailed(
             "nothing was changed. Data that only the lost nodes had will be lost. To continue, add --accept-data-loss"
         )
-        return EXIT_FAILURE
     recovery.rewrite(path, changed, corrected)
     if lost and any(plan.group == CATALOG_GROUP for plan in changed):
         show(f"\n{', '.join(record.name for record in lost)} will not exist any more: restore from a backup.")

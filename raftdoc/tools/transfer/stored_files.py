@@ -28,6 +28,7 @@ from raftdoc.storage.folders import add_path_to_errors, make_folder, mode_of, sy
 from raftdoc.tools.console import (
     EXIT_FAILURE,
     CannotRun,
+    CommandFailed,
     format_count,
     print_error,
     require_input,
@@ -108,7 +109,8 @@ def _put_folder(database: Database, source: Path, name: str | None) -> int:
         with add_path_to_errors(path):
             return None if _has_same_content(path, stored.get(target)) else database.upload(target, path).length
 
-    return _report_transfers("stored", _map_concurrently(put, found), len(found)) or (EXIT_FAILURE if unfit else 0)
+    _report_transfers("stored", _map_concurrently(put, found), len(found))
+    return EXIT_FAILURE if unfit else 0
 
 
 def _is_valid_name(name: str) -> bool:
@@ -209,8 +211,7 @@ def get_files(database: Database, given: str, destination: str | None, *, is_rec
         return 0
     info = database.file_info(name)
     if info is None:
-        print_error(f"there is no file {name}")
-        return EXIT_FAILURE
+        raise CommandFailed(f"there is no file {name}")
     # Check the original string, because `Path` drops the trailing slash that marks a folder.
     if destination is not None and destination.endswith(("/", "/.")):
         with add_path_to_errors(target):
@@ -252,9 +253,9 @@ def _get_folder(database: Database, name: str, target: Path) -> int:
             _fetch(database, info, path, lambda at: None)
         return info.length
 
-    code = _report_transfers("written", _map_concurrently(get, infos), len(infos))
+    _report_transfers("written", _map_concurrently(get, infos), len(infos))
     _delete_old_partial_files({paths[info.name] for info in infos})
-    return code or (EXIT_FAILURE if len(infos) < len(listed) else 0)
+    return EXIT_FAILURE if len(infos) < len(listed) else 0
 
 
 def _is_too_long(path: Path, folder: Path) -> bool:
@@ -371,7 +372,7 @@ def _map_concurrently(act: Callable[[T], int | None], items: Iterable[T]) -> Ite
             raise
 
 
-def _report_transfers(verb: str, lengths: Iterable[int | None], total: int) -> int:
+def _report_transfers(verb: str, lengths: Iterable[int | None], total: int) -> None:
     """Show progress and print a summary of the transfers. A length of None means the file was already up to date."""
     count = byte_count = same = 0
     with Progress("files") as shown:
@@ -382,4 +383,3 @@ def _report_transfers(verb: str, lengths: Iterable[int | None], total: int) -> i
         f"{format_count(count, 'file')} {verb}, {byte_count} bytes"
         + (f"; {same} were the same already" if same else "")
     )
-    return 0
