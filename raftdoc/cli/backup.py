@@ -25,6 +25,8 @@ from raftdoc.cli.connection import (
     resolve_urls,
 )
 from raftdoc.cli.placement import add_placement_option
+from raftdoc.client.errors import RaftdocError
+from raftdoc.errors import InvalidRequest
 from raftdoc.limits import SHARDS_MAX
 from raftdoc.tools.console import CannotRun, CommandFailed
 
@@ -196,8 +198,6 @@ def _parse_timestamp_ms(text: str) -> int:
 
 
 def run(arguments: argparse.Namespace) -> int:
-    from raftdoc.client.errors import RaftdocError
-    from raftdoc.errors import InvalidRequest
     from raftdoc.server.config import set_object_store_timeouts
 
     set_object_store_timeouts()

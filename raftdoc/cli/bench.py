@@ -14,9 +14,6 @@ from raftdoc.tools.console import EXIT_FAILURE, EXIT_IO_ERROR, CannotRun, Comman
 
 if TYPE_CHECKING:
     from raftdoc.tools.bench.neighbours import HeavyResult
-
-
-if TYPE_CHECKING:
     from raftdoc.tools.bench.plan import LoadProgress
 
 DESCRIPTION = """\

@@ -9,12 +9,12 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from raftdoc.cli.commands import Subparsers, add_command, parse_path_argument
+from raftdoc.client.errors import InvalidUse, LoginRequired, RaftdocError
 from raftdoc.tools.console import CannotRun
 
 if TYPE_CHECKING:
     from raftdoc.client.blocking import Client
     from raftdoc.client.control import AdminClient
-    from raftdoc.client.errors import RaftdocError
     from raftdoc.client.options import CallOptions, ClientOptions
 
 TLS_FILE_OPTIONS = ("tls_ca", "tls_cert", "tls_key")
@@ -81,7 +81,6 @@ def add_secret_file_option(parser: argparse.ArgumentParser) -> None:
 
 
 def _parse_url(text: str) -> str:
-    from raftdoc.client.errors import InvalidUse
     from raftdoc.client.nodes import parse_node
 
     try:
@@ -149,7 +148,6 @@ def build_tls_options(arguments: argparse.Namespace) -> ClientOptions:
     Raises:
         CannotRun: the combination of TLS files is invalid.
     """
-    from raftdoc.client.errors import InvalidUse
     from raftdoc.client.options import ClientOptions
     from raftdoc.server.config import cli_tls_ca
 
@@ -180,8 +178,6 @@ def get_admin_client(arguments: argparse.Namespace) -> AdminClient:
 
 def format_client_error(arguments: argparse.Namespace, error: RaftdocError) -> str:
     """Return a one-line message for a client error. For a login failure, return a hint on how to fix it."""
-    from raftdoc.client.errors import LoginRequired
-
     if isinstance(error, LoginRequired):
         return str(arguments.choice.remedy) if "choice" in arguments else error.detail
     # An error that was detected locally has no server error code.

@@ -16,6 +16,7 @@ from raftdoc.cli.connection import (
     resolve_urls,
 )
 from raftdoc.cli.placement import add_placement_option
+from raftdoc.client.errors import LoginRequired, RaftdocError
 from raftdoc.limits import SHARDS_MAX
 from raftdoc.platform.current import system
 from raftdoc.tools.console import CannotRun, CommandFailed, format_count, print_best_effort, print_error
@@ -94,8 +95,6 @@ def _parse_database_name(text: str) -> str:
 
 
 def run(arguments: argparse.Namespace) -> int:
-    from raftdoc.client.errors import RaftdocError
-
     if arguments.database.startswith(from_mongodb.MONGODB_URI_SCHEMES):
         if arguments.to:
             arguments.command_parser.error("a copy from MongoDB goes to the cluster of --url: leave out --to")
@@ -115,7 +114,6 @@ def run(arguments: argparse.Namespace) -> int:
 
 async def _copy(arguments: argparse.Namespace, progress: Progress) -> None:
     from raftdoc.client.client import AsyncClient
-    from raftdoc.client.errors import LoginRequired
     from raftdoc.tools.backup.copy_database import copy_and_publish, fetch_backup_destination
     from raftdoc.tools.backup.new_database import NewDatabase
     from raftdoc.tools.reporting_client import ReportingClient
@@ -152,8 +150,6 @@ async def _copy(arguments: argparse.Namespace, progress: Progress) -> None:
 
 async def _check_login(client: AsyncClient, arguments: argparse.Namespace) -> None:
     """Raise CannotRun, with a hint, if the cluster rejects the command's credentials."""
-    from raftdoc.client.errors import LoginRequired
-
     try:
         await client.databases()
     except LoginRequired as error:

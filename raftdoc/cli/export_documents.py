@@ -17,6 +17,8 @@ from raftdoc.cli.connection import (
     format_client_error,
     resolve_urls,
 )
+from raftdoc.client.errors import RaftdocError
+from raftdoc.document import parse_json
 from raftdoc.errors import MalformedJson, format_for_message
 from raftdoc.platform.current import system
 from raftdoc.tools.batches import BATCH_TIMEOUT_S
@@ -77,8 +79,6 @@ def add_parser(commands: Subparsers) -> None:
 
 
 def run(arguments: argparse.Namespace) -> int:
-    from raftdoc.client.errors import RaftdocError
-
     # Unlike Path.is_dir, os.path.isdir never raises. Any error is reported when the file is written.
     is_folder = arguments.file.endswith("/") or os.path.isdir(arguments.file)
     kind = arguments.format or ("parquet" if is_folder else format_of(arguments.file))
@@ -135,8 +135,6 @@ def _find_argument_error(
     arguments: argparse.Namespace, kind: str | None, fields: list[str] | None, *, is_folder: bool
 ) -> str | None:
     """Return an error message if the arguments are invalid, else None."""
-    from raftdoc.document import parse_json
-
     if is_folder and kind != "parquet":
         return f"{arguments.file} is a folder, which takes Parquet only: name a file for {kind}"
     if kind is None:

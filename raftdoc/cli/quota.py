@@ -12,6 +12,7 @@ from raftdoc.access.quotas import DATABASE_LIMITS, LIMIT_MAX, USER_LIMITS
 from raftdoc.cli.access.administration import warn_pending_nodes
 from raftdoc.cli.commands import Subparsers, add_group, integer_in_range, parse_database_argument, parse_non_empty
 from raftdoc.cli.connection import add_admin_command, create_client
+from raftdoc.client.errors import AccessDenied, missing_is_answer
 from raftdoc.errors import format_for_message
 from raftdoc.tools.console import CannotRun, format_table
 
@@ -97,8 +98,6 @@ def _list_quotas(arguments: argparse.Namespace) -> int:
 
 
 def _fetch_quotas(client: Client) -> list[dict[str, Any]]:
-    from raftdoc.client.errors import AccessDenied, missing_is_answer
-
     rows = []
     for database in client.databases():
         if database.quota:

@@ -6,15 +6,11 @@ import argparse
 import io
 import sys
 from collections.abc import Iterable
-from typing import TYPE_CHECKING
 
 from raftdoc.cli.commands import Subparsers, add_command
 from raftdoc.cli.connection import add_connection_options, create_client, get_admin_client
 from raftdoc.platform.current import system
 from raftdoc.tools.console import EXIT_READER_GONE, CannotRun, discard_output, require_input
-
-if TYPE_CHECKING:
-    pass
 
 DESCRIPTION = """\
 A prompt with history (~/.raftdoc_history) that completes the names of commands, databases and collections. `help`

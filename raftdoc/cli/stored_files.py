@@ -5,6 +5,7 @@ from __future__ import annotations
 import argparse
 from collections.abc import Callable
 from contextlib import nullcontext
+from dataclasses import asdict
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING
 
@@ -129,8 +130,6 @@ def _rm(database: Database, arguments: argparse.Namespace) -> int:
 
 
 def _ls(database: Database, arguments: argparse.Namespace) -> int:
-    from dataclasses import asdict
-
     infos = database.files(arguments.prefix)
     if arguments.json:
         for info in infos:

@@ -5,11 +5,13 @@ from __future__ import annotations
 import argparse
 import json
 import time
+from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
 from raftdoc.cli.access.grants import warn_if_row_filtered
 from raftdoc.cli.commands import Subparsers, WarnIfRepeated, add_command
 from raftdoc.cli.connection import add_connection_options, create_client, format_client_error
+from raftdoc.client.errors import InvalidUse, LoginRequired, RaftdocError
 from raftdoc.tools.console import (
     EXIT_FAILURE,
     EXIT_NO_PERMISSION,
@@ -22,8 +24,6 @@ from raftdoc.tools.console import (
 )
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
-
     from raftdoc.client.blocking import Watch
     from raftdoc.client.watch import Change
 
@@ -57,8 +57,6 @@ def add_parser(commands: Subparsers) -> None:
 
 
 def run(arguments: argparse.Namespace) -> int:
-    from raftdoc.client.errors import InvalidUse, LoginRequired, RaftdocError
-
     def format_change(change: Change[Any]) -> str:
         # A database-wide feed needs no warning: it rejects a user whose reads are restricted by a row filter.
         if change.operation == "ready" and arguments.collection is not None:

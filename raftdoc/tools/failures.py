@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+from raftdoc.client.errors import Unreachable, Untrusted
 from raftdoc.tools.console import (
     EXIT_UNAVAILABLE,
     print_error,
@@ -29,7 +30,6 @@ def first_error(problem: Mapping[str, Any] | None) -> Mapping[str, Any]:
 def report_unavailable(error: Exception) -> int:
     """Report that the cluster cannot be reached, and return the exit code for that."""
     from raftdoc.client.control import NodeFailed, NodeUnreachable, NodeUntrusted
-    from raftdoc.client.errors import Unreachable, Untrusted
 
     if isinstance(error, NodeUnreachable) and error.is_in_doubt:
         print_error(str(error), *outcome_lines("unknown"))

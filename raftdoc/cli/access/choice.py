@@ -11,6 +11,7 @@ from raftdoc.cli.access.logins import LOGINS_FILE_NAME, Login, read_logins
 from raftdoc.cli.access.passwords import prompt_password
 from raftdoc.client.credentials import NO_CREDENTIALS, Credentials, build_credentials
 from raftdoc.client.errors import InvalidUse
+from raftdoc.errors import InvalidSettings
 from raftdoc.tools.console import CannotRun, print_error
 
 CLUSTER_TOKEN_TTL_MS = 5 * 60 * 1000
@@ -121,7 +122,6 @@ def find_login(urls: tuple[str, ...]) -> Login | None:
 def _credentials_from_secret(secret_file: Path) -> Credentials:
     """Return a short-lived signed token which proves that the caller has the cluster secret."""
     from raftdoc.access.tokens import CLUSTER_TOKEN_PREFIX, TokenClaims, sign_token
-    from raftdoc.errors import InvalidSettings
     from raftdoc.server.config import read_secret
 
     try:

@@ -9,6 +9,7 @@ from contextlib import contextmanager
 from typing import Any
 
 from raftdoc.cli.connection import build_client_options, create_client
+from raftdoc.client.errors import NotFound, RaftdocError
 from raftdoc.errors import format_for_message
 from raftdoc.tools.console import print_error, reject_duplicate_keys
 from raftdoc.tools.rights import has_full_access
@@ -75,8 +76,6 @@ def warn_if_row_filtered(arguments: argparse.Namespace, collection: str, things:
 
 
 def _build_filter_warning(arguments: argparse.Namespace, collection: str, things: str, effect: str) -> str | None:
-    from raftdoc.client.errors import NotFound, RaftdocError
-
     if not build_client_options(arguments).credentials and arguments.tls_cert is None:
         return None
     try:

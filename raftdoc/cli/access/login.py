@@ -7,6 +7,7 @@ import asyncio
 import sys
 import time
 from typing import TYPE_CHECKING, Any
+from urllib.parse import urlsplit
 
 from raftdoc.cli.access.choice import login_override_warnings, logins_file
 from raftdoc.cli.access.logins import Login, read_logins, replace_login
@@ -89,8 +90,6 @@ def _advertised_node_urls(cluster: dict[str, Any], urls: tuple[str, ...]) -> lis
 
     Local URLs are included only for a direct connection: otherwise they may belong to another cluster on this machine.
     """
-    from urllib.parse import urlsplit
-
     from raftdoc.client.control import is_loopback_url, member_urls
 
     nodes = member_urls(cluster, urls)

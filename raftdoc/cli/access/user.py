@@ -19,6 +19,7 @@ from raftdoc.cli.connection import (
     format_login_command,
     resolve_urls,
 )
+from raftdoc.client.errors import RaftdocError, missing_is_answer
 from raftdoc.tools.console import CannotRun, CommandFailed, format_table, print_error
 
 if TYPE_CHECKING:
@@ -110,8 +111,6 @@ def _add_user(arguments: argparse.Namespace) -> int:
 
 
 def _user_exists(client: Client, name: str) -> bool:
-    from raftdoc.client.errors import missing_is_answer
-
     with missing_is_answer("user_not_found"):
         client.user(name)
         return True
@@ -123,8 +122,6 @@ def _print_password_if_uncertain(arguments: argparse.Namespace, password: str | 
     """Print a generated password if the request's outcome is unknown: if it was applied, the
     user needs the password.
     """
-    from raftdoc.client.errors import RaftdocError
-
     try:
         yield
     except (RaftdocError, KeyboardInterrupt) as error:

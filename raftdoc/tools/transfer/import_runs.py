@@ -29,6 +29,7 @@ from contextlib import suppress
 from enum import Enum, auto
 from typing import TYPE_CHECKING, Final, NamedTuple
 
+from raftdoc.client.errors import AccessDenied, missing_is_answer
 from raftdoc.document.names import truncate_name
 from raftdoc.ids import make_time_based_uuid
 
@@ -181,8 +182,6 @@ class Runs:
             CannotContinue: the file has changed (see `find_open_run`), or the user is not allowed to create the marker.
             RaftdocError: a request failed.
         """
-        from raftdoc.client.errors import AccessDenied
-
         infos = await self._database.collections()
         gone = find_stale_markers(infos, self._target, source, policy)
         for info in gone:
@@ -218,7 +217,6 @@ class Runs:
         The request has an idempotency key, so a second process that ends the same run cannot drop a newer run's marker.
         """
         from raftdoc.client.call import build_path
-        from raftdoc.client.errors import missing_is_answer
         from raftdoc.client.options import CallOptions
 
         path = build_path("dbs", self._database.name, "collections", run.mark)

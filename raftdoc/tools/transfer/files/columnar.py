@@ -21,6 +21,7 @@ from raftdoc.arrow.batches import to_record_batch
 from raftdoc.arrow.kinds import JSON, NULL, OBJECT_KEYS_MAX, ColumnType, finalize_type, infer_type, merge_types
 from raftdoc.arrow.rows import UnreadableSchema, check_readable, has_durations, iter_rows, to_document_value
 from raftdoc.arrow.schemas import to_arrow_schema
+from raftdoc.client.errors import InvalidUse
 from raftdoc.platform.extras import format_extra_hint
 from raftdoc.tools.transfer.files.bad_file import BadFile, Record
 from raftdoc.tools.transfer.files.json_documents import parse_record
@@ -213,7 +214,6 @@ def _encode_row(row: dict[str, Any], number: int, *, ignore_blanks: bool) -> byt
     Raises:
         BadFile: a value cannot be represented in JSON.
     """
-    from raftdoc.client.errors import InvalidUse
     from raftdoc.client.values import encode
 
     try:
