@@ -6,7 +6,7 @@ import argparse
 import asyncio
 from collections.abc import Callable
 from datetime import UTC, datetime
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING
 
 from raftdoc.cli.commands import (
     Subparsers,
@@ -68,14 +68,53 @@ DURATION_OPTION_HELP = {
 def add_parser(commands: Subparsers) -> None:
     parser = add_command(commands, "backup", run, summary="back databases up and restore them", description=DESCRIPTION)
     actions = parser.add_subparsers(dest="action", metavar="ACTION", required=True)
-    create = actions.add_parser("create", help="write a backup of a database", allow_abbrev=False)
-    restore = actions.add_parser("restore", help="restore a database, collections or documents", allow_abbrev=False)
-    prune = actions.add_parser("prune", help="delete backups that are no longer needed", allow_abbrev=False)
-    for action in (create, restore):
+
+    def add_action(name: str, act: Callable[[argparse.Namespace], int], summary: str) -> argparse.ArgumentParser:
+        action = actions.add_parser(name, help=summary, allow_abbrev=False)
+        action.set_defaults(act=act)
+        return action
+
+    create = add_action("create", _create, "write a backup of a database")
+    restore = add_action("restore", _restore, "restore a database, collections or documents")
+    prune = add_action("prune", _prune, "delete backups that are no longer needed")
+    keep = add_action("keep", _run_continuous_backup, "back a database up until Ctrl-C")
+    key = add_action("key", _generate_key, "make a key to encrypt backups with")
+    listing = add_action("list", _list, "show what can be restored")
+    verify = add_action("verify", _verify, "read all backups, and compare")
+    show = add_action("show", _show, "show the backups of a database, and what they have")
+    users = add_action("restore-users", _restore_users, "restore users, roles, tokens and schedules")
+    schedule = add_action("schedule", _run_schedule, "have the cluster do it all by itself")
+    # An internal action that only nodes run. It is hidden from the help.
+    actions.add_parser("attend").set_defaults(act=_run_backup_worker)
+
+    for action in (create, restore, keep, users, schedule):
         add_connection_options(action)
-    for action in (create, restore, prune):
+    for action in (create, restore, prune, keep):
         action.add_argument("database", type=parse_database_argument)
+    for action in (create, restore, prune, keep, listing, verify, show):
         action.add_argument("place", type=parse_non_empty, help="a folder, or s3://BUCKET/PREFIX")
+    for action in (listing, verify):
+        action.add_argument("database", type=parse_database_argument, nargs="?", help="default: all")
+    show.add_argument("database", type=parse_database_argument)
+    create.add_argument("--full", action="store_true", help="all documents, not only what has changed")
+    prune.add_argument(
+        "--keep", metavar="30d", type=_parse_retention_ms, required=True, help="how far back a restore may go"
+    )
+    key.add_argument("file", type=parse_path_argument)
+    users.add_argument(
+        "place", type=parse_non_empty, help="where scheduled backups are: a folder, or s3://BUCKET/PREFIX"
+    )
+    users.add_argument(
+        "--at", metavar="TIME", type=_parse_timestamp_ms, help="as they were then (default: the last ones)"
+    )
+    _add_restore_options(restore)
+    _add_keep_options(keep)
+    _add_schedule_arguments(schedule)
+    for action in (create, restore, prune, keep, listing, verify, show, users):
+        action.add_argument("--key-file", metavar="FILE", type=parse_path_argument, help="key of encrypted backups")
+
+
+def _add_restore_options(restore: argparse.ArgumentParser) -> None:
     restore.add_argument(
         "--only",
         metavar="COLLECTION/ID",
@@ -92,42 +131,6 @@ def add_parser(commands: Subparsers) -> None:
     )
     restore.add_argument("--replace", action="store_true", help="let --collection overwrite existing collections")
     restore.add_argument("--suspend-expiry", action="store_true", help="keep documents that TTL settings would delete")
-    keep = actions.add_parser("keep", help="back a database up until Ctrl-C", allow_abbrev=False)
-    add_connection_options(keep)
-    keep.add_argument("database", type=parse_database_argument)
-    keep.add_argument("place", type=parse_non_empty, help="a folder, or s3://BUCKET/PREFIX")
-    keep.add_argument(
-        "--every", metavar="1m", type=parse_duration_argument, default="1m", help="how much may be lost (default: 1m)"
-    )
-    keep.add_argument(
-        "--full",
-        metavar="7d",
-        type=parse_duration_argument,
-        default="7d",
-        help="interval of full backups (default: 7d)",
-    )
-    keep.add_argument(
-        "--verify",
-        metavar="1d",
-        type=parse_duration_argument,
-        default="1d",
-        help="interval of verifications (default: 1d)",
-    )
-    keep.add_argument(
-        "--keep",
-        metavar="30d",
-        type=_parse_retention_ms,
-        help="how far back a restore may go (default: 30d, and backups from before this command stay)",
-    )
-    keep.add_argument(
-        "--drill", metavar="30d", type=parse_duration_argument, help="interval of restore drills (default: never)"
-    )
-    keep.add_argument(
-        "--metrics", metavar="FILE", type=parse_path_argument, help="write metrics for Prometheus' node exporter there"
-    )
-    key = actions.add_parser("key", help="make a key to encrypt backups with", allow_abbrev=False)
-    key.add_argument("file", type=parse_path_argument)
-    create.add_argument("--full", action="store_true", help="all documents, not only what has changed")
     restore.add_argument(
         "--at", metavar="TIME", type=_parse_timestamp_ms, help="as it was then (default: the end of the last backup)"
     )
@@ -145,32 +148,29 @@ def add_parser(commands: Subparsers) -> None:
         type=parse_database_argument,
         help="name of the new database, or of the live one for --collection (default: its own)",
     )
-    prune.add_argument(
-        "--keep", metavar="30d", type=_parse_retention_ms, required=True, help="how far back a restore may go"
+
+
+def _add_keep_options(keep: argparse.ArgumentParser) -> None:
+    for flag, default, text in (
+        ("--every", "1m", "how much may be lost"),
+        ("--full", "7d", "interval of full backups"),
+        ("--verify", "1d", "interval of verifications"),
+    ):
+        keep.add_argument(
+            flag, metavar=default, type=parse_duration_argument, default=default, help=f"{text} (default: {default})"
+        )
+    keep.add_argument(
+        "--keep",
+        metavar="30d",
+        type=_parse_retention_ms,
+        help="how far back a restore may go (default: 30d, and backups from before this command stay)",
     )
-    for name, text in (("list", "show what can be restored"), ("verify", "read all backups, and compare")):
-        action = actions.add_parser(name, help=text, allow_abbrev=False)
-        action.add_argument("place", type=parse_non_empty, help="a folder, or s3://BUCKET/PREFIX")
-        action.add_argument("database", type=parse_database_argument, nargs="?", help="default: all")
-    show = actions.add_parser("show", help="show the backups of a database, and what they have", allow_abbrev=False)
-    show.add_argument("place", type=parse_non_empty, help="a folder, or s3://BUCKET/PREFIX")
-    show.add_argument("database", type=parse_database_argument)
-    users = actions.add_parser("restore-users", help="restore users, roles, tokens and schedules", allow_abbrev=False)
-    add_connection_options(users)
-    users.add_argument(
-        "place", type=parse_non_empty, help="where scheduled backups are: a folder, or s3://BUCKET/PREFIX"
+    keep.add_argument(
+        "--drill", metavar="30d", type=parse_duration_argument, help="interval of restore drills (default: never)"
     )
-    users.add_argument(
-        "--at", metavar="TIME", type=_parse_timestamp_ms, help="as they were then (default: the last ones)"
+    keep.add_argument(
+        "--metrics", metavar="FILE", type=parse_path_argument, help="write metrics for Prometheus' node exporter there"
     )
-    scheduling = actions.add_parser("schedule", help="have the cluster do it all by itself", allow_abbrev=False)
-    add_connection_options(scheduling)
-    _add_schedule_arguments(scheduling)
-    # An internal action that only nodes run. It is hidden from the help.
-    attend = actions.add_parser("attend")
-    for action in actions.choices.values():
-        if action not in (key, attend, scheduling):
-            action.add_argument("--key-file", metavar="FILE", type=parse_path_argument, help="key of encrypted backups")
 
 
 def _parse_retention_ms(text: str) -> int:
@@ -201,7 +201,7 @@ def run(arguments: argparse.Namespace) -> int:
     from raftdoc.server.config import set_object_store_timeouts
 
     set_object_store_timeouts()
-    act: Callable[[argparse.Namespace], int] = ACTIONS[arguments.action]
+    act: Callable[[argparse.Namespace], int] = arguments.act
     try:
         return act(arguments)
     except RaftdocError as error:
@@ -388,18 +388,3 @@ def _run_schedule(arguments: argparse.Namespace) -> int:
         if arguments.place:
             return set_schedule(client, arguments.database, arguments.place, periods)
         return show_schedules(client, arguments.database)
-
-
-ACTIONS: Final = {
-    "create": _create,
-    "keep": _run_continuous_backup,
-    "attend": _run_backup_worker,
-    "schedule": _run_schedule,
-    "restore-users": _restore_users,
-    "restore": _restore,
-    "list": _list,
-    "show": _show,
-    "verify": _verify,
-    "prune": _prune,
-    "key": _generate_key,
-}

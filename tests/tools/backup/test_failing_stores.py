@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import re
-from argparse import Namespace
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
@@ -13,6 +12,7 @@ from typing import Final, NamedTuple, cast
 import pytest
 
 from raftdoc.cli import backup
+from raftdoc.cli.main import main
 from raftdoc.client.client import AsyncClient
 from raftdoc.database.backups.options import BackupStatus, ScheduleSettings
 from raftdoc.tools.backup import continuous
@@ -149,7 +149,7 @@ def test_verify_reports_a_store_failure_and_not_damage(
     codes = []
     for archive in _archives_for_each_failure():
         monkeypatch.setattr(backup, "_open_target", lambda _, target=archive.target: target)
-        codes.append(backup.run(Namespace(action="verify", database=DATABASE)))
+        codes.append(main(["backup", "verify", "place", DATABASE]))
         told = capsys.readouterr().err
         assert ("no answer" in told) == (codes[-1] != 0)
         assert not DAMAGE.search(told), told
@@ -162,16 +162,16 @@ def test_manual_prune_deletes_nothing_unless_the_newest_backups_are_verified(
 ) -> None:
     store = FaultInjectingStore({})
     monkeypatch.setattr(backup, "_open_target", lambda _: store)
-    archive, arguments = SmallArchive(store), Namespace(action="prune", database=DATABASE, keep=1)
+    archive, arguments = SmallArchive(store), ["backup", "prune", DATABASE, "place", "--keep", "1s"]
     archive.add(0, 1)
     last = archive.add(0, 2)
     name = f"{DATABASE}/{last.name}/{last.files[0].name}"
     store.stored[name] = bytes(len(store.stored[name]))
-    assert backup.run(arguments) == 1
+    assert main(arguments) == 1
     assert "nothing was deleted" in capsys.readouterr().err
     assert archive.restored_ids(1) == [1]
     whole = archive.add(0, 3)
-    assert backup.run(arguments) == 0
+    assert main(arguments) == 0
     assert archive.read_listing().backups == [whole]
 
 
