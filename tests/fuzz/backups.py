@@ -9,7 +9,7 @@ byte selects the value.
 from __future__ import annotations
 
 import hashlib
-from contextlib import suppress
+from contextlib import closing, suppress
 from typing import Any
 
 import orjson
@@ -163,7 +163,7 @@ def exercise_archive(archive: BackupArchive) -> None:
         with suppress(ArchiveError):
             verify_chain(archive, chain)
     for time_ms in None, 2750:
-        with suppress(ArchiveError, InvalidId), LatestVersionFilter() as latest:
+        with suppress(ArchiveError, InvalidId), closing(LatestVersionFilter()) as latest:
             moment = archive.find_restore_point(time_ms, listing)
             archive.collections_at(moment)
             for _, _, records in archive.read_newest_first(moment):

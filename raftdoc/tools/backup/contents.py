@@ -11,8 +11,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from itertools import groupby, islice
 from operator import attrgetter, lt
-from types import TracebackType
-from typing import Final, Self
+from typing import Final
 
 from raftdoc.document import check_id, id_key
 from raftdoc.statemachine.collection import document_digest, format_documents_digest
@@ -94,12 +93,7 @@ class BackupReplayer:
         self._is_after_split = False
         """Whether the backup spans a split, so that a shard may change documents that another shard sent."""
 
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    def close(self) -> None:
         self._store.close()
 
     def begin_backup(self, backup: Manifest) -> None:

@@ -20,13 +20,11 @@ from raftdoc.tools.backup.compaction import find_mergeable_runs, merge_backups, 
 from raftdoc.tools.backup.manifest import MANIFEST_FILE, ArchiveError, FileUnavailable, Manifest
 from raftdoc.tools.backup.new_database import DocumentFault, NewDatabase, name_with
 from raftdoc.tools.backup.restore import restore
-from raftdoc.tools.backup.take import REPLACED, BackupReader
+from raftdoc.tools.backup.take import CHANGES_LOST_CODES, REPLACED, BackupReader
 from raftdoc.tools.backup.verify import verify_chain
 from raftdoc.tools.backup.writer import time_in
 from raftdoc.tools.progress import Progress
 
-FULL_BACKUP_NEEDED_CODES: Final = frozenset({"compacted", "database_replaced", "invalid_cursor"})
-"""The error codes that mean the changes since the last backup are gone, so a full backup is needed."""
 INCREMENTAL_TASK: Final = "backup"
 FULL_BACKUP_TASK: Final = "full backup"
 MERGE_TASK: Final = "merging of short backups"
@@ -155,7 +153,7 @@ class ContinuousBackup:
                 chain = await asyncio.to_thread(self._archive.extend_chain, chain)
             self._chain = await self._continue_chain(chain)
         except RaftdocError as error:
-            if error.code not in FULL_BACKUP_NEEDED_CODES:
+            if error.code not in CHANGES_LOST_CODES:
                 raise
             if listing is not None:
                 self._check_unreadable_manifests(listing, withheld_ms)

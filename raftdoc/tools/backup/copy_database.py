@@ -18,7 +18,7 @@ from raftdoc.statemachine.checksum import SEPARATOR
 from raftdoc.tools.backup.manifest import StoredCollection, format_time, have_same_definitions
 from raftdoc.tools.backup.new_database import INSERT_BATCH_SIZE, CannotFollow, NewDatabase
 from raftdoc.tools.backup.records import Record
-from raftdoc.tools.backup.take import BackupReader, EndState, read_checksums
+from raftdoc.tools.backup.take import CHANGES_LOST_CODES, COMPACTED, BackupReader, EndState, read_checksums
 from raftdoc.tools.console import format_count, print_best_effort, print_error
 from raftdoc.tools.progress import Progress
 
@@ -36,9 +36,6 @@ SCHEDULE_CHECK_TIMEOUT_S: Final = 2.0
 RENAME: Final = "rename"
 DROP_OR_RENAME: Final = frozenset({"drop", RENAME})
 """After these operations, the name belongs to another collection, whose options and indexes the copy lacks."""
-COMPACTED: Final = "compacted"
-CHANGES_LOST_CODES: Final = frozenset({COMPACTED, "database_replaced", "invalid_cursor"})
-"""The error codes that mean the changes since the last checkpoint are gone."""
 
 
 class CopyCheckpoint(NamedTuple):

@@ -10,8 +10,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from itertools import groupby
 from operator import attrgetter
-from types import TracebackType
-from typing import Final, Self
+from typing import Final
 
 from raftdoc.document import check_id, id_key
 from raftdoc.tools.backup.contents import open_temporary_store, translate_sqlite_errors
@@ -31,12 +30,7 @@ class LatestVersionFilter:
         None means that the collection was dropped, so its earlier records are ignored.
         """
 
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    def close(self) -> None:
         self._store.close()
 
     def select_final_versions(self, records: Sequence[Record]) -> list[Record]:

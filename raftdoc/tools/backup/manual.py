@@ -7,18 +7,18 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from typing import Any, TypeAlias
 
 from raftdoc.client.client import AsyncClient
 from raftdoc.client.errors import RaftdocError
 from raftdoc.tools.backup.archive import BackupArchive, BackupContentMismatch
-from raftdoc.tools.backup.continuous import FULL_BACKUP_NEEDED_CODES
 from raftdoc.tools.backup.maintenance import suggest_restore_workarounds
 from raftdoc.tools.backup.manifest import Manifest, format_time
 from raftdoc.tools.backup.new_database import NewDatabase
 from raftdoc.tools.backup.restore import Restored, newest_of, restore, restore_document, warn_if_ambiguous
 from raftdoc.tools.backup.restore_collections import CollectionChoice, restore_collections
-from raftdoc.tools.backup.take import BackupReader
+from raftdoc.tools.backup.take import CHANGES_LOST_CODES, COMPACTED, REPLACED, BackupReader
 from raftdoc.tools.console import EXIT_FAILURE, CommandFailed, format_count, print_error, show
 from raftdoc.tools.progress import Progress
 
@@ -52,19 +52,16 @@ async def _take_backup(
 ) -> Manifest:
     """Write the next backup of a database. `others` are the backups that already exist."""
     async with connect() as client:
+        reader = partial(BackupReader, client, archive.database, on_progress, manual_beside=others)
         try:
-            return await BackupReader(client, archive.database, on_progress, manual_beside=others).take(
-                archive.target, follows
-            )
+            return await reader().take(archive.target, follows)
         except RaftdocError as error:
             # A split aborts a full backup with `database_replaced`. Below `Feature.SNAPSHOTS_IN_ID_ORDER`, a collection
             # rename can abort it with `compacted`.
-            if error.code not in ({"compacted", "database_replaced"} if follows is None else FULL_BACKUP_NEEDED_CODES):
+            if error.code not in ({COMPACTED, REPLACED} if follows is None else CHANGES_LOST_CODES):
                 raise
             print_error(f"{error.detail}: all documents are read again")
-            return await BackupReader(client, archive.database, on_progress, manual_beside=others).take(
-                archive.target, None
-            )
+            return await reader().take(archive.target, None)
 
 
 def restore_backup(

@@ -22,7 +22,7 @@ from typing import Any, Final, NamedTuple, NoReturn, Self
 import orjson
 
 from raftdoc.access.staging import is_temporary_staging
-from raftdoc.client.call import NDJSON, Response, encode_path_segment
+from raftdoc.client.call import NDJSON, Response, build_path, encode_path_segment
 from raftdoc.client.client import AsyncClient
 from raftdoc.client.errors import (
     AccessDenied,
@@ -126,7 +126,7 @@ class NewDatabase:
         self.name = name
         self.stored_name = name_with(name, RESTORING_SUFFIX)
         """The database's current name. It gets its final name, `name`, in `publish`."""
-        self._path = f"/v1/dbs/{encode_path_segment(self.stored_name)}"
+        self._path = build_path("dbs", self.stored_name)
         self._created_ms: int | None = None
         """The database's creation time, known once it has been created or found."""
         self._lacks_claims = False
@@ -180,7 +180,7 @@ class NewDatabase:
             Conflict: a database of this name exists, or an unrelated one has the temporary name.
         """
         with suppress(NotFound), self._explain_required_roles():
-            await self._client.call("GET", f"/v1/dbs/{encode_path_segment(self.name)}", self._options)
+            await self._client.call("GET", build_path("dbs", self.name), self._options)
             raise Conflict(f"there is a database {self.name}: choose another name for the new one")
         self._holder = NO_ATTEMPT
         with suppress(NotFound), self._explain_required_roles():
@@ -313,9 +313,7 @@ class NewDatabase:
             return
         try:
             await self._send_call(
-                "PUT",
-                f"/collections/{encode_path_segment(collection)}",
-                orjson.dumps(select_creation_time_options(options)),
+                "PUT", _collection_path(collection), orjson.dumps(select_creation_time_options(options))
             )
         except Conflict as error:
             # The collection may already exist, with additional options.
@@ -370,14 +368,14 @@ class NewDatabase:
             await self._send_call("POST", "/rename", orjson.dumps({"to": self.name}))
         # Check the result. If a response was lost, the database already has its name. If it was deleted, this request
         # fails.
-        named = await self._client.call("GET", f"/v1/dbs/{encode_path_segment(self.name)}", self._options)
+        named = await self._client.call("GET", build_path("dbs", self.name), self._options)
         if self._created_ms is not None and named.member("created_ms", int) != self._created_ms:
             self._raise_superseded()
         self.stored_name = self.name
-        self._path = f"/v1/dbs/{encode_path_segment(self.name)}"
+        self._path = build_path("dbs", self.name)
         # Drop these last, because a resumed attempt still needs them.
         for name in self._unfinished_outputs:
-            path = f"{self._path}/collections/{encode_path_segment(name)}"
+            path = self._path + _collection_path(name)
             try:
                 await self._client.call("DELETE", path, self._options, is_write=True, database=self.name)
             except RaftdocError as error:
@@ -412,9 +410,7 @@ class NewDatabase:
     async def _create(self, collection: str, records: list[Record]) -> None:
         body = b"".join([record.document + b"\n" for record in records if record.document is not None])
         with explain_too_large(records):
-            response = await self._send_call(
-                "POST", f"/collections/{encode_path_segment(collection)}/docs", body, media=NDJSON
-            )
+            response = await self._send_call("POST", f"{_collection_path(collection)}/docs", body, media=NDJSON)
         there = []
         for record, text in zip(records, response.splitlines(), strict=True):
             if b'"error":' not in text or "error" not in (line := orjson.loads(text)):
@@ -433,7 +429,7 @@ class NewDatabase:
         try:
             for start in range(0, len(pairs), ORDER_BATCH_SIZE):
                 body = orjson.dumps({"order": pairs[start : start + ORDER_BATCH_SIZE]})
-                await self._send_call("PUT", f"/collections/{encode_path_segment(collection)}/order", body)
+                await self._send_call("PUT", f"{_collection_path(collection)}/order", body)
         except Conflict as error:
             # The collection keeps no order here, because its options were lost. `complete` or the restore warns the
             # user.
@@ -538,7 +534,7 @@ class NewDatabase:
     async def _write_once(self, collection: str, records: list[Record]) -> list[tuple[Record, dict[str, Any]]]:
         """Send one bulk request. Return the failed records, each with its line of the response."""
         body = b"".join([encode_bulk_line(record) for record in records])
-        path = f"/collections/{encode_path_segment(collection)}/bulk?ordered=false"
+        path = f"{_collection_path(collection)}/bulk?ordered=false"
         with explain_too_large(records):
             response = await self._send_call("POST", path, body, media=NDJSON)
         return [
@@ -549,7 +545,7 @@ class NewDatabase:
 
     async def _list_collections(self) -> list[str]:
         """Return the names of all collections in the staging database."""
-        found = await self._read(f"{self._path}/collections")
+        found = await self._read("/collections")
         return [info["name"] for info in found.member("collections", list)]
 
     async def has_unexpired(self, collection: StoredCollection, records: Sequence[Record], now_ms: int) -> bool:
@@ -562,7 +558,7 @@ class NewDatabase:
         expired = expiry_filters(collection, now_ms)
         filter_ = {"_id": {"$in": [record.id for record in records]}} | ({"$nor": expired} if expired else {})
         body = orjson.dumps({"filter": filter_, "projection": {"_id": 1}, "limit": 1})
-        path = f"{self._path}/collections/{encode_path_segment(collection.name)}/query"
+        path = f"{self._path}{_collection_path(collection.name)}/query"
         response = await self._client.call(
             "POST", path, self._options, body=body, database=self.stored_name, conditions=[RESTORING]
         )
@@ -585,7 +581,7 @@ class NewDatabase:
 
     async def _drop(self, collection: str) -> None:
         self._made.discard(collection)
-        await self._delete(f"/collections/{encode_path_segment(collection)}")
+        await self._delete(_collection_path(collection))
 
     async def _delete(self, path: str) -> None:
         with suppress(NotFound):
@@ -601,7 +597,7 @@ class NewDatabase:
         body = orjson.dumps({"to": to, "drop_target": True})
         try:
             with suppress(NotFound):
-                await self._send_call("POST", f"/collections/{encode_path_segment(collection)}/rename", body)
+                await self._send_call("POST", f"{_collection_path(collection)}/rename", body)
         except Conflict as error:
             if error.code != ONE_PART_ONLY:
                 raise
@@ -656,7 +652,7 @@ class NewDatabase:
         for collection in [each for each in collections if "view_on" not in each.options]:
             await self._create_collection_like(collection)
             path = f"/collections/{encode_path_segment(collection.name)}"
-            found = await self._read(self._path + path)
+            found = await self._read(path)
             there = found.member("options", dict)
             # A collection may be `whole` only here, because of a unique index (see `_create_collection_like`). The file
             # collections are exempt from the comparison, because a split makes them `whole`.
@@ -699,7 +695,7 @@ class NewDatabase:
         """Create or replace views to match `views`. Return the names that are already taken by a collection."""
         if not views:
             return []
-        found = await self._read(f"{self._path}/collections")
+        found = await self._read("/collections")
         there = {info["name"]: info["options"] for info in found.member("collections", list)}
         taken = [view.name for view in views if "view_on" not in there.get(view.name, view.options)]
         changed = [
@@ -712,21 +708,18 @@ class NewDatabase:
             # Safety: a delayed duplicate of the drop would remove the new view.
             await self.fence_late_writes()
         for view in changed:
-            await self._send_call("PUT", f"/collections/{encode_path_segment(view.name)}", orjson.dumps(view.options))
+            await self._send_call("PUT", _collection_path(view.name), orjson.dumps(view.options))
         return taken
 
     async def _remove_constraint(self, rule: Rule) -> None:
         """Remove a schema or an index, until `sync_definitions` restores it."""
         self.has_lifted = True
+        path = _collection_path(rule.collection)
         if rule.index_name is None:
-            path = f"/collections/{encode_path_segment(rule.collection)}"
-            there = (await self._read(self._path + path)).member("options", dict)
+            there = (await self._read(path)).member("options", dict)
             await self._send_call("PATCH", path, orjson.dumps(dict.fromkeys(there.keys() & {"schema", "validator"})))
         else:
-            await self._delete(
-                f"/collections/{encode_path_segment(rule.collection)}"
-                f"/indexes/{encode_last_segment(rule.index_name, 'name_type')}"
-            )
+            await self._delete(f"{path}/indexes/{encode_last_segment(rule.index_name, 'name_type')}")
 
     async def set_change_log(self, settings: Mapping[str, Any] | None) -> None:
         """Keep the change log permanently on with these settings. With None, readers enable it on demand."""
@@ -738,7 +731,7 @@ class NewDatabase:
         if not quota:
             return
         # An owner's new database has inherited the quota of its name, which the owner cannot raise.
-        inherited = (await self._read(self._path)).json_object().get("quota", {})
+        inherited = (await self._read("")).json_object().get("quota", {})
         limits = {name: min(limit, inherited.get(name, limit)) for name, limit in quota.items()}
         if await fetch_cluster_version(self._client, self._options) >= Feature.QUOTAS:
             await self._send_call("PATCH", "", orjson.dumps({"quota": limits}))
@@ -746,13 +739,13 @@ class NewDatabase:
             print_error(f"{self.name} has no quota: that needs cluster version {Feature.QUOTAS}")
 
     async def _indexes(self, collection: str) -> list[dict[str, Any]]:
-        path = f"{self._path}/collections/{encode_path_segment(collection)}/indexes"
-        response = await self._read(path)
-        return response.member("indexes", list)
+        return (await self._read(f"{_collection_path(collection)}/indexes")).member("indexes", list)
 
     async def _read(self, path: str) -> Response:
         """Send a read to the database's leader first, because a node that is cut off from it would block."""
-        return await self._client.call("GET", path, self._options, database=self.stored_name, conditions=[RESTORING])
+        return await self._client.call(
+            "GET", self._path + path, self._options, database=self.stored_name, conditions=[RESTORING]
+        )
 
     async def _send_call(self, method: str, path: str, body: bytes = b"", *, media: str = JSON) -> bytes:
         """Send an idempotent write without an idempotency key, which this database might treat as expired.
@@ -791,6 +784,11 @@ async def wait_for_indexes(
     for index in await list_indexes(name):
         if index["state"] == "failed":
             print_error(f"the index {index['name']} of {name} cannot be built: {index['failure']}")
+
+
+def _collection_path(name: str) -> str:
+    """Return the path of a collection, relative to its database."""
+    return f"/collections/{encode_path_segment(name)}"
 
 
 def _list_fallback_placements(original: Mapping[str, Any]) -> list[Mapping[str, Any]]:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
-from contextlib import suppress
+from contextlib import closing, suppress
 from http import HTTPStatus
 from typing import Any, Final, NamedTuple
 
@@ -258,7 +258,7 @@ async def _fill(
     byte_count, bytes_done, count = sum(backup.byte_count for backup in moment.chain.backups), 0, 0
     noted_s = time.monotonic()
     digests = RestoredDigests(moment)
-    with LatestVersionFilter() as latest:
+    with closing(LatestVersionFilter()) as latest:
         for backup, file, records in archive.read_newest_first(moment):
             is_base, reached = backup.base is None, dict(goal.changes)
             files = len(backup.files) - backup.files.index(file) if is_base else 0

@@ -129,7 +129,7 @@ async def _read_documents(
 ) -> tuple[dict[str, int], str | None]:
     """Copy the named collections from the backup to `store`. Return their document counts, and any digest mismatch."""
     counts, digests, record_count = dict.fromkeys(names, 0), RestoredDigests(moment), 0
-    with LatestVersionFilter() as latest:
+    with closing(LatestVersionFilter()) as latest:
         for _, _, records in archive.read_newest_first(moment):
             for batch in in_batches(records):
                 for record in latest.select_final_versions(batch):

@@ -72,6 +72,9 @@ FOLLOWER_LAG_MAX: Final = 1000
 RESTORING: Final = ("Raftdoc-Restore", "yes")
 """The header that lets a request use a database that is being restored."""
 REPLACED: Final = "database_replaced"
+COMPACTED: Final = "compacted"
+CHANGES_LOST_CODES: Final = frozenset({COMPACTED, REPLACED, "invalid_cursor"})
+"""The error codes that mean the changes after a feed's token are gone, so all documents must be read again."""
 MARKER_OPERATIONS: Final = frozenset({"ready", "end", "token"})
 """The feed lines that are markers, not changes. They need no processing."""
 PAUSE_S: Final = 0.5

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from contextlib import closing
+
 from raftdoc.errors import InvalidId
 from raftdoc.tools.backup.archive import BackupArchive, BackupContentMismatch
 from raftdoc.tools.backup.chains import BackupChain
@@ -15,7 +17,7 @@ def verify_chain(archive: BackupArchive, chain: BackupChain) -> None:
     Raises:
         ArchiveError: the message names the corrupt file, or the collections that differ.
     """
-    with BackupReplayer() as contents:
+    with closing(BackupReplayer()) as contents:
         for backup, records in archive.read_records(chain):
             contents.begin_backup(backup)
             for batch in in_batches(records):

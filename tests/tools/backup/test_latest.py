@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from contextlib import closing
 from pathlib import Path
 from random import Random
 from typing import Any, cast
@@ -77,7 +78,7 @@ def test_each_document_is_read_once_in_its_final_state(seed: int) -> None:
             documents[record.collection, record.id] = record.document
     found: list[Record] = []
     backwards = history[::-1]
-    with LatestVersionFilter() as latest:
+    with closing(LatestVersionFilter()) as latest:
         while backwards:
             size = random.randrange(1, 9)
             found += latest.select_final_versions(backwards[:size])
@@ -193,7 +194,7 @@ def test_documents_are_restored_under_the_last_name_of_their_collection(seed: in
         else:
             collections.setdefault(name, {})[id] = record.document
         if position % 50 == 0:
-            with LatestVersionFilter() as latest:
+            with closing(LatestVersionFilter()) as latest:
                 found = sorted(
                     (each.collection, each.id, each.document) for each in latest.select_final_versions(history[::-1])
                 )

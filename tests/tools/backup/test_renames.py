@@ -5,6 +5,7 @@ Each restore point has the collections that existed at its time.
 
 from __future__ import annotations
 
+from contextlib import closing
 from pathlib import Path
 from random import Random
 from typing import Any, Final
@@ -121,7 +122,7 @@ def restore_documents(archive: BackupArchive, time_ms: int) -> tuple[dict[str, d
     """Return the restored documents and the collection ids, both keyed by collection name."""
     moment = archive.find_restore_point(time_ms)
     found: dict[str, dict[Any, bytes]] = {}
-    with LatestVersionFilter() as latest:
+    with closing(LatestVersionFilter()) as latest:
         for _, _, records in archive.read_newest_first(moment):
             for batch in in_batches(records):
                 for record in latest.select_final_versions(batch):
