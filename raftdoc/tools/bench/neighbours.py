@@ -17,7 +17,7 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, Final, NamedTuple
 
-from raftdoc.client.call import encode_path_segment
+from raftdoc.client.call import build_path
 from raftdoc.client.control import AdminClient, AdminResponse, NodeUnreachable, leader_url
 from raftdoc.client.options import ClientOptions
 from raftdoc.tools.bench.connection import LoadConnection, run_on_fast_loop
@@ -251,9 +251,7 @@ async def _measure_request(
 
 
 def _send(control: AdminClient, url: str, database: str, heavy: HeavyRequest, body: bytes) -> tuple[int, str]:
-    address = (
-        f"{url}/v1/dbs/{encode_path_segment(database)}/collections/{encode_path_segment(heavy.collection)}/{heavy.path}"
-    )
+    address = f"{url}{build_path('dbs', database, 'collections', heavy.collection)}/{heavy.path}"
     headers = {"content_type": heavy.content_type, "raftdoc_timeout": f"{REQUEST_TIMEOUT_S - 10}s"}
     try:
         response = control.call(heavy.method, address, body, timeout_s=REQUEST_TIMEOUT_S, **headers)
@@ -274,12 +272,9 @@ def _check_unused(control: AdminClient, database: str, wanted: Sequence[HeavyCol
 
     An earlier run is recognised by the extra databases that it leaves behind.
     """
-    if (
-        control.call_any_node("GET", f"/v1/dbs/{encode_path_segment(_other_database_names(database)[0])}").status
-        == http.HTTPStatus.OK
-    ):
+    if control.call_any_node("GET", build_path("dbs", _other_database_names(database)[0])).status == http.HTTPStatus.OK:
         return
-    response = control.call_any_node("GET", f"/v1/dbs/{encode_path_segment(database)}/collections")
+    response = control.call_any_node("GET", build_path("dbs", database, "collections"))
     if response.status == http.HTTPStatus.NOT_FOUND:
         return
     _expect(response)
@@ -292,7 +287,7 @@ def _check_unused(control: AdminClient, database: str, wanted: Sequence[HeavyCol
 
 def _create_database(control: AdminClient, database: str) -> None:
     """Create a database, unless it already exists, even with different options such as `parts`."""
-    response = control.call_any_node("PUT", f"/v1/dbs/{encode_path_segment(database)}", {})
+    response = control.call_any_node("PUT", build_path("dbs", database), {})
     if response.status != http.HTTPStatus.CONFLICT or response.json().get("code") != "conflict":
         _expect(response)
 
@@ -318,7 +313,7 @@ def _find_leader(control: AdminClient, database: str) -> tuple[str, str]:
 
 def _create_collection(control: AdminClient, url: str, database: str, fill: HeavyCollection) -> None:
     """Create a collection with its indexes and documents, unless it already exists."""
-    address = f"{url}/v1/dbs/{encode_path_segment(database)}/collections/{encode_path_segment(fill.collection)}"
+    address = url + build_path("dbs", database, "collections", fill.collection)
     if control.call("GET", address).status == http.HTTPStatus.OK:
         return
     for index in fill.indexes:

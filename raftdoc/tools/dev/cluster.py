@@ -10,6 +10,7 @@ import ssl
 import subprocess
 import sys
 import time
+from contextlib import suppress
 from itertools import combinations
 
 from raftdoc.client import control
@@ -133,7 +134,9 @@ class DevCluster:
                 return False
             if news := waiting.progress_message(now_s):
                 print_error(news)
-            await _wait_for_event(self._ended, READY_POLL_S)
+            with suppress(TimeoutError):
+                async with asyncio.timeout(READY_POLL_S):
+                    await self._ended.wait()
         return False
 
     def _print_welcome(self, *, is_locked: bool) -> None:
@@ -204,15 +207,6 @@ class DevCluster:
     def _kill_all(self) -> None:
         for process in self._running_processes():
             process.kill()
-
-
-async def _wait_for_event(event: asyncio.Event, timeout_s: float) -> None:
-    """Return when the event is set or the timeout expires."""
-    try:
-        async with asyncio.timeout(timeout_s):
-            await event.wait()
-    except TimeoutError:
-        pass
 
 
 def _is_locked(node: NodeDirectory, tls: ssl.SSLContext | None) -> bool:

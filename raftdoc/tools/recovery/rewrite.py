@@ -25,6 +25,7 @@ requires all survivors. The first leader leaves the joint configuration automati
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import closing
 from pathlib import Path
 from typing import Final, NamedTuple, TypeAlias
 
@@ -264,15 +265,12 @@ def rewrite(path: Path, todo: Iterable[GroupPlan], correction: bytes = b"") -> N
         # This directory may be an old copy, but it is now the newest. Do this first: once the log has been changed, a
         # rerun finds nothing to recover.
         directory.forget_boot_ids()
-        log = SharedLog.open(directory.log_path)
-        try:
+        with closing(SharedLog.open(directory.log_path)) as log:
             pending = log.append(
                 [_record(log, plan, correction if plan.group == CATALOG_GROUP else plan.payload) for plan in todo]
             )
             log.write([pending])
             log.durable(pending)
-        finally:
-            log.close()
     finally:
         # The recovery is often run as root, while the node runs as its own user.
         directory.restore_file_ownership()

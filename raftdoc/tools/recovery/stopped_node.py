@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from functools import cached_property
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -212,22 +212,15 @@ def open_stopped(path: Path) -> Iterator[StoppedNode]:
         FormatTooNew, LogCorrupt, StateCorrupt: in the same cases as at node startup.
         NotADirectoryError: this is not the data directory of a node.
     """
-    directory = DataDirectory.open_read_only(path)
-    try:
+    with closing(DataDirectory.open_read_only(path)) as directory:
         if directory.state_path.is_dir() and not any(directory.state_path.iterdir()):
             raise StateCorrupt(
                 f"{directory.state_path} is empty; nothing was changed. If it is on a volume of its own, mount that; "
                 "if the state is lost, replace the node"
             )
-        stopped = StoppedNode(
-            directory, DirectoryFiles(directory.log_path), RocksEngine(directory.state_path, read_only=True)
-        )
-        try:
+        files, engine = DirectoryFiles(directory.log_path), RocksEngine(directory.state_path, read_only=True)
+        with closing(StoppedNode(directory, files, engine)) as stopped:
             yield stopped
-        finally:
-            stopped.close()
-    finally:
-        directory.close()
 
 
 def describe_entry(entry: Entry) -> str:
