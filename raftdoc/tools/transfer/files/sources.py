@@ -146,7 +146,30 @@ class _CorruptionReporter(io.RawIOBase):
         return len(data)
 
 
-class _FrameDecompressor(io.RawIOBase):
+class _ChunkStream(io.RawIOBase):
+    """A stream whose subclass produces the data in chunks of any size."""
+
+    _ready = memoryview(b"")
+
+    def readable(self) -> bool:
+        return True
+
+    def readinto(self, buffer: Any) -> int:
+        while not self._ready:
+            chunk = self._read_chunk()
+            if chunk is None:
+                return 0
+            self._ready = memoryview(chunk)
+        count = min(len(buffer), len(self._ready))
+        buffer[:count], self._ready = self._ready[:count], self._ready[count:]
+        return count
+
+    def _read_chunk(self) -> bytes | None:
+        """Return the next chunk, which may be empty, or None at the end of the stream."""
+        raise NotImplementedError
+
+
+class _FrameDecompressor(_ChunkStream):
     """Decompresses a file of one or more frames.
 
     Unlike the libraries' own readers, it detects a truncated file and corrupt data after a frame.
@@ -157,22 +180,12 @@ class _FrameDecompressor(io.RawIOBase):
         self._file = file
         self._begin = begin
         self._frame = begin()
-        self._ready = memoryview(b"")
 
-    def readable(self) -> bool:
-        return True
-
-    def readinto(self, buffer: Any) -> int:
-        while not self._ready:
-            data = self._file.read(COMPRESSED_CHUNK_BYTES)
-            if not data and not self._frame.eof:
-                raise EOFError("the compressed file ends in the middle")
-            if not data:
-                return 0
-            self._ready = memoryview(self._decompress(data))
-        count = min(len(buffer), len(self._ready))
-        buffer[:count], self._ready = self._ready[:count], self._ready[count:]
-        return count
+    def _read_chunk(self) -> bytes | None:
+        data = self._file.read(COMPRESSED_CHUNK_BYTES)
+        if not data and not self._frame.eof:
+            raise EOFError("the compressed file ends in the middle")
+        return self._decompress(data) if data else None
 
     def _decompress(self, data: bytes) -> bytes:
         parts = []
@@ -279,26 +292,20 @@ def strip_fences(text: io.BufferedReader) -> io.BufferedReader:
     return cast("io.BufferedReader", io.BufferedReader(_FenceStripper(text), CHUNK_BYTES))
 
 
-class _FenceStripper(io.RawIOBase):
+class _FenceStripper(_ChunkStream):
     """Replaces the code fences in text copied from Markdown with blank lines."""
 
     def __init__(self, text: io.BufferedReader) -> None:
         self._text = text
-        self._ready = b""
 
-    def readable(self) -> bool:
-        return True
-
-    def readinto(self, buffer: Any) -> int:
-        if not self._ready:
-            line = self._text.readline()
-            self._ready = b"\n" if FENCE_LINE.fullmatch(line.decode()) else line
-        count = min(len(buffer), len(self._ready))
-        buffer[:count], self._ready = self._ready[:count], self._ready[count:]
-        return count
+    def _read_chunk(self) -> bytes | None:
+        line = self._text.readline()
+        if not line:
+            return None
+        return b"\n" if FENCE_LINE.fullmatch(line.decode()) else line
 
 
-class _Utf8Transcoder(io.RawIOBase):
+class _Utf8Transcoder(_ChunkStream):
     def __init__(self, file: io.BufferedReader, encoding: str | None, inspect: Callable[[bytes], None] | None) -> None:
         self._file = file
         self._inspect = inspect
@@ -307,21 +314,11 @@ class _Utf8Transcoder(io.RawIOBase):
         self._line = 1
         self._before = ""
         """The most recently decoded characters, shown as context in error messages."""
-        self._ready = memoryview(b"")
 
-    def readable(self) -> bool:
-        return True
-
-    def readinto(self, buffer: Any) -> int:
-        while not self._ready:
-            data = self._file.read(CHUNK_BYTES)
-            text = self._decode(data)
-            self._ready = memoryview(text.encode())
-            if not data:
-                break
-        count = min(len(buffer), len(self._ready))
-        buffer[:count], self._ready = self._ready[:count], self._ready[count:]
-        return count
+    def _read_chunk(self) -> bytes | None:
+        data = self._file.read(CHUNK_BYTES)
+        text = self._decode(data)
+        return text.encode() if data or text else None
 
     def _decode(self, data: bytes) -> str:
         if self._decoder is None:
