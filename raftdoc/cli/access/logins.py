@@ -23,7 +23,6 @@ from raftdoc.storage.folders import make_folder, write_private_file
 from raftdoc.tools.console import CannotRun
 
 LOGINS_FILE_NAME: Final = "credentials"
-"""The file permission bits for group and others."""
 
 
 class Login(NamedTuple):

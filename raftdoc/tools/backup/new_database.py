@@ -22,7 +22,7 @@ from typing import Any, Final, NamedTuple, NoReturn, Self
 import orjson
 
 from raftdoc.access.staging import is_temporary_staging
-from raftdoc.client.call import NDJSON, Response, build_path, encode_path_segment
+from raftdoc.client.call import JSON, NDJSON, Response, build_path, encode_path_segment
 from raftdoc.client.client import AsyncClient
 from raftdoc.client.errors import (
     AccessDenied,
@@ -60,7 +60,6 @@ from raftdoc.tools.console import print_error
 from raftdoc.tools.failures import first_error
 from raftdoc.tools.progress import Progress
 
-JSON: Final = "application/json"
 WRITE_TIMEOUT_S: Final = 120.0
 BATCHES_IN_FLIGHT: Final = 4
 INSERT_BATCH_SIZE: Final = 1000

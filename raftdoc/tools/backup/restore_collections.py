@@ -19,7 +19,7 @@ from typing import Any, Final, NamedTuple
 
 import orjson
 
-from raftdoc.client.call import NDJSON, Response, encode_path_segment
+from raftdoc.client.call import JSON, NDJSON, Response, encode_path_segment
 from raftdoc.client.client import AsyncClient
 from raftdoc.client.errors import NotFound, RaftdocError
 from raftdoc.client.options import CallOptions
@@ -32,7 +32,7 @@ from raftdoc.tools.backup.contents import open_temporary_store, translate_sqlite
 from raftdoc.tools.backup.expiry import plan_expiry
 from raftdoc.tools.backup.latest import LatestVersionFilter
 from raftdoc.tools.backup.manifest import ArchiveError, StoredCollection, format_time
-from raftdoc.tools.backup.new_database import INSERT_BATCH_SIZE, JSON, WRITE_TIMEOUT_S, name_with, wait_for_indexes
+from raftdoc.tools.backup.new_database import INSERT_BATCH_SIZE, WRITE_TIMEOUT_S, name_with, wait_for_indexes
 from raftdoc.tools.backup.records import in_batches
 from raftdoc.tools.backup.restore import RestoredDigests, warn_if_ambiguous, warn_of_lost_options, without_later_expiry
 from raftdoc.tools.console import format_count, print_best_effort, print_error

@@ -12,7 +12,7 @@ from typing import Any, Final, NamedTuple
 import orjson
 
 import raftdoc
-from raftdoc.client.call import Response, encode_path_segment
+from raftdoc.client.call import NDJSON, Response, encode_path_segment
 from raftdoc.client.client import AsyncClient
 from raftdoc.client.errors import InvalidRequest, NotFound, RaftdocError, TimedOut, error_of_problem, missing_is_answer
 from raftdoc.client.options import CallOptions, indexes_of_documents
@@ -48,7 +48,6 @@ from raftdoc.tools.backup.writer import BackupWriter, time_in
 from raftdoc.tools.batches import BATCH_TIMEOUT_S
 from raftdoc.tools.console import print_error
 
-NDJSON: Final = "application/x-ndjson"
 END_TIMEOUT_S: Final = 300.0
 """The timeout for getting a consistent snapshot.
 
