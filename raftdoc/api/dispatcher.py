@@ -200,22 +200,26 @@ class Dispatcher:
         now_ns = self._now_ns()
         call = Call(message, payload, channel, now_ns, Request(now_ns + self._timeout_ns))
         call.request.deadline_max_ns = now_ns + TIMEOUT_NS_MAX
-        try:
-            result = self._validate_and_route(call)
-        except Exception as error:  # noqa: BLE001  # one of the edges, see `_handle_error`
-            result = self._handle_error(call, error)
-        self._deliver(call, result)
+        self._advance(call, None, _return_unchanged)
 
     def reject_malformed(self, message: RequestHead, channel: Channel, error: RaftdocError) -> None:
         """Respond with an error to bytes that are not a valid request."""
         now_ns = self._now_ns()
         call = Call(message, NO_BODY, channel, now_ns, Request(now_ns))
-        self._deliver(call, self._build_error_response(call, error))
+        self._respond(call, self._build_error_response(call, error))
 
-    def _deliver(self, call: Call, result: HandlerResult) -> None:
+    def _advance(self, call: Call, future: asyncio.Future[Any] | None, finish: Callable[[Any], Reply]) -> None:
+        """Start a call, or `finish` it with the result of the future that it was waiting for."""
+        try:
+            result = self._validate_and_route(call) if future is None else finish(self._get_future_result(call, future))
+        except Exception as error:  # noqa: BLE001  # one of the edges, see `_handle_error`
+            result = self._handle_error(call, error)
         if type(result) is Response or type(result) is StreamedResponse:
             self._respond(call, result)
-            return
+        else:
+            self._wait_for_handler(call, result)
+
+    def _wait_for_handler(self, call: Call, result: Awaitable[Reply]) -> None:
         awaitable, finish = (
             (result.awaitable, result.finish) if isinstance(result, DeferredResult) else (result, _return_unchanged)
         )
@@ -232,22 +236,14 @@ class Dispatcher:
         if future.cancelled():
             self._on_handler_cancelled(call)
             return
-        try:
-            value, route = future.result(), call.route
-            if not route.is_change and call.request.caller is None and route.needs is not Audience.EVERYBODY:
-                # Safety: during the wait, this node may have learned that the cluster requires a login.
-                self._authenticator.renew_caller(None)
-            result: HandlerResult = finish(value)
-        except Exception as error:  # noqa: BLE001  # one of the edges, see `_handle_error`
-            result = self._handle_error(call, error)
-        self._deliver(call, result)
+        self._advance(call, future, finish)
         if not self.waiting:
             # Flush now, because no other response can be written in this event loop iteration.
             call.channel.flush()
 
     def _on_handler_cancelled(self, call: Call) -> None:
         if call.request.is_cancelled:
-            self._deliver(call, self._build_error_response(call, Cancelled(CANCELLED_MESSAGE)))
+            self._respond(call, self._build_error_response(call, Cancelled(CANCELLED_MESSAGE)))
             return
         # Either the server is stopping, so the outcome is unknown, or the client of a read has disconnected.
         self._admission.finish(call.request)
@@ -256,6 +252,18 @@ class Dispatcher:
         if call.request.span is not None:
             call.request.span.end("aborted")
         call.channel.abort()
+
+    def _get_future_result(self, call: Call, future: asyncio.Future[Any]) -> Any:
+        """Return the result of the future that a call was waiting for.
+
+        Raises:
+            LoginRequired: the call is an anonymous read, and this node has since learned that the cluster requires a
+                login.
+        """
+        result, route = future.result(), call.route
+        if not route.is_change and call.request.caller is None and route.needs is not Audience.EVERYBODY:
+            self._authenticator.renew_caller(None)
+        return result
 
     def _respond(self, call: Call, reply: Reply) -> None:
         # The lines of a batch or bulk are executed while its response is streamed, so it keeps its slot until then.
