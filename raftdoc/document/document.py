@@ -133,7 +133,7 @@ def check_text_length(text: bytes, bytes_max: int, what: str = "the document") -
     Raises:
         TooLarge: the text is too long.
     """
-    if len(text) <= min(bytes_max, DOCUMENT_BYTES_MAX):
+    if len(text) <= bytes_max and len(text) <= DOCUMENT_BYTES_MAX:
         return
     excess = len(text) - json_bytes_max(bytes_max) - DOCUMENT_ROOM_BYTES
     if excess <= 0:

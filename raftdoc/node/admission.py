@@ -177,10 +177,9 @@ class RequestAdmission:
 
     def finish(self, request: AdmittedRequest, *, has_timed_out: bool = False) -> None:
         """Release the slot of a request, or its place in the queue. This does nothing if it has neither."""
-        queue, now_ns = request.queue, self._now_ns()
-        if queue is None:
+        if (queue := request.queue) is None:
             return
-        request.queue = None
+        request.queue, now_ns = None, self._now_ns()
         has_left = request.departure is not None and request.departure.done()
         is_wasted = has_left or has_timed_out
         if id(request) not in queue.waiters:
