@@ -38,13 +38,13 @@ from tests.database.world import InProcessCluster
 from tests.gateway.wire import body_section, decode_response, op_msg
 
 BUDGETS = {
-    "http_get": 76,
-    "http_put": 335,
-    "find_by_id": 115,
-    "insert": 408,
-    "update_by_id": 598,
+    "http_get": 74,
+    "http_put": 329,
+    "find_by_id": 114,
+    "insert": 404,
+    "update_by_id": 592,
     "find_page": 323,
-    "transaction": 1160,
+    "transaction": 1148,
 }
 """The calls that each method of `Clients` may cost. Python 3.12 needs fewer, because it inlines comprehensions."""
 DOCUMENT_BUDGETS = {"insert_many": 8.2, "build_index": 0.3, "find_many": 3.6, "read_all": 3.4, "find_by_ids": 5.2}

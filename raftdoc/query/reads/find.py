@@ -317,7 +317,8 @@ def ordered_rows(
     Raises:
         InvalidCursor: the position belongs to an earlier collection with the same name.
     """
-    check_cursor_epoch(query.after, reader.epoch)
+    if query.after is not None:
+        check_cursor_epoch(query.after, reader.epoch)
     if plans.chosen.sort == "memory":
         run = PlanExecution(plans, query, reader, context, counters)
         scan = columnar_scan_for(plans, query, reader, context, counters) if query.after is None else None
