@@ -158,7 +158,7 @@ class Database(DocumentStore):
 
         Forwarding is needed only at cluster version 1, which has no RPCs, and only if this node has no replica.
         """
-        if self._directory.cluster_version >= Feature.RPC or self._directory.database_replica(database) is not None:
+        if self._node.level >= Feature.RPC or self._directory.database_replica(database) is not None:
             return ()
         return self.components.status.urls_of(self._directory.database_record(database))
 

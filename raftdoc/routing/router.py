@@ -594,10 +594,10 @@ class Router:
     ) -> None:
         if has_extended_values(command):
             # Safety: the leader may run an earlier release, which would store such a value as an object.
-            UpgradeUnfinished.check(Feature.EXTENDED_TYPES, self._directory.cluster_version)
+            UpgradeUnfinished.check(Feature.EXTENDED_TYPES, self._node.level)
             command = require_version(Feature.EXTENDED_TYPES, command)
-        if self._directory.cluster_version < Feature.EXTENDED_NAMES and has_extended_names(command):
-            raise UpgradeUnfinished(Feature.EXTENDED_NAMES, self._directory.cluster_version)
+        if self._node.level < Feature.EXTENDED_NAMES and has_extended_names(command):
+            raise UpgradeUnfinished(Feature.EXTENDED_NAMES, self._node.level)
         if request is not None:
             if self._node.is_read_only and not request.is_check_only:
                 raise AccessDenied("the folder is open read-only")
