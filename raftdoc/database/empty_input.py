@@ -7,19 +7,22 @@ runs on one that it joins, without reading it. If none of them exists, the pipel
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterator
+from functools import partial
 from itertools import dropwhile
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from raftdoc.database.store import DocumentStore
-from raftdoc.query.aggregate import Pipeline
+from raftdoc.errors import suppress_missing
+from raftdoc.query.aggregate import Pipeline, parse_pipeline
+from raftdoc.query.collections.views import iter_joined_collections
 from raftdoc.query.context import EvaluationContext
 from raftdoc.query.expressions.calendar import tagged_date
+from raftdoc.query.plans.inline_cost import can_run_inline
 from raftdoc.query.reads.answers import FindResult, ReadStats, build_paged_result
 from raftdoc.query.reads.paging import Paging, RemainingRows
-from raftdoc.read_sets.dependencies import joined_collections
+from raftdoc.query.reads.requests import parse_body_collation
+from raftdoc.query.values.collation import specification_of
 from raftdoc.routing.requests import Request
-
-T = TypeVar("T")
 
 _GENERATING_STAGES: Final = ("$unionWith", "$facet", "$documents", "$densify", "$searchMeta")
 """The stages that can yield documents without input."""
@@ -30,28 +33,42 @@ def has_generating_stage(pipeline: list[Any]) -> bool:
     return any(map(_is_generating, pipeline))
 
 
-async def run_on_joined_collection(
-    request: Request, pipeline: list[Any], run: Callable[[str, list[Any]], Awaitable[T | None]]
-) -> T | None:
-    """Run a valid pipeline without input on the first existing collection that it joins. Return None if there is none.
+async def run_without_input(
+    store: DocumentStore,
+    request: Request,
+    database: str,
+    body: dict[str, Any],
+    paging: Paging,
+    run: Callable[[str, dict[str, Any]], Awaitable[FindResult | None]],
+) -> FindResult:
+    """Run the pipeline in `body` with its collation, and return the first page of the result.
 
-    `run` takes a collection and the stages to run on it with `request`. It returns None if the collection is missing.
+    `run` runs a body on a collection, and returns None if the collection is missing.
     """
+    parsed = await _parse(store, body)
+    if any(iter_joined_collections(body["pipeline"])):
+        # A view can produce documents, or join other collections, although its source is missing.
+        with suppress_missing("database"):
+            _, body = await store.views.expand_views(request, database, "", body["pipeline"], body.get("collation"))
+            parsed = await _parse(store, body)
     # The earlier stages yield nothing, and some of them would have to come first.
-    stages = [*dropwhile(lambda stage: not _is_generating(stage), pipeline)]
+    stages = [*dropwhile(lambda stage: not _is_generating(stage), body["pipeline"])]
     if stages and "$documents" not in stages[0]:
         stages.insert(0, _MATCH_NOTHING_STAGE)
-    names = [*dict.fromkeys(joined_collections(stages))]
-    for name in names:
-        if (result := await run(name, stages)) is not None:
+    # An explicit collation overrides the default of the collection that stands in.
+    stand_in = {"pipeline": stages, "collation": body.get("collation") or specification_of(None)}
+    for name in dict.fromkeys(iter_joined_collections(stages)):
+        if (result := await run(name, stand_in)) is not None:
             return result
-        # A view whose source is missing may still join collections that exist.
-        _, expanded = request.last_read or (name, None)
-        names += [each for each in dict.fromkeys(joined_collections(expanded)) if each not in names]
-    return None
+    return await _run_on_no_documents(store, request, parsed, paging, is_brief=can_run_inline(body["pipeline"]))
 
 
-async def run_on_no_documents(
+async def _parse(store: DocumentStore, body: dict[str, Any]) -> Pipeline:
+    parse = partial(parse_pipeline, body["pipeline"], "/pipeline", collation=parse_body_collation(body))
+    return await store.aside_if_large(0, parse, is_brief=can_run_inline(body["pipeline"]))
+
+
+async def _run_on_no_documents(
     store: DocumentStore, request: Request, pipeline: Pipeline, paging: Paging, *, is_brief: bool
 ) -> FindResult:
     """Run a pipeline as if none of its collections existed, and return the first page of the result."""

@@ -121,6 +121,27 @@ async def test_a_pipeline_without_input_joins_a_view_whose_source_is_missing(cli
     assert await (await client.shop.nothing.aggregate([{"$unionWith": "all"}])).to_list() == [{"_id": 1}]
 
 
+async def test_a_joined_view_produces_documents_although_its_source_is_missing(client: Any, orders: Any) -> None:
+    await orders.insert_one({"_id": 1})
+    await client.shop.command("create", "totals", viewOn="drafts", pipeline=[{"$facet": {"all": []}}])
+    assert await (await client.shop.nothing.aggregate([{"$unionWith": "totals"}])).to_list() == [{"all": []}]
+
+
+async def test_a_view_keeps_its_collation_while_its_source_is_missing(client: Any, orders: Any) -> None:
+    await orders.insert_one({"_id": "A"})
+    stages = [{"$unionWith": "orders"}, {"$match": {"_id": "a"}}]
+    await client.shop.command(
+        "create", "all", viewOn="drafts", pipeline=stages, collation={"locale": "en", "strength": 1}
+    )
+    assert await client.shop.all.find().to_list() == [{"_id": "A"}]
+
+
+async def test_a_literal_document_is_not_mistaken_for_a_join(client: Any) -> None:
+    await client.shop.command("create", "all", viewOn="orders", pipeline=[], collation={"locale": "en"})
+    documents = [{"stage": {"$unionWith": "all"}}]
+    assert await (await client.shop.aggregate([{"$documents": {"$literal": documents}}])).to_list() == documents
+
+
 async def test_a_group_by_true_is_not_mistaken_for_a_count(orders: Any) -> None:
     """In Python, `True == 1`."""
     await orders.insert_one({})

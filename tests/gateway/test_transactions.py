@@ -145,6 +145,29 @@ async def test_a_pipeline_over_a_missing_collection_conflicts_with_writes_to_tho
             await session.commit_transaction()
 
 
+async def test_a_pipeline_over_a_missing_collection_ignores_the_default_collation_of_a_joined_one(
+    client: Any, shop: Any
+) -> None:
+    names = await shop.create_collection("names", collation={"locale": "en", "strength": 1})
+    await names.insert_many([{"_id": 1, "name": "ink"}, {"_id": 2, "name": "INK"}])
+    pipeline = [{"$unionWith": "names"}, {"$match": {"name": "ink"}}]
+    async with client.start_session() as session, await session.start_transaction():
+        assert await (await shop.missing.aggregate(pipeline, session=session)).to_list() == [{"_id": 1, "name": "ink"}]
+
+
+async def test_a_pipeline_over_a_missing_collection_needs_the_right_to_read_those_that_it_joins(
+    world: InProcessCluster, gateway: GatewayServer, shop: Any
+) -> None:
+    await add_user(world, "ada", "root")
+    await add_user(world, "bob", grants=(Grant("shop", "missing", {Verb.READ: None}),))
+    join = {"$lookup": {"from": "orders", "pipeline": [], "as": "found"}}
+    bob: Any = AsyncMongoClient("127.0.0.1", gateway.port, username="bob", password=PASSWORD)
+    async with bob, bob.start_session() as session:
+        await session.start_transaction()
+        with pytest.raises(OperationFailure, match=r"needs the right read in shop\.orders"):
+            await bob.shop.missing.aggregate([join], session=session)
+
+
 async def test_every_write_can_be_in_a_transaction(client: Any, shop: Any) -> None:
     async with client.start_session() as session, await session.start_transaction():
         await shop.orders.insert_many([{"_id": number, "n": number} for number in range(5)], session=session)

@@ -11,7 +11,7 @@ from raftdoc.access.caller import Caller, has_same_rights
 from raftdoc.access.grants import Verb
 from raftdoc.auth.permissions import follows_files, grant_filter_of
 from raftdoc.database.changes.scope import FeedScope, FeedScopeParameters
-from raftdoc.database.empty_input import has_generating_stage, run_on_joined_collection, run_on_no_documents
+from raftdoc.database.empty_input import has_generating_stage, run_without_input
 from raftdoc.database.live.queries import LiveQuery, build_stand_in_query
 from raftdoc.database.read_set import QueryReadSet
 from raftdoc.database.store import DocumentStore
@@ -116,7 +116,8 @@ async def _run(store: DocumentStore, request: Request, database: str, query: Liv
         try:
             await _run_directly(store, request, database, query, evaluation)
         except (IsView, DefaultCollation):
-            await _run_indirectly(store, request, database, query, evaluation)
+            answer = await _run_indirectly(store, request, database, query, evaluation)
+            evaluation.documents = _take_documents(store, answer)
         return
     if has_generating_stage(query.read.body.get("pipeline", [])):
         await _run_without_input(store, request, database, query, evaluation)
@@ -127,18 +128,18 @@ async def _run_without_input(
 ) -> None:
     """Run a pipeline that has a result although its collection is missing."""
 
-    async def run_on(collection: str, stages: list[Any]) -> Evaluation | None:
-        stand_in = await store.aside_if_large(0, build_stand_in_query, query, collection, stages, is_brief=False)
+    async def run_on(collection: str, body: dict[str, Any]) -> FindResult | None:
+        stand_in = await store.aside_if_large(0, build_stand_in_query, collection, body, is_brief=False)
         with suppress_missing("collection"):
-            await _run_indirectly(store, request, database, stand_in, evaluation)
-            return evaluation
+            return await _run_indirectly(store, request, database, stand_in, evaluation)
         return None
 
-    if await run_on_joined_collection(request, query.read.body["pipeline"], run_on) is None:
-        assert query.work.paging is not None
-        step = replace(request, deadline_ns=store.now_ns() + LIVE_RUN_MS_MAX * NS_PER_MS)
-        answer = await run_on_no_documents(store, step, query.read.query.pipeline, query.work.paging, is_brief=False)
-        evaluation.documents = _take_documents(store, answer)
+    assert query.work.paging is not None
+    # The caller's rights on the joined views apply.
+    evaluation.is_personal = True
+    step = replace(request, deadline_ns=store.now_ns() + LIVE_RUN_MS_MAX * NS_PER_MS)
+    answer = await run_without_input(store, step, database, query.read.body, query.work.paging, run_on)
+    evaluation.documents = _take_documents(store, answer)
 
 
 async def _run_directly(
@@ -155,11 +156,11 @@ async def _run_directly(
 
 async def _run_indirectly(
     store: DocumentStore, request: Request, database: str, query: LiveQuery, evaluation: Evaluation
-) -> None:
+) -> FindResult:
     """Run a query that reads a view, takes the default collation of its collection, or stands in for another."""
     request.joined_reads, evaluation.is_personal = None, True
     try:
-        answer = await store.run_query(request, database, query.collection, query.work, max_time_ms=LIVE_RUN_MS_MAX)
+        return await store.run_query(request, database, query.collection, query.work, max_time_ms=LIVE_RUN_MS_MAX)
     finally:
         # An error, such as a missing source collection, also depends on what the views have expanded to.
         collection, pipeline = request.last_read or (query.collection, None)
@@ -168,7 +169,6 @@ async def _run_indirectly(
         cover = WHOLE_DATABASE if uses_synonyms(pipeline) else _restrict_to_rights(request, database, entries)
         evaluation.cover = evaluation.read_set = [*cover, *DEFINITIONS]
         evaluation.uses_clock = NOW in encode_json(body)
-    evaluation.documents = _take_documents(store, answer)
 
 
 async def _are_rights_unchanged(store: DocumentStore, caller: Caller) -> bool:

@@ -13,7 +13,6 @@ from raftdoc.query.reads.answers import FindResult, make_aggregate_work, make_fi
 from raftdoc.query.reads.paging import Paging
 from raftdoc.query.reads.prepared import PreparedRead
 from raftdoc.query.reads.requests import ReadRequest, parse_aggregate, parse_find
-from raftdoc.query.values.collation import specification_of
 
 _OPTION_FIELDS: Final = ("collation", "hint", "require_index")
 FIND_FIELDS: Final = ("collection", "filter", "sort", "projection", "skip", "limit", *_OPTION_FIELDS)
@@ -53,10 +52,9 @@ def parse_live_request(body: dict[str, Any]) -> NamedQueries:
     return queries
 
 
-def build_stand_in_query(query: LiveQuery, collection: str, pipeline: list[Any]) -> LiveQuery:
-    """Return a query that runs a pipeline on another collection, without taking its default collation."""
-    collation = query.read.body.get("collation") or specification_of(None)
-    return _parse_query({"collection": collection, "pipeline": pipeline, "collation": collation})
+def build_stand_in_query(collection: str, body: dict[str, Any]) -> LiveQuery:
+    """Return a query that runs a pipeline on another collection: see `database.empty_input`."""
+    return _parse_query({"collection": collection, **body})
 
 
 def _parse_query(spec: object) -> LiveQuery:

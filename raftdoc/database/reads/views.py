@@ -56,12 +56,14 @@ class ViewReader:
     ) -> tuple[str, dict[str, Any]]:
         """Expand all views, and return the source collection and an equivalent pipeline with its collation.
 
+        If `collection` is empty, only the joined views are expanded.
+
         Raises:
             AccessDenied: the caller may not read one of the views or their sources.
             InvalidQuery: a view's collation differs from that of the read.
         """
         views: dict[str, ViewDefinition] = {}
-        names = [*dict.fromkeys([collection, *iter_joined_collections(stages)])]
+        names = [name for name in dict.fromkeys([collection, *iter_joined_collections(stages)]) if name]
         for name in names:
             readable = grant_filter_of(request, Verb.READ, database, name)
             step = self._dispatcher.internal_subrequest(request)

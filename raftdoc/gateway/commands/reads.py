@@ -515,7 +515,7 @@ class ReadCommands:
             if not pipeline or DOCUMENTS_STAGE not in pipeline[0]:
                 detail = f"a pipeline without a collection must begin with {DOCUMENTS_STAGE}"
                 raise CommandRefused(detail, INVALID_NAMESPACE)
-            return await run_without_input(self._database, command, pipeline)
+            return await run_without_input(self._database, command, {"pipeline": pipeline})
         if pipeline and COLLECTION_STATS_STAGE in pipeline[0]:
             own = await build_collection_stats(
                 self._database, command, collection, pipeline[0][COLLECTION_STATS_STAGE], self._usage
@@ -552,15 +552,15 @@ class ReadCommands:
                 f"$geoNear needs an index, but there is no collection {collection}", NAMESPACE_NOT_FOUND
             )
 
-        async def run_in_transaction(joined: str, stages: list[Any]) -> FindResult | None:
+        async def run_in_transaction(joined: str, stand_in: dict[str, Any]) -> FindResult | None:
             # Safety: this query's commit check must not include the groups of the previous query, which may have read
             # another database.
             command.request.indexes = command.request.oldest = ()
-            return await self._run_pipeline(command, joined, {"pipeline": stages})
+            return await self._run_pipeline(command, joined, stand_in)
 
         # The joined collections may have buffered writes, and may exist only because of those writes.
         run = None if self._transactions.get_for_running_command(command) is None else run_in_transaction
-        return await run_without_input(self._database, command, pipeline, run)
+        return await run_without_input(self._database, command, body, run)
 
     async def _run_pipeline(self, command: MongoCommand, collection: str, body: dict[str, Any]) -> FindResult | None:
         """Run a pipeline on a collection. Return the first page, or None if the collection does not exist."""

@@ -9,13 +9,11 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Any, Final
 
+from raftdoc.database import empty_input
 from raftdoc.database.database import Database
-from raftdoc.database.empty_input import run_on_joined_collection, run_on_no_documents
 from raftdoc.errors import suppress_missing
 from raftdoc.gateway.reads.cursors import FIRST_PAGE_SIZE
 from raftdoc.gateway.request.command import MongoCommand
-from raftdoc.query.aggregate import parse_pipeline
-from raftdoc.query.plans.inline_cost import can_run_inline
 from raftdoc.query.reads import answers, requests
 from raftdoc.query.reads.prepared import PreparedRead
 from raftdoc.routing.requests import Request
@@ -28,35 +26,31 @@ async def run_on_documents(
 ) -> answers.FindResult:
     """Run stages on documents that the gateway has computed. Return the first page."""
     # Use $literal, so that nothing in a document is evaluated as an expression.
-    return await run_without_input(database, command, [{DOCUMENTS_STAGE: {"$literal": documents}}, *stages])
+    return await run_without_input(
+        database, command, {"pipeline": [{DOCUMENTS_STAGE: {"$literal": documents}}, *stages]}
+    )
 
 
 async def run_without_input(
     database: Database,
     command: MongoCommand,
-    pipeline: list[Any],
-    run: Callable[[str, list[Any]], Awaitable[answers.FindResult | None]] | None = None,
+    body: dict[str, Any],
+    run: Callable[[str, dict[str, Any]], Awaitable[answers.FindResult | None]] | None = None,
 ) -> answers.FindResult:
-    """Run a pipeline on no input, or on the documents of its `$documents` stage. Return the first page.
+    """Run the pipeline in `body` on no input, or on the documents of its `$documents` stage. Return the first page.
 
-    In a transaction, pass a `run` for `run_on_joined_collection` that sees the transaction's writes. It must raise
-    IsView instead of expanding a view.
+    In a transaction, pass a `run` for `empty_input.run_without_input` that sees the transaction's writes.
     """
-    collation = requests.parse_body_collation(command.with_collation({}))
-    parsed = await database.aside_if_large(
-        command.size, partial(parse_pipeline, pipeline, "/pipeline", collation=collation)
-    )
     step = command.build_step_request()
-    found = await run_on_joined_collection(step, pipeline, run or partial(_run_on_collection, database, command, step))
-    return found or await run_on_no_documents(
-        database, step, parsed, FIRST_PAGE_SIZE, is_brief=can_run_inline(pipeline)
+    run = run or partial(_run_on_collection, database, command, step)
+    return await empty_input.run_without_input(
+        database, step, command.database, command.with_collation(body), FIRST_PAGE_SIZE, run
     )
 
 
 async def _run_on_collection(
-    database: Database, command: MongoCommand, step: Request, collection: str, stages: list[Any]
+    database: Database, command: MongoCommand, step: Request, collection: str, body: dict[str, Any]
 ) -> answers.FindResult | None:
-    body = database.collations.with_binary_collation(command.with_collation({"pipeline": stages}))
     request = await database.aside_if_large(command.size, requests.parse_aggregate, body)
     work = PreparedRead.from_request(request, answers.make_aggregate_work).with_paging(FIRST_PAGE_SIZE, database.level)
     with suppress_missing("database"), suppress_missing("collection"):

@@ -247,14 +247,16 @@ async def test_a_pipeline_that_needs_no_input_has_its_result_while_its_collectio
     [
         ([{"$densify": {"field": "n", "range": {"step": 1, "bounds": [0, 2]}}}], [{"n": 0}, {"n": 1}]),
         ([{"$unionWith": "all"}], [{"_id": "c1"}]),
+        ([{"$unionWith": "totals"}], [{"all": []}]),
         ([{"$match": {"$text": {"$search": "ink"}}}, {"$facet": {"all": []}}], [{"all": []}]),
         ([{"$geoNear": {"near": [0, 0], "distanceField": "d"}}, {"$facet": {"all": []}}], [{"all": []}]),
     ],
-    ids=["densify", "view of a missing source", "text", "near"],
+    ids=["densify", "view of a missing source", "view with a facet", "text", "near"],
 )
 async def test_stages_produce_documents_while_the_collection_is_missing(shop: Shop, pipeline: Any, result: Any) -> None:
     await shop.put("c1", "carts")
     await shop.create_view("all", "drafts", [{"$unionWith": "carts"}])
+    await shop.create_view("totals", "drafts", [{"$facet": {"all": []}}])
     async with open_live(shop.world, {"made": {"collection": "orders", "pipeline": pipeline}}) as reader:
         assert reader.results == {"made": result}
 
