@@ -11,6 +11,8 @@ from functools import partial
 from itertools import dropwhile
 from typing import Any, Final
 
+import orjson
+
 from raftdoc.database.store import DocumentStore
 from raftdoc.errors import suppress_missing
 from raftdoc.query.aggregate import Pipeline, parse_pipeline
@@ -53,11 +55,17 @@ async def run_without_input(
             parsed = await _parse(store, body)
     # The earlier stages yield nothing, and some of them would have to come first.
     stages = [*dropwhile(lambda stage: not _is_generating(stage), body["pipeline"])]
-    if stages and "$documents" not in stages[0]:
+    names = [*dict.fromkeys(iter_joined_collections(stages))]
+    if names and "$searchMeta" in stages[0]:
+        # This stage would search the collection that stands in, and no filter may precede it.
+        search = await _parse(store, {**body, "pipeline": stages[:1]})
+        counts = await _run_on_no_documents(store, request, search, paging, is_brief=False)
+        stages[0] = {"$documents": {"$literal": [*map(orjson.loads, counts.documents)]}}
+    elif names and "$documents" not in stages[0]:
         stages.insert(0, _MATCH_NOTHING_STAGE)
     # An explicit collation overrides the default of the collection that stands in.
     stand_in = {"pipeline": stages, "collation": body.get("collation") or specification_of(None)}
-    for name in dict.fromkeys(iter_joined_collections(stages)):
+    for name in names:
         if (result := await run(name, stand_in)) is not None:
             return result
     return await _run_on_no_documents(store, request, parsed, paging, is_brief=can_run_inline(body["pipeline"]))

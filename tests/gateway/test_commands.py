@@ -142,6 +142,17 @@ async def test_a_literal_document_is_not_mistaken_for_a_join(client: Any) -> Non
     assert await (await client.shop.aggregate([{"$documents": {"$literal": documents}}])).to_list() == documents
 
 
+@pytest.mark.parametrize("has_database", [False, True])
+async def test_search_metadata_of_a_missing_collection_can_precede_a_join(
+    client: Any, orders: Any, has_database: bool
+) -> None:
+    joined = [{"_id": 1}] if has_database else []
+    for document in joined:
+        await orders.insert_one(document)
+    pipeline = [{"$searchMeta": {"text": {"query": "ink", "path": "name"}}}, {"$unionWith": "orders"}]
+    assert await (await client.shop.nothing.aggregate(pipeline)).to_list() == [{"count": {"lowerBound": 0}}, *joined]
+
+
 async def test_a_group_by_true_is_not_mistaken_for_a_count(orders: Any) -> None:
     """In Python, `True == 1`."""
     await orders.insert_one({})
