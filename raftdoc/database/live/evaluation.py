@@ -12,7 +12,7 @@ from raftdoc.access.grants import Verb
 from raftdoc.auth.permissions import follows_files, grant_filter_of
 from raftdoc.database.changes.scope import FeedScope, FeedScopeParameters
 from raftdoc.database.empty_input import has_generating_stage, run_without_input
-from raftdoc.database.live.queries import LiveQuery, build_stand_in_query
+from raftdoc.database.live.queries import RESULT_PAGING, LiveQuery, build_stand_in_query
 from raftdoc.database.read_set import QueryReadSet
 from raftdoc.database.store import DocumentStore
 from raftdoc.document import encode_json
@@ -35,6 +35,7 @@ from raftdoc.ids import CATALOG_GROUP
 from raftdoc.limits import LIVE_DOCUMENTS_MAX, LIVE_RESULT_BYTES_MAX, LIVE_RUN_MS_MAX, NS_PER_MS, NS_PER_S
 from raftdoc.query.filters.portable import extract_portable_conditions
 from raftdoc.query.reads.answers import FindResult
+from raftdoc.query.reads.viewed import find_to_pipeline
 from raftdoc.read_sets.collations import drop_string_conditions
 from raftdoc.read_sets.dependencies import ReadSetEntry, derive_read_set, uses_synonyms
 from raftdoc.routing.requests import Request
@@ -119,14 +120,15 @@ async def _run(store: DocumentStore, request: Request, database: str, query: Liv
             answer = await _run_indirectly(store, request, database, query, evaluation)
             evaluation.documents = _take_documents(store, answer)
         return
-    if has_generating_stage(query.read.body.get("pipeline", [])):
+    # If the query reads a view, the last read has the view's stages too.
+    if request.last_read is not None and has_generating_stage(request.last_read[1] or []):
         await _run_without_input(store, request, database, query, evaluation)
 
 
 async def _run_without_input(
     store: DocumentStore, request: Request, database: str, query: LiveQuery, evaluation: Evaluation
 ) -> None:
-    """Run a pipeline that has a result although its collection is missing."""
+    """Run a query that has a result although its collection, or the source of its view, is missing."""
 
     async def run_on(collection: str, body: dict[str, Any]) -> FindResult | None:
         stand_in = await store.aside_if_large(0, build_stand_in_query, collection, body, is_brief=False)
@@ -134,11 +136,14 @@ async def _run_without_input(
             return await _run_indirectly(store, request, database, stand_in, evaluation)
         return None
 
-    assert query.work.paging is not None
-    # The caller's rights on the joined views apply.
+    # The caller's rights on the views apply.
     evaluation.is_personal = True
+    read = query.read
+    is_find = read.kind == "find"
+    stages = find_to_pipeline(read.body, read.query.skip, read.query.limit) if is_find else read.body["pipeline"]
+    _, body = await store.views.expand_views(request, database, query.collection, stages, read.body.get("collation"))
     step = replace(request, deadline_ns=store.now_ns() + LIVE_RUN_MS_MAX * NS_PER_MS)
-    answer = await run_without_input(store, step, database, query.read.body, query.work.paging, run_on)
+    answer = await run_without_input(store, step, database, body, RESULT_PAGING, run_on)
     evaluation.documents = _take_documents(store, answer)
 
 

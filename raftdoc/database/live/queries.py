@@ -17,6 +17,8 @@ from raftdoc.query.reads.requests import ReadRequest, parse_aggregate, parse_fin
 _OPTION_FIELDS: Final = ("collation", "hint", "require_index")
 FIND_FIELDS: Final = ("collection", "filter", "sort", "projection", "skip", "limit", *_OPTION_FIELDS)
 PIPELINE_FIELDS: Final = ("collection", "pipeline", *_OPTION_FIELDS)
+RESULT_PAGING: Final = Paging(LIVE_DOCUMENTS_MAX + 1, LIVE_RESULT_BYTES_MAX + 1)
+"""One document and one byte more than the limits allow, to detect a result that exceeds them."""
 
 
 class LiveQuery(NamedTuple):
@@ -66,13 +68,11 @@ def _parse_query(spec: object) -> LiveQuery:
     if not isinstance(collection, str):
         raise invalid_field_error("collection", "the name of a collection", collection)
     parse_collection_name(collection)
-    # Read one document and one byte more than the limits allow, to detect a result that exceeds them.
-    paging = Paging(LIVE_DOCUMENTS_MAX + 1, LIVE_RESULT_BYTES_MAX + 1)
     if "pipeline" not in body:
-        find = parse_find(body, paging.limit, paging.bytes_max, is_last_page=True)
+        find = parse_find(body, RESULT_PAGING.limit, RESULT_PAGING.bytes_max, is_last_page=True)
         return LiveQuery(collection, find, PreparedRead.from_request(find, make_find_work), encode_json(spec))
     if split_write_stage(body["pipeline"])[1] is not None:
         raise InvalidRequest("a live query cannot write: leave out $out and $merge", pointer="/pipeline")
     pipeline = parse_aggregate(body)
-    work = PreparedRead.from_request(pipeline, make_aggregate_work).with_paging(paging)
+    work = PreparedRead.from_request(pipeline, make_aggregate_work).with_paging(RESULT_PAGING)
     return LiveQuery(collection, pipeline, work, encode_json(spec))

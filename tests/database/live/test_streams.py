@@ -261,6 +261,22 @@ async def test_stages_produce_documents_while_the_collection_is_missing(shop: Sh
         assert reader.results == {"made": result}
 
 
+async def test_a_view_produces_documents_while_its_source_is_missing(shop: Shop) -> None:
+    for id in ("c1", "c2", "c3"):
+        await shop.put(id, "carts")
+    await shop.create_view("all", "drafts", [{"$unionWith": "carts"}])
+    queries = {
+        "find": {"collection": "all", "sort": {"_id": -1}, "skip": 1, "limit": 1},
+        "pipeline": {"collection": "all", "pipeline": [{"$count": "n"}]},
+    }
+    async with open_live(shop.world, queries) as reader:
+        assert reader.results == {"find": [{"_id": "c2"}], "pipeline": [{"n": 3}]}
+        await shop.put("c4", "carts")
+        assert await reader.read_change() == {"find": [{"_id": "c3"}], "pipeline": [{"n": 4}]}
+        await shop.put("d1", "drafts")
+        assert await reader.read_change() == {"find": [{"_id": "c4"}], "pipeline": [{"n": 5}]}
+
+
 async def test_a_default_collation_applies_to_the_result_and_to_the_read_set(shop: Shop) -> None:
     await shop.database.create_collection(
         shop.request(), "shop", "orders", {"collation": {"locale": "en", "strength": 1}}
