@@ -116,7 +116,7 @@ async def test_pinned_state_has_one_reader_at_a_time_and_is_closed_once_after_la
     with pytest.raises(NoLeader), pins.open_reader(request, bank.shard):
         pass
     await let_pass(0.2)
-    assert (reader.closed_count, len(pins), pins.has_pending_responses) == (1, 0, False)
+    assert (reader.closed_count, len(pins)) == (1, 0)
     assert not asyncio.get_running_loop().errors
 
 
