@@ -125,6 +125,15 @@ def test_a_prepared_transaction_commits_although_the_quota_is_lowered() -> None:
     assert not runner.machine.has_locks
 
 
+def test_a_prepare_over_the_quota_writes_nothing() -> None:
+    runner, write = MachineRunner(), ("c", update_steps.insert_step("a", document("a", 100)))
+    runner.run(commands.create_collection("c"), commands.set_size_limit(1, 0, 0))
+    before, share = runner.machine.collections(), commands.ParticipantShare([], [write], numbers=([], [0]))
+    vote = runner.run_one(commands.prepare(commands.build_transaction_id(9000, bytes(7)), share))
+    assert (vote.code, runner.machine.get("c", id_key("a"))) == ("quota_exceeded", None)
+    assert runner.machine.collections() == before
+
+
 def test_a_limit_from_an_older_catalog_is_ignored() -> None:
     runner = MachineRunner()
     runner.run(commands.set_size_limit(None, 0, 7), commands.set_size_limit(1, 0, 6))

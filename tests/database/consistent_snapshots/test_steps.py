@@ -12,6 +12,7 @@ from typing import Any
 import pytest
 import pytest_asyncio
 
+from raftdoc.database import rpcs
 from raftdoc.database.consistent_snapshots.coordinator import (
     HOLD_MS,
     HOLD_MS_MAX,
@@ -20,6 +21,7 @@ from raftdoc.database.consistent_snapshots.coordinator import (
     SNAPSHOT_DELAY_S_MAX,
 )
 from raftdoc.database.consistent_snapshots.pins import PIN_LIFETIME_MS_MAX, SnapshotPins
+from raftdoc.database.writes.primary_shard import PrimaryShard
 from raftdoc.document import id_key
 from raftdoc.document.shard_hash import hash_of, shard_of
 from raftdoc.errors import DeadlineExceeded, InvalidRequest, NoLeader, NotLeader, Unavailable
@@ -138,6 +140,17 @@ async def test_pin_is_released_by_its_request_its_snapshot_a_timeout_or_node_shu
         assert [reader.closed_count for reader in readers] == [0] * len(pins)
         await step()
         assert readers.pop(0).closed_count == 1
+
+
+async def test_released_pin_leaves_no_engine_snapshot_open_and_nothing_in_memory(
+    bank: Bank, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    pins, pin, opened = bank.snapshots.pins, SnapshotPin("a", 0), [FakeReader(), FakeReader()]
+    machine = SimpleNamespace(applied_index=1, open_reader=lambda: opened[0], draft_source=lambda: (None, opened[1]))
+    monkeypatch.setattr("raftdoc.database.consistent_snapshots.pins.database_machine", lambda _: machine)
+    pins.pin_state(pin, bank.node.replicas[bank.shard], 100)
+    pins.release_pin(pin)
+    assert ([each.closed_count for each in opened], pins._kept) == ([1, 1], {})
 
 
 async def test_pin_duration_is_capped_at_the_maximum(bank: Bank) -> None:
@@ -423,3 +436,65 @@ async def test_a_read_backs_off_while_the_shards_have_different_collections(
     monkeypatch.setattr(Router, "back_off", back_off_and_record)
     await bank.snapshots.run_with_snapshot(bank.world.request(), "bank", act)
     assert attempts == [0, 1, 2]
+
+
+def fail_calls(monkeypatch: pytest.MonkeyPatch, errors: dict[tuple[GroupId, str], Exception]) -> None:
+    """Make the next call of an RPC to the leader of a group raise an error. The error is then removed from `errors`."""
+    dispatch = RpcDispatcher.dispatch_to_leader
+
+    async def dispatch_or_fail(self: RpcDispatcher, group: GroupId, kind: Any, *arguments: Any) -> Any:
+        if (group, kind.name) in errors:
+            raise errors.pop((group, kind.name))
+        return await dispatch(self, group, kind, *arguments)
+
+    monkeypatch.setattr(RpcDispatcher, "dispatch_to_leader", dispatch_or_fail)
+
+
+async def test_coordinator_retries_a_failed_attempt_unless_the_primary_shard_has_another_leader(
+    bank: Bank, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    request, errors = bank.world.request().for_shard(bank.primary), dict[tuple[GroupId, str], Exception]()
+    fail_calls(monkeypatch, errors)
+    for group, error in ((bank.shard, NotLeader(bank.shard, None)), (bank.primary, NoLeader("an election"))):
+        errors[group, rpcs.HOLD_WRITES.name] = error
+        await bank.snapshots.take_here(request, "bank")
+        assert not errors
+    errors[bank.primary, rpcs.HOLD_WRITES.name] = NotLeader(bank.primary, NodeId("n2"))
+    with pytest.raises(NotLeader):
+        await bank.snapshots.take_here(request, "bank")
+
+
+async def test_group_that_is_unreachable_for_the_release_of_its_hold_causes_no_background_error(
+    bank: Bank, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    errors: dict[tuple[GroupId, str], Exception] = {
+        (bank.shard, kind.name): NoLeader("an election") for kind in (rpcs.HOLD_WRITES, rpcs.RELEASE_PINS)
+    }
+    fail_calls(monkeypatch, errors)
+    await bank.take()
+    assert (errors, asyncio.get_running_loop().errors) == ({}, [])
+
+
+async def test_read_of_each_group_takes_a_new_snapshot_if_the_shards_had_different_collections(
+    bank: Bank, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The first snapshot has the collection `new` only in the primary shard."""
+    database, take, propagate = bank.world.database("n1"), bank.snapshots.take, PrimaryShard.propagate_to_shards
+    request, is_taken = replace(bank.world.request(), consistency="snapshot"), asyncio.Event()
+
+    async def propagate_after_snapshot(*arguments: Any) -> None:
+        await is_taken.wait()
+        await propagate(*arguments)
+
+    async def take_and_propagate(*arguments: Any) -> ConsistentSnapshot:
+        snapshot = await take(*arguments)
+        is_taken.set()
+        await database.components.primary.propagate_to_shards(database.record_of("bank"), request.deadline_ns)
+        return snapshot
+
+    monkeypatch.setattr(PrimaryShard, "propagate_to_shards", propagate_after_snapshot)
+    monkeypatch.setattr(bank.snapshots, "take", take_and_propagate)
+    create = commands.create_collection("new")
+    await bank.world.router("n1").write(bank.primary, create, request.deadline_ns, has_key=True)
+    found = await bank.snapshots.read_each_group(rpcs.COLLECTIONS, request, "bank", None)
+    assert [[info.name for info in infos] for infos in found] == [["c", "new"]] * len(bank.groups)

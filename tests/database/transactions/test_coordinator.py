@@ -31,8 +31,10 @@ from raftdoc.ids import GroupId
 from raftdoc.limits import MIB, NS_PER_S, TRANSACTION_MS
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.commands import Op, ParticipantShare
+from raftdoc.statemachine.commands.transactions import Verdict
 from raftdoc.statemachine.documents import update_steps
 from raftdoc.statemachine.outcome import Idempotency, Outcome
+from raftdoc.statemachine.transactions import checks
 from raftdoc.statemachine.transactions.locks import SLOW_EXTRA_WAIT_MS, deadline_ms, extra_wait_ms
 from raftdoc.statemachine.transactions.transaction_limits import SMALL_LIMITS
 
@@ -62,6 +64,7 @@ class ScriptedParticipants:
     def __init__(self, script: dict[tuple[GroupId, str], list[Answer]] | None = None) -> None:
         self.script = script or {}
         self.sent: list[SentCommand] = []
+        self.verdicts: list[Verdict] = []
         self.background: list[Coroutine[Any, Any, None]] = []
         self.coordinator = TwoPhaseCoordinator(
             self.ask, self.background.append, self.now_ns, lambda: WALL_MS, MaxBackoffRandom(1)
@@ -79,6 +82,7 @@ class ScriptedParticipants:
                 what, data = "refuse" if refusal else "decide", {"transaction": id, "results": results}
             case [Op.FINISH, _, _, id, is_committed]:
                 what, data = "commit" if is_committed else "abort", None
+                self.verdicts.append(is_committed)
             case [Op.RECALL, *_]:
                 what, data, id = "recall", {"results": []}, b""
             case [_, _, _, id]:
@@ -136,6 +140,17 @@ async def test_a_commit_returns_the_results_of_all_groups_in_request_order() -> 
     ]
 
 
+async def test_every_group_receives_the_commit_time_that_the_primary_shard_chose() -> None:
+    groups = ScriptedParticipants()
+
+    async def ask_and_add_time(group: GroupId, command: bytes, deadline_ns: int) -> Outcome:
+        outcome = await groups.ask(group, command, deadline_ns)
+        return outcome._replace(data={**outcome.data, "time": 77}) if group == PRIMARY else outcome
+
+    await groups.commit(ask=ask_and_add_time)
+    assert groups.verdicts == [77] * 3
+
+
 async def test_the_highest_priority_vote_decides_between_commit_reject_and_retry() -> None:
     for codes, undecided in product(product(VOTES, repeat=2), ((), ("duplicate_key",))):
         groups, code = (
@@ -174,6 +189,39 @@ async def test_no_lock_is_waited_for_once_a_check_has_failed(first: str, count: 
     )
     assert (await groups.commit()).outcome.code == first
     assert groups.attempts()[1].count("prepare 2") == count
+
+
+async def test_a_blocked_prepare_waits_for_the_lock_holder_and_backs_off_only_if_that_is_unknown() -> None:
+    locked = [Outcome("locked", data=data) for data in ({"transaction": b"a"}, None, {"transaction": b"b"})]
+    groups, awaited = ScriptedParticipants({(A, "prepare"): [vote("busy"), *locked]}), []
+
+    async def wait_for_unlock(group: GroupId, holder: bytes) -> None:
+        awaited.append((group, holder))
+
+    assert (await groups.commit(wait_for_unlock=wait_for_unlock)).outcome.is_ok
+    times_s = [message.time_s for message in groups.sent if message[:2] == (A, "prepare")]
+    assert awaited == [(A, b"a"), (A, b"b")]
+    assert [later - earlier >= BACKOFF_S_MIN for earlier, later in pairwise(times_s[1:])] == [False, True, False]
+
+
+@pytest.mark.parametrize(
+    ("asked", "code", "undecided", "expected"),
+    [
+        ((A, "prepare"), "locked", (), "locked"),
+        ((A, "prepare"), "busy", ("busy",), "busy"),
+        ((A, "prepare"), "busy", (), "ok"),
+        ((A, "prepare"), "aborted", ("busy",), "ok"),
+        # Another copy of the decision may still commit, so the caller must not search again.
+        ((PRIMARY, "decide"), "locked", (), "ok"),
+    ],
+)
+async def test_the_write_of_a_search_returns_instead_of_retrying_only_if_it_is_blocked(
+    asked: tuple[GroupId, str], code: str, undecided: tuple[str, ...], expected: str
+) -> None:
+    search = ParticipantShare([("c", checks.search_check(None, {A: ()}))], [DELETE], numbers=([0], [0]))
+    participants = {A: search, B: ParticipantShare(writes=[DELETE], numbers=([], [1]))}
+    groups = ScriptedParticipants({asked: [vote(code)]})
+    assert (await groups.commit(participants=participants, undecided=undecided)).outcome.code == expected
 
 
 async def test_groups_that_disagree_on_a_collection_id_do_not_commit() -> None:

@@ -17,7 +17,12 @@ from raftdoc.access.quotas import NO_QUOTA
 from raftdoc.document import JsonValue, check_id, encode_json, id_key
 from raftdoc.ids import ClusterId, GroupId, Index, NodeId, StoreId
 from raftdoc.levels import CLUSTER_VERSION_MAX, Feature
-from raftdoc.limits import IDEMPOTENCY_ANSWER_BYTES_MAX, IDEMPOTENCY_KEY_AHEAD_MS_MAX, IDEMPOTENCY_RETENTION_MS
+from raftdoc.limits import (
+    IDEMPOTENCY_ANSWER_BYTES_MAX,
+    IDEMPOTENCY_KEY_AGE_MS_MIN,
+    IDEMPOTENCY_KEY_AHEAD_MS_MAX,
+    IDEMPOTENCY_RETENTION_MS,
+)
 from raftdoc.query.indexes.kinds import parse_index_definition
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.commands.quotas import QuotaSubject
@@ -453,6 +458,14 @@ def test_a_flood_of_postdated_keys_does_not_expire_the_new_keys_of_other_users()
             runner.run_one(_put_as("bob", uuid7(now_ms + 100_000, number)), time_ms=now_ms)
         assert runner.run_one(_put_as("ada", uuid7(now_ms - 5, 9)), time_ms=now_ms).code == "ok"
     assert _record_count(runner)[0] <= 6 * 17
+
+
+@pytest.mark.parametrize(("retention_ms", "kept_ms"), [(HOUR_MS, IDEMPOTENCY_KEY_AGE_MS_MIN), (100, 100)])
+def test_uuid7_of_a_user_is_evicted_at_the_minimum_age_or_at_its_expiry(retention_ms: int, kept_ms: int) -> None:
+    runner, key = _runner(requests_max=0), Idempotency(uuid7(NOW_MS), b"f" * 16, retention_ms, owner="bob")
+    write = commands.put("c", "a", document("a", 1), idempotency=key)
+    codes = [runner.run_one(write, time_ms=NOW_MS + age_ms).code for age_ms in (0, kept_ms - 1, kept_ms)]
+    assert codes == ["ok", "ok", "key_expired"]
 
 
 def test_long_lived_key_does_not_block_eviction_of_expired_session_keys() -> None:

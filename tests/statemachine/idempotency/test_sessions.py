@@ -120,6 +120,16 @@ def test_earlier_results_of_a_session_take_no_space(runner: MachineRunner, id_: 
     assert stored_bytes(runner) - before <= 50 * bytes_per_write_max
 
 
+@pytest.mark.parametrize(("id_", "replayed_count"), [("small", RESULTS_MAX), ("medium", 1)])
+def test_earlier_results_of_a_session_are_retained_only_if_they_are_small(
+    runner: MachineRunner, id_: str, replayed_count: int
+) -> None:
+    writes = [increment(session_key(number), id_) for number in range(RESULTS_MAX + 1)]
+    first, retried = runner.run(*writes), runner.run(*writes)
+    assert all(map(is_discarded, retried[:-replayed_count]))
+    assert retried[-replayed_count:] == [outcome._replace(replayed=True) for outcome in first[-replayed_count:]]
+
+
 def test_result_that_replaces_a_smaller_one_counts_towards_the_limit() -> None:
     runner = create_runner(IdempotencyLimits(kept_bytes=4000))
     runner.run(increment(session_key(1)), increment(session_key(2), "medium"))

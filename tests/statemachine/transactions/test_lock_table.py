@@ -12,7 +12,7 @@ import pytest
 from raftdoc.document import id_key
 from raftdoc.document.shard_hash import shard_hash_ranges
 from raftdoc.ids import GroupId, Index
-from raftdoc.levels import CLUSTER_VERSION_MAX
+from raftdoc.levels import CLUSTER_VERSION_MAX, Feature
 from raftdoc.query.indexes.kinds import parse_index_definition
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.commands import ChangesAction, ParticipantShare
@@ -281,13 +281,36 @@ def make_shard_with_conditions(count: int, level: int = CLUSTER_VERSION_MAX) -> 
 
 
 @pytest.mark.parametrize(
-    ("count", "level", "code"), [(2, CLUSTER_VERSION_MAX, "ok"), (3, CLUSTER_VERSION_MAX, "locked"), (3, 2, "ok")]
+    ("count", "level", "code"),
+    [(2, CLUSTER_VERSION_MAX, "ok"), (3, CLUSTER_VERSION_MAX, "locked"), (3, 3, "locked"), (3, 2, "ok")],
 )
 def test_write_over_the_condition_match_limit_is_locked_from_level_3(
     monkeypatch: pytest.MonkeyPatch, count: int, level: int, code: str
 ) -> None:
     monkeypatch.setattr("raftdoc.statemachine.transactions.locks.CONDITION_TESTS_MAX", 2)
     assert make_shard_with_conditions(count, level).apply(commands.put("stock", 0, encode_document(0, 2))).code == code
+
+
+@pytest.mark.parametrize("is_batched", [False, True])
+def test_condition_changes_its_meaning_at_an_upgrade_however_the_entries_are_batched(is_batched: bool) -> None:
+    """The operand is an ordinary object before the upgrade, and the number 1 after it."""
+    shard = ModelledShard(Feature.EXTENDED_TYPES - 1)
+    machine = shard.runner.machine
+    check = checks.unchanged_check({"digit": {"$eq": {"$numberLong": "1"}}}, [(GroupId(7), machine.applied_index)])
+    assert shard.apply(commands.prepare(HOLDER, ParticipantShare([("stock", check)], numbers=([0], [])))).is_ok
+    entries = [
+        entry(
+            machine.applied_index + 1,
+            [commands.put("stock", 0, encode_document(0, 1))],
+            level=Feature.EXTENDED_TYPES - 1,
+        ),
+        entry(
+            machine.applied_index + 2, [commands.put("stock", 1, encode_document(1, 1))], level=Feature.EXTENDED_TYPES
+        ),
+    ]
+    calls = [entries] if is_batched else [[each] for each in entries]
+    codes = [outcome.code for batch in calls for (outcome,) in machine.apply(batch)]
+    assert codes == ["ok", "locked"]
 
 
 def test_condition_locks_block_a_write_to_a_new_collection_but_not_a_failed_write() -> None:
@@ -332,6 +355,7 @@ def test_command_with_many_locks_is_moved_off_the_event_loop_up_front() -> None:
         (commands.drop_collection("stock"), DOCUMENT_EFFORT),
         (commands.prepare(OTHER, reads), DOCUMENT_EFFORT),
         (commands.prepare(OTHER, writes), DOCUMENT_EFFORT),
+        (commands.transaction([], writes.writes), DOCUMENT_EFFORT),
         (commands.decide(OTHER, ParticipantShare(), results=[("",)] * len(documents), idempotency=key), 1),
         (commands.finish(HOLDER, is_committed=False), LOCK_EFFORT),
     ):

@@ -17,15 +17,15 @@ from raftdoc.limits import ENTRY_BYTES_MAX, ENTRY_COMMANDS_MAX
 from raftdoc.node.proposals import Proposal, split_into_batches
 from raftdoc.query.indexes.kinds import parse_index_definition
 from raftdoc.statemachine import commands
-from raftdoc.statemachine.changes.log import LoggedChange
+from raftdoc.statemachine.changes.log import LoggedChange, decode_transaction_tag, tag_for_member
 from raftdoc.statemachine.changes.retention import load_log
-from raftdoc.statemachine.commands import ChangesAction, ParticipantShare
+from raftdoc.statemachine.commands import ChangesAction, GroupMember, ParticipantShare
 from raftdoc.statemachine.database_machine import DatabaseMachine
 from raftdoc.statemachine.digest import recompute_digest
 from raftdoc.statemachine.documents import update_steps
 from raftdoc.statemachine.documents.update_steps import ATOMIC_STEPS_MAX, ChangeKind, WriteStep, decode_results
 from raftdoc.statemachine.indexes.reads import IndexRef
-from raftdoc.statemachine.operation_time import operation_time_to_ms
+from raftdoc.statemachine.operation_time import first_operation_time_at, operation_time_to_ms
 from raftdoc.statemachine.outcome import Idempotency, Outcome
 from raftdoc.statemachine.transactions import checks
 from raftdoc.statemachine.transactions.checks import Check
@@ -509,6 +509,33 @@ def test_each_prepared_write_to_one_document_is_logged_as_a_change(
     assert [change.operation for change in read_logged_changes(runner)] == operations
 
 
+@pytest.mark.parametrize("session", [b"", b"s" * 24])
+def test_committed_change_has_the_session_of_its_prepare(runner, session: bytes) -> None:
+    runner.run_one(commands.prepare(T, make_share()._replace(session=session)))
+    runner.run(commands.finish(T, is_committed=True), commands.put("stock", "cup", b'{"_id":"cup"}'))
+    assert [change.session for change in read_logged_changes(runner)] == [session, b""]
+
+
+@pytest.mark.parametrize(("commit_ms", "is_used"), [(1999, False), (2000, True), (3000, True), (3001, False)])
+def test_change_has_the_commit_time_only_if_that_is_between_prepare_and_finish(
+    runner, commit_ms: int, is_used: bool
+) -> None:
+    time = first_operation_time_at(commit_ms)
+    runner.run_one(prepare_command(), time_ms=2000)
+    runner.run_one(commands.finish(T, is_committed=time), time_ms=3000)
+    (change,) = read_logged_changes(runner)
+    assert decode_transaction_tag(change.over_groups) == (T, time if is_used else 0)
+
+
+def test_changes_of_a_group_commit_keep_their_members_after_a_write_that_changes_nothing(runner) -> None:
+    writes = [TAKEN, PUT_IN_VAIN, insert_step("pen", qty=1), TAKEN]
+    share = make_share(writes=writes)._replace(numbers=([], range(4), [0, 1, 2, 2]))
+    assert runner.run_one(commands.prepare(T, share)).is_ok
+    runner.run_one(commands.finish(T, is_committed=True))
+    tags = [change.over_groups for change in read_logged_changes(runner)]
+    assert tags == [tag_for_member(T, member) for member in (0, 2, 2)]
+
+
 @settings(max_examples=scale_example_count(90))
 @given(
     st.lists(st.tuples(st.sampled_from(["stock", "other"]), st.sampled_from("ab"), st.integers(0, 3)), max_size=10),
@@ -758,6 +785,61 @@ def test_decide_with_an_error_replays_an_earlier_commit_with_the_same_idempotenc
     )
     assert (primary.run_one(first).code, primary.run_one(first).data) == ("transaction_conflict", {"failed": (0,)})
     assert primary.run_one(decide_command(V, name="new")).code == "transaction_conflict"
+
+
+def decide_group_command(steps: Sequence[tuple[str, WriteStep]], names: Sequence[str] = "ab") -> bytes:
+    """Return a group commit in which each member has one write, in the primary shard."""
+    members = [GroupMember(make_idempotency_key(name), number, 1, None) for number, name in enumerate(names)]
+    share = ParticipantShare(writes=steps, numbers=([], [*range(len(steps))], [*range(len(steps))]))
+    results = [None] * len(steps)
+    return commands.decide_group(T, share, [GroupId(7)], results, members, 1 << 20, make_idempotency_key("group"))
+
+
+def test_group_commit_records_for_each_member_its_own_results_and_revision(primary) -> None:
+    """Each member has two writes. Only those in the primary shard that change a document count for its revision."""
+    primary.run_one(commands.put("stock", "ink", b'{"_id":"ink","qty":2}'))
+    members = [GroupMember(make_idempotency_key(name), 2 * number, 2, None) for number, name in enumerate("abc")]
+    writes = [insert_step("pen"), insert_step("cup"), PUT_IN_VAIN, insert_step("mug")]
+    share = ParticipantShare(writes=writes, numbers=([], [0, 1, 2, 5], [0, 0, 1, 2]))
+    results = [None, None, None, ("", 2, 1 << 40), ("", 2, 1 << 41), None]
+    outcome = primary.run_one(
+        commands.decide_group(T, share, [GroupId(7)], results, members, 1 << 20, make_idempotency_key("group"))
+    )
+    recorded = [primary.machine.request_outcome(name).outcome for name in "abc"]
+    revisions = [primary.machine.get("stock", id_key(id)).revision for id in ("cup", "mug")]
+    assert [each.revision for each in recorded] == [revisions[0], 0, revisions[1]]
+    assert [result for each in recorded for result in decode_results(each.data["results"])] == decode_results(
+        outcome.data["results"]
+    )
+    assert primary.machine.transactions.list_committed() == [(T, (7,))]
+
+
+@pytest.mark.parametrize(
+    ("names", "ids", "code", "members"),
+    [
+        ("aka", "xyz", "ungrouped", (1, 2)),
+        ("abc", "xyx", "duplicate_key", None),
+    ],
+    ids=["used keys", "failed write"],
+)
+def test_rejected_group_commit_writes_nothing_and_leaves_the_keys_of_its_members_unused(
+    primary, names: str, ids: str, code: str, members: tuple[int, ...] | None
+) -> None:
+    primary.run(commands.create_collection("stock"), decide_command(U, name="k"))
+    outcome = primary.run_one(decide_group_command([insert_step(id, qty=1) for id in ids], names))
+    assert (outcome.code, outcome.data.get("members")) == (code, members)
+    assert (read_quantity(primary, "x"), primary.machine.request_outcome("a")) == (None, None)
+    assert primary.machine.transactions.decision(T) is None
+
+
+def test_group_commit_with_a_schema_warning_is_rolled_back_so_that_each_member_can_commit_alone(primary) -> None:
+    primary.run_one(commands.create_collection("stock"))
+    primary.run_one(commands.set_collection("stock", {"schema": {"required": ["qty"]}, "on_violation": "warn"}))
+    outcome = primary.run_one(decide_group_command([insert_step("pen", qty=1), insert_step("cup")]))
+    assert (outcome.code, outcome.violations) == ("ungrouped", None)
+    assert (primary.machine.collection("stock").document_count, primary.machine.transactions.decision(T)) == (0, None)
+    assert [primary.machine.request_outcome(name) for name in "ab"] == [None, None]
+    assert is_state_consistent(primary)
 
 
 def test_resolve_permanently_aborts_an_undecided_transaction(primary) -> None:
