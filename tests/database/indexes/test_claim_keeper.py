@@ -30,7 +30,8 @@ class FakeLeader:
     def __init__(self, monkeypatch: pytest.MonkeyPatch, stale_count: int) -> None:
         monkeypatch.setattr(claims, "SURPLUS_CLAIMS_MIN", SURPLUS_MIN)
         monkeypatch.setattr(claims, "KEYS_PER_COMMAND", 2)
-        self.shard, self.clock, self.group, self.is_leader = make_primary_and_shard()[1], self, 2, True
+        self.primary, self.shard = make_primary_and_shard()
+        self.clock, self.group, self.is_leader = self, 2, True
         self.time_ns, self.time_ms, self.entry_count, self.state = 5, EXPIRED_MS, 0, "ready"
         self.record: Any = SimpleNamespace(name="shop", group=1, parts=(2, 3))
         self.sent: list[tuple[int, Op | str]] = []
@@ -145,6 +146,25 @@ async def test_a_surplus_whose_tickets_are_still_valid_is_looked_at_again(monkey
     assert leader.has_work
 
 
+@pytest.mark.parametrize("document_count", [1, SURPLUS_MIN + 1])
+async def test_a_table_without_a_surplus_does_not_block_the_cleanup_of_later_tables(
+    monkeypatch: pytest.MonkeyPatch, document_count: int
+) -> None:
+    leader = FakeLeader(monkeypatch, 9)
+    primary, shard = leader.primary, leader.shard
+    primary.run_one(commands.create_index("admins", parse_index_definition({"fields": {"email": 1}, "unique": True})))
+    shard.run_one(
+        commands.align_collections(primary.machine.applied_index, primary.machine.alignment.unsettled_collections())
+    )
+    for id in map(str, range(document_count)):
+        body = user(id, id)
+        ((table, (holding,)),) = shard.machine.claims.claims_for_new_documents([("admins", id_key(id), body)]).items()
+        shard.run_one(commands.take_claims(table, TICKET, [ClaimUpdate(*holding)]))
+        assert run_with_permits(shard, commands.put("admins", id, body)).is_ok
+    await leader.work()
+    assert [table.claim_count for table in shard.machine.claims.tables()] == [document_count, 1]
+
+
 async def test_a_shard_whose_index_is_dropped_has_no_work(monkeypatch: pytest.MonkeyPatch) -> None:
     leader = FakeLeader(monkeypatch, 9)
     leader.shard = MachineRunner()
@@ -168,6 +188,7 @@ async def test_a_leader_builds_a_unique_index_and_reports_its_failure(monkeypatc
     assert not leader.has_work
     run_with_permits(shard, commands.build_index(*build.ref, build.built_to, None))
     assert leader.has_work
+    assert [table.of.definition.state for table in shard.machine.claims.failed_tables()] == ["failed"]
     await leader.work(0)
     assert leader.sent == [(2, Op.BUILD_INDEX), (1, Op.FAIL_INDEX), (1, "settle")]
     assert [*shard.machine.claims.claims_for_new_documents([("users", b"new", user("new", "z"))])] == [TABLE]

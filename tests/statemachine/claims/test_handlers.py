@@ -309,3 +309,45 @@ def test_claims_have_the_id_of_the_primary_shards_index_and_respect_its_partial_
         TABLE._replace(table_id=2): needed
     }
     assert [owner for _, owner in needed] == [id_key("zoe"), id_key("max")]
+
+
+def test_a_write_declares_extra_effort_for_each_claimed_key(shard: MachineRunner) -> None:
+    unsharded, put = MachineRunner(), commands.put("users", "ada", user("ada", [*range(50)]))
+    for index in ({"fields": {"email": 1}, "unique": True}, {"fields": {"age": 1}}):
+        unsharded.run_one(commands.create_index("users", parse_index_definition(index)))
+    granted = [(key, owner) for _, key, owner in needed_permits(shard.run_one(put))]
+    permitted = commands.wrap_with_permits(put, TICKET, granted, {})
+    for on_shard, plain in ((permitted, put), (commands.delete("users", "ada"),) * 2):
+        assert effort(shard, on_shard) >= effort(unsharded, plain) + 50 * INDEX_ENTRY_EFFORT
+
+
+def test_claim_lookup_lists_the_owners_of_a_unique_value(shard: MachineRunner) -> None:
+    owners = {"x": [ADA], "y": [ADA, BOB], "z": []}
+    takes = [ClaimUpdate(key_of(shard, email), owner) for email in owners for owner in owners[email]]
+    shard.run_one(commands.take_claims(TABLE, TICKET, takes, is_shared=True))
+    for email, listed in owners.items():
+        claim = shard.machine.claims.find_claim("users", {"email": email, "age": 36})
+        assert claim == (TABLE.collection_id, TABLE.table_id, key_of(shard, email), [*map(hash_of, listed)])
+
+
+def test_claim_lookup_is_unavailable_unless_one_claim_covers_all_matches() -> None:
+    primary, shard = make_primary_and_shard()
+    # The index compares bytes, but a filter on this collection also matches "X", which has another claim.
+    primary.run(
+        commands.create_collection("folded", {"collation": {"locale": "en", "strength": 2}}),
+        commands.create_index("folded", parse_index_definition({"fields": {"email": 1}, "unique": True})),
+    )
+    align = commands.align_collections(primary.machine.applied_index, primary.machine.alignment.unsettled_collections())
+    shard.run_one(align)
+    view = shard.machine.claims
+    assert [(table.ref.collection, table.of.definition.state) for table in view.tables()] == [
+        ("folded", "ready"),
+        ("users", "ready"),
+    ]
+    for name, filter in [
+        ("folded", {"email": "x"}),
+        ("missing", {"email": "x"}),
+        ("users", {"age": 36}),
+        ("users", {"email": {"$gt": "x"}}),
+    ]:
+        assert view.find_claim(name, filter) is None
