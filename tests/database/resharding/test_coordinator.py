@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from itertools import count, pairwise
+from itertools import chain, count, pairwise
 from typing import Any
 
 import msgpack
@@ -24,7 +24,7 @@ from raftdoc.database.resharding.copying import (
 )
 from raftdoc.database.resharding.obstacles import SplitCannotSucceed
 from raftdoc.errors import NoLeader, TooLarge
-from raftdoc.ids import CATALOG_GROUP
+from raftdoc.ids import CATALOG_GROUP, Index
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.changes.retention import load_log
 from raftdoc.statemachine.commands import ChangesAction
@@ -590,3 +590,27 @@ async def test_a_hold_ends_when_the_log_is_drained_although_the_scan_continues(m
     monkeypatch.setattr(export, "STEP_CHANGES_MAX", 1)
     await rig.split()
     assert rig.call_names(1)[4:9] == ["export", HOLD, "export", LET_GO, "export"]
+
+
+async def test_writes_are_not_held_while_the_copy_gains_on_a_long_backlog(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(export, "STEP_CHANGES_MAX", 2)
+    rig = SplitHarness()
+    # After a burst, the client writes half as much as the copy reads.
+    writes = chain([[put("a")] * 40], [[put("a")]] * 40)
+    rig.latency_s = 0.1
+    rig.before["export"] = lambda _: (batch := next(writes, None)) and rig.groups[1].run(*batch)
+    await rig.split()
+    exports_ms = rig.call_times_ms("export")
+    assert exports_ms[30] - exports_ms[0] > 2 * BACKPRESSURE_DELAY_MS
+    assert min(rig.call_times_ms(HOLD), default=exports_ms[-1]) > exports_ms[30]
+    assert rig.shop.record.parts == (2, 3)
+
+
+async def test_the_first_survey_of_a_coordinator_covers_all_collections() -> None:
+    rig, scopes = SplitHarness(), []
+    # An earlier coordinator has made the group track its modifications.
+    rig.groups[1].run_one(commands.set_changes(ChangesAction.BORROW))
+    rig.groups[1].machine.splits.survey_source(since=Index(0))
+    rig.after["survey"] = lambda group, survey: (group == 1 and scopes.append(survey.scope)) or survey
+    await rig.split()
+    assert (scopes[0], rig.groups[2].machine.collection("orders") is not None) == (None, True)

@@ -262,6 +262,16 @@ async def test_new_shards_may_start_with_fewer_replicas_unless_a_policy_names_th
         assert (await cluster.set_parts(2)).created
 
 
+async def test_a_split_starts_if_the_regions_of_its_policy_have_just_enough_nodes(
+    cluster: SplitRequestHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(splits, "place_new_groups", lambda _, __, count, *___: [(("n1", "n2"), N1)] * count)
+    monkeypatch.setattr(splits, "predict_hosts", lambda _, __, hosts: hosts)
+    record = cluster.shop.record._replace(replicas=("n1", "n2"), policy=PlacementPolicy(regions=("eu",)))
+    cluster.database_record = lambda _: record
+    assert (await cluster.set_parts(2)).created
+
+
 async def test_progress_and_cancellation_work_for_a_second_split(
     cluster: SplitRequestHarness,
 ) -> None:

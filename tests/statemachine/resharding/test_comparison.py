@@ -64,3 +64,13 @@ def test_modifications_list_the_collections_that_changed_after_an_index() -> Non
                 name for name in last if last[name] > since
             )
     assert modifications.modified_since(Index(2)) is None
+
+
+def test_dropped_collections_do_not_accumulate_in_the_comparison() -> None:
+    comparison, sizes = SplitComparison(OLD), set()
+    for id in range(1, 4):
+        for holding in (CollectionShare(id, f"c{id}", 1, 1, "1", (("by_n", "building", ""),)), None):
+            for group in OLD + NEW:
+                comparison.update(group, f"c{id}", holding)
+        sizes.add(sum(map(len, vars(comparison).values())))
+    assert len(sizes) == 1

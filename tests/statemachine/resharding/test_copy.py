@@ -344,6 +344,22 @@ def test_a_transient_duplicate_is_left_out_of_its_index_until_it_is_resolved(
     assert index.entry_count == survey(groups.old).document_count
 
 
+def test_a_step_that_frees_no_key_does_not_retry_the_skipped_duplicates(monkeypatch: pytest.MonkeyPatch) -> None:
+    efforts = []
+    for count in (1, 5):
+        groups = SplitGroups(create_index(unique=True), *[put(f"a{n}", n=n) for n in range(count)]).drain()
+        # The second change of each `a` is in a later step, so the shard keeps its stale version.
+        groups.write(*[commands.delete("orders", f"a{n}") for n in range(count)])
+        groups.write(*[put(f"b{n}", n=n) for n in range(count)], put("c", n=9))
+        groups.write(*[put(f"a{n}", n=10 + n) for n in range(count)])
+        monkeypatch.setattr(export, "STEP_CHANGES_MAX", 2 * count)
+        groups.step()
+        assert index_states(groups.shard) == [INCOMPLETE]
+        monkeypatch.setattr(export, "STEP_CHANGES_MAX", 1)
+        efforts.append(effort(groups.shard, groups.copy_command(groups.export())))
+    assert efforts[0] == efforts[1]
+
+
 def test_an_index_that_rejects_only_new_duplicates_accepts_copied_ones_and_keeps_its_option() -> None:
     groups = SplitGroups(put("a", n=1), put("b", n=1), create_index(prepare_unique=True)).drain()
     (index,) = groups.shard.machine.index_infos("orders")

@@ -7,13 +7,15 @@ from itertools import product
 
 import pytest
 
+from raftdoc.access.staging import UNRESTRICTED_SCOPE, StagingName
 from raftdoc.document import id_key
 from raftdoc.document.shard_hash import shard_hash_ranges
 from raftdoc.ids import REVISION_ORDINAL_BITS, Index
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.changes.retention import load_log
-from raftdoc.statemachine.commands import ChangesAction
+from raftdoc.statemachine.commands import ChangesAction, ParticipantShare
 from raftdoc.statemachine.database_machine import DatabaseMachine
+from raftdoc.statemachine.documents import update_steps
 from raftdoc.statemachine.refusal import LOCKED
 from raftdoc.statemachine.resharding import retiring
 from raftdoc.statemachine.resharding.inventory import decode_inventory
@@ -224,3 +226,23 @@ def test_a_primary_shard_is_not_settled_while_a_collection_is_about_to_be_droppe
         primary.run_one(commands.settle_collections(primary.machine.applied_index, ["orders"]))
         states.append(survey(primary).is_settled)
     assert states == [True, False]
+
+
+def test_a_group_is_not_settled_until_the_documents_that_an_out_replaced_are_logged() -> None:
+    staging = StagingName("orders", 0, UNRESTRICTED_SCOPE, epoch=1).format_name(1)
+    groups = SplitGroups(put("a"), put("a", "notes"), put("b", staging))
+    groups.write(commands.drop_collection("notes"))
+    assert survey(groups.old).is_settled, "the sweep of an ordinary drop logs nothing"
+    groups.write(commands.rename_collection(staging, "orders", drop_target=True))
+    assert not survey(groups.old).is_settled
+    groups.write(commands.sweep(100))
+    assert survey(groups.old).is_settled
+
+
+def test_a_survey_reports_locks_exactly_while_a_transaction_is_prepared() -> None:
+    shard, id = old_shard(), commands.build_transaction_id(60_000, bytes(7))
+    share = ParticipantShare(writes=[("orders", update_steps.delete_step(id_key("a")))], numbers=((), (0,)))
+    assert shard.run_one(commands.prepare(id, share)).is_ok
+    assert survey(shard).has_locks
+    shard.run_one(commands.finish(id, is_committed=False))
+    assert not survey(shard).has_locks
