@@ -6,12 +6,12 @@ from collections.abc import Callable
 
 import pytest
 
-from raftdoc.ids import BootId, Index, Term
+from raftdoc.ids import BootId, Index, NodeId, Term
 from raftdoc.raft import NEVER_DUE_NS, Role
 from raftdoc.raft.messages import AppendEntries, Quiesce, QuiesceAck, ReadIndexRequest, VoteRequest, VoteResponse
 
 from .lone import HEARTBEAT_MS, MS, N1, N2, N3, N4, W_MS, SingleCore, entries
-from .test_snapshots import streaming_leader
+from .test_snapshots import THREE, streaming_leader
 
 BOTH = frozenset((N2, N3))
 LONG_MS = 100 * W_MS
@@ -116,6 +116,24 @@ def test_a_read_replica_is_waited_for_only_while_it_is_live() -> None:
     assert lone.core.should_wake
 
 
+@pytest.mark.parametrize("work", ["entries", "feed"])
+@pytest.mark.parametrize("live", [(), (N3,), (N4,)])
+def test_pending_work_of_a_read_replica_keeps_the_group_awake_only_while_it_is_live(
+    work: str, live: tuple[NodeId, ...]
+) -> None:
+    lone = idle_leader(voters=(N1, N2), learners=(N3, N4))
+    lone.core.set_read_replicas(frozenset([N3, N4]), lone.now_ns)
+    lone.core.on_liveness(frozenset([N2, *live]), lone.now_ns)
+    lone.propose()
+    lone.persist()
+    lone.ack_from(N2, lone.core.last_index)
+    if work == "feed":
+        for peer in (N3, N4):
+            lone.ack_from(peer, lone.core.last_index)
+            lone.core.push_commits_until(peer, lone.now_ns + W_MS * MS, lone.now_ns)
+    assert bool(offer_quiesce(lone)) == (not live)
+
+
 def test_a_leader_wakes_when_its_read_replica_is_to_become_a_voter() -> None:
     lone = idle_leader(learners=(N4,))
     lone.core.set_read_replicas(frozenset([N4]), lone.now_ns)
@@ -134,6 +152,17 @@ def test_q7_a_read_replica_without_a_leader_wakes_the_leader() -> None:
     leader = quiescent_leader()
     leader.step(N4, reader.take_sent(ReadIndexRequest)[0])
     assert not leader.core.is_quiescent
+
+
+@pytest.mark.parametrize("reason", ["full", "stalled", "not a read replica"])
+def test_q7_only_a_read_replica_with_a_working_disk_wakes_the_leader(reason: str) -> None:
+    reader = SingleCore(voters=(N2, N3), learners=(N1, N4))
+    reader.core.set_read_replicas(frozenset([N4 if reason == "not a read replica" else N1]), reader.now_ns)
+    reader.core.on_liveness(BOTH, reader.now_ns)
+    reader.core.on_disk_full(reason == "full", reader.now_ns)
+    reader.core.on_disk_stalled(reason == "stalled", reader.now_ns)
+    reader.tick(2 * W_MS)
+    assert not reader.take_sent(ReadIndexRequest)
 
 
 def test_quiescent_leaders_lease_expires_and_a_read_then_needs_a_heartbeat_round() -> None:
@@ -310,6 +339,19 @@ def test_a_follower_is_not_quiescent_before_its_log_and_its_term_are_durable() -
         assert not lone.core.is_quiescent
         lone.step(N2, message)
         assert lone.core.is_quiescent
+
+
+def test_a_follower_is_not_quiescent_while_it_installs_a_snapshot() -> None:
+    lone = SingleCore(log=entries(1, 1))
+    lone.core.on_liveness(BOTH, lone.now_ns)
+    lone.offer_snapshot(N2, 1, (7, 1))
+    assert lone.install_snapshot(1, (7, 1), THREE)
+    message = Quiesce(Term(1), Index(7), Term(1), 1, 5, 0, BootId(7))
+    lone.step(N2, message)
+    assert not lone.core.is_quiescent
+    lone.persist()
+    lone.step(N2, message)
+    assert lone.core.is_quiescent
 
 
 def test_the_answers_to_an_earlier_attempt_are_forgotten_after_a_wake() -> None:
