@@ -87,6 +87,13 @@ def test_each_document_is_read_once_in_its_final_state(seed: int) -> None:
     assert len(found) == len(documents)
 
 
+def test_a_delete_removes_its_document_even_if_the_record_includes_the_document() -> None:
+    created = _record("insert", "a", 1, 1)
+    deleted = _record("delete", "a", 1, 2)._replace(document=created.document)
+    with closing(LatestVersionFilter()) as latest:
+        assert latest.select_final_versions([deleted, created]) == []
+
+
 class WriteRecordingDatabase(NewDatabase):
     """Records the writes instead of sending them."""
 

@@ -16,6 +16,7 @@ from raftdoc.tools.mongodb.address import parse_address
 from raftdoc.tools.mongodb.comparison import check_counts, compare_documents, restore_capped_order, trim_capped
 from raftdoc.tools.mongodb.documents import make_key, make_record, storage_key
 from raftdoc.tools.mongodb.follower import MongoCopyCheckpoint, MongoFollower
+from raftdoc.tools.mongodb.forms import is_view
 from raftdoc.tools.mongodb.misfits import IncompatibilityReport
 from raftdoc.tools.mongodb.moving import MigrationJob, MigrationTuning, migrate_database
 from raftdoc.tools.mongodb.source import MongoSource
@@ -218,6 +219,18 @@ async def test_a_collection_is_created_with_the_options_that_it_has_when_its_sca
     follower = await bench.make_follower()
     await follower.copy_all()
     assert [each.options["cap_bytes"] for each in bench.target.aligned] == [4096]
+
+
+async def test_a_collection_that_is_replaced_by_a_view_after_the_listing_is_not_scanned(bench: CopyHarness) -> None:
+    def replace_by_view() -> None:
+        bench.mongodb.drop("a")
+        bench.mongodb.create("a", viewOn="b", pipeline=[])
+
+    bench.mongodb.create("a")
+    run_once_before(bench.mongodb, "listCollections", replace_by_view, after=1)
+    await (await bench.make_follower()).copy_all()
+    assert "create a" not in bench.target.log
+    assert [(each.name, is_view(each)) for each in bench.target.aligned] == [("a", True)]
 
 
 async def test_a_resumed_collection_that_is_dropped_after_the_listing_is_dropped_in_the_copy(
