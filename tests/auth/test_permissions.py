@@ -244,3 +244,12 @@ def test_bypassing_validation_requires_the_schema_right() -> None:
         request.validates = is_wanted
         assert permissions.should_validate_schema(request, "shop", "orders") == (is_wanted or request is writer)
         assert permissions.should_validate_schema(request, "shop", "notes") == (is_wanted or request.caller is not None)
+
+
+@pytest.mark.parametrize("chunks", [WHOLE, OPEN])
+def test_row_filter_of_a_change_to_chunks_comes_from_the_grant_for_the_chunks(chunks: ModelRight) -> None:
+    """The write guards, not this filter, hide the chunks of the files that the caller may not read."""
+    request = build_request(grant("shop", "fs.files", read=MINE), grant("shop", "fs.chunks", read=chunks))
+    change = update_steps.encode_change(ChangeKind.UPDATE, {"$set": {"seen": 1}}, guard={"_id": {"$gt": 0}})
+    guard = permissions.add_row_filter_if_conditional(request, "shop", "fs.chunks", change)[3]
+    assert matching_ids(orjson.loads(guard)) == chunks.ids - {0}

@@ -8,6 +8,7 @@ import msgpack
 import pytest
 
 from raftdoc.database.changes.token import (
+    INITIAL_ID_WATERMARK,
     INITIAL_WATERMARK,
     FeedPosition,
     ShardedFeedPosition,
@@ -15,8 +16,10 @@ from raftdoc.database.changes.token import (
     decode_token,
     encode_token,
     epoch_of,
+    extract_epoch,
     extract_watermarks,
     is_in_epoch,
+    rank_collection,
     sharded_epoch_of,
 )
 from raftdoc.document.shard_hash import shard_hash_ranges
@@ -87,3 +90,22 @@ def test_mid_snapshot_token_preserves_the_watermarks_of_a_split() -> None:
         fields = [*msgpack.unpackb(token)[:-1], malformed]
         with pytest.raises(InvalidCursor, match="form"):
             decode_sharded_token(msgpack.packb(fields), LIFE, b"scope", 2)
+
+
+@pytest.mark.parametrize(
+    ("start", "order"), [(INITIAL_WATERMARK, ["a", "b", "c"]), (INITIAL_ID_WATERMARK, ["c", "a", "b"])]
+)
+def test_resumed_snapshot_keeps_the_collection_order_that_it_started_with(
+    start: tuple[str, bytes], order: list[str]
+) -> None:
+    ids = {"a": 16, "b": 256, "c": 9}
+    ranks = [rank_collection(start, name, ids[name]) for name in order]
+    assert start[0] < ranks[0] < ranks[1] < ranks[2]
+    for reached in ranks:
+        assert [rank_collection((reached, b"7"), name, ids[name]) for name in order] == ranks
+
+
+def test_epoch_of_a_malformed_token_is_empty() -> None:
+    assert extract_epoch(encode_token(LIFE, b"", FeedPosition(9))) == LIFE
+    for token in (b"", b"\x07", *map(msgpack.packb, [(1,), (1, 7), (1, "epoch", b"", ())])):
+        assert extract_epoch(token) == b""
