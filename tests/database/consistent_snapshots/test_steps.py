@@ -475,6 +475,30 @@ async def test_group_that_is_unreachable_for_the_release_of_its_hold_causes_no_b
     assert (errors, asyncio.get_running_loop().errors) == ({}, [])
 
 
+async def test_node_that_is_unreachable_for_the_release_of_its_pins_causes_no_background_error(bank: Bank) -> None:
+    snapshot = await bank.take()
+    pinned = snapshot.pinned[0]._replace(node=NodeId("gone")), *snapshot.pinned[1:]
+    bank.snapshots.release_pins(bank.world.request(), "bank", ConsistentSnapshot(snapshot.pin, pinned))
+    await let_pass(0.02)
+    assert (len(bank.snapshots.pins), asyncio.get_running_loop().errors) == (0, [])
+
+
+async def test_snapshot_is_not_taken_with_a_placement_of_another_layout(
+    bank: Bank, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """After a split, such a placement lists shards that no longer have the documents."""
+    placements = bank.snapshots._placements
+    record = await placements.fetch_record("bank", deadline_ns=bank.world.request().deadline_ns)
+    records = [SimpleNamespace(group=record.group, parts=record.parts[:1], layout=record.layout + 1), record]
+
+    async def fetch_record(*_: object, **__: object) -> Any:
+        return records.pop(0)
+
+    monkeypatch.setattr(bank.snapshots, "_placements", SimpleNamespace(fetch_record=fetch_record))
+    snapshot = await bank.snapshots.take_here(bank.world.request().for_shard(bank.primary), "bank")
+    assert tuple(each.group for each in snapshot.pinned) == bank.groups
+
+
 async def test_read_of_each_group_takes_a_new_snapshot_if_the_shards_had_different_collections(
     bank: Bank, monkeypatch: pytest.MonkeyPatch
 ) -> None:

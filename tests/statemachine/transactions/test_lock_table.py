@@ -15,13 +15,14 @@ from raftdoc.ids import GroupId, Index
 from raftdoc.levels import CLUSTER_VERSION_MAX, Feature
 from raftdoc.query.indexes.kinds import parse_index_definition
 from raftdoc.statemachine import commands
-from raftdoc.statemachine.commands import ChangesAction, ParticipantShare
+from raftdoc.statemachine.commands import ChangesAction, GroupMember, ParticipantShare
 from raftdoc.statemachine.database_machine import DatabaseMachine
 from raftdoc.statemachine.digest import recompute_digest
 from raftdoc.statemachine.documents import update_steps
 from raftdoc.statemachine.documents.update_steps import BulkMode
 from raftdoc.statemachine.effort import DOCUMENT_EFFORT, UPDATE_BYTES_PER_US, EffortExceeded
 from raftdoc.statemachine.outcome import Idempotency, Outcome
+from raftdoc.statemachine.shards.service import ALL_COLLECTIONS
 from raftdoc.statemachine.transactions import checks
 from raftdoc.statemachine.transactions.decide import is_commit_decision
 from raftdoc.statemachine.transactions.locks import (
@@ -350,13 +351,15 @@ def test_command_with_many_locks_is_moved_off_the_event_loop_up_front() -> None:
     writes = shard.encode(TransactionPlan([], [], dict.fromkeys(documents, 1)))
     reads = shard.encode(TransactionPlan(documents, [], {}))
     assert shard.apply(commands.prepare(HOLDER, writes)).is_ok
-    key = Idempotency("k", bytes(16))
+    key, group_key = Idempotency("k", bytes(16)), Idempotency("group", bytes(16))
+    members = [GroupMember(Idempotency(str(id), bytes(16)), 0, 0, None) for _, id in documents]
     for command, effort in (
         (commands.drop_collection("stock"), DOCUMENT_EFFORT),
         (commands.prepare(OTHER, reads), DOCUMENT_EFFORT),
         (commands.prepare(OTHER, writes), DOCUMENT_EFFORT),
         (commands.transaction([], writes.writes), DOCUMENT_EFFORT),
         (commands.decide(OTHER, ParticipantShare(), results=[("",)] * len(documents), idempotency=key), 1),
+        (commands.decide_group(OTHER, ParticipantShare(), [], [], members, 1, group_key), DOCUMENT_EFFORT),
         (commands.finish(HOLDER, is_committed=False), LOCK_EFFORT),
     ):
         assert exceeds_effort_budget(shard, command, effort * len(documents) - 1)
@@ -454,6 +457,18 @@ def test_align_that_is_blocked_by_a_lock_only_closes_the_collections() -> None:
     assert align(4, is_closed=True).code == "locked"
     assert runner.machine.shard_role == before._replace(closed={"stock"})
     assert DatabaseMachine(runner.engine, KEYS).shard_role == runner.machine.shard_role
+
+
+def test_align_of_all_collections_does_not_drop_an_unlisted_collection_that_has_a_lock() -> None:
+    runner = MachineRunner()
+    runner.run_one(commands.assign_shard_role(shard_hash_ranges(1)[0]))
+    runner.run_one(commands.align_collections(Index(1), [("stock", (5, 1000, b"{}", (), False))]))
+    write = ParticipantShare([], [("stock", update_steps.insert_step(0, encode_document(0, 1)))], numbers=([], [0]))
+    assert runner.run_one(commands.prepare(HOLDER, write)).is_ok
+    drop_all = commands.align_collections(Index(2), [(ALL_COLLECTIONS, (0, 0, b"[]", (), False))])
+    outcomes = runner.run(drop_all, commands.finish(HOLDER, is_committed=True), drop_all)
+    assert [outcome.code for outcome in outcomes] == ["locked", "ok", "ok"]
+    assert not runner.machine.has_collection("stock")
 
 
 def test_an_abort_before_the_vote_is_remembered_as_an_abort() -> None:

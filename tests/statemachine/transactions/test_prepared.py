@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from itertools import product
 from typing import Any, ClassVar
 
+import msgpack
 import orjson
 import pytest
 from hypothesis import example, given, settings
@@ -452,6 +454,22 @@ def test_only_the_primary_shard_writes_collections_with_unique_indexes(runner) -
     assert (outcome.code, "unique" in outcome.data["detail"]) == ("conflict", True)
 
 
+def test_prepare_rejects_a_write_to_a_capped_collection(runner) -> None:
+    """The collection would evict documents regardless of their locks."""
+    runner.run_one(commands.copy_capped("stock", "recent", 4096))
+    assert runner.run_one(prepare_command(writes=[("recent", TAKEN[1])])).code == "conflict"
+    assert not runner.machine.has_locks
+
+
+@pytest.mark.parametrize(("session", "field_count"), [(b"", 6), (b"s" * 24, 7)])
+def test_prepared_record_omits_the_unused_fields_that_older_releases_lack(
+    runner, session: bytes, field_count: int
+) -> None:
+    """During an upgrade, the replicas of both releases must store the same bytes."""
+    runner.run_one(commands.prepare(T, make_share()._replace(session=session)))
+    assert len(msgpack.unpackb(runner.engine.get(KEYS.transaction_key(KeyKind.PREPARED, T)))) == field_count
+
+
 def test_prepare_does_not_create_a_missing_collection_and_returns_moved(runner) -> None:
     outcome = runner.run_one(prepare_command(writes=[("new", update_steps.insert_step("a", b'{"_id":"a"}'))]))
     assert (outcome.code, outcome.data) == ("moved", None)
@@ -785,6 +803,59 @@ def test_decide_with_an_error_replays_an_earlier_commit_with_the_same_idempotenc
     )
     assert (primary.run_one(first).code, primary.run_one(first).data) == ("transaction_conflict", {"failed": (0,)})
     assert primary.run_one(decide_command(V, name="new")).code == "transaction_conflict"
+
+
+def test_decide_with_an_error_returns_the_same_error_as_a_single_group_and_writes_nothing() -> None:
+    """Each write inserts a new document or a duplicate. The one at `remote` is a duplicate in another shard."""
+    for duplicates, remote, quantity in product(product((False, True), repeat=3), range(3), (5, 6)):
+        writes = [insert_step("ink" if duplicates[at] or at == remote else str(at), qty=1) for at in range(3)]
+        checked = [("stock", checks.filter_check(INK, {"qty": quantity}))]
+        whole, primary = MachineRunner(), MachineRunner()
+        for runner in (whole, primary):
+            runner.run_one(commands.put("stock", "ink", b'{"_id":"ink","qty":5}'))
+        local, before = [at for at in range(3) if at != remote], primary.machine.collections()
+        own = ParticipantShare(checked, [writes[at] for at in local], numbers=([0], local))
+        refusal = "duplicate_key", {"position": remote}
+        outcome = primary.run_one(commands.decide(T, own, refusal=refusal, idempotency=make_idempotency_key()))
+        expected = whole.run_one(commands.transaction(checked, writes))
+        assert (outcome.code, outcome.data.get("position")) == (expected.code, expected.data.get("position"))
+        assert primary.machine.collections() == before
+
+
+@pytest.mark.parametrize(
+    ("refusal", "is_aborted", "code", "is_recorded"),
+    [
+        (("duplicate_key", {"position": 0}), False, "duplicate_key", True),
+        (("duplicate_key", {"position": 0}), True, "aborted", False),
+        (("transaction_conflict", {"failed": (0,)}), True, "transaction_conflict", True),
+        (("collection_not_found", None), True, "collection_not_found", True),
+        (("quota_exceeded", {"detail": "no space"}), False, "quota_exceeded", False),
+    ],
+)
+def test_decide_records_an_error_unless_it_is_a_quota_or_a_write_of_an_aborted_transaction(
+    primary, refusal: tuple[str, Any], is_aborted: bool, code: str, is_recorded: bool
+) -> None:
+    if is_aborted:
+        primary.run_one(commands.resolve(T))
+    decide = commands.decide(T, ParticipantShare(), refusal=refusal, idempotency=make_idempotency_key())
+    assert primary.run_one(decide).code == code
+    assert (primary.machine.request_outcome("k") is not None) == is_recorded
+
+
+def test_repeated_decide_is_not_applied_again_after_its_key_has_expired(runner) -> None:
+    decide = commands.decide(
+        T, make_share(), groups=[GroupId(7)], results=[None], idempotency=Idempotency("k", bytes(16), 100)
+    )
+    assert [runner.run_one(decide, time_ms).code for time_ms in (1000, 2000)] == ["ok", "aborted"]
+    assert read_quantity(runner) == 2
+    assert runner.machine.transactions.decision(T)
+
+
+@pytest.mark.parametrize("level", [2, 3])
+def test_decision_has_a_commit_time_from_cluster_version_3(level: int) -> None:
+    primary = MachineRunner(level=level)
+    outcome, verdict = primary.run_one(decide_command()), primary.run_one(commands.resolve(T)).data
+    assert ("time" in outcome.data, verdict is True) == (level == 3, level == 2)
 
 
 def decide_group_command(steps: Sequence[tuple[str, WriteStep]], names: Sequence[str] = "ab") -> bytes:
