@@ -277,6 +277,40 @@ async def test_the_earliest_rejected_write_of_all_groups_is_reported() -> None:
     assert outcome == first
 
 
+class FakeClaimer:
+    """Grants every permit, and records the calls."""
+
+    handed_over = ()
+
+    def __init__(self) -> None:
+        self.calls: list[str] = []
+
+    async def acquire_permits(self, *_: object) -> None:
+        self.calls.append("acquire")
+
+    def clear_duplicates(self) -> None:
+        self.calls.append("clear")
+
+
+UNCLAIMED_VOTE = Outcome("unclaimed", data={"needs": ()})
+
+
+async def test_a_prepare_that_is_repeated_with_permits_does_not_wait_for_a_lock() -> None:
+    """The attempt already has locks in a later group, so waiting could deadlock."""
+    groups, claimer = ScriptedParticipants({(A, "prepare"): [UNCLAIMED_VOTE, vote("locked")]}), FakeClaimer()
+    await groups.commit(claimer=claimer)
+    assert groups.attempts() == [f"{PREPARED}, prepare 1, {ABORTED}", SUCCESS]
+    # The duplicates that one attempt has found are not valid for the next.
+    assert claimer.calls == ["acquire", "clear", "clear"]
+
+
+async def test_no_permit_is_requested_once_a_check_has_failed() -> None:
+    script = {(A, "prepare"): [UNCLAIMED_VOTE], (B, "prepare"): [vote("transaction_conflict")]}
+    claimer = FakeClaimer()
+    outcome, answers = await ScriptedParticipants(script).commit(claimer=claimer)
+    assert (outcome.code, list(answers), claimer.calls) == ("transaction_conflict", [PRIMARY, B], ["clear"])
+
+
 async def test_groups_that_disagree_on_a_collection_id_do_not_commit() -> None:
     groups = ScriptedParticipants({(B, "prepare"): [Outcome("ok", data={"collections": {"c": 2}, "results": [B]})]})
     await groups.commit()
