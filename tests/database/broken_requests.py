@@ -191,7 +191,7 @@ class Client:
         answer = await self.send(HttpCall("GET", path))
         assert answer.status == 200, (path, answer.body)
         rows = next(value for value in answer.json().values() if isinstance(value, list))
-        return [[row[member] for member in members] for row in rows] if members else rows
+        return [[row.get(member) for member in members] for row in rows] if members else rows
 
     async def state(self) -> dict[str, Any]:
         """Return what clients can see, without times and revisions."""
@@ -227,7 +227,7 @@ class Client:
             # In a sharded database, the first write creates its collection in a separate step. The empty collection
             # remains if the write then fails.
             if not IMPLIED.endswith(f"/{name}"):
-                state[collection] = options, await self._list(f"{collection}/indexes", "name")
+                state[collection] = options, await self._list(f"{collection}/indexes", "name", "hidden")
             state |= {f"{collection}/docs/{each['_id']}": each for each in await self._list(f"{collection}/docs")}
         return state
 
