@@ -216,6 +216,11 @@ class RandomProgram:
         if draw.chance(0.3):
             return ComparedRead("find", arguments)
         page = {"sort": draw.sort(paths), "skip": draw.pick(0, 0, 3, 50), "limit": draw.pick(1, 10, 10, 150, 0)}
+        # MongoDB may project before it sorts. A dotted projection drops the scalars of an array, which sort as null,
+        # so MongoDB's order would then depend on the projection.
+        arguments["projection"] = projection and {
+            path.partition(".")[0] if path in page["sort"] else path: 1 for path in projection
+        }
         return ComparedRead("find", arguments | page, is_ordered=True)
 
     def _compare_read(
