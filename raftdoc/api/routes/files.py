@@ -291,9 +291,9 @@ class FileRoutes:
         expires_in = body.get("expires_in", format_duration(SIGNED_URL_MS_DEFAULT))
         valid_ms = parse_duration(expires_in, "/expires_in", least_ms=UNITS_MS["s"], most_ms=SIGNED_URL_MS_MAX)
         bytes_max, content_type = _parse_upload_bounds(action.method, body)
-        # The rights are checked at each use. This check only saves the signer from handing out a useless URL.
+        # The rights and the database are checked at each use. These checks only prevent a useless URL.
         check_rights(call.request, Verb.WRITE if action.method == "PUT" else Verb.READ, action.database)
-        await self._database.bind_to_database(call.request, action.database)
+        await self._database.list_collections(call.request, action.database, FILES)
         expires_ms, caller = self._database.wall_ms() + valid_ms, call.request.caller
         signer, access_number = (None, 0) if caller is None else (identify_signer(caller), caller.number)
         if signer is not None and signer.expires_ms is not None:
