@@ -99,6 +99,7 @@ class Server(ABC):
 
 class RaftdocServer(Server):
     def __init__(self, machine: Machine) -> None:
+        self.machine = machine
         self._clock_file, self._offset_ms = machine.folder() / "clock.json", 0
         self.advance_clock(0)
         node = SingleNodeRaftdoc(machine, clock_file=self._clock_file, request_timeout_ms="60s", slow_ms=0)
