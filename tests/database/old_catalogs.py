@@ -108,6 +108,7 @@ FIELDS: dict[str, dict[str, Any]] = {
 }
 """Extra fields by command name. Other commands only name a collection."""
 OUT = {"pipeline": [{"$out": {"db": "<db>", "coll": "<collection>"}}]}
+WRITE_CONFLICT = '"code":112'
 STABLE_FIELDS = re.compile(r'"(?:code|outcome|status|ok|_id|of|n|name|count|values|matched|deleted|nModified)":[^,{}]+')
 """Matches the fields of a response that depend neither on time nor on which nodes lead."""
 
@@ -145,6 +146,8 @@ class Trial:
             client.server.dispatcher._forwarding._elsewhere = lambda _: ()
         probes = self._probes(writes=writes)
         self.probes = {name: probe._replace(database=probe.database + suffix) for name, probe in probes.items()}
+        self._sharded = set[str]()
+        """The names that a sharded database has had."""
         self.databases = sorted({probe.database for probe in self.probes.values()})
 
     def _probes(self, *, writes: bool) -> dict[str, Probe]:
@@ -176,11 +179,19 @@ class Trial:
             probes["a session"] = Probe("shop", "orders", self._read_stale)
         return probes
 
-    async def _transact(self, probe: Probe) -> str:
-        terms = {"lsid": {"id": Binary(bytes(16), 4)}, "txnNumber": Int64(1), "autocommit": False}
+    async def _transact(self, probe: Probe, number: int = 1) -> str:
+        """Run a transaction as a driver does.
+
+        A node binds a transaction to a sharded database without confirming its name, which would need the primary
+        shard. If the name has moved, the commit fails with a write conflict, so the second attempt has to succeed.
+        """
+        terms = {"lsid": {"id": Binary(bytes(16), 4)}, "txnNumber": Int64(number), "autocommit": False}
         body = {"update": "<collection>", "$db": "<db>", "startTransaction": True} | FIELDS["update"]
-        commit = {"commitTransaction": 1, "$db": "admin"}
-        return f"{await self._run(body, probe, **terms)} {await self._run(commit, probe, **terms)}"
+        updated = await self._run(body, probe, **terms)
+        committed = await self._run({"commitTransaction": 1, "$db": "admin"}, probe, **terms)
+        if probe.database in self._sharded and number == 1 and committed.endswith(WRITE_CONFLICT):
+            return await self._transact(probe, 2)
+        return f"{updated} {committed}"
 
     async def _fetch_next_page(self, probe: Probe) -> str:
         """Continue a listing that was started on an up-to-date node."""
@@ -252,6 +263,8 @@ class Trial:
             "unschedule": HttpCall("DELETE", f"{path}/backup"),
         }
         await self.send_expecting_success(asks[step])
+        if step in ("create2", "create3"):
+            self._sharded.add(name)
         if step.startswith("create"):
             collections = sorted({probe.collection for probe in self.probes.values() if probe.database == name})
             await asyncio.gather(*[self._fill(path, collection, mark) for collection in collections])

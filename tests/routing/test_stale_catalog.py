@@ -33,6 +33,7 @@ CHANGES = {
 ALWAYS = {"successor", "new restore"}
 """The other changes run with `--long`."""
 OF_THE_NODE = {"readyz", "get_health", "list_requests", "list_slow", "list_all_indexes", "get_usage"}
+OF_THE_NODE |= {"replSetGetStatus", "replSetGetConfig"}
 """These operations report the node's own current view, even without a leader, so they are not compared."""
 
 
