@@ -14,8 +14,9 @@ SEEDS = range(FLOOD_SEED_OFFSET, 10 * FLOOD_SEED_PERIOD, FLOOD_SEED_PERIOD)
 STARVED_JOBS = InjectedBug(
     "the jobs of a heavy tenant never start",
     "raftdoc.node.fairness",
-    "if not backlog.jobs or any(",
-    "if backlog.jobs or any(",
+    # Merely deferring them would not starve the tenant: it would become light, which releases its backlog.
+    "self.jobs.setdefault(executor, deque()).append(_Job(work, result, copy_context()))",
+    "pass",
     level="nodes",
 )
 LEAKED_SLOT = InjectedBug(
