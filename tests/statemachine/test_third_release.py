@@ -14,6 +14,7 @@ from raftdoc.query.indexes.definition import IndexDefinition
 from raftdoc.query.indexes.kinds import parse_index_definition
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.commands import Op
+from raftdoc.statemachine.commands.ops import LEVEL_OFFSET
 from raftdoc.statemachine.idempotency.records import shared_record_key
 from raftdoc.statemachine.outcome import Idempotency
 from tests.document.later_values import LATER
@@ -59,7 +60,9 @@ class ThirdReleaseCommandGenerator(CommandGenerator):
     def _batch(self) -> list[bytes]:
         if not self._large_steps and self.runner.level >= LEVEL and self.random.random() < 0.03:
             command = self._write()
-            self._large_steps = steps_of(command, size=len(command) // 2 + 1)
+            # As on a leader, a command of a later cluster version is not sent in pieces either.
+            if command[LEVEL_OFFSET] <= self.runner.level:
+                self._large_steps = steps_of(command, size=len(command) // 2 + 1)
         return [self._large_steps.pop(0)] if self._large_steps else super()._batch()
 
     def _commands(self) -> list[bytes]:
