@@ -47,6 +47,8 @@ BUDGETS = {
     "transaction": 1148,
 }
 """The calls that each method of `Clients` may cost. Python 3.12 needs fewer, because it inlines comprehensions."""
+MODULE_BUDGETS = {"update_by_id": 122}
+"""The modules that a request may pass through."""
 DOCUMENT_BUDGETS = {"insert_many": 8.2, "build_index": 0.3, "find_many": 3.6, "read_all": 3.4, "find_by_ids": 5.2}
 """The calls that each further document may add to these methods of `Clients`."""
 BULK_DOCUMENTS = 400
@@ -224,4 +226,6 @@ async def test_common_requests_stay_within_their_call_budgets(monkeypatch: pytes
             calls = sorted(samples, key=Counter.total)[SAMPLE_COUNT // 2]
             if calls.total() > budget:
                 over_budget.append(f"{name}: {calls.total()} calls, budget {budget}; most in {calls.most_common(5)}")
+            if name in MODULE_BUDGETS and len(calls) > MODULE_BUDGETS[name]:
+                over_budget.append(f"{name}: {len(calls)} modules, budget {MODULE_BUDGETS[name]}: {sorted(calls)}")
         assert not over_budget, "\n".join(over_budget)

@@ -201,11 +201,12 @@ def parse_update_statement(
     is_multi, is_upsert = parse_flag(asked, "multi"), parse_flag(asked, "upsert")
     if is_multi and asked.get("sort"):
         raise CommandRefused("Cannot specify sort with multi=true", FAILED_TO_PARSE)
+    sort = effective_sort(asked.get("sort"), asked["hint"]) if "hint" in asked else asked.get("sort")
     wanted = UpdateSpec(
         filter=asked["q"],
         update=fill_empty_timestamps(command, asked["u"], now_ms, position),
         array_filters=asked.get("arrayFilters"),
-        sort=None if is_multi else effective_sort(asked.get("sort"), asked.get("hint")),
+        sort=None if is_multi else sort,
         upsert=is_upsert,
         multi=is_multi,
         new_id="" if not is_upsert else derive_object_id(command, position) if is_multi else generate_time_based_id(),
