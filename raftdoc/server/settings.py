@@ -225,7 +225,7 @@ class Settings:
     )
     core_port_offset: int = declare_setting(
         values.count_parser(1, 60_000),
-        100,
+        limits.CORE_PORT_OFFSET,
         "COUNT",
         "with `cores`: offset of the processes' own ports from those of `http`, `peer` and `mongo`",
     )

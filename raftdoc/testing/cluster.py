@@ -2,18 +2,20 @@
 
 from __future__ import annotations
 
+import os
 import secrets
 import socket
 import subprocess
 import tempfile
 import time
 from collections.abc import Mapping, Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from pathlib import Path
 from types import TracebackType
 from typing import Final, NamedTuple
 
 from raftdoc.client.control import NodeUnreachable, call
+from raftdoc.limits import CORE_PORT_OFFSET, CORES_MAX, PORT_MAX
 from raftdoc.platform.child_processes import own_command
 from raftdoc.platform.current import system
 from raftdoc.testing.regions import SimulatedRegions
@@ -22,6 +24,8 @@ from raftdoc.testing.relay import LOOPBACK
 POLL_S: Final = 0.02
 LOG_TAIL_BYTES: Final = 4000
 STOP_TIMEOUT_S: Final = 15.0
+PORT_ATTEMPTS_MAX: Final = 1000
+"""After a test with many connections, the closed ones occupy most neighbours of a free port for a minute."""
 
 
 class CannotStart(RuntimeError):
@@ -70,8 +74,9 @@ class LocalCluster:
         """The file with the cluster secret, for use with `raftdoc user password --secret-file`."""
         self.secret_file.touch(mode=0o600)
         self.secret_file.write_text(self._settings.pop("secret", secrets.token_hex(16)) + "\n")
-        self._held = [reserve_port() for _ in range(2 * nodes)]
-        ports = [int(each.getsockname()[1]) for each in self._held]
+        groups = [_reserve_port_group(_list_process_offsets(self._settings)) for _ in range(2 * nodes)]
+        self._held = [held for group in groups for held in group]
+        ports = [int(group[0].getsockname()[1]) for group in groups]
         if not system.can_listen_on_reserved_port:
             self._release_ports()
         self._nodes = {f"n{k + 1}": _Node(f"n{k + 1}", k + 1, ports[2 * k], ports[2 * k + 1]) for k in range(nodes)}
@@ -229,6 +234,27 @@ class LocalCluster:
 
     def _log_tail(self, node: str) -> str:
         return self.log(node)[-LOG_TAIL_BYTES:]
+
+
+def _list_process_offsets(settings: Mapping[str, str]) -> range:
+    """Return the offsets from a node's ports to those of its processes. The node itself rejects invalid settings."""
+    cores, offset = settings.get("cores", "1"), settings.get("core-port-offset", str(CORE_PORT_OFFSET))
+    count = min(int(cores) if cores.isdecimal() else os.cpu_count() or 1, CORES_MAX)
+    return range(int(offset), int(offset) + count) if count > 1 and offset.isdecimal() else range(0)
+
+
+def _reserve_port_group(offsets: range) -> list[socket.socket]:
+    """Reserve any free port, followed by the ports at these offsets from it."""
+    for _ in range(PORT_ATTEMPTS_MAX):
+        with ExitStack() as attempt:
+            first = attempt.enter_context(reserve_port())
+            ports = [first.getsockname()[1] + offset for offset in offsets]
+            with suppress(OSError):
+                if max(ports, default=0) <= PORT_MAX:
+                    others = [attempt.enter_context(reserve_port(port)) for port in ports]
+                    attempt.pop_all()
+                    return [first, *others]
+    raise CannotStart("found no free ports for the processes of a node: choose fewer cores or another core-port-offset")
 
 
 def reserve_port(port: int = 0) -> socket.socket:

@@ -81,6 +81,15 @@ def test_a_port_is_kept_for_a_node_while_it_is_down() -> None:
                 pass
 
 
+@pytest.mark.skipif(sys.platform != "linux", reason="elsewhere the ports are released before the nodes start")
+@pytest.mark.parametrize("settings", [{"cores": "2"}, {"cores": "3", "core-port-offset": "7"}])
+def test_ports_of_all_processes_of_a_node_are_reserved(settings: dict[str, str]) -> None:
+    with closing(LocalCluster(1, settings=settings)) as cluster:
+        last = int(cluster.urls[0].rpartition(":")[2]) + int(settings.get("core-port-offset", 100))
+        with pytest.raises(OSError, match="in use"):
+            reserve_port(last + int(settings["cores"]) - 1).close()
+
+
 @pytest.mark.extended
 def test_all_nodes_are_killed_and_started_one_after_the_other() -> None:
     with LocalCluster(2) as cluster, Client(cluster.urls) as client:

@@ -9,12 +9,11 @@ from typing import Any, Final
 
 from raftdoc.errors import InvalidSettings
 from raftdoc.http.urls import parse_url
-from raftdoc.limits import MIB
+from raftdoc.limits import MIB, PORT_MAX
 from raftdoc.server.cores.processes import ProcessSlot
 from raftdoc.server.setting_values import Address, parse_address
 from raftdoc.server.settings import Settings
 
-PORT_MAX: Final = 65535
 DIVIDED_SETTINGS: Final = {
     "memory_bytes_max": 1,
     "block_cache_bytes": 16 * MIB,

@@ -14,7 +14,7 @@ from typing import Final, NamedTuple, Protocol
 from urllib.parse import quote
 
 from raftdoc.errors import Fatal
-from raftdoc.limits import CERTIFICATE_WARNING_DAYS, CORES_MAX
+from raftdoc.limits import CERTIFICATE_WARNING_DAYS, CORE_PORT_OFFSET, CORES_MAX
 from raftdoc.platform.child_processes import own_command
 from raftdoc.server.cores.processes import discover_processes
 from raftdoc.server.crash import describe_bind_error
@@ -28,7 +28,6 @@ SECRET = "secret"
 CERTIFICATES = "certs"
 CERTIFICATE_DAYS = 365
 NODES_OF_NEW = 3
-CORE_PORT_OFFSET = 100
 NODE_NAME: Final = re.compile(r"n([1-9][0-9]{0,3})")
 DRAIN_TIMEOUT_MS = 1000
 """Short, because when all nodes stop together, no node can take over a leadership."""
