@@ -119,7 +119,7 @@ def make_violations_work(query: ViolationsQuery) -> ReadWork[FindResult]:
         if rules is None:
             yield FindResult([], None, ReadStats(0, 0, None))
             return
-        check_cursor_epoch(query.after, reader.epoch)
+        check_cursor_epoch(query.after, reader)
         assert isinstance(context.now, dict), context.now
         now_ms = date_ms_of(context.now)
         # Checking a document against a schema cannot be interrupted.

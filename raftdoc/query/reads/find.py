@@ -275,7 +275,7 @@ def _tail_position(query: FindQuery, reader: DocumentReader) -> CursorPosition |
         PositionLost: documents after the query's position have been evicted.
     """
     order = require_insertion_order(reader)
-    check_cursor_epoch(query.after, reader.epoch)
+    check_cursor_epoch(query.after, reader)
     if query.after is None:
         return (
             stamp_with_epoch(position_after_insert(order.last_sequence_number), reader.epoch)
@@ -317,8 +317,7 @@ def ordered_rows(
     Raises:
         InvalidCursor: the position belongs to an earlier collection with the same name.
     """
-    if query.after is not None:
-        check_cursor_epoch(query.after, reader.epoch)
+    check_cursor_epoch(query.after, reader)
     if plans.chosen.sort == "memory":
         run = PlanExecution(plans, query, reader, context, counters)
         scan = columnar_scan_for(plans, query, reader, context, counters) if query.after is None else None
@@ -343,13 +342,13 @@ def _row_position(row: MatchedRow, query: FindQuery) -> CursorPosition:
     return CursorPosition("s", 0, query.sort.key(row.decode_document()), position.id_key)
 
 
-def check_cursor_epoch(after: CursorPosition | None, epoch: int) -> None:
+def check_cursor_epoch(after: CursorPosition | None, reader: DocumentReader) -> None:
     """Check that the last page ended in this collection.
 
     Raises:
         InvalidCursor: the position belongs to an earlier collection with the same name.
     """
-    if after is not None and after.kind not in INDEX_POSITION_KINDS and len({after.origin, epoch} - {0}) > 1:
+    if after is not None and after.kind not in INDEX_POSITION_KINDS and len({after.origin, reader.epoch} - {0}) > 1:
         raise InvalidCursor("the collection was deleted since the last page, and another has its name: begin anew")
 
 
