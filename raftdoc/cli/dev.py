@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 
 from raftdoc.cli.commands import Subparsers, add_command, integer_in_range
 from raftdoc.cli.connection import DEFAULT_URL
-from raftdoc.limits import CORES_MAX
+from raftdoc.limits import CORES_MAX, PORT_MAX
 from raftdoc.tools.console import CommandFailed, print_error
 
 if TYPE_CHECKING:
@@ -75,14 +75,14 @@ def add_parser(commands: Subparsers) -> None:
     )
     parser.add_argument(
         "--port",
-        type=integer_in_range(PEER_PORT_OFFSET + 1024, 65535 - NODES_MAX),
+        type=integer_in_range(PEER_PORT_OFFSET + 1024, PORT_MAX - NODES_MAX),
         default=8101,
         metavar="PORT",
         help=f"HTTP port of the first node; its port for peers is {PEER_PORT_OFFSET} below (8101)",
     )
     parser.add_argument(
         "--mongo",
-        type=integer_in_range(1024, 65535 - NODES_MAX),
+        type=integer_in_range(1024, PORT_MAX - NODES_MAX),
         nargs="?",
         const=MONGO_PORT,
         metavar="PORT",

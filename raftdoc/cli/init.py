@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Final
 
 from raftdoc.cli.commands import Subparsers, add_command, integer_in_range, parse_path_argument
+from raftdoc.limits import PORT_MAX
 from raftdoc.platform.current import system
 from raftdoc.tools.console import CommandFailed, print_error, program_command
 
@@ -39,7 +40,7 @@ def add_parser(commands: Subparsers) -> None:
     parser = add_command(
         commands, "init", run, summary="write the files of a production cluster", description=DESCRIPTION
     )
-    port = integer_in_range(1024, 65535)
+    port = integer_in_range(1024, PORT_MAX)
     parser.add_argument("hosts", nargs="*", metavar="HOST", help="name or IP address of each machine of a new cluster")
     parser.add_argument(
         "--dir",

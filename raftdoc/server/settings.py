@@ -310,7 +310,7 @@ class Settings:
         "addresses or networks of the proxies whose `X-Forwarded-For` names the client, for logins and the audit log",
     )
     ready_port: int | None = declare_setting(
-        values.count_parser(1, 65535),
+        values.count_parser(1, limits.PORT_MAX),
         None,
         "PORT",
         "second port for clients, on the host of `http`; it is closed while `/readyz` fails, so that a proxy without "

@@ -8,6 +8,7 @@ from typing import Final, NamedTuple, Protocol, TypeAlias
 
 from raftdoc.errors import InvalidSettings
 from raftdoc.ids import BootId, NodeId, StoreId
+from raftdoc.limits import PORT_MAX
 from raftdoc.wire.codec import Item
 from raftdoc.wire.messages import (
     WIRE_VERSION_MAX,
@@ -149,6 +150,6 @@ def parse_address(address: str) -> tuple[str, int]:
         host = host[1:-1]
     elif ":" in host:
         colon = ""
-    if not colon or not host or not (port.isascii() and port.isdigit()) or int(port) > 65_535:
+    if not colon or not host or not (port.isascii() and port.isdigit()) or int(port) > PORT_MAX:
         raise InvalidSettings(f"{address!r} is not an address of the form host:port")
     return host, int(port)
