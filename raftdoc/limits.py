@@ -366,7 +366,7 @@ APPEND_BYTES_MAX: Final = 1 * MIB
 CORES_MAX: Final = 32
 """Maximum number of processes per node. Each counts towards CLUSTER_NODES_MAX."""
 CORE_PORT_OFFSET: Final = 100
-"""The default distance from a node's ports to those of its first process."""
+"""The default offset between a node's port and the corresponding port of its first process."""
 PORT_MAX: Final = 65535
 CLUSTER_NODES_MAX: Final = 64
 

@@ -120,6 +120,7 @@ _SLOW_BODY_HEADERS: Final = frozenset({b"content-encoding", b"expect"})
 """The headers that may need a response before the body arrives."""
 TIMEOUT_NS_MAX: Final = REQUEST_TIMEOUT_MS_MAX * NS_PER_MS
 TIMEOUT_STATUS: Final = HTTPStatus.GATEWAY_TIMEOUT.value
+"""Every response is compared with this status, and looking up a member of HTTPStatus costs a call."""
 IDENTITY_CODING: Final = AcceptedCoding(None, False)
 STREAMED_BODIES: Final = frozenset({BodyKind.DOCUMENTS, BodyKind.LINES, BodyKind.FILE})
 """The kinds of body that the handler itself reads as they arrive."""

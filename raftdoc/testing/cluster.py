@@ -237,7 +237,7 @@ class LocalCluster:
 
 
 def _list_process_offsets(settings: Mapping[str, str]) -> range:
-    """Return the offsets from a node's ports to those of its processes. The node itself rejects invalid settings."""
+    """Return the port offsets of a node's processes. Invalid settings are left for the node to reject."""
     cores, offset = settings.get("cores", "1"), settings.get("core-port-offset", str(CORE_PORT_OFFSET))
     count = min(int(cores) if cores.isdecimal() else os.cpu_count() or 1, CORES_MAX)
     return range(int(offset), int(offset) + count) if count > 1 and offset.isdecimal() else range(0)

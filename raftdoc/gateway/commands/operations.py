@@ -107,7 +107,7 @@ def is_current_op_pipeline(body: Body) -> bool:
 
 
 async def list_current_operations(database: Database, command: MongoCommand, *, is_own: bool) -> list[Body]:
-    """Return the in-flight requests, oldest first. With `is_own`, only those of the caller."""
+    """Return the in-flight requests, oldest first. With `is_own`, only the caller's requests."""
     reported = await database.diagnostics.activity.list_requests(command.build_step_request(), only=None)
     requests = sorted((each for answer in reported.answers.values() for each in answer), key=itemgetter("started_ms"))
     caller = command.request.caller

@@ -36,7 +36,7 @@ COLLECTION = "registers"
 
 
 class HostWorld(Protocol):
-    """What hosts, clients and snapshot streams need from the world. They cannot import it, because it creates them."""
+    """The world's interface for hosts, clients and snapshot streams. Importing the world would form a cycle."""
 
     plan: ConsensusRunPlan
     now_ns: int

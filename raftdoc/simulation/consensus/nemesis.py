@@ -22,7 +22,7 @@ POWER_LOSS_PROBABILITY: Final = 0.7
 
 
 class ConsensusNemesisWorld(HostWorld, Protocol):
-    """What `Nemesis` needs from the world, in addition to what a host needs."""
+    """The world's interface for `Nemesis`. It extends the interface for hosts."""
 
     streams: SnapshotStreams
 

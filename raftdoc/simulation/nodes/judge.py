@@ -1,4 +1,4 @@
-"""Adds the checkers of this level's workloads to those of `simulation.judge`."""
+"""Runs the shared checkers of `simulation.judge`, and the checkers of this level's workloads."""
 
 from __future__ import annotations
 

@@ -30,7 +30,7 @@ PERMANENT_FAULT_DELAYS_S: Final = (0.01, 0.3, 1.5)
 
 
 class NodeNemesisWorld(ActorWorld, Protocol):
-    """What `Nemesis` needs from the world, in addition to what the other actors need."""
+    """The world's interface for `Nemesis`. It extends the interface for actors."""
 
     network: Network
     members: MembershipChanger

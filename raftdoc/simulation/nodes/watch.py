@@ -33,7 +33,7 @@ NON_FINAL_CODES = frozenset(("key_expired", "key_ahead", "key_reused", MOVED, LO
 
 
 class MonitoredWorld(ActorWorld, Protocol):
-    """What `InvariantMonitor` needs from the world, in addition to what the actors need."""
+    """The world's interface for `InvariantMonitor`. It extends the interface for actors."""
 
     counts: Counter[str]
 
