@@ -404,6 +404,9 @@ class Router:
             record = self._directory.owning_database(group)
             if record is None:
                 raise self._directory.not_found_error(group)
+            if not record.parts:
+                # Only a sharded database has claims, so this node's catalog does not have the split yet.
+                raise ClaimRetryNeeded
             return record.parts[shard_of(id_hash, len(record.parts))]
 
         async def send_command(shard: GroupId, command: bytes) -> Outcome:
