@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from enum import Enum, StrEnum
 from functools import partial
 from typing import Final, NamedTuple, TypeVar
@@ -134,7 +134,8 @@ Method = TypeVar("Method", bound=Callable[..., object])
 class Operation:
     """The declaration of one route. An instance is used as a decorator on the route's handler method."""
 
-    id: str
+    id: str = ""
+    """The operation's name in the OpenAPI description and in logs. By default, the name of its handler."""
     method: str
     path: str
     """The path, with `{name}` for a parameter segment. `{file}` matches the rest of the path, with slashes."""
@@ -161,7 +162,7 @@ class Operation:
 
         The handler is not wrapped, so calls stay fast.
         """
-        vars(handler).setdefault("operations", []).append(self)
+        vars(handler).setdefault("operations", []).append(replace(self, id=self.id or handler.__name__))
         return handler
 
     @property

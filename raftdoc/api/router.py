@@ -20,6 +20,7 @@ from raftdoc.api.operation import (
 )
 from raftdoc.api.protocol.exchange import Handler, Route
 from raftdoc.api.protocol.targets import percent_decode
+from raftdoc.api.routes.table import ROUTE_SCHEMAS
 from raftdoc.errors import NotFound
 
 PATH_CACHE_SIZE: Final = 1024
@@ -142,6 +143,7 @@ def _build_route(operation: Operation, handler: Handler) -> Route:
         2 if operation.path.startswith(COLLECTION_PATH) else 1 if operation.path.startswith(DATABASE_PATH) else 0,
         operation.collection,
         operation.id if _needs_slot(operation) else "",
+        tuple(ROUTE_SCHEMAS[operation.request].get("properties", ())) if operation.request else (),
     )
 
 

@@ -208,10 +208,10 @@ def parse_object(body: bytes, *, depth_max: int = DOCUMENT_DEPTH_MAX) -> dict[st
     return dict(value)
 
 
-def parse_body_fields(call: Call, names: tuple[str, ...]) -> dict[str, object]:
-    """Parse the body as a JSON object that may have only the fields in `names`."""
+def parse_body_fields(call: Call) -> dict[str, object]:
+    """Parse the body as a JSON object that may have only the fields of its route's schema."""
     body = parse_object(call.body)
-    check_known_fields(body, names)
+    check_known_fields(body, call.route.body_fields)
     return body
 
 

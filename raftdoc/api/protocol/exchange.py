@@ -146,6 +146,8 @@ class Route:
     """See `Operation.collection`."""
     lane: str = ""
     """The operation under which `node.admission` queues the route's requests, or empty if they are never queued."""
+    body_fields: tuple[str, ...] = ()
+    """The fields that an object body may have, from the schema that `Operation.request` names."""
 
 
 def _fail_unrouted_call(call: Call) -> Response:

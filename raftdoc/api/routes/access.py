@@ -35,7 +35,15 @@ from raftdoc.api.routes.openapi_schemas import STRING_SCHEMA, TIME_MS, Schema, a
 from raftdoc.auth.accounts import AccessChange, UserChange, check_filters, check_may_change, parse_user_name
 from raftdoc.auth.authenticator import SESSION_TTL_MS
 from raftdoc.document import parse_name
-from raftdoc.errors import AccessDenied, Conflict, InvalidRequest, NotFound, format_for_message, invalid_field_error
+from raftdoc.errors import (
+    AccessDenied,
+    Conflict,
+    InvalidRequest,
+    NotFound,
+    check_known_fields,
+    format_for_message,
+    invalid_field_error,
+)
 from raftdoc.statemachine.catalog.access_records import RoleRecord, TokenRecord, UserRecord
 
 TOKEN_TTL_MS_DEFAULT: Final = 90 * 24 * 3600 * 1000
@@ -204,7 +212,6 @@ class AccessRoutes:
     # The caller's own identity and session ----------------------------------------------------------
 
     @GET(
-        id="get_me",
         path="/v1/me",
         summary="Show the sender of this request, with all rights.",
         access=AccessKind.LOCAL,
@@ -233,7 +240,6 @@ class AccessRoutes:
         return json_response(shown_caller)
 
     @POST(
-        id="log_in",
         path="/v1/login",
         summary="Exchange a password for a session: a secret that expires.",
         access=AccessKind.LOCAL,
@@ -253,7 +259,6 @@ class AccessRoutes:
         return json_response({"session": None, "expires_ms": expires_ms}, fields=cookie)
 
     @POST(
-        id="log_out",
         path="/v1/logout",
         summary="End the session of the admin page in this browser.",
         access=AccessKind.LOCAL,
@@ -268,7 +273,6 @@ class AccessRoutes:
     # Users ------------------------------------------------------------------------------------------
 
     @GET(
-        id="list_users",
         path=USERS_PATH,
         summary="List the users, by name.",
         needs=ADMIN,
@@ -280,7 +284,6 @@ class AccessRoutes:
         )
 
     @GET(
-        id="get_user",
         path=USER_PATH,
         summary="Show a user: roles and grants.",
         needs=ADMIN,
@@ -292,7 +295,6 @@ class AccessRoutes:
         )
 
     @PUT(
-        id="put_user",
         path=USER_PATH,
         summary="Create a user, or set other roles and grants. The first user locks the cluster.",
         needs=ADMIN,
@@ -306,7 +308,7 @@ class AccessRoutes:
         errors=(412,),
     )
     async def put_user(self, call: Call) -> Response:
-        name, change = parse_user_name(call.parameters[0]), _parse_user_change(call, "keys")
+        name, change = parse_user_name(call.parameters[0]), _parse_user_change(call)
         if not call.body.strip():
             # Safety: if the client forgot the body, an existing user would lose all privileges.
             raise InvalidRequest("the body is missing: send the settings of the user, or {} for a user without rights")
@@ -317,7 +319,6 @@ class AccessRoutes:
         )
 
     @PATCH(
-        id="patch_user",
         path=USER_PATH,
         summary="Change a part of a user. Users may change their own password if they send the old one.",
         needs=Audience.USERS,
@@ -332,7 +333,6 @@ class AccessRoutes:
         return build_change_response(call, await self._accounts.set_user(call.request, name, change, must_exist=True))
 
     @DELETE(
-        id="delete_user",
         path=USER_PATH,
         summary="Delete a user with all tokens.",
         needs=ADMIN,
@@ -346,7 +346,6 @@ class AccessRoutes:
     # Roles ------------------------------------------------------------------------------------------
 
     @GET(
-        id="list_roles",
         path=ROLES_PATH,
         summary="List the roles, by name. The built-in roles come first.",
         needs=ADMIN,
@@ -357,7 +356,6 @@ class AccessRoutes:
         return json_response({"roles": [*map(_describe_built_in_role, BUILT_IN_ROLES), *map(_describe_role, own)]})
 
     @GET(
-        id="get_role",
         path=ROLE_PATH,
         summary="Show a role.",
         needs=ADMIN,
@@ -372,7 +370,6 @@ class AccessRoutes:
         )
 
     @PUT(
-        id="put_role",
         path=ROLE_PATH,
         summary="Create or change a role.",
         needs=ADMIN,
@@ -388,7 +385,7 @@ class AccessRoutes:
     async def put_role(self, call: Call) -> Response:
         name = parse_name(call.parameters[0])
         check_new_role(name)
-        body = parse_body_fields(call, ("grants", "roles"))
+        body = parse_body_fields(call)
         grants, is_new = _parse_and_check_grants(body.get("grants")), is_create_only(call.fields)
         roles = parse_roles(body["roles"]) if "roles" in body else None
         return build_change_response(
@@ -396,7 +393,6 @@ class AccessRoutes:
         )
 
     @DELETE(
-        id="delete_role",
         path=ROLE_PATH,
         summary="Delete a role that no user has.",
         needs=ADMIN,
@@ -410,7 +406,6 @@ class AccessRoutes:
     # Tokens -----------------------------------------------------------------------------------------
 
     @GET(
-        id="list_tokens",
         path=TOKENS_PATH,
         summary="List your tokens, by name. Administrators see all tokens. The secrets are not stored.",
         needs=Audience.USERS,
@@ -424,7 +419,6 @@ class AccessRoutes:
         )
 
     @PUT(
-        id="create_token",
         path=TOKEN_PATH,
         summary="Create a token for a program. Only this response contains the secret.",
         needs=Audience.USERS,
@@ -435,7 +429,7 @@ class AccessRoutes:
     )
     async def create_token(self, call: Call) -> Response:
         name, caller = parse_name(call.parameters[0]), _require_local_caller(call)
-        body = parse_body_fields(call, ("user", "roles", "ttl_ms", "hash", "seed"))
+        body = parse_body_fields(call)
         exclude_from_fingerprint(call, body, "seed")
         user = body.get("user", None if caller is None else caller.name)
         if caller is None and user is None:
@@ -486,7 +480,6 @@ class AccessRoutes:
         return last_ms
 
     @DELETE(
-        id="delete_token",
         path=TOKEN_PATH,
         summary="Delete a token. It stops working at once.",
         needs=Audience.USERS,
@@ -507,8 +500,10 @@ class AccessRoutes:
         return build_change_response(call, await self._accounts.drop_token(call.request, name, hash))
 
 
-def _parse_user_change(call: Call, *more: str) -> UserChange:
-    body = parse_body_fields(call, ("password", "roles", "grants", "quota", *more))
+def _parse_user_change(call: Call) -> UserChange:
+    body = parse_body_fields(call)
+    if call.route.method != "PUT":
+        check_known_fields(body, [name for name in call.route.body_fields if name != "keys"])
     exclude_from_fingerprint(call, body, "password")
     password, keys = (_read_string_field(body, name) for name in ("password", "keys"))
     if password is not None and keys is not None:

@@ -82,31 +82,28 @@ class BackupRoutes:
         self._folder = dependencies.settings.backup_folder
 
     @GET(
-        id="list_backups",
         path="/v1/backups",
         summary="List the scheduled backups, by database, and how far they have come.",
         needs=MONITOR,
         responses=(ResponseSpec(200, "The whole list.", "Backups"),),
     )
-    async def list(self, call: Call) -> Response:
+    async def list_backups(self, call: Call) -> Response:
         return json_response(
             {"backups": [_describe_schedule(each) for each in await self._schedules.list(call.request)]}
         )
 
     @GET(
-        id="get_backup",
         path=BACKUP_PATH,
         summary="Show the scheduled backups of a database.",
         needs=MONITOR,
         responses=(ResponseSpec(200, "The schedule, and how far the backups have come.", "Backup"),),
     )
-    async def get(self, call: Call) -> Response:
+    async def get_backup(self, call: Call) -> Response:
         return json_response(
             _describe_schedule(await self._schedules.get(call.request, validate_database_name(call.parameters[0])))
         )
 
     @PUT(
-        id="put_backup",
         path=BACKUP_PATH,
         summary="Have the cluster back a database up by itself.",
         needs=ADMIN,
@@ -117,9 +114,9 @@ class BackupRoutes:
             ResponseSpec(200, "There was a schedule, and it was changed.", "Backup"),
         ),
     )
-    async def put(self, call: Call) -> Response:
+    async def put_backup(self, call: Call) -> Response:
         """Set a backup schedule. Example body: `{"to": "s3://bucket/backups", "base": "7d", "keep": "30d"}`."""
-        name, body = validate_database_name(call.parameters[0]), parse_body_fields(call, ("to", *DURATION_LIMITS_MS))
+        name, body = validate_database_name(call.parameters[0]), parse_body_fields(call)
         destination = body.pop("to", None)
         if not isinstance(destination, str):
             raise InvalidRequest(
@@ -139,13 +136,12 @@ class BackupRoutes:
         return json_response(_describe_schedule(schedule), 201 if created else 200, format_catalog_replay_headers(call))
 
     @DELETE(
-        id="delete_backup",
         path=BACKUP_PATH,
         summary="End the scheduled backups of a database. Their files stay.",
         needs=ADMIN,
         responses=(ResponseSpec(204, "No more backups are written."),),
     )
-    async def delete(self, call: Call) -> Response:
+    async def delete_backup(self, call: Call) -> Response:
         await self._schedules.drop(call.request, validate_database_name(call.parameters[0]))
         return Response(204, format_catalog_replay_headers(call), b"")
 

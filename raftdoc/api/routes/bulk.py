@@ -69,7 +69,6 @@ class InsertRoutes:
         self._ids = dependencies.ids
 
     @POST(
-        id="create_documents",
         path=DOCUMENTS_PATH,
         summary="Create one document (JSON) or many (NDJSON). A document without `_id` gets one.",
         needs=WRITE,
@@ -84,7 +83,7 @@ class InsertRoutes:
             ),
         ),
     )
-    def post(self, call: Call) -> HandlerResult:
+    def create_documents(self, call: Call) -> HandlerResult:
         is_atomic = read_flag(call.query, "atomic", default=False)
         if media_type(call.fields, (JSON, NDJSON)) == NDJSON:
             return self._create_many(call, is_atomic=is_atomic)

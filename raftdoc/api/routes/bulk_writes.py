@@ -95,7 +95,6 @@ class BulkWriteRoutes:
         self._ids = dependencies.ids
 
     @POST(
-        id="write_bulk",
         path=COLLECTION_PATH + "/bulk",
         summary="Insert, replace, update and delete documents by id, one per line.",
         needs=WRITE,
@@ -113,7 +112,7 @@ class BulkWriteRoutes:
             ),
         ),
     )
-    async def post(self, call: Call) -> Reply:
+    async def write_bulk(self, call: Call) -> Reply:
         mode = _parse_bulk_mode(call)
         media_type(call.fields, (NDJSON,))
         accepted_media(call.fields, (NDJSON,))

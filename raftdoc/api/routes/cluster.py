@@ -129,7 +129,6 @@ class ClusterRoutes:
         self._database = dependencies.database
 
     @GET(
-        id="get_cluster",
         path="/v1/cluster",
         summary="Show the cluster as this node sees it.",
         access=AccessKind.LOCAL,
@@ -161,7 +160,6 @@ class ClusterRoutes:
         )
 
     @GET(
-        id="list_groups",
         path="/v1/cluster/groups",
         summary="List the Raft groups as this node sees them.",
         access=AccessKind.LOCAL,
@@ -175,7 +173,6 @@ class ClusterRoutes:
         return json_response({"groups": [_describe_group(group, call.request.caller) for group in groups]})
 
     @POST(
-        id="transfer_leader",
         path="/v1/cluster/transfer-leader",
         summary="Hand the leadership of a group over.",
         access=AccessKind.MEMBERSHIP,
@@ -186,7 +183,7 @@ class ClusterRoutes:
     )
     async def transfer_leader(self, call: Call) -> Response:
         """Transfer a group's leadership. Example body: `{"group": 7, "to": "n2"}`. Without `to`, the group chooses."""
-        body = parse_body_fields(call, ("group", "to"))
+        body = parse_body_fields(call)
         group, target = body.get("group"), body.get("to")
         if type(group) is not int or not 0 <= group < 1 << 32:
             raise invalid_field_error("group", "the id of a group (an integer)", group)
@@ -197,7 +194,6 @@ class ClusterRoutes:
         return json_response({"group": group, "to": target}, 202)
 
     @POST(
-        id="finish_upgrade",
         path="/v1/cluster/finish-upgrade",
         summary="Bring the cluster to the cluster version of this release, once every node runs it.",
         access=AccessKind.MEMBERSHIP,
@@ -209,12 +205,11 @@ class ClusterRoutes:
     )
     async def finish_upgrade(self, call: Call) -> Response:
         """Finish a rolling upgrade. The body is `{}`, or empty."""
-        parse_body_fields(call, ())
+        parse_body_fields(call)
         info = await self._database.finish_upgrade(call.request)
         return json_response({"level": info.level, "raised": info.is_raised})
 
     @GET(
-        id="get_default_placement",
         path="/v1/cluster/placement",
         summary="Show the default for the fields that the placement of a database does not set.",
         needs=Audience.USERS,
@@ -226,7 +221,6 @@ class ClusterRoutes:
         return json_response((await self._database.get_default_placement(call.request)).describe())
 
     @PATCH(
-        id="set_default_placement",
         path="/v1/cluster/placement",
         summary="Change fields of the default placement. Existing databases follow it too.",
         needs=ADMIN,

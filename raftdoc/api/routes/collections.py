@@ -108,7 +108,6 @@ class CollectionRoutes:
         self._database = dependencies.database
 
     @GET(
-        id="list_collections",
         path=COLLECTIONS_PATH,
         summary="List the collections of a database, by name, with their sizes.",
         needs=Audience.SIGHTED,
@@ -119,7 +118,6 @@ class CollectionRoutes:
         return json_response({"collections": [_describe_collection(call, info) for info in collections]})
 
     @PUT(
-        id="create_collection",
         path=COLLECTION_PATH,
         summary="Create a collection with options. Without options, the first write also creates it.",
         needs=SCHEMA,
@@ -135,7 +133,6 @@ class CollectionRoutes:
         return put_response(call, _describe_collection(call, info), outcome)
 
     @GET(
-        id="get_collection",
         path=COLLECTION_PATH,
         summary="Show a collection: its options, and the number and size of its documents.",
         needs=Audience.SIGHTED,
@@ -148,7 +145,6 @@ class CollectionRoutes:
         )
 
     @PATCH(
-        id="set_collection",
         path=COLLECTION_PATH,
         summary="Change options of a collection: its schema, its validator, its cap, the definition of a view.",
         needs=SCHEMA,
@@ -165,7 +161,6 @@ class CollectionRoutes:
         return json_response(_describe_collection(call, info), fields=format_replay_headers(call, outcome))
 
     @POST(
-        id="rename_collection",
         path=COLLECTION_PATH + "/rename",
         summary="Give a collection another name. It keeps its documents, options and indexes, and the rename is quick.",
         needs=SCHEMA,
@@ -175,7 +170,7 @@ class CollectionRoutes:
     )
     async def rename_collection(self, call: Call) -> Response:
         """Rename a collection. Example body: `{"to": "orders", "drop_target": true}`."""
-        (database, name), body = validate_namespace(call.parameters), parse_body_fields(call, ("to", "drop_target"))
+        (database, name), body = validate_namespace(call.parameters), parse_body_fields(call)
         drops_target = get_flag(body, "drop_target")
         to = validate_collection_name(parse_new_name(body))
         call.to = f"{database}.{to}"
@@ -185,7 +180,6 @@ class CollectionRoutes:
         return json_response(_describe_collection(call, info), fields=format_replay_headers(call, outcome))
 
     @POST(
-        id="cap_collection",
         path=COLLECTION_PATH + "/cap",
         summary="Make a capped collection of the newest documents of a collection, without its indexes.",
         needs=SCHEMA,
@@ -195,7 +189,7 @@ class CollectionRoutes:
     )
     async def cap_collection(self, call: Call) -> Response:
         """Make a capped copy of a collection. Example body: `{"cap_bytes": 1000000, "to": "newest"}`."""
-        (database, name), body = validate_namespace(call.parameters), parse_body_fields(call, ("cap_bytes", "to"))
+        (database, name), body = validate_namespace(call.parameters), parse_body_fields(call)
         bytes_max = body.get("cap_bytes")
         if not isinstance(bytes_max, int):
             raise invalid_field_error("cap_bytes", "an integer", bytes_max)
@@ -205,7 +199,6 @@ class CollectionRoutes:
         return json_response(_describe_collection(call, info), fields=format_replay_headers(call, outcome))
 
     @PUT(
-        id="set_order",
         path=COLLECTION_PATH + "/order",
         summary="For a restore: give documents the places that they had in the insertion order.",
         needs=SCHEMA,
@@ -215,7 +208,7 @@ class CollectionRoutes:
     )
     async def set_order(self, call: Call) -> Response:
         """Restore the insertion order of a collection. Example body: `{"order": [["a", 7], ["b", 3]]}`."""
-        (database, name), pairs = validate_namespace(call.parameters), parse_body_fields(call, ("order",)).get("order")
+        (database, name), pairs = validate_namespace(call.parameters), parse_body_fields(call).get("order")
         if not isinstance(pairs, list) or len(pairs) > SET_ORDER_DOCUMENTS_MAX or not all(map(_is_order_entry, pairs)):
             detail = f"order must be an array of at most {SET_ORDER_DOCUMENTS_MAX} pairs of an id and a number above 0"
             raise InvalidRequest(detail, pointer="/order")
@@ -226,7 +219,6 @@ class CollectionRoutes:
         return Response(204, "", b"")
 
     @DELETE(
-        id="delete_collection",
         path=COLLECTION_PATH,
         summary="Delete a collection with its documents. A later write creates it again.",
         needs=SCHEMA,

@@ -195,7 +195,6 @@ class DatabaseRoutes:
         self._keep_ms_min = dependencies.settings.changes_keep_ms_min
 
     @GET(
-        id="list_databases",
         path=DATABASES_PATH,
         summary="List the databases, by name.",
         needs=Audience.USERS,
@@ -206,7 +205,6 @@ class DatabaseRoutes:
         return json_response({"databases": [_describe_for_caller(call, info) for info in databases]})
 
     @PUT(
-        id="create_database",
         path=DATABASE_PATH,
         summary="Create a database. The response comes when it accepts writes.",
         needs=SCHEMA,
@@ -224,7 +222,6 @@ class DatabaseRoutes:
         return put_response(call, _describe_database(info), outcome)
 
     @GET(
-        id="get_database",
         path=DATABASE_PATH,
         summary="Show a database.",
         needs=Audience.SIGHTED,
@@ -235,7 +232,6 @@ class DatabaseRoutes:
         return json_response(_describe_for_caller(call, info))
 
     @PATCH(
-        id="set_database",
         path=DATABASE_PATH,
         summary="Change settings of a database: its shards, placement or quota, or how long its changes are kept.",
         needs=SCHEMA,
@@ -268,7 +264,6 @@ class DatabaseRoutes:
         return json_response(_describe_database(info), fields=format_replay_headers(call, outcome))
 
     @DELETE(
-        id="cancel_split",
         path=DATABASE_PATH + "/split",
         summary="Cancel the split of a database. It keeps the shards that it has.",
         needs=SCHEMA,
@@ -279,7 +274,6 @@ class DatabaseRoutes:
         return json_response(_describe_database(info), fields=format_replay_headers(call, outcome))
 
     @GET(
-        id="list_layouts",
         path=DATABASE_PATH + "/layouts",
         summary="Show the state that a database had at the switch of each recent split.",
         needs=READ,
@@ -292,7 +286,6 @@ class DatabaseRoutes:
         )
 
     @POST(
-        id="rename_database",
         path=DATABASE_PATH + "/rename",
         summary="Give a database another name.",
         needs=SCHEMA,
@@ -304,7 +297,7 @@ class DatabaseRoutes:
         """Rename a database. Example body: `{"to": "shop"}`."""
         name, to = (
             validate_database_name(call.parameters[0]),
-            validate_database_name(parse_new_name(parse_body_fields(call, ("to",)))),
+            validate_database_name(parse_new_name(parse_body_fields(call))),
         )
         call.to = to
         outcome, info = await self._database.rename_database(call.request, name, to)
@@ -322,7 +315,7 @@ class DatabaseRoutes:
     )
     async def save_restore_checkpoint(self, call: Call) -> Response:
         """Store the checkpoint of a restore. Example body: `{"above": "4294967296", "note": {"of": "shop"}}`."""
-        name, body = validate_database_name(call.parameters[0]), parse_body_fields(call, ("above", "note"))
+        name, body = validate_database_name(call.parameters[0]), parse_body_fields(call)
         note, above = body.get("note"), body.get("above", "0")
         if not isinstance(note, dict):
             raise invalid_field_error("note", "an object", note)
@@ -332,7 +325,6 @@ class DatabaseRoutes:
         return Response(204, "", b"")
 
     @GET(
-        id="get_inventory",
         path=DATABASE_PATH + "/inventory",
         summary="List the collections together with the definitions of their indexes.",
         needs=READ,
@@ -345,7 +337,6 @@ class DatabaseRoutes:
         )
 
     @GET(
-        id="get_checksums",
         path=DATABASE_PATH + "/checksums",
         summary="Compute a checksum of the documents of each collection: the same for the same ones anywhere.",
         needs=READ,
@@ -359,7 +350,6 @@ class DatabaseRoutes:
         return json_response({"checksums": dict(sorted(checksums.items()))})
 
     @DELETE(
-        id="delete_database",
         path=DATABASE_PATH,
         summary="Delete a database with all its collections.",
         needs=SCHEMA,

@@ -238,7 +238,6 @@ class DiagnosticsRoutes:
         self._diagnostics = dependencies.database.diagnostics
 
     @GET(
-        id="get_health",
         path=DIAGNOSTICS_PATH + "/health",
         summary="Show what is wrong in the cluster, and what helps.",
         access=AccessKind.LOCAL,
@@ -258,7 +257,6 @@ class DiagnosticsRoutes:
         )
 
     @GET(
-        id="get_history",
         path=DIAGNOSTICS_PATH + "/history",
         summary="Show the last hour of the nodes in numbers, for plots.",
         access=AccessKind.LOCAL,
@@ -273,7 +271,6 @@ class DiagnosticsRoutes:
         return json_response({"step_ms": STEP_MS, "nodes": nodes, "unreachable": replies.unreachable})
 
     @GET(
-        id="get_usage",
         path=DIAGNOSTICS_PATH + "/usage",
         summary="Show what each database and user has used of the cluster.",
         access=AccessKind.LOCAL,
@@ -286,7 +283,6 @@ class DiagnosticsRoutes:
         return json_response(summary._asdict())
 
     @GET(
-        id="list_hot_documents",
         path=DIAGNOSTICS_PATH + "/contention",
         summary="List the documents that transactions have recently competed for.",
         access=AccessKind.LOCAL,
@@ -297,7 +293,6 @@ class DiagnosticsRoutes:
         return json_response(await self._diagnostics.contention.summarize(call.request))
 
     @GET(
-        id="list_requests",
         path=DIAGNOSTICS_PATH + "/requests",
         summary="List the requests that the nodes are working on.",
         access=AccessKind.LOCAL,
@@ -313,7 +308,6 @@ class DiagnosticsRoutes:
         return json_response({"requests": requests, "unreachable": replies.unreachable})
 
     @DELETE(
-        id="cancel_request",
         path=DIAGNOSTICS_PATH + "/requests/{request}",
         summary="Cancel a request that a node is working on.",
         access=AccessKind.MEMBERSHIP,
@@ -352,7 +346,7 @@ class DiagnosticsRoutes:
     )
     async def set_slow_threshold(self, call: Call) -> Response:
         """Set the slow request threshold on all nodes. Example body: `{"slow_ms": 50}`."""
-        slow_ms = parse_body_fields(call, ("slow_ms",)).get("slow_ms")
+        slow_ms = parse_body_fields(call).get("slow_ms")
         if type(slow_ms) is not int or not 0 <= slow_ms <= REQUEST_TIMEOUT_MS_MAX:
             detail = (
                 f"slow_ms must be a number of milliseconds, up to {REQUEST_TIMEOUT_MS_MAX}, "
@@ -363,7 +357,6 @@ class DiagnosticsRoutes:
         return json_response({"slow_ms": slow_ms, "unreachable": replies.unreachable})
 
     @GET(
-        id="list_all_indexes",
         path=DIAGNOSTICS_PATH + "/indexes",
         summary="List the indexes of all databases, with their sizes and their use.",
         access=AccessKind.LOCAL,
@@ -371,7 +364,7 @@ class DiagnosticsRoutes:
         query=("database",),
         responses=(ResponseSpec(200, "The whole list, by names.", "IndexOverview"),),
     )
-    async def list_indexes(self, call: Call) -> Response:
+    async def list_all_indexes(self, call: Call) -> Response:
         database = call.query.get("database")
         indexes, unreachable = await self._diagnostics.indexes.list(call.request, database)
         return json_response({"indexes": indexes, "unreachable": unreachable})

@@ -76,7 +76,6 @@ class DocumentRoutes:
         self._bytes_max = dependencies.settings.document_bytes_max
 
     @GET(
-        id="get_document",
         path=DOCUMENT_PATH,
         summary="Get a document.",
         needs=READ,
@@ -88,7 +87,7 @@ class DocumentRoutes:
         ),
         errors=(412,),
     )
-    def get(self, call: Call) -> HandlerResult:
+    def get_document(self, call: Call) -> HandlerResult:
         database, collection, _ = call.parameters
         headers = call.message.header.fields
         if b"prefer" in headers and (preference := PREFERS_SNAPSHOT.search(headers[b"prefer"])):
@@ -131,7 +130,6 @@ class DocumentRoutes:
         return Response(200, f'{JSON_HEADER}ETag: "{revision:x}"\r\n{modified}', body)
 
     @PUT(
-        id="put_document",
         path=DOCUMENT_PATH,
         summary="Create or replace a document.",
         needs=WRITE,
@@ -144,7 +142,7 @@ class DocumentRoutes:
         ),
         errors=(412,),
     )
-    def put(self, call: Call) -> HandlerResult:
+    def put_document(self, call: Call) -> HandlerResult:
         name = parse_path_document_id(call)
         return self._parser.parse_then(call, partial(self._parse_document, name), partial(self._put, name))
 
@@ -184,7 +182,6 @@ class DocumentRoutes:
         return build_write_response(status, name, outcome.revision, fields)
 
     @DELETE(
-        id="delete_document",
         path=DOCUMENT_PATH,
         summary="Delete a document.",
         needs=WRITE,
@@ -193,7 +190,7 @@ class DocumentRoutes:
         responses=(ResponseSpec(204, "It was deleted."),),
         errors=(412,),
     )
-    def delete(self, call: Call) -> HandlerResult:
+    def delete_document(self, call: Call) -> HandlerResult:
         database, collection, _ = call.parameters
         outcome = self._database.delete_document(
             call.request,

@@ -152,7 +152,6 @@ class FileRoutes:
         self._retention_ms = dependencies.settings.idempotency_retention_ms
 
     @GET(
-        id="list_files",
         path=FILES_PATH,
         summary="List files by name.",
         needs=READ,
@@ -160,7 +159,7 @@ class FileRoutes:
         query=("prefix", "limit", "cursor"),
         responses=(ResponseSpec(200, "One page.", "Files"),),
     )
-    async def list(self, call: Call) -> Reply:
+    async def list_files(self, call: Call) -> Reply:
         database = validate_database_name(call.parameters[0])
         prefix = call.query.get("prefix", "")
         limit = read_number("limit", call.query.get("limit", str(LIST_LIMIT_DEFAULT)), 1, LIST_LIMIT_MAX)
@@ -177,7 +176,6 @@ class FileRoutes:
         return json_response({"files": [_describe_file(file) for file in found.files], "cursor": onward})
 
     @GET(
-        id="get_file",
         path=FILE_PATH,
         summary="Get a file, or some of its bytes.",
         needs=READ,
@@ -193,7 +191,7 @@ class FileRoutes:
         ),
         errors=(412, 416),
     )
-    async def get(self, call: Call) -> Reply:
+    async def get_file(self, call: Call) -> Reply:
         database, name = validate_database_name(call.parameters[0]), call.parameters[1]
         file = await self._database.files.get(call.request, database, name)
         tag = _format_etag(file)
@@ -218,7 +216,6 @@ class FileRoutes:
         return StreamedResponse(status, fields + _format_display_headers(file), pieces, stop - start)
 
     @PUT(
-        id="put_file",
         path=FILE_PATH,
         summary="Store a file under a name, replacing an earlier one.",
         needs=WRITE,
@@ -232,7 +229,7 @@ class FileRoutes:
         ),
         errors=(412,),
     )
-    async def put(self, call: Call) -> Reply:
+    async def put_file(self, call: Call) -> Reply:
         database, name = validate_database_name(call.parameters[0]), call.parameters[1]
         call.request.cancellation = Cancellation()
         reject_trailing_digests(call.message.header.fields)
@@ -258,7 +255,6 @@ class FileRoutes:
         return json_response(_describe_file(written.file), 201 if written.is_new else 200, fields)
 
     @DELETE(
-        id="delete_file",
         path=FILE_PATH,
         summary="Delete a file.",
         needs=WRITE,
@@ -267,7 +263,7 @@ class FileRoutes:
         responses=(ResponseSpec(204, "It was deleted."),),
         errors=(412,),
     )
-    async def delete(self, call: Call) -> Reply:
+    async def delete_file(self, call: Call) -> Reply:
         database, name = validate_database_name(call.parameters[0]), call.parameters[1]
         condition = build_precondition_check(call.fields, is_write=True)
         key = call.request.idempotency
@@ -275,7 +271,6 @@ class FileRoutes:
         return Response(204, format_replay_headers(call, written), b"")
 
     @POST(
-        id="sign_url",
         path=DATABASE_PATH + "/signed-urls",
         summary="Get a URL that downloads or uploads one file without credentials, for a limited time.",
         access=AccessKind.READ,
@@ -285,8 +280,8 @@ class FileRoutes:
         request="SignUrl",
         responses=(ResponseSpec(200, "The URL.", "SignedUrl"),),
     )
-    async def sign(self, call: Call) -> Reply:
-        body = parse_body_fields(call, tuple(_SIGNING_FIELD_SCHEMAS))
+    async def sign_url(self, call: Call) -> Reply:
+        body = parse_body_fields(call)
         action = _parse_file_action(validate_database_name(call.parameters[0]), body)
         expires_in = body.get("expires_in", format_duration(SIGNED_URL_MS_DEFAULT))
         valid_ms = parse_duration(expires_in, "/expires_in", least_ms=UNITS_MS["s"], most_ms=SIGNED_URL_MS_MAX)

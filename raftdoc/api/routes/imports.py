@@ -130,7 +130,6 @@ class ImportRoutes:
         """The user of each running import, or its database if it has no user."""
 
     @POST(
-        id="import_file",
         path=COLLECTION_PATH + "/import",
         summary="Create the documents of a file: CSV, JSON, a spreadsheet or Parquet.",
         needs=WRITE,
@@ -142,7 +141,7 @@ class ImportRoutes:
             ResponseSpec(207, "Some documents were not written.", "Imported"),
         ),
     )
-    async def post(self, call: Call) -> Response:
+    async def import_file(self, call: Call) -> Response:
         accepted_media(call.fields, (JSON,))
         database, collection = validate_namespace(call.parameters)
         with self._admit(call.request.user or database):

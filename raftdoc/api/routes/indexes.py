@@ -16,7 +16,7 @@ from raftdoc.api.operation import (
     BodyKind,
     ResponseSpec,
 )
-from raftdoc.api.protocol.bodies import parse_object
+from raftdoc.api.protocol.bodies import parse_body_fields, parse_object
 from raftdoc.api.protocol.exchange import Call, Response
 from raftdoc.api.protocol.names import validate_namespace
 from raftdoc.api.protocol.responses import format_location_header, format_replay_headers, json_response
@@ -40,7 +40,7 @@ from raftdoc.auth.permissions import can_read_all
 from raftdoc.database.descriptions import IndexStatus
 from raftdoc.document import parse_json
 from raftdoc.document.names import parse_index_name
-from raftdoc.errors import InvalidName, check_known_fields, format_for_message
+from raftdoc.errors import InvalidName, format_for_message
 from raftdoc.query.indexes.definition import build_invalid_index_error
 from raftdoc.query.search_indexes.view import SearchIndexProgress
 
@@ -147,19 +147,17 @@ class IndexRoutes:
         self._database = dependencies.database
 
     @GET(
-        id="list_indexes",
         path=INDEXES_PATH,
         summary="List the indexes of a collection, in the order of their creation.",
         needs=Audience.SIGHTED,
         responses=(ResponseSpec(200, "All indexes, including those that are not ready.", "Indexes"),),
     )
-    async def list(self, call: Call) -> Response:
+    async def list_indexes(self, call: Call) -> Response:
         database, collection = validate_namespace(call.parameters)
         found = await self._database.list_indexes(call.request, database, collection)
         return json_response({"indexes": [_describe_index(call, status) for status in found]})
 
     @POST(
-        id="create_index",
         path=INDEXES_PATH,
         summary="Create an index. It is built in the background, and used when it is ready.",
         needs=SCHEMA,
@@ -171,7 +169,7 @@ class IndexRoutes:
             ResponseSpec(200, "The same index existed already.", "Index"),
         ),
     )
-    async def create(self, call: Call) -> Response:
+    async def create_index(self, call: Call) -> Response:
         database, collection = validate_namespace(call.parameters)
         specification = await self._database.segment_text_by_default(
             call.request, database, collection, parse_object(call.body)
@@ -184,7 +182,6 @@ class IndexRoutes:
         return json_response(_describe_index(call, status), 201, fields)
 
     @POST(
-        id="create_indexes",
         path=COLLECTION_PATH + "/create-indexes",
         summary="Create several indexes, or none. They become ready together, or all fail.",
         needs=SCHEMA,
@@ -195,11 +192,9 @@ class IndexRoutes:
             ResponseSpec(200, "All existed already.", "Indexes"),
         ),
     )
-    async def create_all(self, call: Call) -> Response:
+    async def create_indexes(self, call: Call) -> Response:
         database, collection = validate_namespace(call.parameters)
-        body = parse_object(call.body)
-        check_known_fields(body, ("indexes",))
-        specifications: Any = body.get("indexes")
+        specifications: Any = parse_body_fields(call).get("indexes")
         if not isinstance(specifications, list) or not all(isinstance(each, dict) for each in specifications):
             raise build_invalid_index_error("indexes must be an array of objects", "/indexes")
         specifications = [
@@ -212,7 +207,6 @@ class IndexRoutes:
         return json_response(described, 201 if made.outcome.created else 200, fields)
 
     @PATCH(
-        id="change_index",
         path=INDEX_PATH,
         summary="Hide an index, or change its expiry time or its uniqueness, without a build.",
         needs=SCHEMA,
@@ -221,34 +215,32 @@ class IndexRoutes:
         query=("name_type",),
         responses=(ResponseSpec(200, "Its new state.", "Index"),),
     )
-    async def change(self, call: Call) -> Response:
+    async def change_index(self, call: Call) -> Response:
         (database, collection), name = validate_namespace(call.parameters), _parse_index_name(call)
         done = await self._database.change_index(call.request, database, collection, name, parse_object(call.body))
         return json_response(_describe_index(call, done.status), 200, format_replay_headers(call, done.outcome))
 
     @GET(
-        id="get_index",
         path=INDEX_PATH,
         query=("name_type",),
         summary="Show an index and the progress of its build.",
         needs=Audience.SIGHTED,
         responses=(ResponseSpec(200, "The index.", "Index"),),
     )
-    async def get(self, call: Call) -> Response:
+    async def get_index(self, call: Call) -> Response:
         (database, collection), name = validate_namespace(call.parameters), _parse_index_name(call)
         return json_response(
             _describe_index(call, await self._database.get_index(call.request, database, collection, name))
         )
 
     @DELETE(
-        id="delete_index",
         path=INDEX_PATH,
         query=("name_type",),
         summary="Delete an index.",
         needs=SCHEMA,
         responses=(ResponseSpec(204, "The index was deleted."),),
     )
-    async def delete(self, call: Call) -> Response:
+    async def delete_index(self, call: Call) -> Response:
         (database, collection), name = validate_namespace(call.parameters), _parse_index_name(call)
         outcome = await self._database.drop_index(call.request, database, collection, name)
         return Response(204, format_replay_headers(call, outcome), b"")

@@ -57,7 +57,6 @@ class IssuerRoutes:
         self._keys = dependencies.database.issuer_keys
 
     @GET(
-        id="list_issuers",
         path=ISSUERS_PATH,
         summary="List the issuers, by name.",
         needs=ADMIN,
@@ -67,7 +66,6 @@ class IssuerRoutes:
         return json_response({"issuers": [*map(self._describe, await self._accounts.list_issuers(call.request))]})
 
     @GET(
-        id="get_issuer",
         path=ISSUER_PATH,
         summary="Show an issuer, and the ids of its keys.",
         needs=ADMIN,
@@ -78,7 +76,6 @@ class IssuerRoutes:
         return json_response(self._describe(await self._accounts.get_issuer(call.request, name)))
 
     @PUT(
-        id="put_issuer",
         path=ISSUER_PATH,
         summary="Trust the tokens of an identity provider. The issuer `anonymous` admits requests without a token.",
         needs=ADMIN,
@@ -92,7 +89,7 @@ class IssuerRoutes:
         errors=(412,),
     )
     async def put_issuer(self, call: Call) -> Response:
-        name, body = parse_issuer_name(call.parameters[0]), parse_body_fields(call, ISSUER_FIELDS)
+        name, body = parse_issuer_name(call.parameters[0]), parse_body_fields(call)
         keys = await self._accounts.parse_public_keys(body["jwks"]) if "jwks" in body else ()
         settings, is_new = parse_issuer(name, body, keys), is_create_only(call.fields)
         change = await self._accounts.set_issuer(call.request, name, settings, must_be_new=is_new)
@@ -101,7 +98,6 @@ class IssuerRoutes:
         return build_change_response(call, change, {"keys_error": error} if error else None)
 
     @DELETE(
-        id="delete_issuer",
         path=ISSUER_PATH,
         summary="Delete an issuer. Its tokens stop working at once.",
         needs=ADMIN,

@@ -91,7 +91,6 @@ class LiveRoutes:
         self._parser = dependencies.parser
 
     @POST(
-        id="follow_queries",
         path=DATABASE_PATH + "/live",
         summary="Keep the results of several queries current.",
         access=AccessKind.READ,
@@ -104,7 +103,7 @@ class LiveRoutes:
             ),
         ),
     )
-    async def follow(self, call: Call) -> Reply:
+    async def follow_queries(self, call: Call) -> Reply:
         database, request = validate_database_name(call.parameters[0]), call.request
         queries = await self._parser.parse(
             _parse_body, call.body, request.deadline_ns, at_once_bytes=QUERY_PARSED_AT_ONCE_BYTES_MAX

@@ -123,29 +123,26 @@ class MemberRoutes:
         self._database = dependencies.database
 
     @GET(
-        id="list_members",
         path=MEMBERS_PATH,
         summary="List the nodes, including removed ones.",
         needs=MONITOR,
         responses=(ResponseSpec(200, "All nodes, by id.", "Memberships"),),
     )
-    async def list(self, call: Call) -> Response:
+    async def list_members(self, call: Call) -> Response:
         members = await self._database.list_members(call.request)
         return json_response({"members": [member._asdict() for member in members]})
 
     @GET(
-        id="get_member",
         path=MEMBERS_PATH + "/{node}",
         summary="Show a node.",
         needs=MONITOR,
         responses=(ResponseSpec(200, "Its current state.", "Membership"),),
     )
-    async def get(self, call: Call) -> Response:
+    async def get_member(self, call: Call) -> Response:
         member = await self._database.get_member(call.request, _parse_member_id(call.parameters[0]))
         return json_response(member._asdict())
 
     @POST(
-        id="add_member",
         path=MEMBERS_PATH,
         summary="Let a node join. `raftdoc serve --join` sends this request.",
         needs=ADMIN,
@@ -158,12 +155,11 @@ class MemberRoutes:
             ResponseSpec(200, "The node was known already.", "MemberChange", headers=("Location",)),
         ),
     )
-    async def add(self, call: Call) -> Response:
+    async def add_member(self, call: Call) -> Response:
         outcome, member = await self._database.add_member(call.request, _parse_joining_node(call))
         return _build_change_response(call, "join", member, 202 if outcome.created else 200)
 
     @DELETE(
-        id="remove_member",
         path=MEMBERS_PATH + "/{node}",
         summary="Remove a node, dead or alive. Its replicas move to other nodes first.",
         needs=ADMIN,
@@ -173,13 +169,12 @@ class MemberRoutes:
             ),
         ),
     )
-    async def remove(self, call: Call) -> Response:
+    async def remove_member(self, call: Call) -> Response:
         return _build_change_response(
             call, "remove", await self._database.remove_member(call.request, _parse_member_id(call.parameters[0]))
         )
 
     @POST(
-        id="drain_member",
         path="/v1/cluster/drain",
         summary="Move the replicas of a node to other nodes. It stays a member.",
         needs=ADMIN,
@@ -191,15 +186,14 @@ class MemberRoutes:
             ),
         ),
     )
-    async def drain(self, call: Call) -> Response:
+    async def drain_member(self, call: Call) -> Response:
         """Drain a node. Example body: `{"node": "n2"}`. With `"undo": true`, it may hold replicas again."""
-        body = parse_body_fields(call, ("node", "undo"))
+        body = parse_body_fields(call)
         undo = get_flag(body, "undo")
         node = _parse_member_id(_read_string_field(body, "node"), pointer="/node")
         return _build_change_response(call, "drain", await self._database.drain_member(call.request, node, undo=undo))
 
     @POST(
-        id="rebalance",
         path="/v1/cluster/rebalance",
         summary="Distribute replicas and leaders evenly now, or only show the necessary steps.",
         needs=ADMIN,
@@ -220,7 +214,7 @@ class MemberRoutes:
     )
     async def rebalance(self, call: Call) -> Response:
         """Rebalance the cluster. With `{"dry_run": true}`, only return the planned steps."""
-        dry_run = get_flag(parse_body_fields(call, ("dry_run",)), "dry_run")
+        dry_run = get_flag(parse_body_fields(call), "dry_run")
         info = await self._database.rebalance(call.request, dry_run=dry_run)
         steps = [_describe_step(step) for step in info.steps]
         shown = {"moves": len(steps), "steps": steps, "operation": info.operation}
@@ -231,7 +225,6 @@ class MemberRoutes:
         )
 
     @GET(
-        id="get_operation",
         path="/v1/operations/{operation}",
         summary="Show the progress of a long change.",
         needs=Audience.USERS,
@@ -243,7 +236,7 @@ class MemberRoutes:
 
 
 def _parse_joining_node(call: Call) -> JoiningNode:
-    body = parse_body_fields(call, (*JOIN_FIELDS, "level_max", *LOCALITY))
+    body = parse_body_fields(call)
     texts = {name: _read_string_field(body, name) for name in JOIN_FIELDS}
     try:
         parse_address(texts["peer"])

@@ -48,7 +48,6 @@ class NodeRoutes:
         self._description = cache(lambda: Response(200, JSON_HEADER, orjson.dumps(dependencies.describe_api())))
 
     @GET(
-        id="welcome",
         path="/",
         summary="Describe this server, with links to start from.",
         access=AccessKind.LOCAL,
@@ -67,7 +66,6 @@ class NodeRoutes:
         )
 
     @GET(
-        id="livez",
         path="/livez",
         summary="Answer 200 while the process runs.",
         access=AccessKind.LOCAL,
@@ -78,7 +76,6 @@ class NodeRoutes:
         return json_response({"status": "alive"})
 
     @GET(
-        id="readyz",
         path="/readyz",
         summary="Answer 200 if this node is ready, else 503 with the reasons.",
         access=AccessKind.LOCAL,
@@ -92,7 +89,6 @@ class NodeRoutes:
         return json_response({"status": "ready"})
 
     @GET(
-        id="metrics",
         path="/metrics",
         summary="Show the metrics of this node in the text format of Prometheus.",
         access=AccessKind.LOCAL,
@@ -103,7 +99,6 @@ class NodeRoutes:
         return Response(200, f"Content-Type: {CONTENT_TYPE}\r\n", self._registry.format_exposition().encode())
 
     @GET(
-        id="openapi",
         path="/openapi.json",
         summary="Show this description.",
         access=AccessKind.LOCAL,

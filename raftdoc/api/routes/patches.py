@@ -69,7 +69,6 @@ class PatchRoutes:
         self._bytes_max = dependencies.settings.document_bytes_max
 
     @PATCH(
-        id="patch_document",
         path=DOCUMENT_PATH,
         summary="Change a document: by a merge patch, a JSON patch, or update operators.",
         needs=WRITE,
@@ -81,7 +80,7 @@ class PatchRoutes:
         ),
         errors=(412,),
     )
-    def patch(self, call: Call) -> HandlerResult:
+    def patch_document(self, call: Call) -> HandlerResult:
         media = media_type(call.fields, PATCH_MEDIA)
         id_, if_match = parse_path_document_id(call), revision_to_match(call.fields)
         return self._parser.parse_then(call, partial(_parse_patch, media=media), partial(self._patch, id_, if_match))

@@ -316,19 +316,17 @@ class QueryRoutes:
         self._arrow = ArrowStreams(dependencies)
 
     @GET(
-        id="list_documents",
         path=f"{COLLECTION_PATH}/docs",
         summary="List documents in the order of their ids. A filter and a sort are possible.",
         needs=READ,
         query=("filter", "search", "sort", "fields", "limit", "cursor", "skip"),
         responses=(ResponseSpec(200, "One page.", "Page", media=RESULT_MEDIA_TYPES, line="PageLine"),),
     )
-    async def list(self, call: Call) -> Reply:
+    async def list_documents(self, call: Call) -> Reply:
         body = build_find_body(call.query)
         return await self._find(call, requests.parse_find(body))
 
     @GET(
-        id="list_violations",
         path=f"{COLLECTION_PATH}/violations",
         summary="List the documents that break the schema of their collection, in the order of their ids.",
         needs=READ,
@@ -401,7 +399,6 @@ class QueryRoutes:
         return self._build_values_response(call, answer._replace(members=redact(answer.members, disclosure)))
 
     @POST(
-        id="aggregate_documents",
         path=f"{COLLECTION_PATH}/aggregate",
         summary="Run a pipeline of stages. A last stage $out or $merge writes the result to a collection.",
         access=AccessKind.READ,
@@ -416,7 +413,7 @@ class QueryRoutes:
         ),
         errors=(422, 507),
     )
-    def aggregate(self, call: Call) -> HandlerResult:
+    def aggregate_documents(self, call: Call) -> HandlerResult:
         database, collection = validate_namespace(call.parameters)
         # Safety: negotiate the media type first, so that a writing pipeline is rejected before it has written.
         media = result_media(call)

@@ -62,7 +62,6 @@ class RequestStatusRoutes:
         self._database = dependencies.database
 
     @GET(
-        id="get_request",
         path=DATABASE_PATH + "/requests/{key}",
         summary="Show the result of the write with this idempotency key.",
         needs=Audience.SIGHTED,
@@ -72,7 +71,6 @@ class RequestStatusRoutes:
         return await self._look_up_request(call, validate_database_name(call.parameters[0]))
 
     @GET(
-        id="get_catalog_request",
         path="/v1/requests/{key}",
         summary="Show the result of the change of a database, of access or of the cluster with this idempotency key.",
         needs=Audience.USERS,

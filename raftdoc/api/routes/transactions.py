@@ -74,7 +74,6 @@ from raftdoc.statemachine.draft import DraftOrder
 from raftdoc.statemachine.transactions import checks
 from raftdoc.statemachine.transactions.transaction_limits import LARGE_LIMITS
 
-TRANSACTION_FIELDS: Final = frozenset({"checks", "writes", "answer"})
 CHECK_CONDITIONS: Final = ("etag", "absent", "filter")
 CHECK_FIELDS: Final = frozenset({"collection", "id", "since", "projection", *CHECK_CONDITIONS})
 
@@ -160,7 +159,6 @@ class TransactionRoutes:
         self._bytes_max = dependencies.settings.document_bytes_max
 
     @POST(
-        id="commit_transaction",
         path=DATABASE_PATH + "/txn",
         summary="Write to several collections if all checks pass: everything, or nothing.",
         needs=Audience.SIGHTED,
@@ -169,12 +167,11 @@ class TransactionRoutes:
         responses=(ResponseSpec(200, "All writes were done.", "Transaction"),),
         errors=(412,),
     )
-    def commit(self, call: Call) -> HandlerResult:
+    def commit_transaction(self, call: Call) -> HandlerResult:
         parse = partial(_parse_transaction, identify=LineIdAssigner(call, self._ids), bytes_max=self._bytes_max)
         return self._parser.parse_then(call, parse, self._commit)
 
     @POST(
-        id="take_snapshot",
         path=DATABASE_PATH + "/snapshots",
         summary="Name the present state of a database, so that later queries can read it.",
         access=AccessKind.READ,
@@ -184,7 +181,7 @@ class TransactionRoutes:
         is_body_required=False,
         responses=(ResponseSpec(200, "The snapshot. Nothing has to be done to end it.", "Snapshot"),),
     )
-    async def snapshot(self, call: Call) -> Reply:
+    async def take_snapshot(self, call: Call) -> Reply:
         database = validate_database_name(call.parameters[0])
         checked = await self._parser.parse(_parse_snapshot_checks, call.body, call.request.deadline_ns)
         if checked is None:
@@ -233,7 +230,7 @@ class TransactionRoutes:
 
 
 def _parse_transaction(body: bytes, *, identify: IdAssigner, bytes_max: int) -> _Transaction:
-    members = parse_request_fields(body, TRANSACTION_FIELDS)
+    members = parse_request_fields(body, SCHEMAS["TransactionRequest"]["properties"])
     LARGE_LIMITS.check_counts(len(_read_list_field(members, "checks")), len(_read_list_field(members, "writes")))
     return _Transaction(
         _parse_checks(members),
@@ -243,7 +240,7 @@ def _parse_transaction(body: bytes, *, identify: IdAssigner, bytes_max: int) -> 
 
 
 def _parse_snapshot_checks(body: bytes) -> list[TransactionCheck] | None:
-    members = parse_request_fields(body, frozenset({"checks"}))
+    members = parse_request_fields(body, SCHEMAS["SnapshotRequest"]["properties"])
     return _parse_checks(members) if "checks" in members else None
 
 

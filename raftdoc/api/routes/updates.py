@@ -47,11 +47,6 @@ from raftdoc.routing.cancellation import Cancellation
 from raftdoc.routing.fast_path import map_result
 from raftdoc.statemachine.documents.update_steps import ReturnDocument
 
-UPDATE_FIELDS: Final = frozenset({"filter", "update", "array_filters", "sort", "upsert", "multi", "collation"})
-DELETE_FIELDS: Final = frozenset({"filter", "sort", "multi", "collation"})
-FIND_AND_MODIFY_FIELDS: Final = frozenset(
-    {"filter", "update", "delete", "array_filters", "sort", "projection", "upsert", "return", "collation"}
-)
 RETURN_OPTIONS: Final = {"before": ReturnDocument.BEFORE, "after": ReturnDocument.AFTER}
 
 
@@ -134,7 +129,6 @@ class UpdateRoutes:
         self._ids = dependencies.ids
 
     @POST(
-        id="update_documents",
         path=COLLECTION_PATH + "/update",
         summary="Update all documents that a filter matches, or the first one.",
         needs=WRITE,
@@ -146,11 +140,10 @@ class UpdateRoutes:
             ResponseSpec(207, "The update could not be applied to some documents.", "Updated"),
         ),
     )
-    def update(self, call: Call) -> HandlerResult:
-        return self._parser.parse_then(call, partial(parse_request_fields, known=UPDATE_FIELDS), self._update)
+    def update_documents(self, call: Call) -> HandlerResult:
+        return self._parser.parse_then(call, partial(parse_request_fields, known=call.route.body_fields), self._update)
 
     @POST(
-        id="delete_documents",
         path=COLLECTION_PATH + "/delete",
         summary="Delete all documents that a filter matches, or the first one.",
         needs=WRITE,
@@ -159,11 +152,10 @@ class UpdateRoutes:
         request="DeleteRequest",
         responses=(ResponseSpec(200, "The number of deleted documents.", "Deleted"),),
     )
-    def delete(self, call: Call) -> HandlerResult:
-        return self._parser.parse_then(call, partial(parse_request_fields, known=DELETE_FIELDS), self._delete)
+    def delete_documents(self, call: Call) -> HandlerResult:
+        return self._parser.parse_then(call, partial(parse_request_fields, known=call.route.body_fields), self._delete)
 
     @POST(
-        id="find_and_modify",
         path=COLLECTION_PATH + "/find-and-modify",
         summary="Update, replace or delete one document, and return it as it was before or after.",
         needs=READ_WRITE,
@@ -174,7 +166,7 @@ class UpdateRoutes:
     )
     def find_and_modify(self, call: Call) -> HandlerResult:
         return self._parser.parse_then(
-            call, partial(parse_request_fields, known=FIND_AND_MODIFY_FIELDS), self._find_and_modify
+            call, partial(parse_request_fields, known=call.route.body_fields), self._find_and_modify
         )
 
     def _update(self, call: Call, members: dict[str, Any]) -> HandlerResult:
