@@ -37,16 +37,16 @@ def test_filter_that_depends_on_a_library_is_not_portable(query: Any, portable: 
 @pytest.mark.parametrize(
     ("query", "judged"),
     [
-        ({"a": {"$in": [1]}, "$or": [{"b": 1}]}, {"a": {"$in": [1]}, "$or": [{"b": 1}]}),
+        ({"a": {"$in": [1]}, "$or": [{"b": 1}]}, {"a": 1, "b": 1}),
         ({"_id": 1, "$and": [{"a": {"$regex": "x"}}, {"b": 2}]}, {"$and": [{"_id": 1}, {"b": 2}]}),
-        ({"$expr": {"$eq": ["$a", 1]}}, {"$and": [{"a": {"$in": [1]}}]}),
+        ({"$expr": {"$eq": ["$a.b", 1]}}, {"$and": [{"a.b": {"$in": [1]}}]}),
         ({"$expr": {"$eq": ["$a", "$b"]}}, None),
-        ({"$nor": [{"$expr": {"$eq": ["$a", 1]}}]}, None),
+        ({"$nor": [{"$expr": {"$eq": ["$a.b", 1]}}]}, None),
         ({"$expr": {"$eq": ["$a", {"$literal": {"$oid": "x"}}]}}, None),
         ({}, None),
         ({"_id": {"$all": ["x", PATTERN]}}, {"$and": [{"_id": {"$all": ["x"]}}]}),
         ({"_id": {"$all": [PATTERN]}}, None),
-        ({"_id": {"$eq": 1, "$comment": "one"}, "a": {"$regex": "x"}}, {"$and": [{"_id": {"$eq": 1}}]}),
+        ({"_id": {"$eq": 1, "$comment": "one"}, "a": {"$regex": "x"}}, {"$and": [{"_id": 1}]}),
     ],
 )
 def test_portable_part_keeps_only_library_independent_conditions(query: Any, judged: Any) -> None:

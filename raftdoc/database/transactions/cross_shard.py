@@ -47,6 +47,7 @@ from raftdoc.errors import KeyExpired, Moved, PreconditionFailed, RaftdocError, 
 from raftdoc.ids import GroupId
 from raftdoc.levels import Feature
 from raftdoc.query.filters.filter import parse_filter
+from raftdoc.query.filters.normal import normalize_filter
 from raftdoc.query.sharded.targets import candidate_shard_sets
 from raftdoc.query.spec_size import SHORT_QUERY_LIMITS
 from raftdoc.routing.claims import UniqueKeyClaimer
@@ -447,9 +448,8 @@ def _queried_groups(
     shards = to_query_shards(placements, distribution)
     # The filter is prefixed with the caller's row filter here. That may also name ids, but the query was not routed by
     # them.
-    choices = [
-        *candidate_shard_sets(parse_filter(orjson.loads(condition), "/filter", limits=SHORT_QUERY_LIMITS), shards)
-    ]
+    routed = parse_filter(normalize_filter(orjson.loads(condition)), "/filter", limits=SHORT_QUERY_LIMITS)
+    choices = [*candidate_shard_sets(routed, shards)]
     queried = next((each for each in choices if all(placements[number].group in token for number in each)), choices[0])
     return [placements[number] for number in queried]
 

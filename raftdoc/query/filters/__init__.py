@@ -1,8 +1,9 @@
 """Filters: compiled from the caller's specification to one function of a document.
 
     filter         `parse_filter` and `Filter`: the entry point
+    normal         rewrites the spellings of a filter into one
     parser         from a specification to nodes; `operators` parses the operators of one field
-    shapes         parses simple filters once for all the values that they are sent with
+    shapes         `prepare_filter`, for requests: parses a filter once for all the values that it is sent with
     ast            the nodes
     collated       the nodes under a collation
     matcher        from nodes to a closure; `predicates` has the test of each operator

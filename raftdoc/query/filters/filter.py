@@ -14,7 +14,7 @@ from typing import Final, NamedTuple
 
 from raftdoc.document.bulky_fields import WIDE_DOCUMENT_BYTES
 from raftdoc.document.member_search import try_decode_named_fields
-from raftdoc.document.path import Path
+from raftdoc.document.path import MISSING, Path, ValueOrMissing
 from raftdoc.document.pieces import decode_json
 from raftdoc.document.value import JsonValue
 from raftdoc.errors import InvalidQuery, QueryOverBudget
@@ -25,6 +25,7 @@ from raftdoc.query.filters.allowance import MatchBudget, condition_count
 from raftdoc.query.filters.ast import (
     Always,
     And,
+    Compare,
     ExprMatch,
     FilterNode,
     GeoNear,
@@ -36,7 +37,7 @@ from raftdoc.query.filters.ast import (
     find_text_node,
 )
 from raftdoc.query.filters.collated import apply_collation
-from raftdoc.query.filters.fields import fields_of_filter
+from raftdoc.query.filters.fields import fields_of_filter, iter_conjuncts
 from raftdoc.query.filters.matcher import Predicate, compile_filter
 from raftdoc.query.filters.parser import FilterParser
 from raftdoc.query.filters.position import ArrayPositions, CountCallback, find_positions, position_at
@@ -223,6 +224,16 @@ class Filter:
         other.condition_count, other.uses_expressions = self.condition_count, self.uses_expressions
         other.text, other.spatial, other._fields = self.text, self.spatial, (self.fields,)
         return other
+
+    def fixed_value(self, path: Path) -> ValueOrMissing:
+        """Return the value that a path must equal in every matching document, or MISSING if there is no such value.
+
+        An array that contains the value matches too. A string under a collation fixes nothing.
+        """
+        for node in iter_conjuncts(self.root):
+            if type(node) is Compare and node.op == "$eq" and node.path == path:
+                return node.value
+        return MISSING
 
     @property
     def near_node(self) -> GeoNear | None:

@@ -37,6 +37,7 @@ from raftdoc.query.filters.ast import (
 )
 from raftdoc.query.filters.equalities import implied_equalities
 from raftdoc.query.filters.filter import parse_filter
+from raftdoc.query.filters.normal import normalize_filter
 from raftdoc.query.filters.shapes import try_parse_by_shape
 from raftdoc.query.spec_size import PORTABLE_QUERY_LIMITS, SHORT_QUERY_LIMITS, is_within_size_limits
 from raftdoc.query.values.regex import is_pattern
@@ -69,6 +70,7 @@ def extract_portable_conditions(filter: JsonValue) -> JsonValue:
     that matches the filter also matches the result. Conditions that would make the result too large for apply are
     dropped.
     """
+    filter = normalize_filter(filter)
     if filter and is_within_size_limits(filter, SHORT_QUERY_LIMITS) and _is_portable_spec(filter):
         return filter
     conditions = _fit_to_size_limit(list(islice(_iter_conjuncts(filter), SHORT_QUERY_LIMITS.part_count)))

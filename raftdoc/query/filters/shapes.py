@@ -19,8 +19,11 @@ from raftdoc.document.tagged import date_ms_of, object_id_of
 from raftdoc.document.value import JsonValue
 from raftdoc.errors import InvalidDocument, InvalidQuery
 from raftdoc.primitives.type_tags import DATE_TAG, OBJECT_ID_TAG
+from raftdoc.query.expressions.scope import SpecParseState
 from raftdoc.query.filters.ast import And, Compare, FilterNode, In, Nor, Not, Or
 from raftdoc.query.filters.filter import Filter, parse_filter
+from raftdoc.query.filters.normal import normalize_filter
+from raftdoc.query.values.collation import Collation
 
 CACHED_SHAPES_MAX: Final = 512
 SHAPE_BYTES_MAX: Final = 1024
@@ -36,6 +39,23 @@ _COMPARISONS: Final = frozenset({"$eq", "$ne", "$gt", "$gte", "$lt", "$lte"})
 
 class _NotCacheable(Exception):
     """The filter has something other than simple comparisons, or is too large."""
+
+
+def prepare_filter(spec: JsonValue, collation: Collation | None = None, pointer: str = "/filter") -> Filter:
+    """Return the filter of a request, in normal form.
+
+    Raises:
+        InvalidQuery: it is not valid. The pointer refers to `spec` as it is written.
+    """
+    normal = normalize_filter(spec)
+    if collation is None and (known := try_parse_by_shape(normal)) is not None:
+        return known
+    try:
+        return parse_filter(normal, pointer, reading=SpecParseState(collation), may_search=True).validate_for_request()
+    except InvalidQuery:
+        if normal is spec:
+            raise
+    return parse_filter(spec, pointer, reading=SpecParseState(collation), may_search=True).validate_for_request()
 
 
 def try_parse_by_shape(spec: JsonValue) -> Filter | None:

@@ -109,6 +109,9 @@ def negation_of(node: FilterNode) -> Conjunction:
     """Return the condition for the documents that a node does not match, if the node restricts only one path."""
     if isinstance(node, Exists):
         return conjunction_of(Not(node))
+    if isinstance(node, TypeIs) and node.aliases == {"array"}:
+        # It holds for all entries of an index that has no arrays on this path.
+        return Conjunction((PathCondition(node.path, (FULL_INTERVAL,), True, False),), True)
     conditions, is_whole = conjunction_of(node)
     if not is_whole or len({each.path for each in conditions}) != 1:
         return UNKNOWN_CONJUNCTION

@@ -22,7 +22,7 @@ from raftdoc.limits import (
 from raftdoc.query.aggregate import Pipeline, parse_pipeline
 from raftdoc.query.expressions.scope import SpecParseState
 from raftdoc.query.filters.filter import MATCH_ALL, Filter, parse_filter
-from raftdoc.query.filters.shapes import try_parse_by_shape
+from raftdoc.query.filters.shapes import prepare_filter
 from raftdoc.query.filters.text import TEXT_METADATA
 from raftdoc.query.metadata import GEO_METADATA
 from raftdoc.query.pipeline_specs import split_write_stage
@@ -301,12 +301,7 @@ def parse_body_collation(body: Body) -> Collation | None:
 
 def _parse_filter_field(body: Body, collation: Collation | None) -> Filter:
     spec = body.get("filter")
-    if collation is None and (known := MATCH_ALL if spec is None else try_parse_by_shape(spec)) is not None:
-        return known
-    reading = None if collation is None else SpecParseState(collation)
-    return parse_filter(
-        {} if spec is None else spec, "/filter", reading=reading, may_search=True
-    ).validate_for_request()
+    return MATCH_ALL if spec is None else prepare_filter(spec, collation)
 
 
 def _parse_sort_field(body: Body, reading: SpecParseState) -> Sort | None:
