@@ -159,10 +159,10 @@ class Request(ResponseMetadata):
     """True if the request only deletes documents, so its idempotency key may be registered on a full disk."""
     is_check_only: bool = False
     """True for a transaction without writes. It goes through the log, but a read-only node accepts it."""
-    is_overtaken: bool = False
-    """True once another write has taken the update's target. It then waits for no open transaction, to catch up."""
-    may_target: bool = True
-    """Whether an update by filter may continue by the id that it finds (`database.updates.targets`)."""
+    lost_targets: int = 0
+    """How many targets of this update other writes have taken (`database.updates.targets`). After the first, the update
+    waits for no open transaction, so that it can catch up.
+    """
     caller: Caller | None = None
     """The sender. None for any client of a cluster without users, and for the node itself."""
     is_forwarded: bool = False

@@ -39,7 +39,7 @@ from raftdoc.database.updates.results import (
 )
 from raftdoc.database.updates.shard_search import ShardedMatch, ShardedSearch
 from raftdoc.database.updates.shared_searches import SharedSearch, SharedSearches
-from raftdoc.database.updates.targets import step_key
+from raftdoc.database.updates.targets import TARGETS_MAX, step_key
 from raftdoc.database.updates.updates import UpdateService
 from raftdoc.database.writes.bulk_writes import BulkItem
 from raftdoc.database.writes.open_documents import OpenDocuments
@@ -143,6 +143,12 @@ class ShardedSingleUpdates:
                 return await self._change_many_or_insert(request, database, collection, spec)
         if spec.multi or spec.single_target_id is not None:
             return await self._change_elsewhere(request, database, collection, spec)
+        may_target = request.lost_targets < TARGETS_MAX
+        return await self._change_first(request, database, collection, spec, may_target=may_target)
+
+    async def _change_first(
+        self, request: Request, database: str, collection: str, spec: UpdateSpec, *, may_target: bool
+    ) -> FilterUpdateResult:
         while True:
             if not self._spans_shards(database, collection):
                 try:
@@ -153,7 +159,7 @@ class ShardedSingleUpdates:
                         raise
             plan = await self._updates.build_plan(request, database, collection, spec)
             attempts = _Attempts(self._updates.create_reservation(request, database, collection))
-            if request.may_target and _can_target(request, spec, plan):
+            if may_target and _can_target(request, spec, plan):
                 # The plan's filter includes the caller's row filters.
                 attempts.shared = SharedSearch((database, collection, request.user, encode_json(plan.spec.filter)))
             with self._mark_unknown_on_interrupt(request, database):
@@ -215,10 +221,10 @@ class ShardedSingleUpdates:
         if changed.modified or changed.upserted_id is not None or (changed.matched and key is None):
             return changed
         step = replace(request, idempotency=key and key._replace(key=_upsert_key(key.key)), is_key_fresh=False)
-        step.may_target = False
         try:
             if not changed.matched:
-                return await self.change(step, database, collection, replace(spec, multi=False))
+                upsert = replace(spec, multi=False)
+                return await self._change_first(step, database, collection, upsert, may_target=False)
             # The shards' records do not show that no insert is needed, so commit an empty transaction as a record for
             # `get_status`.
             await self._transactions.commit(step, database, [], [], bytes_max=spec.bytes_max, answer=None)
@@ -323,7 +329,7 @@ class ShardedSingleUpdates:
                 return await self._record_target(request, database, id)
         # A later attempt may have a reservation, for which the open transaction's commit would wait.
         writer = self._open_documents.writers.get(database, {}).get((collection, step[1]))
-        if writer is not None and not attempts.failed_count and not request.is_overtaken:
+        if writer is not None and not attempts.failed_count and not request.lost_targets:
             await self._open_documents.wait_for([writer], request)
         # An id is rarely taken, and the commit would find out. So look only if an attempt has failed.
         if found is None and attempts.failed_count:

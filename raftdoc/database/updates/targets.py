@@ -55,7 +55,7 @@ async def run_targeted_update(
         nonlocal number
         number += 1
         step = replace(request, idempotency=key and key._replace(key=step_key(key.key, number)))
-        step.is_overtaken, step.may_target = number > 1, number < 2 * TARGETS_MAX
+        step.lost_targets = number // 2
         try:
             return await change_step(step, database, collection, wanted, is_retry and number % 2 == 1)
         except TRANSIENT_ERRORS as error:

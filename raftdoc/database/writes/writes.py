@@ -170,7 +170,7 @@ class CommandWriter:
         database, collection, document, _, _, is_sent_whole = names
         # A request with a ticket may have a hold, for which the open transaction's commit would wait.
         if may_wait and database in self._open_documents.writers and after is None and not request.hold_ticket:
-            writers = None if request.is_overtaken else self._open_documents.find_writers(database, command)
+            writers = None if request.lost_targets else self._open_documents.find_writers(database, command)
             # With a wider window, the next chunk of an ordered bulk may be sent before this one is answered.
             if writers and (document is not None or self.window_factor(request, database) == 1):
                 return asyncio.ensure_future(self._route_after(writers, request, command, names))
