@@ -87,7 +87,7 @@ class DatabaseMachine:
         raise_recursion_limit()
         self._state = state = DatabaseState(engine, keys, request_bounds, change_bounds)
         self._applier = Applier(state, changes_max, effort_max)
-        self._estimates = EstimateCache()
+        self.estimates = EstimateCache()
         self._on_fatal: Callable[[Fatal], None] | None = None
         self.summary = state.summary
         self.index_work = IndexWorkReads(state)
@@ -333,7 +333,7 @@ class DatabaseMachine:
             state.engine,
             state.collections,
             service=state.service,
-            estimates=self._estimates,
+            estimates=self.estimates,
             time_ms=state.progress.log_time_ms,
         )
 

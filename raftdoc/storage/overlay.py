@@ -41,9 +41,13 @@ class OverlaidSnapshot:
         return self._keys[bisect_left(self._keys, start) : bisect_left(self._keys, stop)]
 
     def batches(self, start: bytes, stop: bytes, bytes_min: int) -> Iterator[KeyValueBatch]:
+        if not self.changed_keys(start, stop):
+            return self._snapshot.batches(start, stop, bytes_min)
         return group_into_batches(self.scan(start, stop), bytes_min)
 
     def read(self, start: bytes, stop: bytes, count: int, *, reverse: bool = False) -> list[tuple[bytes, bytes]]:
+        if not self.changed_keys(start, stop):
+            return self._snapshot.read(start, stop, count, reverse=reverse)
         return list(islice(self.scan(start, stop, reverse=reverse), count))
 
     def skip_scan(
@@ -52,6 +56,8 @@ class OverlaidSnapshot:
         return skip_scan_by_reads(self, start, stop, count, next_start)
 
     def keys(self, start: bytes, stop: bytes, count: int) -> list[bytes]:
+        if not self.changed_keys(start, stop):
+            return self._snapshot.keys(start, stop, count)
         return [key for key, _ in islice(self.scan(start, stop), count)]
 
     def _merge_scan(
@@ -91,7 +97,7 @@ class BorrowedSnapshot(OverlaidSnapshot):
     __slots__ = ("_give_back",)
 
     def __init__(self, snapshot: EngineSnapshot, give_back: Callable[[], None]) -> None:
-        super().__init__(snapshot, {})
+        super().__init__(snapshot, {}, is_provisional=False)
         self._give_back: Callable[[], None] | None = give_back
 
     def close(self) -> None:

@@ -29,6 +29,7 @@ from raftdoc.routing.retries import ROUTING_ERRORS
 from raftdoc.statemachine.collection import decode_stored_document
 from raftdoc.statemachine.commands import finish
 from raftdoc.statemachine.draft import Draft
+from raftdoc.statemachine.reader import DatabaseReader
 from raftdoc.statemachine.shards.service import distribution_of
 from raftdoc.statemachine.staging import TransactionLocks
 from raftdoc.statemachine.transactions.locks import read_lock
@@ -57,7 +58,7 @@ class PinnedState:
         self._node = node
         machine = self._machine = database_machine(replica)
         self.source, self._snapshot = machine.draft_source()
-        self._role = machine.shard_role
+        self._role, self._time_ms = machine.shard_role, machine.log_time_ms
         self._is_lent = self._is_closed = False
         self._committed: dict[bytes, TransactionLocks] = {}
         """The transactions that are prepared here, and that the primary shard has committed."""
@@ -89,10 +90,22 @@ class PinnedState:
         document = decode_stored_document(value)
         return document.revision, document.body
 
-    def create_draft(self) -> tuple[Draft, list[bytes]]:
+    def list_unfinished_commits(self) -> list[bytes]:
+        """Return the commands that a draft must apply before it is read."""
+        return [finish(id, is_committed=True) for id in self._committed]
+
+    def create_draft(self) -> Draft:
+        return self.source.create_draft(self._lend())
+
+    def open_reader(self) -> DatabaseReader:
+        engine, collections, estimates = self.source.engine, self.source.collections, self._machine.estimates
+        return DatabaseReader(
+            engine, collections, self._lend(), service=self._role, estimates=estimates, time_ms=self._time_ms
+        )
+
+    def _lend(self) -> BorrowedSnapshot:
         self._is_lent = True
-        draft = self.source.create_draft(BorrowedSnapshot(self._snapshot, self._give_back))
-        return draft, [finish(id, is_committed=True) for id in self._committed]
+        return BorrowedSnapshot(self._snapshot, self._give_back)
 
     def close(self) -> None:
         self._is_closed = True
@@ -135,8 +148,8 @@ class PinnedSnapshot(tuple[tuple[GroupId, Index], ...]):
     def is_exact(self) -> bool:
         return self.before is self.after
 
-    def create_draft(self, replica: Replica, collections: Collection[str]) -> tuple[Draft, list[bytes]]:
-        """Return a draft for reading collections in a replica, and the commands that have to be applied to it first."""
+    def get_state(self, replica: Replica, collections: Collection[str]) -> PinnedState:
+        """Return the state of a replica. Raise Compacted unless it can serve a query of these collections."""
         replicas = [each.replica for each in self.after]
         if replica not in replicas:
             raise Compacted(0, 0, LOST_MESSAGE)
@@ -148,7 +161,7 @@ class PinnedSnapshot(tuple[tuple[GroupId, Index], ...]):
             own, primary = state.source.collections.get(name), self.after[0].source.collections.get(name)
             if (own and own.id) != (primary and primary.id):
                 raise Compacted(0, 0, f"the collection {name} was being created or dropped at the time of the snapshot")
-        return state.create_draft()
+        return state
 
     def locate(self, collection: str, key: bytes) -> int:
         """Return the position of the state that has a document."""

@@ -294,7 +294,10 @@ class QueryRunner:
         if with_synonyms:
             wanted = {**wanted, **dict.fromkeys(database_machine(replica).synonym_collections_of(wanted))}
         if isinstance(request.at, PinnedSnapshot):
-            draft, commits = request.at.create_draft(replica, wanted)
+            state = request.at.get_state(replica, wanted)
+            if not (commits := state.list_unfinished_commits()) and pending is None:
+                return state.open_reader()
+            draft = state.create_draft()
         elif IS_PINNED in request.at:
             raise Compacted(0, 0, "the snapshot is pinned on another node")
         else:
