@@ -310,12 +310,6 @@ class DatabaseMachine:
                 self._on_fatal(error)
             raise
 
-    def last_id_key(self, collection: str) -> bytes:
-        """Return a collection's highest id key, or b"" if it is empty. Raises the same errors as `list_documents`."""
-        prefix = self._document_prefix(collection)
-        last = next(iter(self._state.engine.scan(prefix, prefix_stop(prefix), reverse=True)), None)
-        return b"" if last is None else last[0][len(prefix) :]
-
     @property
     def shard_role(self) -> ShardRole | None:
         """This group's role in a sharded database, or None if the database is not sharded."""

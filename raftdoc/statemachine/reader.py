@@ -302,14 +302,15 @@ class CollectionReader:
     def iter_versions(self, id_keys: Iterable[bytes]) -> Iterator[tuple[bytes, int, bytes | None]]:
         """Yield (id key, revision, body) for ascending ids. The body is None if there is no such document.
 
-        Consecutive documents are read with a scan, because a scan step is three times as fast as a lookup.
+        Consecutive documents are read with a scan, because a scan step is three times as fast as a lookup. The first
+        is looked up, because a seek is slower than that, and it may be the only one.
         """
         prefix, snapshot, stop = self._collection.prefix, self._snapshot, prefix_stop(self._collection.prefix)
         following: Iterator[tuple[bytes, bytes]] = iter(())
         for number, id_key in enumerate(id_keys):
             key = prefix + id_key
             found = next(following, None)
-            if found is None and not number % _LOOKUPS_BEFORE_RESCAN:
+            if found is None and number % _LOOKUPS_BEFORE_RESCAN == 1:
                 found = next(following := snapshot.scan(key, stop), None)
             if found is not None and found[0] == key:
                 value: bytes | None = found[1]

@@ -224,19 +224,18 @@ async def test_node_can_join_while_all_hosts_of_a_moving_group_are_unresponsive(
 
 
 async def test_multi_update_misses_no_document_when_its_replica_leaves(monkeypatch: pytest.MonkeyPatch) -> None:
-    turn, turns = UpdateTargetSearch.yield_to_loop, 0
+    find_ids, lookups = UpdateTargetSearch._find_ids, []
 
-    async def lose_state_on_first_turn(search: UpdateTargetSearch) -> None:
-        nonlocal turns
-        turns += 1
-        if turns == 1:
+    async def lose_state_after_lookup(search: UpdateTargetSearch) -> object:
+        lookups.append(await find_ids(search))
+        if len(lookups) == 1:
             await lose_state(world)
-        await turn(search)
+        return lookups[-1]
 
     async with InProcessCluster() as world:
         await world.create()
         await fill(world, 200)
-        monkeypatch.setattr(UpdateTargetSearch, "yield_to_loop", lose_state_on_first_turn)
+        monkeypatch.setattr(UpdateTargetSearch, "_find_ids", lose_state_after_lookup)
         wanted = UpdateSpec(filter={"n": {"$gte": 150}}, update={"$inc": {"changes": 1}}, multi=True)
         changed = await world.database("n3").change_documents(world.request(timeout_ms=20_000), DB, COLLECTION, wanted)
         assert changed.modified == 50

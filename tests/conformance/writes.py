@@ -102,7 +102,7 @@ def _find_matches(database: InProcessDatabase, collection: str, plan: UpdatePlan
     for stored in database.stored_documents(collection):
         document = orjson.loads(stored.body)
         if plan.matches(document):
-            found.append(MatchedDocument(id_key(document["_id"]), stored.revision, document))
+            found.append(MatchedDocument(id_key(document["_id"]), stored.revision, stored.body))
     if plan.sort is not None:
         sort = plan.sort
         found.sort(key=lambda one: sort.key(one.document))

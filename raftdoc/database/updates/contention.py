@@ -17,9 +17,11 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from typing import Any, Final, NamedTuple, TypeAlias
 
+from raftdoc.database.updates.plan import MatchedDocument
 from raftdoc.database.wait_queues import WaitQueues, wait_for_event
 from raftdoc.document import JsonValue
 from raftdoc.errors import DeadlineExceeded
+from raftdoc.query.plans.inline_cost import LARGE_DOCUMENT_BYTES
 
 TURN_TIMEOUT_S: Final = 1.0
 CONCURRENT_CHANGE_MESSAGE: Final = "other writes changed what this request had found, so it tried again: "
@@ -69,15 +71,12 @@ class ContentionQueues:
         self.writing: set[ContentionKey] = set()
         """The documents that writers have found and are writing, until the first of their commands returns."""
 
-    def is_wanted_by_holder(self, subject: ContentionKey, document: dict[str, Any] | None) -> bool:
-        """Return whether a writer that holds a turn wants a document.
-
-        Pass None for a document that is too large to inspect.
-        """
+    def is_wanted_by_holder(self, subject: ContentionKey, found: MatchedDocument) -> bool:
+        """Return whether a writer that holds a turn wants a document. A large document is not inspected."""
         if subject in self._holders:
             return True
         holder = self._holders.get((*subject[:2], b""))
-        return holder is not None and document is not None and holder.wants(document)
+        return holder is not None and found.size <= LARGE_DOCUMENT_BYTES and holder.wants(found.document)
 
     def has_holder_with_filter(self, database: str, collection: str, filter: JsonValue) -> bool:
         holder = self._holders.get((database, collection, b""))

@@ -13,7 +13,7 @@ from collections.abc import Generator, Iterator
 from itertools import islice
 from typing import NamedTuple
 
-from raftdoc.database.updates.plan import UpdatePlan
+from raftdoc.database.updates.plan import MatchedDocument, UpdatePlan
 from raftdoc.document.pieces import decode_json
 from raftdoc.query.context import EvaluationContext
 from raftdoc.query.indexes.searches import KeyRange
@@ -36,15 +36,13 @@ from raftdoc.statemachine.staging import DIGEST_BYTES
 class FirstMatch(NamedTuple):
     key: bytes | None
     """The id key, or None if no document matches."""
-    body: bytes = b""
+    found: MatchedDocument | None = None
     read_set: SearchReadSet | None = None
     """None if the write does not depend on other documents."""
     rank: bytes = b""
     """A key that orders the matches. It is set together with `read_set`."""
     snapshot: ColumnsView | None = None
     """The snapshot's position in the collection's writes, if a repeated search can catch up from there."""
-    revision: int = 0
-    """The document's revision in the snapshot. It is set only for a shard's share."""
     is_unique: bool = False
     """Whether all matches have the same key in a unique index."""
 
@@ -57,12 +55,9 @@ def find_first_match(
     `earlier` is the previous result of the same search. `is_share` means that other shards are searched too, so the
     read set may be needed whatever this one finds.
     """
-    # Use the plan's time, because the plan matches the result again. A document that matches only at a later time
-    # would otherwise be found and discarded forever.
-    context.now = plan.context.now
-    yield from plan.bind_text_index(reader, context.budget)
+    yield from plan.bind_to_query(reader, context)
     query = FindQuery(filter=plan.filter, sort=plan.sort, limit=1)
-    plans, counters = choose_find_plans(query, reader), QueryCounters(budget=context.budget)
+    plans, counters = choose_find_plans(query, reader, None, context), QueryCounters(budget=context.budget)
     chosen = plans.chosen
     is_ordered = plan.has_sort or chosen.insertions is not None
     is_checked = is_share or ((is_ordered or plan.spec.upsert) and plan.can_check_search)
@@ -73,20 +68,32 @@ def find_first_match(
         first = FirstMatch(None)
         for row in ordered_rows(plans, query, reader, context, counters)[1]:
             if row is not None:
-                first = FirstMatch(row.position.id_key, row.body or reader.get(row.position.id_key) or b"")
+                first = FirstMatch(row.position.id_key)
                 break
             yield None
+    found = None if first.key is None else (yield from _read_match(plan, first.key, reader, context))
     if not is_checked or not (is_share or (plan.spec.upsert if first.key is None else is_ordered)):
-        yield FirstMatch(first.key, first.body)
+        yield FirstMatch(first.key, found)
         return
     is_small = not is_caught_up and plans.search is None
     read_set = describe_read_set(reader, chosen if is_small else None, counters, None if row is None else row.position)
     if row is not None and (is_share or read_set.searched is None):
         first = first._replace(rank=_rank_of(plan, chosen, reader, row))
-    revision = next(reader.iter_versions([first.key]))[1] if is_share and first.key is not None else 0
     is_unique = chosen.index is not None and chosen.has_unique_points and len(chosen.ranges) == 1
     snapshot = snapshot if read_set.searched is None else None
-    yield FirstMatch(first.key, first.body, read_set, first.rank, snapshot, revision, is_unique)
+    yield FirstMatch(first.key, found, read_set, first.rank, snapshot, is_unique)
+
+
+def _read_match(
+    plan: UpdatePlan, key: bytes, reader: DocumentReader, context: EvaluationContext
+) -> Generator[None, None, MatchedDocument]:
+    ((_, revision, body),) = reader.iter_versions([key])
+    assert body is not None, key
+    if len(body) > LARGE_DOCUMENT_BYTES:
+        yield from context.budget.leave_event_loop()
+    # The search condition needs the sort keys, and it is built on the event loop.
+    document = None if plan.sort is None else decode_json(body)
+    return MatchedDocument(key, revision, body, plan.estimate_effort(body), document)
 
 
 def describe_read_set(
@@ -191,7 +198,7 @@ def _catch_up(
     if earlier.key is not None and (best is None or best[0] > earlier.rank):
         # The earlier search stopped at its match, so an unchanged document after it may now be the first.
         return None
-    return FirstMatch(None) if best is None else FirstMatch(best[1], reader.get(best[1]) or b"", rank=best[0])
+    return FirstMatch(None) if best is None else FirstMatch(best[1], rank=best[0])
 
 
 def _rank_of(plan: UpdatePlan, chosen: Plan, reader: DocumentReader, row: MatchedRow) -> bytes:

@@ -270,7 +270,7 @@ class MultiUpdate:
         made += [_build_postponed_step(each.key) for each in found[len(made) :]]
         for each, step in zip(found, made, strict=True):
             if isinstance(step, RaftdocError):
-                refused.append(RejectedUpdate(check_id(each.document["_id"]), step))
+                refused.append(RejectedUpdate(each.id, step))
                 if self._plan.spec.stops_at_rejection:
                     break
             else:
@@ -311,7 +311,7 @@ class MultiUpdate:
     def _id_for_key(self, key: bytes) -> DocumentId:
         """Return an id as it appears in its document, if known. A key does not distinguish 1 from 1.0."""
         found = self._found.get(key)
-        return check_id(decode_key(key)[0] if found is None else found.document["_id"])
+        return check_id(decode_key(key)[0]) if found is None else found.id
 
     def _adopt_recorded_counts(self, recorded: ResumeState) -> None:
         """Adopt the first attempt's counts before this chunk, as it may have seen different documents."""

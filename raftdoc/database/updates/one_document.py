@@ -15,7 +15,6 @@ from raftdoc.database.updates.task import IMPOSSIBLE_REVISION, UpdateTask, is_co
 from raftdoc.document import DocumentId, id_key
 from raftdoc.errors import DuplicateKey, InvalidRequest, NotFound, PreconditionFailed, RaftdocError
 from raftdoc.limits import COMMAND_BYTES_MAX
-from raftdoc.query.plans.inline_cost import LARGE_DOCUMENT_BYTES
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.documents import update_steps
 from raftdoc.statemachine.documents.searches import SearchCheck
@@ -114,8 +113,7 @@ class FirstMatchUpdate:
             FirstMatchChanged: another writer is changing the document, or has been waiting for it.
         """
         subject = self._database, self._collection, found.key
-        document = found.decode_whole() if found.size <= LARGE_DOCUMENT_BYTES else None
-        if not self._task.has_turn and self._contention.is_wanted_by_holder(subject, document):
+        if not self._task.has_turn and self._contention.is_wanted_by_holder(subject, found):
             raise FirstMatchChanged
         is_written = subject in self._contention.writing
         if (is_written or self._task.is_overtaken) and self._task.may_use_guard:

@@ -16,17 +16,14 @@ from collections.abc import Generator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import cached_property
-from itertools import compress
-from typing import Any, Final, NamedTuple
+from typing import Any
+
+import orjson
 
 from raftdoc.database.updates.progress import ProcessedRange
 from raftdoc.document import DocumentId, JsonValue, can_be_id, check_id, document_from_value, id_key, id_to_json_value
-from raftdoc.document.bulky_fields import WIDE_DOCUMENT_BYTES
-from raftdoc.document.document import json_bytes_max
+from raftdoc.document.document import id_json, json_bytes_max
 from raftdoc.document.json_writer import encode_json
-from raftdoc.document.key import ascending_keys
-from raftdoc.document.member_search import decode_named_fields
-from raftdoc.document.members import decode_fields
 from raftdoc.document.path import is_object
 from raftdoc.document.pieces import decode_json
 from raftdoc.document.strict_json import is_too_deep
@@ -35,7 +32,7 @@ from raftdoc.errors import InvalidQuery, RaftdocError
 from raftdoc.errors.mongo_codes import BAD_VALUE, FAILED_TO_PARSE
 from raftdoc.levels import CLUSTER_VERSION_MAX, Feature
 from raftdoc.limits import DOCUMENT_BYTES_MAX, FILTER_DEPTH_MAX, MIB
-from raftdoc.query.context import REQUEST_STEPS_MAX, STEPS_PER_PAUSE, EvaluationContext, QueryBudget
+from raftdoc.query.context import REQUEST_STEPS_MAX, STEPS_PER_PAUSE, EvaluationContext
 from raftdoc.query.expressions.calendar import tagged_now
 from raftdoc.query.expressions.scope import SpecParseState
 from raftdoc.query.filters.ast import And, Compare, FilterNode
@@ -58,7 +55,6 @@ from raftdoc.read_sets.collations import drop_string_conditions
 from raftdoc.statemachine.documents import update_steps
 from raftdoc.statemachine.documents.update_steps import ChangeKind, EncodedChange, ReturnDocument, WriteStep
 from raftdoc.statemachine.effort import count_change_parts, effort_of_change, effort_of_splice
-from raftdoc.statemachine.outcome import StoredDocument
 
 STEP_EFFORT_MAX = 300
 """A change with a higher estimated effort is computed here even if the state machine could do it, because a chunk has
@@ -67,7 +63,6 @@ up to 128 changes.
 CHANGE_BYTES_MAX = 1 * MIB
 """A larger update or replacement is computed here. Otherwise every replica would parse it while other writes wait."""
 ID_PATH = ("_id",)
-_ID_FIELD: Final = frozenset(ID_PATH)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -175,22 +170,33 @@ class UpdateSpec:
         return self.answer is not ReturnDocument.NONE or self.array_filters is not None or self.is_collated
 
 
-class MatchedDocument(NamedTuple):
+class MatchedDocument:
     """A document that matched the filter, as it was when it was read."""
 
-    key: bytes
-    revision: int
-    document: dict[str, JsonValue]
-    """If `body` is set, only `_id` may be read."""
-    size: int = 0
-    """The size of its JSON, in bytes."""
-    effort: int = 0
-    """The estimated cost of the change in the state machine: see `statemachine.effort`."""
-    body: bytes | None = None
-    """Its JSON, if it was decoded only in part."""
+    __slots__ = ("_document", "body", "effort", "key", "revision", "size")
 
-    def decode_whole(self) -> dict[str, JsonValue]:
-        return self.document if self.body is None else decode_json(self.body)
+    def __init__(
+        self, key: bytes, revision: int, body: bytes, effort: int = 0, document: dict[str, JsonValue] | None = None
+    ) -> None:
+        self.key = key
+        self.revision = revision
+        self.body = body
+        self.size = len(body)
+        self.effort = effort
+        """The estimated cost of the change in the state machine: see `statemachine.effort`."""
+        self._document = document
+
+    @property
+    def document(self) -> dict[str, JsonValue]:
+        """The decoded body. Most updates never need it on this node."""
+        if self._document is None:
+            self._document = decode_json(self.body)
+        return self._document
+
+    @property
+    def id(self) -> DocumentId:
+        """The id as it appears in the document. A key does not distinguish 1 from 1.0."""
+        return check_id(orjson.loads(id_json(self.body)))
 
 
 class UpdatePlan:
@@ -338,67 +344,30 @@ class UpdatePlan:
             self._rested_at = budget.steps_left
         return is_due
 
-    def match_stored(self, stored: StoredDocument, *, is_known_match: bool) -> MatchedDocument | None:
-        """Return a stored document if it matches. Call `count_and_should_yield` before the next document."""
-        body = stored.body
-        is_match, document = (True, None) if is_known_match else self.filter.match_stored(body, self.matches)
-        if not is_match:
-            return None
-        is_partial = document is None and len(body) > WIDE_DOCUMENT_BYTES and not self._reads_whole_matches
-        fields: dict[str, Any] = document or decode_named_fields(body, _ID_FIELD if is_partial else None)
-        key, effort = id_key(fields["_id"]), self.estimate_effort(body)
-        return MatchedDocument(key, stored.revision, fields, len(body), effort, body if is_partial else None)
-
-    def try_match_all(self, stored: Sequence[StoredDocument]) -> list[MatchedDocument] | None:
-        """Fast path of `match_stored` for a cheap filter and many small documents. Return None if it does not apply."""
-        bodies, fields = [each.body for each in stored], self.filter.fields
-        if fields is None or self._reads_whole_matches or not self.is_filter_cheap or self.filter.text is not None:
-            return None
-        if len(bodies) < 2 or max(map(len, bodies)) > WIDE_DOCUMENT_BYTES:
-            return None
-        documents = decode_fields(bodies, fields or _ID_FIELD)
-        is_match = [*map(self.filter.matches, documents)]
-        stored, documents = [*compress(stored, is_match)], [*compress(documents, is_match)]
-        if fields and "_id" not in fields:
-            documents = decode_fields([*compress(bodies, is_match)], _ID_FIELD)
-        keys, estimate = ascending_keys([document["_id"] for document in documents]), self.estimate_effort
-        return [
-            MatchedDocument(key, revision, document, len(body), estimate(body), body)
-            for key, (revision, _, body), document in zip(keys, stored, documents, strict=True)
-        ]
-
-    @cached_property
-    def _reads_whole_matches(self) -> bool:
-        """Whether this node usually reads more of a match than its `_id`."""
-        is_changed_here = (
-            self._update is not None and not self._update.is_replacement and not self.runs_in_state_machine
-        )
-        return is_changed_here or self.sort is not None or self.must_project_before_write
-
     def matches(self, document: dict[str, JsonValue]) -> bool:
-        """Return whether a document matches, or False if only the text index can tell.
+        """Return whether a document matches, or False if only the text index can tell, and no query has bound it.
 
         Call `count_and_should_yield` before the next document.
         """
-        return not self.needs_text_index and self.filter.matches(document, self.context)
+        text = self.filter.text
+        return (text is None or text.test is not None) and self.filter.matches(document, self.context)
 
-    @property
-    def needs_text_index(self) -> bool:
-        return self.filter.text is not None and self.filter.text.test is None
-
-    def bind_text_index(self, reader: DocumentReader, budget: QueryBudget) -> Generator[None, None, None]:
-        """Make a filter with `$text` test documents in the same way as the collection's text index.
+    def bind_to_query(self, reader: DocumentReader, context: EvaluationContext) -> Generator[None, None, None]:
+        """Let a query evaluate the filter with this plan's time, and `$text` as the collection's index does.
 
         Yields at pause points.
         """
+        if self.filter.uses_expressions:
+            # Otherwise a document could match in one query of a search, and never in the next.
+            context.now = self.context.now
         if self.filter.text is not None:
-            self.filter = yield from prepare_text_filter(self.filter, reader, budget)
+            self.filter = yield from prepare_text_filter(self.filter, reader, context.budget)
 
-    def may_sort_later(self, document: dict[str, JsonValue], queried: bytes) -> bool:
+    def may_sort_later(self, found: MatchedDocument, queried: MatchedDocument) -> bool:
         """Return whether a document may now sort after `queried`, the version that a query found first."""
         if self.sorts_by_metadata:
-            return True
-        return self.sort is not None and self.sort.key(document) > self.sort.key(decode_json(queried))
+            return found.body != queried.body
+        return self.sort is not None and self.sort.key(found.document) > self.sort.key(queried.document)
 
     def project(self, document: bytes, *, before: dict[str, JsonValue] | None = None) -> bytes:
         """Return a document (JSON, or null) as it appears in the response, after the projection.
@@ -431,7 +400,7 @@ class UpdatePlan:
             UpdateRefused: the change cannot be applied to the document.
         """
         if self.spec.answer is ReturnDocument.BEFORE:
-            self.project(b"null" if found is None else encode_json(found.document))
+            self.project(b"null" if found is None else found.body)
         elif found is None:
             self.project(self.build_upsert_document()[1])
         else:
@@ -545,7 +514,7 @@ class UpdatePlan:
     def _update_match(self, found: MatchedDocument) -> bytes:
         """Return the new version of a match. A replacement needs only the old version's `_id`."""
         is_replaced = self._update is not None and self._update.is_replacement
-        return self.update_document({"_id": found.document["_id"]} if is_replaced else found.decode_whole())
+        return self.update_document({"_id": id_to_json_value(found.id)} if is_replaced else found.document)
 
     def build_result_step(self, key: bytes, changed: bytes, *, expected: int | None = None) -> WriteStep:
         """Return the step that stores a document computed here. Feeds report it as the original kind of change."""
@@ -588,7 +557,7 @@ class UpdatePlan:
         if found is None:
             id_, after = self.build_upsert_document()
             return update_steps.replace_step(id_key(id_), after, expected=0, upsert=True), id_, after
-        id_ = check_id(found.document["_id"])
+        id_ = found.id
         if self._update is None:
             return update_steps.delete_step(found.key, expected=found.revision), id_, b"null"
         after = self._update_match(found)

@@ -1,7 +1,7 @@
-"""Finds the documents that an update by filter targets, in time slices, using an index where that helps.
+"""Finds the documents that an update by filter targets. Every search is a query, which `QueryRunner` runs like a read.
 
 Multiple documents are always processed in id order, regardless of the index, so that a retry needs only one id to
-resume. When a chunk is assembled, the current version of each document is matched again.
+resume. A first query determines the ranges of ids that have the matches, and each chunk queries the next part of them.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from collections.abc import Awaitable, Callable, Generator, Sequence
 from functools import partial
 from heapq import merge
 from itertools import islice
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, TypeAlias
 
 from raftdoc.database.reads.documents import DocumentReads
 from raftdoc.database.reads.queries import QueryRunner
@@ -23,29 +23,28 @@ from raftdoc.document.pieces import decode_json
 from raftdoc.errors import DeadlineExceeded, NotFound, PreconditionFailed, RaftdocError, Unavailable
 from raftdoc.ids import GroupId
 from raftdoc.limits import KIB, MIB
-from raftdoc.node.replica import Replica
 from raftdoc.node.tenants import yield_to_others
 from raftdoc.query.context import EvaluationContext
 from raftdoc.query.indexes.definition import IndexDefinition
+from raftdoc.query.indexes.searches import KeyRange
 from raftdoc.query.plans.counters import QueryCounters
-from raftdoc.query.plans.execute import Rows
-from raftdoc.query.plans.inline_cost import LARGE_DOCUMENT_BYTES
+from raftdoc.query.plans.execute import Rows, run_plan
+from raftdoc.query.plans.key_fields import clip_ranges
+from raftdoc.query.plans.plan import Plan
 from raftdoc.query.plans.sorted_ids import IDS_PER_SORT_STEP
 from raftdoc.query.reader import DocumentReader
 from raftdoc.query.reads.answers import ReadWork, ResultT
+from raftdoc.query.reads.find import may_have_more_rows
 from raftdoc.query.reads.selection import Selection, select_unordered_rows
 from raftdoc.routing.directory import database_machine
-from raftdoc.routing.pacing import BYTES_PER_YIELD, ITEMS_PER_YIELD
+from raftdoc.routing.pacing import ITEMS_PER_YIELD
 from raftdoc.routing.requests import Request
 from raftdoc.statemachine.documents.searches import SearchCheck
-from raftdoc.statemachine.documents.update_steps import StepKind, WriteStep
+from raftdoc.statemachine.documents.update_steps import STEPS_MAX, StepKind, WriteStep
 from raftdoc.statemachine.effort import UPDATE_BYTES_PER_US
 from raftdoc.statemachine.outcome import Idempotency, Outcome, StoredDocument
-from raftdoc.statemachine.reader import collection_epoch
 
-SLICE_DOCUMENTS: Final = 64
-LARGE_SLICE_BYTES: Final = 512 * KIB
-"""The size of a slice of large documents. The event loop only reads them, and a thread matches them."""
+NO_LIMIT: Final = 1 << 62
 IDS_BYTES_MAX: Final = 32 * MIB
 """The memory for the ids from an index lookup: about 600,000 ObjectIds. Beyond it, the documents are scanned."""
 ID_OVERHEAD_BYTES: Final = 41
@@ -64,9 +63,9 @@ class CommandLimits(NamedTuple):
     documents: int
     document_bytes: int
     key_bytes: int
-    search_ns: int = 1 << 62
+    search_ns: int = NO_LIMIT
     """The time allowed for finding its documents. If it runs out, the batch may be empty."""
-    deleted_entries: int = 1 << 62
+    deleted_entries: int = NO_LIMIT
     """The number of index entries that a deletion may remove, estimated from the collection's mean. Other writes wait
     for that work.
     """
@@ -82,12 +81,17 @@ class CollectionReplaced(NotFound):
     """Another collection has taken over the name since the search began."""
 
 
-class _IdLookupResult(NamedTuple):
-    keys: list[bytes] | None
-    """The sorted id keys, or None if the documents from `start` to `stop` have to be scanned."""
-    total: int
-    start: bytes = b""
-    stop: bytes | None = None
+class _Candidates(NamedTuple):
+    """The ids of the documents that may match."""
+
+    keys: Sequence[bytes] = ()
+    """Single id keys, in ascending order."""
+    ranges: Sequence[KeyRange] = ()
+    """The ranges of id keys to scan instead."""
+
+
+Batch: TypeAlias = tuple[list[MatchedDocument], bytes | None]
+"""Matches in id order, and the id key after which to continue, or None if there are no more."""
 
 
 class UpdateTargetSearch:
@@ -114,13 +118,13 @@ class UpdateTargetSearch:
         self._first: FirstMatch | None = None
         self.check: SearchCheck | None = None
         """What apply has to validate about the last `find_first`, if anything."""
-        self._ids: _IdLookupResult | None = None
-        self._counters = QueryCounters()
+        self._ids: _Candidates | None = None
+        self._counters: QueryCounters | None = None
         """The costs of the id query and of the subsequent scan, for the slow query log."""
         self.epoch: int | None = None
         """The epoch of the collection that the batches come from, or None before the first batch."""
-        self._last: bytes | None = None
-        """The collection's highest id key when the second batch began."""
+        self._stop: bytes | None = None
+        """The end of the collection when the second batch began. Later inserts are ignored: they might never end."""
         self.total = 0
         """The estimated number of documents to process. Known after the first batch."""
 
@@ -133,19 +137,24 @@ class UpdateTargetSearch:
 
         Raises:
             NotFound: there is no such collection.
-            Moved: see `_read_barrier`.
+            Moved: see `_check_routing`.
             PreconditionFailed: the document does not have the required revision.
             FirstMatchChanged: the caller has to search again.
         """
-        self.check = None
+        self.check, is_repeated = None, self._first is not None
         first = await self._query_first()
         if reserve is not None and await reserve(first):
             first = await self._query_first()
-        found = None
-        if first.key is not None:
-            found = await self._reread_first(first.key, first.body)
-        elif self.routing_key is not None:
-            await self._read_barrier()
+        self._check_deadline()
+        found = first.found
+        if found is None:
+            await self._check_routing()
+        else:
+            self._request.extend_timeout_for_size(found.size)
+            if is_repeated:
+                found = await self._reread_first(found)
+            if self._plan.spec.if_match not in (None, found.revision):
+                raise PreconditionFailed("the document does not have the revision that the request names")
         if first.read_set is not None:
             self.check = SearchCheck(self._plan.build_search_condition(found), first.read_set)
         return found
@@ -154,14 +163,15 @@ class UpdateTargetSearch:
         self._first = await self._run_query(partial(find_first_match, self._plan, self._first, is_share=False))
         return self._first
 
-    async def _reread_first(self, key: bytes, queried: bytes) -> MatchedDocument:
-        stored = self._read_documents(await self._read_barrier(), [key])
-        for found in await self._filter_matches(stored, queried):
-            if stored[0].body == queried or not await self._queries.run_in_thread_if_large(
-                found.size + len(queried), self._plan.may_sort_later, found.document, queried
-            ):
-                return self._check_if_match(found)
-        await self.yield_to_loop()
+    async def _reread_first(self, queried: MatchedDocument) -> MatchedDocument:
+        """Return the current version of a match. Otherwise a long search would lose every race for a busy document."""
+        stored = self._reads.get_local_document(self._request, self._database, self._collection, queried.key)
+        if stored is not None and stored.revision == queried.revision:
+            return queried
+        for found in (await self.reread_matches([queried.key], NO_LIMIT))[0]:
+            if not await self._queries.run_in_thread_if_large(found.size, self._plan.may_sort_later, found, queried):
+                return found
+        await yield_to_others(0)  # The queries are charged already.
         raise FirstMatchChanged
 
     def _run_query(self, work: ReadWork[ResultT]) -> Awaitable[ResultT]:
@@ -175,68 +185,93 @@ class UpdateTargetSearch:
             takes_default=self._plan.spec.uses_default_collation,
         )
 
-    async def next_batch(
-        self, after: bytes | None, bounds: CommandLimits
-    ) -> tuple[list[MatchedDocument], bytes | None]:
-        """Return the next matches after an id key, as many as the bounds allow, and the key at which to continue.
-
-        The key is None if there are no more documents.
+    async def next_batch(self, after: bytes | None, bounds: CommandLimits) -> Batch:
+        """Return the next matches after an id key, as many as the bounds allow.
 
         Raises:
             NotFound: there is no such collection.
             CollectionReplaced: another collection has taken over the name since the first batch.
-            Moved: see `_read_barrier`.
+            Moved: see `_check_routing`.
         """
         ids = await self._find_ids()
-        await self._prefetch_slice(ids, after)
-        replica = await self._read_barrier()
-        self._check_epoch(replica)
-        if after is not None and ids.keys is None and self._is_past_original_end(replica, after):
-            return [], None
-        until_ns = self._reads.now_ns() + bounds.search_ns
-        count_max, slice_bytes = self._batch_size_max(replica, bounds), self._slice_bytes_max(replica)
+        if self._plan.spec.is_delete:
+            bounds = bounds._replace(documents=await self._count_deletions_max(bounds))
+        batch = await self._query_batch(ids, after, bounds)
+        if not batch[0]:
+            await self._check_routing()
+        return batch
+
+    async def _count_deletions_max(self, bounds: CommandLimits) -> int:
+        machine = database_machine(await self._reads.read_barrier(self._request, self._database))
+        entry_count = sum([index.entry_count for index in machine.index_infos(self._collection)])
+        mean = entry_count // max(1, machine.collection(self._collection).document_count)
+        return max(1, min(bounds.documents, bounds.deleted_entries // max(1, mean)))
+
+    async def reread_matches(self, keys: list[bytes], bytes_max: int) -> tuple[list[MatchedDocument], list[bytes]]:
+        """Return the current versions of the documents with these id keys that still match, and the unread keys.
+
+        Reading stops at `bytes_max`, because other writes may have made the documents much larger.
+        """
+        ids = _Candidates(sorted(keys))
+        found, after = await self._query_batch(ids, None, CommandLimits(len(keys), bytes_max, NO_LIMIT))
+        return found, [] if after is None else [key for key in ids.keys if key > after]
+
+    async def _query_batch(self, ids: _Candidates, after: bytes | None, bounds: CommandLimits) -> Batch:
+        found, after = await self._run_query(partial(self._collect_batch, ids, after, bounds))
+        self._check_deadline()
+        if self._counters is not None:
+            self._request.work = self._counters.budget
+        self._request.extend_timeout_for_size(max([each.size for each in found], default=0))
+        return found, after
+
+    def _collect_batch(
+        self,
+        ids: _Candidates,
+        after: bytes | None,
+        bounds: CommandLimits,
+        reader: DocumentReader,
+        context: EvaluationContext,
+    ) -> Generator[Batch | None, None, None]:
+        plan, counters = self._plan, QueryCounters(budget=context.budget)
+        self._check_epoch(reader)
+        yield from plan.bind_to_query(reader, context)
+        if after is not None and ids.ranges:
+            self._stop = self._stop or next((key + b"\0" for key, _ in reader.scan(b"", None, reverse=True)), b"")
+        rows = _match_candidates(plan, ids, after, self._stop, reader, context, counters)
+        batch, after = yield from self._fill_batch(rows, bounds, counters)
+        if ids.ranges and self._counters is not None:
+            self._counters.documents_examined += counters.documents_examined
+        for found, (_, revision, _) in zip(batch, reader.iter_versions([each.key for each in batch]), strict=True):
+            found.revision = revision
+        yield batch, after
+
+    def _fill_batch(self, rows: Rows, bounds: CommandLimits, counters: QueryCounters) -> Generator[None, None, Batch]:
+        plan, until_ns = self._plan, self._reads.now_ns() + bounds.search_ns
         batch: list[MatchedDocument] = []
         document_bytes = key_bytes = 0
         # Cap the estimate for changes computed here: a long `$switch` gives each document only one of its values, and
         # `build_steps` measures the actual size.
-        growth = (
-            self._plan.estimated_growth_bytes
-            if self._plan.runs_in_state_machine
-            else min(self._plan.estimated_growth_bytes, KIB)
-        )
-        while True:
-            # The next chunk rereads the documents that do not fit in this one, so read less when it is nearly full.
-            free_bytes = (bounds.document_bytes - document_bytes) * WIDE_BYTES_DIVISOR
-            slice_, following = self._read_slice(
-                replica, ids, after, min(slice_bytes, max(BYTES_PER_YIELD, free_bytes))
-            )
-            if ids.keys is None:
-                self._counters.documents_examined += len(slice_)
-            for found in await self._filter_matches(slice_):
-                is_discounted = found.size > WIDE_DOCUMENT_BYTES and bounds.discounts_copied_bytes
-                document_bytes += growth + (self._discounted_size(found) if is_discounted else found.size)
-                key_bytes += len(found.key)
-                is_over = document_bytes > bounds.document_bytes or key_bytes > bounds.key_bytes
-                if batch and (is_over or len(batch) >= count_max):
-                    return batch, batch[-1].key
-                batch.append(found)
-            if following is None or len(batch) >= count_max:
-                return batch, following
-            after = following
-            await self._prefetch_slice(ids, after)
-            await self.yield_to_loop()
-            if self._reads.now_ns() >= until_ns:
-                return batch, after
-            self._reads.check_still_hosted(replica)
-            self._check_epoch(replica)
-
-    async def _prefetch_slice(self, ids: _IdLookupResult, after: bytes | None) -> None:
-        """Load the documents that `_read_slice` will read by their ids, if they are on a slow disk."""
-        if ids.keys is not None:
-            start = 0 if after is None else bisect_right(ids.keys, after)
-            keys = ids.keys[start : start + SLICE_DOCUMENTS]
-            if uncached := self._reads.find_uncached_documents(self._request, self._database, self._collection, keys):
-                await self._reads.prefetch(uncached)
+        growth = plan.estimated_growth_bytes if plan.runs_in_state_machine else min(plan.estimated_growth_bytes, KIB)
+        for row in rows:
+            if row is None:
+                if counters.scanned_to is not None and self._reads.now_ns() >= until_ns:
+                    return batch, counters.scanned_to
+                yield None
+                continue
+            key, body = row.position.id_key, row.to_json()
+            if plan.spec.covered and any(earlier.contains(key) for earlier in plan.spec.covered):
+                continue
+            document = None if plan.sorts_by_metadata else row.document
+            found = MatchedDocument(key, 0, body, plan.estimate_effort(body), document)
+            is_discounted = found.size > WIDE_DOCUMENT_BYTES and bounds.discounts_copied_bytes
+            document_bytes += growth + (self._discounted_size(found) if is_discounted else found.size)
+            key_bytes += len(key)
+            if batch and (document_bytes > bounds.document_bytes or key_bytes > bounds.key_bytes):
+                return batch, batch[-1].key
+            batch.append(found)
+            if len(batch) == bounds.documents:
+                return batch, key if may_have_more_rows(rows) else None
+        return batch, None
 
     def _discounted_size(self, found: MatchedDocument) -> int:
         """Return the share of a wide document that counts towards the size of a chunk."""
@@ -244,49 +279,10 @@ class UpdateTargetSearch:
             return found.size
         return min(found.size, max(found.size // WIDE_BYTES_DIVISOR, found.effort * UPDATE_BYTES_PER_US))
 
-    def _slice_bytes_max(self, replica: Replica) -> int:
-        info = database_machine(replica).collection(self._collection)
-        is_large = info.document_bytes > LARGE_DOCUMENT_BYTES * info.document_count
-        return LARGE_SLICE_BYTES if is_large else BYTES_PER_YIELD
-
-    def _batch_size_max(self, replica: Replica, bounds: CommandLimits) -> int:
-        """Return the maximum number of documents in the next batch."""
-        if not self._plan.spec.is_delete:
-            return bounds.documents
-        machine = database_machine(replica)
-        entry_count = sum([index.entry_count for index in machine.index_infos(self._collection)])
-        mean = entry_count // max(1, machine.collection(self._collection).document_count)
-        return max(1, min(bounds.documents, bounds.deleted_entries // max(1, mean)))
-
-    def _check_epoch(self, replica: Replica) -> None:
+    def _check_epoch(self, reader: DocumentReader) -> None:
         """Raise CollectionReplaced unless the collection of the earlier batches and other shares still has the name."""
-        info = database_machine(replica).collection(self._collection)
-        is_wanted = self._plan.spec.collection_id in (None, info.id)
-        if not is_wanted or self.epoch not in (None, collection_epoch(info.id, info.created_ms)):
+        if self._plan.spec.collection_id not in (None, reader.version[0]) or self.epoch not in (None, reader.epoch):
             raise CollectionReplaced("collection", self._collection)
-
-    def _is_past_original_end(self, replica: Replica, after: bytes) -> bool:
-        """Return whether all documents after an id key were inserted during this search.
-
-        Such inserts might never end.
-        """
-        if self._last is None:
-            self._last = database_machine(replica).last_id_key(self._collection)
-        return after >= self._last
-
-    async def reread_matches(self, keys: list[bytes], bytes_max: int) -> tuple[list[MatchedDocument], list[bytes]]:
-        """Return the current versions of the documents with these id keys that still match, and the unread keys.
-
-        Reading stops after `bytes_max`, because other writes may have made the documents much larger.
-        """
-        if self._plan.needs_text_index:
-            # Safety: load the text index. A retry gets here even if its own search failed, and without the index
-            # nothing would match.
-            await self._find_ids()
-        replica = await self._read_barrier()
-        self._check_epoch(replica)
-        documents, unread = self._read_up_to_bytes(replica, keys, bytes_max)
-        return await self._filter_matches(documents), unread
 
     async def build_steps(self, found: Sequence[MatchedDocument], bytes_max: int) -> list[WriteStep | RaftdocError]:
         """Return the step for each of these documents, or the error that prevents it.
@@ -322,20 +318,19 @@ class UpdateTargetSearch:
         `index` is a unique index that has rejected an upsert because of this document. In that case the document must
         also still have the conflicting value, because it may have matched while it had that value.
         """
-        replica = await self._read_barrier()
-        stored = self._read_documents(replica, [key])
-        indexes = database_machine(replica).indexes(self._collection)
-        definition = next((each for each in indexes if each.name == index), None)
-        if not stored or await self._filter_matches(stored):
-            return False
-        return definition is None or await self._queries.run_in_thread(
-            self._shares_key_with_upsert, definition, stored[0]
-        )
+        machine = database_machine(await self._reads.read_barrier(self._request, self._database))
+        stored = machine.get(self._collection, key)
+        definition = next((each for each in machine.indexes(self._collection) if each.name == index), None)
+        return stored is not None and await self._queries.run_in_thread(self._blocks_upsert, stored, definition)
 
-    def _shares_key_with_upsert(self, index: IndexDefinition, stored: StoredDocument) -> bool:
+    def _blocks_upsert(self, stored: StoredDocument, index: IndexDefinition | None) -> bool:
+        is_match = self._plan.matches(document := decode_json(stored.body))
+        self._plan.count_and_should_yield()
+        if is_match or index is None:
+            return not is_match
         maker = index.create_key_maker()
         old, new = [
-            maker.build_entries(decode_json(body)).entries for body in (stored.body, self._plan.upserted_document())
+            maker.build_entries(each).entries for each in (document, decode_json(self._plan.upserted_document()))
         ]
         self._plan.count_and_should_yield()
         return not old.keys().isdisjoint(new)
@@ -367,120 +362,43 @@ class UpdateTargetSearch:
 
         The collection must have the given epoch. None allows any epoch.
         """
-        self._ids = self._last = None
+        self._ids = self._stop = None
         self.epoch = epoch
 
-    async def _find_ids(self) -> _IdLookupResult:
-        ids = self._ids
-        if ids is None:
-            ids = self._ids = await self._run_query(self._find_ids_in_steps)
-            self.total = ids.total
-        return ids
+    async def _find_ids(self) -> _Candidates:
+        if self._ids is None:
+            self._ids = await self._run_query(self._find_ids_in_steps)
+        return self._ids
 
     def _find_ids_in_steps(
         self, reader: DocumentReader, context: EvaluationContext
-    ) -> Generator[_IdLookupResult | None, None, None]:
-        if self.epoch not in (None, reader.epoch):
-            raise CollectionReplaced("collection", self._collection)
-        self.epoch = reader.epoch
-        context.now, seed = self._plan.context.now, context.seed
+    ) -> Generator[_Candidates | None, None, None]:
+        self._check_epoch(reader)
+        self.epoch, seed = reader.epoch, context.seed
         self._counters = QueryCounters(budget=context.budget)
-        yield from self._plan.bind_text_index(reader, context.budget)
+        yield from self._plan.bind_to_query(reader, context)
         plan, rows = select_unordered_rows(Selection(filter=self._plan.filter), reader, context, self._counters)
-        if plan.is_full_scan:
-            yield _IdLookupResult(None, reader.document_count)
-            return
-        scan = _IdLookupResult(None, reader.document_count)
-        if plan.is_primary_scan and plan.ranges and not plan.are_points:
-            start, stop = plan.ranges[0][0], plan.ranges[-1][1]
-            scan = _IdLookupResult(None, reader.estimate(None, start, stop), start, stop)
-            if len(plan.ranges) == 1 and scan.total >= RANGE_DOCUMENTS_MIN:
-                yield scan
-                return
-        keys = yield from _collect_sorted_ids(rows)
-        # The plan matches each document again. If the filter uses `$rand`, a document would have to be lucky twice, so
-        # scan instead.
-        yield scan if keys is None or context.seed != seed else _IdLookupResult(keys, len(keys))
+        scan, self.total = _Candidates(ranges=[(b"", None)]), reader.document_count
+        if plan.is_primary_scan and plan.is_bounded and plan.ranges and not plan.are_points:
+            scan = _Candidates(ranges=plan.ranges)
+            self.total = reader.estimate(None, plan.ranges[0][0], plan.ranges[-1][1])
+        if not plan.is_full_scan and (scan.ranges is not plan.ranges or self.total < RANGE_DOCUMENTS_MIN):
+            keys = yield from _collect_sorted_ids(rows)
+            # A batch matches each document again. If the filter uses `$rand`, a document would have to be lucky twice,
+            # so scan instead.
+            if keys is not None and context.seed == seed:
+                scan, self.total = _Candidates(keys), len(keys)
+        yield scan
 
-    async def _read_barrier(self) -> Replica:
-        """Return the replica that has the documents, after a read barrier.
+    async def _check_routing(self) -> None:
+        """Check that a search without a match has run in the right shard.
 
         Raises:
-            NotFound: there is no such collection.
             Moved: the routing node was wrong about the collection's distribution, so nothing would ever match here.
         """
-        replica = await self._reads.read_barrier(self._request, self._database)
-        machine = database_machine(replica)
-        machine.collection(self._collection)
         if self.routing_key is not None:
-            machine.get(self._collection, self.routing_key)
-        return replica
-
-    def _read_slice(
-        self, replica: Replica, ids: _IdLookupResult, after: bytes | None, bytes_max: int
-    ) -> tuple[list[StoredDocument], bytes | None]:
-        """Return the next candidates after an id key, and the key at which to continue, or None at the end."""
-        keys = ids.keys
-        if keys is not None:
-            start = 0 if after is None else bisect_right(keys, after)
-            documents, unread = self._read_up_to_bytes(replica, keys[start : start + SLICE_DOCUMENTS], bytes_max)
-            stop = min(start + SLICE_DOCUMENTS, len(keys)) - len(unread)
-            return documents, None if stop == len(keys) else keys[stop - 1]
-        if ids.start:
-            after = max(after or b"", _key_just_below(ids.start))
-        documents, following = database_machine(replica).list_documents(
-            self._collection, after=after, limit=SLICE_DOCUMENTS, bytes_max=bytes_max
-        )
-        # The filter rejects any documents that the first and the last slice have outside the range.
-        return documents, None if following is None or (ids.stop is not None and following >= ids.stop) else following
-
-    def _read_up_to_bytes(
-        self, replica: Replica, keys: list[bytes], bytes_max: int
-    ) -> tuple[list[StoredDocument], list[bytes]]:
-        """Read documents until they total `bytes_max`. Return them and the remaining keys."""
-        machine = database_machine(replica)
-        documents, byte_count = [], 0
-        for count, key in enumerate(keys, 1):
-            if (stored := machine.get(self._collection, key)) is not None:
-                documents.append(stored)
-                byte_count += len(stored.body)
-            if byte_count >= bytes_max:
-                return documents, keys[count:]
-        return documents, []
-
-    def _read_documents(self, replica: Replica, keys: Sequence[bytes]) -> list[StoredDocument]:
-        machine = database_machine(replica)
-        return [stored for key in keys if (stored := machine.get(self._collection, key)) is not None]
-
-    async def _filter_matches(
-        self, stored: Sequence[StoredDocument], queried: bytes | None = None
-    ) -> list[MatchedDocument]:
-        """Return the documents that match. Potentially slow checks run in a thread.
-
-        `queried` is the document that a query with the filter has just returned.
-        """
-        sizes = [len(each.body) for each in stored]
-        longest = max(sizes, default=0)
-        is_large = longest > LARGE_DOCUMENT_BYTES or sum(sizes) > BYTES_PER_YIELD + LARGE_DOCUMENT_BYTES
-        if is_large or not self._plan.is_filter_cheap:
-            self._request.extend_timeout_for_size(longest)
-            return await self._queries.run_in_thread(self._filter_matches_sync, stored, queried)
-        return self._filter_matches_sync(stored, queried)
-
-    def _filter_matches_sync(self, stored: Sequence[StoredDocument], queried: bytes | None) -> list[MatchedDocument]:
-        found = self._plan.try_match_all(stored) if queried is None else None
-        if found is None:
-            found = []
-            for each in stored:
-                if (match := self._plan.match_stored(each, is_known_match=each.body == queried)) is not None:
-                    found.append(match)
-                self._plan.count_and_should_yield()
-                self._check_deadline()
-        else:
-            self._check_deadline()
-        if covered := self._plan.spec.covered:
-            return [each for each in found if not any(earlier.contains(each.key) for earlier in covered)]
-        return found
+            replica = await self._reads.read_barrier(self._request, self._database)
+            database_machine(replica).get(self._collection, self.routing_key)
 
     def _build_steps(self, found: Sequence[MatchedDocument], bytes_max: int) -> list[WriteStep | RaftdocError]:
         steps: list[WriteStep | RaftdocError] = []
@@ -501,27 +419,33 @@ class UpdateTargetSearch:
                 return steps[:-1] or steps
         return steps
 
-    def _check_if_match(self, found: MatchedDocument) -> MatchedDocument:
-        if_match = self._plan.spec.if_match
-        if if_match is not None and if_match != found.revision:
-            raise PreconditionFailed("the document does not have the revision that the request names")
-        return found
-
-    async def yield_to_loop(self) -> None:
-        """Yield to the event loop.
-
-        Raises:
-            DeadlineExceeded: the deadline has passed. Nothing that this search found was written.
-            Cancelled: the request was cancelled. Nothing that this search found was written.
-        """
-        await yield_to_others(0)  # The queries of the search are charged already.
-        self._check_deadline()
-
     def _check_deadline(self) -> None:
         """Raise DeadlineExceeded if the request's deadline has passed, and Cancelled if it was cancelled."""
         self._request.check_not_cancelled()
         if self._reads.now_ns() >= self._request.deadline_ns:
             raise DeadlineExceeded("the deadline passed during the search for the documents")
+
+
+def _match_candidates(
+    plan: UpdatePlan,
+    ids: _Candidates,
+    after: bytes | None,
+    stop: bytes | None,
+    reader: DocumentReader,
+    context: EvaluationContext,
+    counters: QueryCounters,
+) -> Rows:
+    """Yield the candidates after an id key that match. A scan ends at `stop`."""
+    predicate = None if plan.filter.is_match_all else plan.filter.bind_stored(context)
+    scan = Plan(None, (), is_bounded=True, reverse=False, sort="none", is_covered=False, is_exact=False)
+    if ids.ranges:
+        scan.ranges = clip_ranges(ids.ranges, b"" if after is None else after + b"\0", stop)
+        yield from run_plan(scan, reader, predicate, counters)
+    # The query that has found these ids was charged for them, so this one reports no costs.
+    scan.are_points, counters.plan = True, scan
+    for start in range(bisect_right(ids.keys, after or b""), len(ids.keys), STEPS_MAX):
+        scan.ranges = [(key, key + b"\0") for key in ids.keys[start : start + STEPS_MAX]]
+        yield from run_plan(scan, reader, predicate, counters)
 
 
 def _collect_sorted_ids(rows: Rows) -> Generator[None, None, list[bytes] | None]:
@@ -545,8 +469,3 @@ def _collect_sorted_ids(rows: Rows) -> Generator[None, None, list[bytes] | None]
             yield None
         keys += some
     return keys
-
-
-def _key_just_below(key: bytes) -> bytes:
-    """Return a byte string below a non-empty key, such that few id keys can lie between the two."""
-    return key[:-1] + (bytes([key[-1] - 1, 0xFF]) if key[-1] else b"")

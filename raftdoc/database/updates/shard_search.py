@@ -170,7 +170,7 @@ class ShardedSearch:
             is_final = not spec.upsert and await self._are_unchanged(reading, database, collection, groups)
             return ShardedMatch(None, {} if is_final else read_sets, all(match.is_unique for match in matches))
         document = await self._queries.run_in_thread_if_large(len(first.body), decode_json, first.body)
-        found = MatchedDocument(first.id_key, first.revision, document, len(first.body))
+        found = MatchedDocument(first.id_key, first.revision, first.body, document=document)
         group = groups[matches.index(first)]
         for other, match in known.items() if query else ():
             if other != group and len(query) + len(match.body) <= RUNNER_UP_BYTES_MAX:
@@ -230,11 +230,12 @@ class ShardedSearch:
                 raise
             return ShardMatch(SearchReadSet())
         if first.snapshot is not None:
-            _retain(self._retained, name, first._replace(body=b""))
+            _retain(self._retained, name, first._replace(found=None))
             left_s = (request.deadline_ns - self._reads.now_ns()) / NS_PER_S
             asyncio.get_running_loop().call_later(left_s, self._retained.pop, name, None)
         assert first.read_set is not None, collection
-        return ShardMatch(first.read_set, first.key or b"", first.revision, first.body, first.rank, first.is_unique)
+        found = first.found or MatchedDocument(b"", 0, b"")
+        return ShardMatch(first.read_set, found.key, found.revision, found.body, first.rank, first.is_unique)
 
 
 def _retain(cache: dict[Any, Any], key: object, value: object) -> None:

@@ -101,7 +101,7 @@ class _CandidateDocuments:
         is_oldest_first = follows_insertion_order(PlanRequirements(filter), self._order)
         for key in sorted(candidates, key=self._numbers.__getitem__ if is_oldest_first else None):
             if key in self._current and filter.matches(self._current[key]):
-                return MatchedDocument(key, 0, self._current[key])
+                return MatchedDocument(key, 0, encode_json(self._current[key]), 0, self._current[key])
         return None
 
     def write(self, key: bytes, after: bytes) -> None:

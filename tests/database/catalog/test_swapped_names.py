@@ -26,7 +26,7 @@ from raftdoc.database.store import find_first_page, find_first_page_raw, get_doc
 from raftdoc.database.transactions import intent_resolver
 from raftdoc.database.transactions.coordinator import TwoPhaseCoordinator
 from raftdoc.database.transactions.single_updates import ShardedSingleUpdates
-from raftdoc.database.updates import many_documents, search
+from raftdoc.database.updates import many_documents
 from raftdoc.database.updates.plan import UpdateSpec
 from raftdoc.database.updates.results import FilterUpdateResult
 from raftdoc.database.updates.search import UpdateTargetSearch
@@ -43,7 +43,6 @@ with_and_without_parts = pytest.mark.parametrize("world", [{}, {"parts": 3}], in
 @pytest_asyncio.fixture
 async def world(request: Any, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[InProcessCluster]:
     monkeypatch.setattr(many_documents, "CHUNK_LIMITS", many_documents.CHUNK_LIMITS._replace(documents=2))
-    monkeypatch.setattr(search, "SLICE_DOCUMENTS", 3)
     async with InProcessCluster(1) as world:
         for name in ("shop", "twin"):
             await world.database("n1").create_database(world.request(), name, getattr(request, "param", {}))
@@ -117,7 +116,7 @@ async def test_retried_delete_does_not_resume_in_a_replacement_collection(world:
     ("step", "filter", "left"),
     [
         ("_find_ids", {"_id": {"$in": [1, 5]}}, NEW[1:4]),
-        ("yield_to_loop", {"n": {"$in": [4, 101]}}, NEW[1:]),
+        ("_find_ids", {"n": {"$in": [4, 101]}}, NEW[1:]),
         ("build_steps", {}, []),
     ],
 )

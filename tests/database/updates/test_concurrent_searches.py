@@ -91,7 +91,7 @@ async def test_a_document_that_no_longer_sorts_first_is_not_chosen(shop: RaceHar
     await shop.create({"_id": "a", "n": 1}, {"_id": "d", "n": 2}, parts=parts)
     rival = partial(shop.put, {"_id": "a", "n": 9})
     if parts == 1:
-        shop.run_before_calls(UpdateTargetSearch, "_read_barrier", rival)
+        shop.run_before_calls(UpdateTargetSearch, "build_steps", rival)
     else:
         shop.run_before_calls(CrossShardTransactions, "commit", rival)
     taken = await shop.change(filter={}, sort={"n": 1}, is_delete=True, answer=ReturnDocument.BEFORE)

@@ -11,7 +11,7 @@ import pytest
 
 from raftdoc.database.updates import first_match
 from raftdoc.database.updates.first_match import FirstMatch, find_first_match
-from raftdoc.database.updates.plan import MatchedDocument, UpdatePlan, UpdateSpec
+from raftdoc.database.updates.plan import UpdatePlan, UpdateSpec
 from raftdoc.document import id_key
 from raftdoc.query.context import EvaluationContext
 from raftdoc.query.indexes.kinds import parse_index_definition
@@ -66,12 +66,10 @@ class Collection:
 
     def build_write(self, plan, first):
         """Return the command of a search, which changes nothing if it has found a document."""
-        if first.key is None:
-            found, step = None, replace_step(id_key("new"), b'{"_id":"new"}', expected=0, upsert=True)
+        if (found := first.found) is None:
+            step = replace_step(id_key("new"), b'{"_id":"new"}', expected=0, upsert=True)
         else:
-            stored = self.runner.machine.get("c", first.key)
-            found = MatchedDocument(first.key, stored.revision, orjson.loads(stored.body))
-            step = replace_step(first.key, stored.body, expected=stored.revision)
+            step = replace_step(found.key, found.body, expected=found.revision)
         check = first.read_set and SearchCheck(plan.build_search_condition(found), first.read_set)
         return commands.modify("c", step, aim=DocumentSelection.FOUND, search=check)
 

@@ -1,4 +1,4 @@
-"""The search of an update finds every match, whether it scans a range of ids, looks ids up, or matches in batches."""
+"""The search of an update finds every match, whether it scans ranges of ids or looks ids up."""
 
 from __future__ import annotations
 
@@ -6,8 +6,6 @@ from typing import Any
 
 import orjson
 import pytest
-from hypothesis import given, settings
-from hypothesis import strategies as st
 
 from raftdoc.database.updates import search
 from raftdoc.database.updates.many_documents import CHUNK_BYTES, CHUNK_LIMITS
@@ -16,10 +14,7 @@ from raftdoc.database.updates.search import CommandLimits, UpdateTargetSearch
 from raftdoc.document import id_key
 from raftdoc.limits import MIB
 from raftdoc.query.filters.filter import parse_filter
-from raftdoc.statemachine.outcome import StoredDocument
 from tests.database.world import InProcessCluster
-from tests.long import scale_example_count
-from tests.statemachine.index_histories import bodies
 
 SET_FLAG = {"$set": {"flag": True}}
 IDS: list[Any] = [*range(-20, 40), *[f"s{n:02}" for n in range(40)], *[{"$oid": f"{n * 32:024x}"} for n in range(40)]]
@@ -33,20 +28,6 @@ FILTERS: list[Any] = [
     {"$or": [{"_id": {"$lt": -10}}, {"_id": {"$gte": 30}}]},
     {"n": {"$gte": 115}},
 ]
-
-
-@settings(max_examples=scale_example_count(100), deadline=None)
-@given(
-    st.lists(st.tuples(st.sampled_from([1, 2.5, "s", None, IDS[-1], {"a": 1}]), bodies), min_size=2, max_size=6),
-    st.sampled_from([{}, {"a": 1}, {"a": None}, {"a.b": {"$exists": False}, "b": 2}, {"_id": {"$ne": 1}, "t": None}]),
-)
-def test_matching_in_a_batch_equals_matching_one_by_one(items, filter) -> None:
-    plan = UpdatePlan(UpdateSpec(filter=filter, update=SET_FLAG, multi=True), 0)
-    stored = [StoredDocument(n, 0, orjson.dumps({"_id": id, **fields})) for n, (id, fields) in enumerate(items)]
-    singly = [found for each in stored if (found := plan.match_stored(each, is_known_match=False))]
-    together = plan.try_match_all(stored)
-    assert [each.document["_id"] for each in together] == [each.document["_id"] for each in singly]
-    assert [each._replace(document=each.decode_whole(), body=None) for each in together] == singly
 
 
 async def load_documents(world: InProcessCluster, documents: list[dict[str, Any]]) -> None:
@@ -66,7 +47,7 @@ def start_search(world: InProcessCluster, filter: Any, update: Any = SET_FLAG) -
     "limits", [{"RANGE_DOCUMENTS_MIN": 1}, {"IDS_BYTES_MAX": 200}, {"IDS_PER_SORT_STEP": 3}], ids=str
 )
 async def test_every_match_is_found_once_and_in_order(monkeypatch: pytest.MonkeyPatch, limits: dict[str, int]) -> None:
-    for name, value in (limits | {"SLICE_DOCUMENTS": 3}).items():
+    for name, value in (limits | {"STEPS_MAX": 4}).items():
         monkeypatch.setattr(search, name, value)
     documents = [{"_id": id, "n": len(IDS) - n} for n, id in enumerate(IDS)]
     async with InProcessCluster(1) as world:
@@ -90,7 +71,7 @@ async def test_range_with_too_many_ids_does_not_scan_the_rest_of_the_collection(
         running = start_search(world, {"_id": {"$gte": 200, "$lt": 230}})
         found, after = await running.next_batch(None, CHUNK_LIMITS)
         assert (len(found), after) == (30, None)
-        assert running._counters.documents_examined < 2 * search.SLICE_DOCUMENTS
+        assert running._counters.documents_examined <= 2 * 30
 
 
 @pytest.mark.parametrize(

@@ -15,7 +15,7 @@ from raftdoc.database.updates.many_documents import CHUNK_LIMITS
 from raftdoc.database.updates.one_document import FirstMatchUpdate
 from raftdoc.database.updates.plan import UpdatePlan, UpdateSpec
 from raftdoc.database.updates.results import FilterUpdateResult
-from raftdoc.database.updates.search import SLICE_DOCUMENTS, CommandLimits, UpdateTargetSearch
+from raftdoc.database.updates.search import CommandLimits, UpdateTargetSearch
 from raftdoc.database.updates.updates import UpdateService
 from raftdoc.database.writes.bulk_writes import BulkItem
 from raftdoc.document import id_key
@@ -30,6 +30,7 @@ from raftdoc.errors import (
 )
 from raftdoc.ids import NodeId
 from raftdoc.limits import MIB, NS_PER_S
+from raftdoc.query.plans.execute import ROWS_PER_PAUSE
 from raftdoc.query.reads.answers import make_count_work
 from raftdoc.query.reads.prepared import PreparedRead
 from raftdoc.query.reads.requests import parse_count
@@ -206,16 +207,16 @@ async def test_a_retry_neither_searches_nor_sends_all_earlier_chunks_again(
     await load_documents(world, MANY)
     wanted = {"filter": {"n": {"$mod": [2, 0]}}, "multi": True, **action}
     first = await change(world, key="k", **wanted)
-    judge, slices = UpdateTargetSearch._filter_matches, []
+    next_batch, searches = UpdateTargetSearch.next_batch, []
 
-    def record_slice(search: UpdateTargetSearch, stored: Any) -> Any:
-        slices.append(stored)
-        return judge(search, stored)
+    def record_search(search: UpdateTargetSearch, *arguments: Any) -> Any:
+        searches.append(arguments)
+        return next_batch(search, *arguments)
 
-    monkeypatch.setattr(UpdateTargetSearch, "_filter_matches", record_slice)
+    monkeypatch.setattr(UpdateTargetSearch, "next_batch", record_search)
     again = await change(world, on="n2", key="k", **wanted)
     assert (again.modified, again.revision, again.replayed) == (MANY // 2, first.revision, True)
-    assert len(slices) == 2
+    assert len(searches) == 2
 
 
 async def test_an_update_records_its_progress_even_while_nothing_matches(
@@ -229,7 +230,7 @@ async def test_an_update_records_its_progress_even_while_nothing_matches(
     again = await change(world, on="n2", key="k", **wanted)
     assert (first.modified, again.modified, again.replayed) == (2, 2, True)
     replicas = [process.directory.database_replica("shop") for process in world.processes.values()]
-    last = f"k{DERIVED_KEY_SEPARATOR}{MANY // SLICE_DOCUMENTS}"
+    last = f"k{DERIVED_KEY_SEPARATOR}{MANY // ROWS_PER_PAUSE - 1}"
     assert any(database_machine(replica).request_outcome(last) for replica in replicas if replica is not None)
 
 
@@ -790,10 +791,10 @@ async def test_a_multi_update_does_not_chase_ongoing_inserts(
 
 @pytest.mark.parametrize("on", ["n1", "n2"])
 async def test_the_costs_of_an_update_include_the_documents_it_scanned(world: InProcessCluster, on: str) -> None:
-    await load_documents(world, SLICE_DOCUMENTS + 1)
+    await load_documents(world, MANY)
     request, wanted = world.request(), UpdateSpec(filter={"n": 0}, update={"$set": {"a": 1}}, multi=True)
     await world.database(on).change_documents(request, "shop", "c", wanted)
-    assert request.work.costs.documents_examined == SLICE_DOCUMENTS + 1
+    assert request.work.costs.documents_examined == MANY
 
 
 @pytest.mark.parametrize(("count", "is_guard"), [(1000, True), (1024, False)])
