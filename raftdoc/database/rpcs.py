@@ -149,8 +149,8 @@ def _decode_query(arguments: Sequence[Any]) -> Sequence[Any]:
 
 
 def _encode_shares(arguments: Sequence[Any]) -> MsgpackValue:
-    collection, shared, *rest = arguments
-    return collection, shared.value, *rest
+    collection, shared, distribution, shares = arguments
+    return collection, shared.value, distribution.encode(), shares
 
 
 def _decode_shares(arguments: Sequence[Any]) -> Sequence[Any]:

@@ -44,7 +44,7 @@ from raftdoc.query.indexes.work import TOO_MUCH_WORK_MESSAGE
 from raftdoc.statemachine.documents.update_steps import error_from_reason
 from raftdoc.statemachine.fencing.output_leases import LEASE_LOST
 from raftdoc.statemachine.outcome import Outcome
-from raftdoc.statemachine.shards.service import is_key_registration
+from raftdoc.statemachine.shards.service import Distribution, is_key_registration
 
 ACCESS_RECORD_LIMITS: Final = {"token": TOKENS_MAX, "role": ROLES_MAX, "issuer": ISSUERS_MAX, "user": USERS_MAX}
 """"token" comes first, because the names for a token command also include its user."""
@@ -184,7 +184,7 @@ def error_from_code(code: str, names: dict[str, str], data: Any = None) -> Raftd
     return cls(DETAIL_TEMPLATES.get(code, Conflict.title).format_map(_DetailTemplateValues(names)))
 
 
-def _build_moved_error(data: tuple[str | None, bool] | dict[str, Any] | str | None) -> Moved | Resharded:
+def _build_moved_error(data: tuple[Any, ...] | dict[str, Any] | str | None) -> Moved | Resharded:
     if isinstance(data, str):
         return Resharded()
     if data is None:
@@ -192,8 +192,7 @@ def _build_moved_error(data: tuple[str | None, bool] | dict[str, Any] | str | No
     if isinstance(data, dict):
         # This is the reason for one line of a bulk, whose chunk was rejected while other chunks were applied.
         return Moved()
-    near, is_whole = data
-    return Moved(near, is_whole=is_whole)
+    return Distribution(*data).to_moved()
 
 
 def _describe_limits(names: dict[str, str]) -> str:

@@ -221,7 +221,7 @@ class PlacementResolver:
         record = self._directory.database_record(database)
         if record is None:
             return
-        distribution = Distribution(moved.near, moved.is_whole)
+        distribution = Distribution.from_moved(moved)
         self._distributions.pop((record.group, collection), None)
         if distribution != DEFAULT_DISTRIBUTION:
             self._distributions[record.group, collection] = distribution
@@ -246,4 +246,4 @@ class PlacementResolver:
 def to_query_shards(placements: Sequence[Placement], distribution: Distribution) -> CollectionShards:
     """Describe the shards of a collection in the form that the query engine uses."""
     count = len(placements)
-    return CollectionShards(count, lambda id_key: shard_of(hash_of(id_key, distribution.near), count))
+    return CollectionShards(count, partial(distribution.shard_of, shard_count=count))

@@ -19,7 +19,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping, Sequence
 
 from raftdoc.document import JsonValue
-from raftdoc.errors import Fatal, IsView, Moved, Resharded
+from raftdoc.errors import Fatal, IsView, Resharded
 from raftdoc.ids import Index, log_index_of_revision
 from raftdoc.query.indexes.definition import IndexDefinition
 from raftdoc.query.indexes.ranked import synonym_sources
@@ -500,4 +500,4 @@ class DatabaseMachine:
     def _check_serves_document(self, service: ShardRole, collection: Collection | None, id_key: bytes) -> None:
         distribution = DEFAULT_DISTRIBUTION if collection is None else distribution_of(collection.options)
         if not service.serves_document(id_key, distribution):
-            raise Moved(distribution.near, is_whole=distribution.is_whole)
+            raise distribution.to_moved()

@@ -20,7 +20,7 @@ from typing import Final
 import orjson
 
 from raftdoc.document import JsonValue
-from raftdoc.errors import IsView, Moved, NotFound, OnePartOnly
+from raftdoc.errors import IsView, NotFound, OnePartOnly
 from raftdoc.limits import KIB, SCAN_SLICE_BYTES
 from raftdoc.query.filters.filter import Filter
 from raftdoc.query.indexes.definition import IndexDefinition
@@ -107,7 +107,7 @@ class DatabaseReader:
         if self._service is not None:
             distribution = distribution_of(collection.options)
             if distribution.is_whole != (self._service.span is None) or distribution != (taken_for or distribution):
-                raise Moved(distribution.near, is_whole=distribution.is_whole)
+                raise distribution.to_moved()
         return CollectionReader(self._engine, self._snapshot, collection, row_filter, self._estimates, self._time_ms)
 
     def check_readable(self, name: str) -> None:

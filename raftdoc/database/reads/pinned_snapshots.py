@@ -16,7 +16,6 @@ from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
 from typing import Final
 
 from raftdoc.database.reads.documents import DocumentReads
-from raftdoc.document.shard_hash import hash_of, shard_of
 from raftdoc.errors import TRANSIENT_ERRORS, Compacted, IsView, Moved, NotFound, Resharded
 from raftdoc.ids import CATALOG_GROUP, GroupId, Index
 from raftdoc.limits import NS_PER_S
@@ -170,7 +169,7 @@ class PinnedSnapshot(tuple[tuple[GroupId, Index], ...]):
             raise IsView.for_name(collection)
         if found is None or len(self.after) == 1 or (distribution := distribution_of(found.options)).is_whole:
             return 0
-        return 1 + shard_of(hash_of(key, distribution.near), len(self.after) - 1)
+        return 1 + distribution.shard_of(key, len(self.after) - 1)
 
     def is_outdated(self, collection: str, key: bytes) -> bool:
         """Return whether the local replica has changed a document since the snapshot, or is about to."""

@@ -35,6 +35,7 @@ from raftdoc.routing.requests import Request
 from raftdoc.routing.router import PRECLAIM_BYTES_MAX
 from raftdoc.statemachine.documents.update_steps import BulkMode
 from raftdoc.statemachine.outcome import MultiCommandRequest
+from raftdoc.statemachine.shards.service import DEFAULT_DISTRIBUTION, Distribution
 
 T = TypeVar("T")
 
@@ -103,7 +104,8 @@ class ShardedBulks:
             try:
                 return await write_share(subrequest, positions)
             except Moved as moved:
-                if moved.is_missing or moved.is_whole or moved.near is not None or moved.outcome == "unknown":
+                is_default = Distribution.from_moved(moved) == DEFAULT_DISTRIBUTION
+                if moved.is_missing or not is_default or moved.outcome == "unknown":
                     raise
                 record = await self._placements.fetch_record(database, deadline_ns=request.deadline_ns)
                 if subrequest.shard not in record.parts:

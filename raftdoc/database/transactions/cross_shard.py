@@ -434,7 +434,7 @@ def _divide_read_check(layout: _CollectionPlacement, check: Check) -> list[tuple
     if not has_read_set(check):
         groups = [each.group for each in _queried_groups(layout.placements, layout.distribution, condition, own)]
     return [
-        (group, with_near_option((kind, condition, own.get(group, ()), *rest), layout.distribution.near))
+        (group, with_near_option((kind, condition, own.get(group, ()), *rest), layout.distribution.rule))
         for group in groups
     ]
 

@@ -34,7 +34,6 @@ from raftdoc.database.updates.reservation import DocumentHoldClient, HoldHandle
 from raftdoc.database.wait_queues import Age, QueuePlace, wait_for_event
 from raftdoc.document import encode_json
 from raftdoc.document.key import decode_key
-from raftdoc.document.shard_hash import hash_of, shard_of
 from raftdoc.document.value import id_from_stored_value
 from raftdoc.errors import TRANSIENT_ERRORS, NotFound, TransactionConflict
 from raftdoc.ids import GroupId
@@ -344,8 +343,8 @@ class TransactionTurns:
         keys: dict[tuple[str, GroupId], list[bytes]] = {}
         for collection, key in held:
             shards = self._placements.shard_placements(database, collection)
-            near = self._placements.distribution(database, collection).near
-            for shard in [shards[shard_of(hash_of(key, near), len(shards))]] if key else shards:
+            distribution = self._placements.distribution(database, collection)
+            for shard in [shards[distribution.shard_of(key, len(shards))]] if key else shards:
                 keys.setdefault((collection, shard.group), []).append(key)
         return keys
 

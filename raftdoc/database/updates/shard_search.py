@@ -29,7 +29,7 @@ from raftdoc.database.updates.updates import UpdateService
 from raftdoc.document import JsonValue, encode_json
 from raftdoc.document.pieces import decode_json
 from raftdoc.document.shard_hash import hash_of, shard_of
-from raftdoc.errors import Moved, NotFound, Resharded
+from raftdoc.errors import NotFound, Resharded
 from raftdoc.ids import CATALOG_GROUP, GroupId
 from raftdoc.limits import KIB, NS_PER_S
 from raftdoc.routing.directory import database_machine
@@ -147,7 +147,14 @@ class ShardedSearch:
         searched = [group for group in groups if group not in known]
         try:
             results = await self._dispatcher.dispatch_to_groups(
-                searched, SEARCH_SHARD, reading, database, collection, search, ticket, distribution
+                searched,
+                SEARCH_SHARD,
+                reading,
+                database,
+                collection,
+                search,
+                ticket,
+                distribution and distribution.encode(),
             )
         finally:
             # Merge the indexes, because an earlier attempt may have changed a document in any of these shards.
@@ -223,8 +230,8 @@ class ShardedSearch:
             if distribution is not None:
                 machine = database_machine(await self._reads.find_replica(request, database))
                 actual = distribution_from_dict(machine.collection(collection).options)
-                if actual != tuple(distribution):
-                    raise Moved(actual.near, is_whole=actual.is_whole)
+                if actual != Distribution(*distribution):
+                    raise actual.to_moved()
         except NotFound as error:
             if error.what != "collection":
                 raise

@@ -240,7 +240,7 @@ class PrimaryShard:
         info = await self.refresh_collection(request, database, collection, creates=False)
         distribution = DEFAULT_DISTRIBUTION if info is None else distribution_from_dict(info.options)
         if divided_by not in (None, distribution):
-            raise Moved(distribution.near, is_whole=distribution.is_whole)
+            raise distribution.to_moved()
         if distribution.is_whole:
             # The primary shard executes the write itself.
             return None
@@ -248,7 +248,7 @@ class PrimaryShard:
             # The database was recreated without shards, and its single group executes the write itself.
             return None
         collection_id = 0 if info is None else info.id
-        near = (distribution.near or "") if self._node.level >= Feature.KEY_DISTRIBUTIONS else None
+        near = (distribution.rule or "") if self._node.level >= Feature.KEY_DISTRIBUTIONS else None
         command = self._build_registration(request, collection_id, key._replace(whole=whole, begun_ms=0), near)
         if info is None and must_exist:
             await self.finish_drop(record, request.deadline_ns)
@@ -265,7 +265,7 @@ class PrimaryShard:
         near_then = None if registered is None else outcome.data.get("near", None if registered else "")
         if self._node.level >= Feature.KEY_GENERATIONS and can_be_reused(key.key):
             key = key._replace(begun_ms=outcome.time_ms)
-        return KeyRecord(registered or 0, is_same, is_same or near_then == (distribution.near or ""), key)
+        return KeyRecord(registered or 0, is_same, is_same or near_then == (distribution.rule or ""), key)
 
     def _build_registration(
         self, request: Request, collection_id: int, key: Idempotency, near: str | None = None
@@ -348,8 +348,7 @@ class PrimaryShard:
                 return None
             await self._create_collection(request, database, collection)
             return await self.refresh_collection(request, database, collection, creates=True, ids=ids)
-        near, is_whole = distribution_from_dict(info.options)
-        self._placements.update_distribution(database, collection, Moved(near, is_whole=is_whole))
+        self._placements.update_distribution(database, collection, distribution_from_dict(info.options).to_moved())
         return info
 
     async def refresh_collections(

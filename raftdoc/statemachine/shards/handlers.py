@@ -36,7 +36,6 @@ from raftdoc.statemachine.shards.service import (
     MOVED,
     NONE_UNSETTLED,
     REGISTERED_FIELD,
-    Distribution,
     ShardRole,
     distribution_of,
 )
@@ -86,7 +85,7 @@ def _require_own_documents(
             collection = target.collection(name)
             distribution = DEFAULT_DISTRIBUTION if collection is None else distribution_of(collection.options)
             if not service.serves_document(id_key, distribution):
-                raise RetryableConflict(Outcome(MOVED, data=distribution, time_ms=target.staged.time_ms))
+                raise RetryableConflict(Outcome(MOVED, data=distribution.encode(), time_ms=target.staged.time_ms))
             _check_open(target, collection, command)
             if collection is not None and collection.indexes:
                 indexed[name] = collection
@@ -107,11 +106,11 @@ def _require_same_distribution(handler: Handler[DatabaseSlice]) -> Handler[Datab
     def handle(target: DatabaseSlice, command: Command) -> Outcome:
         service = target.service
         assert service is not None, command.op
-        for number, _, _, _, *near in [check for check in command.checks if check[1] == CheckKind.SINCE]:
+        for number, _, _, _, *rest in [check for check in command.checks if check[1] == CheckKind.SINCE]:
             collection = target.collection(command.collections[number])
             distribution = DEFAULT_DISTRIBUTION if collection is None else distribution_of(collection.options)
-            if distribution != Distribution(near[0] if near else None, is_whole=service.span is None):
-                raise RetryableConflict(Outcome(MOVED, data=distribution, time_ms=target.staged.time_ms))
+            if (distribution.rule, distribution.is_whole) != (rest[0] if rest else None, service.span is None):
+                raise RetryableConflict(Outcome(MOVED, data=distribution.encode(), time_ms=target.staged.time_ms))
             _check_open(target, collection, command)
         return handler(target, command)
 
@@ -128,7 +127,7 @@ def _check_open(target: DatabaseSlice, collection: Collection | None, command: C
 
 
 def reject_moved(target: DatabaseSlice, _: Command) -> Outcome:
-    raise RetryableConflict(Outcome(MOVED, data=DEFAULT_DISTRIBUTION, time_ms=target.staged.time_ms))
+    raise RetryableConflict(Outcome(MOVED, data=DEFAULT_DISTRIBUTION.encode(), time_ms=target.staged.time_ms))
 
 
 # Collections, in the primary shard ----------------------------------------------------------------

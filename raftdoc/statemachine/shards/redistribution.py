@@ -39,7 +39,10 @@ def record_vacated_name(staged: StagedWrites, collection: Collection) -> None:
     """Remember the distribution of a collection that is losing its name."""
     if staged.progress.feature_level >= Feature.KEY_SEARCHES and TEMPORARY_MARK not in collection.name:
         others = [each for each in _load_vacated(staged).items() if each[0] != collection.name]
-        own = collection.name, (distribution_of(collection.options), staged.time_ms, collection.redistributed_ms)
+        own = (
+            collection.name,
+            (distribution_of(collection.options).encode(), staged.time_ms, collection.redistributed_ms),
+        )
         vacated = dict([*others, own][-VACATED_NAMES_MAX:])
         staged.put_meta(staged.keys.meta_key(VACATED_META_NAME), msgpack.packb(vacated))
 
@@ -47,7 +50,7 @@ def record_vacated_name(staged: StagedWrites, collection: Collection) -> None:
 def mark_if_redistributed(staged: StagedWrites, collection: Collection) -> None:
     """Set `redistributed_ms` in a collection that has just got its name."""
     distribution, ended_ms, collection.redistributed_ms = _load_vacated(staged).get(collection.name, (None, 0, 0))
-    if distribution not in (None, distribution_of(collection.options)):
+    if distribution not in (None, distribution_of(collection.options).encode()):
         collection.redistributed_ms = ended_ms
 
 

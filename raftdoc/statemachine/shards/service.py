@@ -38,7 +38,7 @@ from typing import Any, Final, NamedTuple
 import msgpack
 import orjson
 
-from raftdoc.document.shard_hash import HashRange, hash_of
+from raftdoc.document.shard_hash import HashRange, hash_of, shard_of
 from raftdoc.errors import Moved
 from raftdoc.ids import Index
 from raftdoc.limits import KIB
@@ -80,10 +80,38 @@ NONE_UNSETTLED: Final[Mapping[str, Index]] = MappingProxyType({})
 
 
 class Distribution(NamedTuple):
-    """The options of a collection that say how its documents are distributed over the shards."""
+    """How a collection's documents are distributed over the shards. Everything that locates a document uses this."""
 
     near: str | None = None
     is_whole: bool = False
+
+    @classmethod
+    def from_moved(cls, moved: Moved) -> Distribution:
+        return cls(moved.near, moved.is_whole)
+
+    @classmethod
+    def from_rule(cls, rule: str | None) -> Distribution:
+        return cls(rule or None)
+
+    @property
+    def rule(self) -> str | None:
+        """The distribution of a collection that is not `whole` as one value, for commands and records."""
+        return self.near
+
+    def encode(self) -> tuple[Any, ...]:
+        """Return the fields for an outcome, a record or an RPC."""
+        return tuple(self)
+
+    def to_moved(self) -> Moved:
+        """Return the error that tells a node with another assumption about this distribution."""
+        return Moved(self.near, is_whole=self.is_whole)
+
+    def hash_of(self, id_key: bytes) -> int:
+        """Return the hash that determines the shard of a document."""
+        return hash_of(id_key, self.near)
+
+    def shard_of(self, id_key: bytes, shard_count: int) -> int:
+        return shard_of(hash_of(id_key, self.near), shard_count)
 
 
 DEFAULT_DISTRIBUTION: Final = Distribution()
@@ -122,8 +150,7 @@ class ShardRole(NamedTuple):
     def check_readable(self, name: str, options: bytes) -> None:
         """Raise Moved if this shard has renamed a collection to `name`, and others may still have the previous one."""
         if self.span is not None and name in self.arriving:
-            distribution = distribution_of(options)
-            raise Moved(distribution.near, is_whole=distribution.is_whole)
+            raise distribution_of(options).to_moved()
 
     def can_drop(self, name: str) -> bool:
         """Return whether every shard has closed a collection, as far as the primary shard knows."""
