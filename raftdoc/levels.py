@@ -189,6 +189,8 @@ class Feature:
     """The later commands of a request say when it first used its key, and replace the records of an expired use."""
     KEY_SEARCHES: Final = 6
     """After a collection's name has got another distribution, older keys are looked up in all groups before a write."""
+    SHARD_KEYS: Final = 6
+    """A collection can place its documents by a field, and the shards then bind each id to its place."""
     BOUND_SHARES: Final = 6
     """Each shard's share of a multi-document change names the id of the collection that it is for."""
     STRICT_GUARDS: Final = 6

@@ -40,12 +40,13 @@ from raftdoc.database.writes.bulk_writes import (
     OperationBulk,
     restrict_items_to_rights,
 )
-from raftdoc.document import DocumentId, JsonValue
+from raftdoc.document import DocumentId, JsonValue, check_id, format_id
 from raftdoc.document.names import FILE_COLLECTIONS
 from raftdoc.errors import (
     Conflict,
     DatabaseReplaced,
     DeadlineExceeded,
+    InvalidDocument,
     InvalidRequest,
     IsView,
     Moved,
@@ -58,7 +59,9 @@ from raftdoc.errors import (
 from raftdoc.ids import CATALOG_GROUP, GroupId, Index, NodeId
 from raftdoc.limits import LIST_BYTES_MAX, NS_PER_MS, NS_PER_S
 from raftdoc.query.collections.options import (
+    OPTIONS_WITHOUT_KEY,
     build_initial_options,
+    build_shard_key_error,
     check_options,
     keeps_insertion_order,
 )
@@ -400,6 +403,7 @@ class DocumentStore:
         self, request: Request, database: str, name: str, options: dict[str, object]
     ) -> tuple[Outcome, CollectionInfo]:
         check_options(options)
+        _check_can_have_key(name, options)
         initial = build_initial_options(options)
         tables = await self.components.index_collations.get_id_tables(request, database, name, initial)
         command = commands.create_collection(name, initial, tables=tables, idempotency=request.idempotency)
@@ -414,8 +418,28 @@ class DocumentStore:
             UnknownOption, InvalidRequest: the options are not valid.
         """
         check_options(changes)
+        _check_can_have_key(name, changes)
+        # A restore must reproduce its source, whatever values that had.
+        if isinstance(field := changes.get("shard_key"), str) and request.attempt is None:
+            await self._check_key_values(request, database, name, field)
         command = commands.set_collection(name, changes, idempotency=request.idempotency)
         return await self.components.collection_writes.write(request, database, name, command)
+
+    async def _check_key_values(self, request: Request, database: str, name: str, field: str) -> None:
+        """Reject a new shard key if a document has an array or a regular expression in its field.
+
+        This only reports the usual mistake early. The split that places the documents checks each value.
+        """
+        own = self.build_internal_request(request)
+        with suppress_missing("collection"):
+            options = (await self.collection_info(own, database, name)).options
+            if "shard_key" in options or not options.keys().isdisjoint(OPTIONS_WITHOUT_KEY):
+                return
+        body = {"filter": {field: {"$type": ["array", "regex"]}}, "projection": {"_id": 1}, "limit": 1}
+        for document in (await find_first_page(self, own, database, name, body))[0]:
+            is_readable = can_read_all(request, database, name)
+            what = f"document {format_id(check_id(document['_id']))}" if is_readable else "a document"
+            raise InvalidDocument(f"{field} cannot be the shard key: in {what}, it is an array or a regular expression")
 
     async def copy_capped(
         self, request: Request, database: str, name: str, to: str, bytes_max: int
@@ -623,6 +647,11 @@ class DocumentStore:
 
     def get_transaction_status(self, request: Request, database: str, key: str) -> Awaitable[RequestStatus]:
         return self._dispatcher.dispatch_to_primary(rpcs.REQUEST_STATUS, request, database, key)
+
+
+def _check_can_have_key(name: str, options: Mapping[str, object]) -> None:
+    if name in FILE_COLLECTIONS and options.get("shard_key") is not None:
+        raise build_shard_key_error(f"{name} is part of the files of the database, and cannot have a shard key")
 
 
 async def get_document_or_none(

@@ -37,6 +37,7 @@ This package knows nothing about collections, storage or the query language.
     path          dotted paths, and how they traverse arrays
     patch         JSON Patch and JSON Merge Patch
     shard_hash    the hash of an id
+    shard_keys    the value of a shard key
 
 Where to find the logic for:
 

@@ -8,6 +8,8 @@ from raftdoc.errors.root import OutcomeKind, RaftdocError
 class InvalidRequest(RaftdocError):
     code = "invalid_request"
     title = "The request is not valid"
+    mongo_code = 0
+    """MongoDB's error code, or 0 if the class of the error determines it."""
 
 
 class MalformedJson(InvalidRequest):

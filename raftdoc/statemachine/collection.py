@@ -73,13 +73,15 @@ class Collection:
     """A number that stays as long as the documents do not change, or 0. See `statemachine.replacement`."""
     redistributed_ms: int = 0
     """When a collection with this name and another distribution last ended, or 0. See `shards.redistribution`."""
+    shard_key: str | None = None
+    """The field whose value never changes, whether or not the documents are placed by it yet."""
     is_described_anew: bool = False
     """Whether this slice has changed the descriptor."""
 
     @property
     def stores_only_documents(self) -> bool:
-        """Whether a write only stores the document: the collection has no index, schema or order, and is not a view."""
-        return not self.indexes and self.rules is None and self.order is None and not self.is_view
+        """Whether a write only stores the document: there is no index, schema, order or shard key, and no view."""
+        return not (self.indexes or self.is_view or self.shard_key) and self.rules is None and self.order is None
 
     @property
     def mean_document_bytes(self) -> int:
@@ -116,9 +118,13 @@ class Collection:
         """Replace the options. A collection's kind and collation never change."""
         self.options, self.rules = options, validation_rules_of(options)
         self.is_described_anew = True
+        self.load_shard_key()
         if self.order is not None and self.order.is_capped:
             parsed = orjson.loads(options)
             self.order.bytes_max, self.order.documents_max = parsed["cap_bytes"], parsed.get("cap_documents")
+
+    def load_shard_key(self) -> None:
+        self.shard_key = orjson.loads(self.options).get("shard_key") if b'"shard_key":' in self.options else None
 
     def find_index(self, name: str) -> CollectionIndex | None:
         """Return the index with this name, or None."""
@@ -204,6 +210,7 @@ def new_collection(keys: GroupKeys, name: str, id_: int, created_ms: int, option
         name, id_, created_ms, options, keys.document_prefix(id_), rules=validation_rules_of(options)
     )
     collection.has_collation = b'"collation":' in options and "collation" in orjson.loads(options)
+    collection.load_shard_key()
     if b'"view_on":' in options or b'"cap_bytes":' in options or b'"insertion_order":' in options:
         parsed = orjson.loads(options)
         collection.is_view = "view_on" in parsed

@@ -7,13 +7,14 @@ from typing import Any
 import orjson
 
 from raftdoc.errors import InvalidRequest
-from raftdoc.query.collections.options import merge_options, ttl_index_definition
+from raftdoc.query.collections.options import merge_options, ttl_index_definition, without_key_state
 from raftdoc.query.collections.views import check_view_graph, view_from_options
 from raftdoc.query.indexes.definition import EXPIRY_INDEX_NAME
 from raftdoc.statemachine import pieces
 from raftdoc.statemachine.changes.replacements import log_replaced_documents, rename_over
 from raftdoc.statemachine.collection import Collection
 from raftdoc.statemachine.commands import EMPTY_RESTART_LOST_MAX
+from raftdoc.statemachine.commands.collections import encode_collection_options
 from raftdoc.statemachine.commands.ops import Command
 from raftdoc.statemachine.database_slice import RECREATED_META_NAME, REVISION_OFFSET_META_NAME, DatabaseSlice
 from raftdoc.statemachine.documents.update_steps import deterministic_reason
@@ -32,7 +33,10 @@ def create_collection(target: DatabaseSlice, command: Command) -> Outcome:
     time_ms = target.staged.time_ms
     collection = target.collection(command.collection)
     if collection is not None:
-        code = OK if collection.options == command.options else "conflict"
+        options = collection.options
+        if collection.shard_key is not None:
+            options = encode_collection_options(without_key_state(orjson.loads(options)))
+        code = OK if options == command.options else "conflict"
         return Outcome(code, data=collection.id, time_ms=time_ms)
     parsed = orjson.loads(command.options)
     try:

@@ -19,6 +19,7 @@ from raftdoc.document import DocumentId, id_key
 from raftdoc.document.value import id_from_stored_value
 from raftdoc.errors import AccessDenied, InvalidQuery, IsView, suppress_missing
 from raftdoc.limits import LIST_LIMIT_MAX
+from raftdoc.query.collections.options import build_shard_key_error
 from raftdoc.query.reads import answers, requests
 from raftdoc.query.reads.prepared import PreparedRead
 from raftdoc.statemachine.documents.update_steps import delete_step
@@ -39,7 +40,7 @@ class OutTarget:
         """Whether the caller's grants could hide some of those documents."""
 
     async def get_info(self) -> CollectionInfo | None:
-        """Return the target, or None if it does not exist. Reject a view or a capped collection."""
+        """Return the target, or None if it does not exist. Reject a view, a capped or a keyed collection."""
         with suppress_missing("collection"):
             request = self._progress.build_internal_request()
             info = await self._store.collection_info(request, self._output.database, self._output.collection)
@@ -48,6 +49,9 @@ class OutTarget:
             if "cap_bytes" in info.options:
                 detail = f"{info.name} is capped, so $out cannot replace its documents"
                 raise InvalidQuery(detail, pointer=self._output.pointer, mongo_code=OUT_TO_CAPPED_ERROR_CODE)
+            if "shard_key" in info.options:
+                detail = f"{info.name} has a shard key, so $out cannot replace its documents: use $merge"
+                raise build_shard_key_error(detail, self._output.pointer)
             return info
         return None
 

@@ -202,7 +202,7 @@ async def create_collection(
 
 def _add_default_order(command: MongoCommand, collection: str, options: dict[str, object]) -> dict[str, object]:
     is_default = is_ordered_by_default(command, collection) and collection_kind(options) in (None, "time_series")
-    return {"insertion_order": True} | options if is_default else options
+    return {"insertion_order": True} | options if is_default and "shard_key" not in options else options
 
 
 def _has_options(found: CollectionInfo, wanted: Mapping[str, Any], *, is_order_given: bool) -> bool:

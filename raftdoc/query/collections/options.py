@@ -32,12 +32,21 @@ from raftdoc.query.validation.schema import compile_schema
 from raftdoc.query.validation.validator import compile_validator
 from raftdoc.query.values.collation import parse_collation
 
-SHARDING_OPTIONS: Final = ("near", "whole")
+KEY_STATE_OPTIONS: Final = ("awaits_split", "placed_by_split")
+"""The state of a shard key that was added to a collection: its documents are still placed by id, or the number of the
+split that has placed them by the key. The database sets these, and ignores them in the options of a new collection.
+"""
+KEY_OPTIONS: Final = ("shard_key", *KEY_STATE_OPTIONS)
+SHARDING_OPTIONS: Final = ("near", "whole", *KEY_OPTIONS)
 """The options that determine which shard stores each document."""
 ORDER_OPTIONS: Final = ("cap_bytes", "insertion_order")
 """The options with which a collection keeps its documents in insertion order."""
 VALIDATION_OPTIONS: Final = ("schema", "validator", "on_violation", "validation")
 """The options that determine which documents a collection accepts."""
+OPTIONS_WITHOUT_KEY: Final = ("near", *ORDER_OPTIONS, "whole", "collation", "view_on")
+"""The options that exclude a shard key. Under a collation, values that are equal would have different hashes."""
+INVALID_OPTIONS: Final = 72
+"""MongoDB's error code."""
 CAP_BYTES_MAX: Final = 1 << 50
 CAP_DOCUMENTS_MAX: Final = (1 << 31) - 1
 GRANULARITIES: Final = MappingProxyType({"seconds": 3600, "minutes": 86_400, "hours": 2_592_000})
@@ -129,6 +138,21 @@ def _check_field_name(value: Any, name: str) -> None:
     parse_index_definition({"name": EXPIRY_INDEX_NAME, "fields": {value: 1}, "expire_after_s": TTL_S_MAX}, f"/{name}")
 
 
+def _check_shard_key(value: Any, name: str) -> None:
+    try:
+        _check_field_name(value, name)
+        if value == "_id":
+            raise InvalidRequest("a collection without a shard key is already placed by _id", pointer=f"/{name}")
+    except InvalidRequest as error:
+        raise build_shard_key_error(error.detail) from None
+
+
+def build_shard_key_error(detail: str, pointer: str = "/shard_key") -> InvalidRequest:
+    error = InvalidRequest(detail, pointer=pointer)
+    error.mongo_code = INVALID_OPTIONS
+    return error
+
+
 _TIME_SERIES_CHECKS: Final[Mapping[str, Callable[[Any, str], None]]] = {
     "time_field": _check_field_name,
     "meta_field": _check_field_name,
@@ -149,6 +173,9 @@ OPTIONS: Final[Mapping[str, CollectionOptionSpec]] = MappingProxyType(
         "on_violation": CollectionOptionSpec(_check_on_violation),
         "near": CollectionOptionSpec(_check_near_separator, is_fixed=True),
         "whole": CollectionOptionSpec(partial(_check_type, bool, "true or false"), is_fixed=True),
+        "shard_key": CollectionOptionSpec(_check_shard_key),
+        "awaits_split": CollectionOptionSpec(partial(_check_type, bool, "true or false"), is_fixed=True),
+        "placed_by_split": CollectionOptionSpec(partial(_check_type, int, "an integer"), is_fixed=True),
         "validator": CollectionOptionSpec(lambda value, name: compile_validator(value, f"/{name}"), keeps_order=True),
         "validation": CollectionOptionSpec(
             partial(_check_choice, (VALIDATION_STRICT, VALIDATION_MODERATE, VALIDATION_OFF))
@@ -182,7 +209,7 @@ def check_options(options: Mapping[str, Any]) -> None:
     """
     check_known_fields(options, OPTIONS)
     # A schema has its own check of the size, which leaves space for these other options.
-    if not options.keys() <= {"schema", "on_violation", "near", "whole"}:
+    if not options.keys() <= {"schema", "on_violation", *SHARDING_OPTIONS}:
         _check_size(dict(options), "the options of a collection")
     for name, value in options.items():
         if value is not None or name in ("on_violation", "whole"):
@@ -214,6 +241,7 @@ def keeps_insertion_order(options: Mapping[str, Any]) -> bool:
 
 def build_initial_options(options: Mapping[str, Any]) -> dict[str, Any]:
     """Return the options of a new collection as they are stored. Raises as `merge_options` does."""
+    options = without_key_state(options)
     given = {name: value for name, value in options.items() if value is not None and value is not False}
     if len(kinds := [name for name in KIND_OPTIONS if name in given]) > 1:
         raise InvalidRequest(f"a collection cannot have both {kinds[0]} and {kinds[1]}", pointer=f"/{kinds[1]}")
@@ -240,6 +268,11 @@ def merge_options(options: Mapping[str, Any], changes: Mapping[str, Any]) -> dic
     merged = {
         name: value for name, value in {**options, **select_mutable_options(changes)}.items() if value is not None
     }
+    if "shard_key" in merged:
+        if other := next((name for name in OPTIONS_WITHOUT_KEY if name in merged), None):
+            raise build_shard_key_error(f"a collection cannot have both shard_key and {other}")
+        if "shard_key" not in options:
+            merged["awaits_split"] = True
     if merged.get("validation") == VALIDATION_STRICT:
         del merged["validation"]
     if merged.get("annotations") == {}:
@@ -261,6 +294,8 @@ def _check_change(options: Mapping[str, Any], name: str, option: CollectionOptio
     is_kind_changed = name in KIND_OPTIONS and (value is None) != (known is None)
     if is_kind_changed or (option.is_fixed and (None if value is False else value) != known):
         raise InvalidRequest(f"{name} can only be set when the collection is created", pointer=f"/{name}")
+    if name == "shard_key" and known not in (None, value):
+        raise build_shard_key_error(f"the collection has the shard key {known}, which cannot be changed or removed")
     if value is not None and option.needs and options.keys().isdisjoint(option.needs):
         raise InvalidRequest(f"{name} needs a collection with {' or '.join(option.needs)}", pointer=f"/{name}")
     if (
@@ -284,12 +319,19 @@ def ttl_index_definition(options: Mapping[str, Any]) -> IndexDefinition | None:
 def select_creation_time_options(options: Mapping[str, Any]) -> dict[str, Any]:
     """Return the options that a collection needs before its first document, because they cannot be set later."""
     kept = [name for name in options if name in KIND_OPTIONS or _is_immutable(name)]
-    return {name: options[name] for name in kept}
+    # A key that awaits its split is left for later: older documents may have invalid values.
+    if "shard_key" in options and "awaits_split" not in options:
+        kept.append("shard_key")
+    return without_key_state({name: options[name] for name in kept})
+
+
+def without_key_state(options: Mapping[str, Any]) -> dict[str, Any]:
+    return {name: value for name, value in options.items() if name not in KEY_STATE_OPTIONS}
 
 
 def to_unsharded_options(options: Mapping[str, Any]) -> dict[str, Any]:
     """Return options for a collection that is not distributed over the shards."""
-    return {name: value for name, value in options.items() if name != "near"} | {"whole": True}
+    return {name: value for name, value in options.items() if name not in SHARDING_OPTIONS} | {"whole": True}
 
 
 def must_be_unsharded(indexes: Iterable[Mapping[str, Any]]) -> bool:

@@ -7,7 +7,7 @@ account for the same work. For any other bulk write they change nothing and retu
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
-from itertools import compress
+from itertools import compress, repeat
 from operator import ne
 from typing import Final, NamedTuple
 
@@ -17,6 +17,7 @@ from raftdoc.limits import APPLY_FETCH_KEYS, MIB
 from raftdoc.statemachine.changes.log import DELETE, INSERT, UPDATE, Operation
 from raftdoc.statemachine.collection import DOCUMENT_FORMAT, DOCUMENT_HEADER, Collection, revision_of, strip_headers
 from raftdoc.statemachine.database_slice import DatabaseSlice
+from raftdoc.statemachine.documents.shard_keys import has_valid_shard_keys
 from raftdoc.statemachine.documents.update_changes import ParsedChange
 from raftdoc.statemachine.documents.update_steps import NO_CHANGE, StepFlag, StepKind, StepResult, WriteStep
 from raftdoc.statemachine.effort import DOCUMENT_EFFORT
@@ -74,6 +75,8 @@ def try_create_batch(
     if not _can_batch(target, collection, count) or collection.rules is not None or byte_count > BATCH_BYTES_MAX:
         return None
     staged.check_effort_budget(DOCUMENT_EFFORT * count)
+    if collection.shard_key and not has_valid_shard_keys(target, collection, zip(id_keys, repeat(None), documents)):
+        return None
     keys = [collection.prefix + id_key for id_key in id_keys]
     if not staged.are_keys_free(keys) or not try_add_batch(staged, collection, id_keys, documents, target.ledger):
         return None
@@ -112,6 +115,10 @@ def _try_update_batch(
         documents = change.try_apply_to_all(old.bodies, staged.charge_effort, growth_bytes_max) or []
         written_fields, operations = change.written_fields, map(change.operation_for, documents)
     if not documents:
+        return None
+    if collection.shard_key and not has_valid_shard_keys(
+        target, collection, zip(old.id_keys, old.stored, documents, strict=True)
+    ):
         return None
     work_bytes = sum(map(max, map(len, old.stored), map(len, documents)))
     is_changed = [*map(ne, documents, old.bodies)]

@@ -38,6 +38,7 @@ from raftdoc.document.key import ascending_keys
 from raftdoc.errors import (
     ERROR_CLASSES_BY_CODE,
     InvalidQuery,
+    InvalidRequest,
     NotFound,
     RaftdocError,
     SchemaViolation,
@@ -254,7 +255,7 @@ def error_to_reason(error: RaftdocError) -> dict[str, Any]:
     reason: dict[str, Any] = {"detail": error.detail[:REASON_TEXT_MAX]}
     if error.pointer is not None and len(error.pointer) <= REASON_TEXT_MAX:
         reason["pointer"] = error.pointer
-    if isinstance(error, InvalidQuery):
+    if isinstance(error, InvalidQuery) or (type(error) is InvalidRequest and error.mongo_code):
         reason["mongo_code"] = error.mongo_code
     if isinstance(error, TooLarge):
         reason["limit"] = error.limit
@@ -292,6 +293,8 @@ def error_from_reason(code: str, reason: dict[str, Any]) -> RaftdocError:
     assert not issubclass(cls, NotFound), code
     error = cls(detail)
     error.pointer = pointer
+    if type(error) is InvalidRequest:
+        error.mongo_code = reason.get("mongo_code", 0)
     if isinstance(error, SchemaViolation):
         error.rule = reason.get("rule", "")
     return error

@@ -15,6 +15,7 @@ from raftdoc.statemachine.changes.log import DELETE, INSERT, REPLACE, Operation
 from raftdoc.statemachine.collection import DOCUMENT_FORMAT, DOCUMENT_HEADER, Collection
 from raftdoc.statemachine.database_slice import DatabaseSlice
 from raftdoc.statemachine.documents.results import ItemResult
+from raftdoc.statemachine.documents.shard_keys import check_shard_key
 from raftdoc.statemachine.documents.validation import build_view_write_error, check_document
 from raftdoc.statemachine.effort import DOCUMENT_EFFORT
 from raftdoc.statemachine.indexes.maintenance import update_indexes
@@ -58,13 +59,15 @@ def write_document(
     revision of a write that an earlier entry already decided. Such a write can no longer be rejected.
 
     Raises:
-        CommandRejected: the collection's schema, an index or a row filter rejects the write. Nothing was changed.
+        CommandRejected: the schema, the shard key, an index or a row filter rejects the write. Nothing was changed.
     """
     staged, key = target.staged, collection.prefix + id_key
     staged.charge_effort(DOCUMENT_EFFORT)
     staged.work_keys += 1
     if target.guards is not None:
         target.guards.check_write(collection.name, old, document)
+    if collection.shard_key is not None and not decided:
+        check_shard_key(target, collection, id_key, old, document)
     violations = staged.violations
     if collection.rules is not None and not decided:
         validates = target.guards is None or target.guards.validates

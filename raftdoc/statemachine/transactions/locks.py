@@ -330,10 +330,11 @@ def wrap_ddl_with_lock_check(
             names = [*names, *target.collections()]
         before = {name: target.collection(name) for name in names}
         ids = {name: None if collection is None else collection.id for name, collection in before.items()}
+        keyless = {name for name, collection in before.items() if collection and collection.shard_key is None}
         savepoint, service = target.savepoint(), target.service
         outcome = handler(target, command)
         for name in names:
-            holder = _find_affected_transaction(target, name, ids[name])
+            holder = _find_affected_transaction(target, name, ids[name], was_keyless=name in keyless)
             if holder is not None:
                 closed = frozenset() if target.service is None else target.service.closed
                 target.roll_back(savepoint)
@@ -346,11 +347,15 @@ def wrap_ddl_with_lock_check(
     return handle
 
 
-def _find_affected_transaction(target: DatabaseSlice, name: str, id_before: int | None) -> bytes | None:
+def _find_affected_transaction(
+    target: DatabaseSlice, name: str, id_before: int | None, *, was_keyless: bool
+) -> bytes | None:
     """Return the id of a prepared transaction that the change to a collection would affect, or None."""
     collection, locks = target.collection(name), locks_in(target.staged, name)
     is_closed = target.service is not None and name in target.service.closed
-    if is_closed or (None if collection is None else collection.id) != id_before:
+    # A prepared write was not checked against a shard key that the collection gets now.
+    gets_key = was_keyless and collection is not None and collection.shard_key is not None
+    if is_closed or gets_key or (None if collection is None else collection.id) != id_before:
         holders = [lock.holders[0] for _, lock in locks] + [holder for holder, _ in conditions_in(target, name).values]
         return holders[0] if holders else None
     if collection is None or collection.rules is None:
