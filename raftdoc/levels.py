@@ -217,5 +217,7 @@ class Feature:
     """A backup schedule stays with its name when the database is dropped or renamed."""
     LOST_SHARDS_IN_SPLITS: Final = 6
     """A recovery can close a database that has lost shards even while it is being split."""
+    ONE_SHARD_QUERIES: Final = 6
+    """A query that concerns one shard is sent there whole, with the distribution by which the shard was chosen."""
     UPDATE_PATHS: Final = 6
     """The change log records the paths that an update names, so that a change stream can describe it by them."""

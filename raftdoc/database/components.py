@@ -242,9 +242,11 @@ class DatabaseComponents:
         self.transaction_snapshots = TransactionSnapshots(directory, reads, queries, self.history, self.transactions)
         self.pinner = SnapshotPinner(services.node, directory, reads)
         self.sharded = ShardedOperations(services, primary)
-        self.sharded_queries = ShardedQueries(services, primary, snapshots, reads, queries, self.results)
-        self.sharded_feeds = ShardedFeeds(services, primary, snapshots)
         self.sharded_search = ShardedSearch(services, self.updates, reads, queries)
+        self.sharded_queries = ShardedQueries(
+            services, primary, snapshots, reads, queries, self.results, self.sharded_search
+        )
+        self.sharded_feeds = ShardedFeeds(services, primary, snapshots)
         self.single_updates = ShardedSingleUpdates(
             services,
             primary,

@@ -58,6 +58,7 @@ class QueryReadSet:
         self._is_binary = not is_collated(read.body) and "exact_filter" not in read.body
         needs_joins = self._is_binary or uses_synonyms(read.body.get("pipeline"))
         self._joined = request.joined_reads = JoinedReads() if needs_joins else None
+        request.is_validated = True
         # Fix the current time, so that a second query evaluates the filter in the same way.
         request.now_ms = request.now_ms or store.wall_ms()
 

@@ -60,6 +60,7 @@ def build_rpc_handlers(the: DatabaseComponents) -> dict[RpcKind[Any], RpcHandler
         rpcs.TRANSACTION_DECISIONS: RpcHandlers(the.transaction_janitor.get_decisions_here),
         rpcs.TAKE_SNAPSHOT: RpcHandlers(the.snapshots.take_here),
         # On one shard, or on the only group of a database
+        rpcs.SHARD_QUERY: RpcHandlers(the.sharded_queries.run_whole_here),
         rpcs.QUERY_SHARES: RpcHandlers(the.sharded_queries.run_shares_here),
         rpcs.ARE_READS_OUTDATED: RpcHandlers(the.precommit_checks.is_any_outdated_here),
         rpcs.UNIQUE_KEY_HOLDERS: RpcHandlers(the.precommit_checks.find_key_holders_here),

@@ -3,6 +3,7 @@
     kind                      arguments, after the database -> result
     GET                       collection, id -> the document, or None
     QUERY                     collection, the read, max_time_ms -> documents or values
+    SHARD_QUERY               the route to one shard, and the arguments of QUERY -> its result
     QUERY_SHARES              collection, the read, its distribution, the shards and their terms
                               -> the result of each shard
     RESULT_PAGE               a retained result, an offset, a page size -> its documents from that offset on
@@ -51,7 +52,7 @@ from raftdoc.query.search_indexes.library import LeftOutCounts
 from raftdoc.query.search_indexes.view import SearchIndexProgress
 from raftdoc.query.sharded.share import ShardParams, ShardResponse, decode_shard_response, encode_shard_response
 from raftdoc.query.sharded.split import decode_shard_request
-from raftdoc.routing.requests import ConsistentSnapshot, PinnedSnapshotHolder, SnapshotPin
+from raftdoc.routing.requests import ConsistentSnapshot, PinnedSnapshotHolder, ShardRoute, SnapshotPin
 from raftdoc.routing.rpc.encoding import (
     MsgpackValue,
     RpcKind,
@@ -148,6 +149,11 @@ def _decode_query(arguments: Sequence[Any]) -> Sequence[Any]:
     return collection, prepared.with_paging(Paging(*paging[0])) if paging else prepared, max_time_ms
 
 
+def _decode_shard_query(arguments: Sequence[Any]) -> Sequence[Any]:
+    distribution, *rest = arguments[0]
+    return ShardRoute(Distribution(*distribution), *rest), *_decode_query(arguments[1:])
+
+
 def _encode_shares(arguments: Sequence[Any]) -> MsgpackValue:
     collection, shared, distribution, shares = arguments
     return collection, shared.value, distribution.encode(), shares
@@ -175,6 +181,14 @@ QUERY: Final[RpcKind[Any]] = RpcKind(
     decode_arguments=_decode_query,
     has_lists=True,
     is_queued=True,
+)
+SHARD_QUERY: Final[RpcKind[Any]] = RpcKind(
+    "shard_query",
+    _encode_query_result,
+    _decode_query_result,
+    encode_arguments=lambda arguments: (arguments[0], *_encode_query(arguments[1:])),
+    decode_arguments=_decode_shard_query,
+    has_lists=True,
 )
 QUERY_SHARES: Final[RpcKind[Sequence[ShardResponse | None]]] = RpcKind(
     "shares",

@@ -326,10 +326,10 @@ class DocumentStore:
         It skips the lookup of a node, a view and a collation, and runs the query's first slice without a task. Return
         None if the fast path does not apply.
         """
-        if work.value.pending is not None:
-            return None
         # A brief query has no join, so it cannot run into a view or another shard later.
-        machine = self._reads.try_get_leader_machine(request, database, collection) if work.can_run_inline else None
+        if work.value.pending is not None or not work.can_run_inline:
+            return None
+        machine = self._reads.try_get_leader_machine(request, database, collection, work)
         if machine is None:
             return None
         request.last_read = collection, work.value.body.get("pipeline")

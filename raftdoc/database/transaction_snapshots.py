@@ -100,6 +100,7 @@ class TransactionSnapshots:
     ) -> None:
         """Prepare a request for the next read. Call `finish_read` after recording its checks."""
         first = phase.first = phase.first or read
+        request.is_validated = True
         database, is_by_id = first[0], read[2]
         if phase.needs_snapshot and not phase.read_count:
             await self.enable_change_log(request, database)

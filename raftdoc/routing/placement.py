@@ -9,7 +9,7 @@ document that it does not own (`Moved`). Until then, it assumes the default dist
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Sequence, Sized
 from contextlib import suppress
 from functools import partial
 from typing import Final, NamedTuple
@@ -243,7 +243,7 @@ class PlacementResolver:
         )
 
 
-def to_query_shards(placements: Sequence[Placement], distribution: Distribution) -> CollectionShards:
+def to_query_shards(placements: Sized, distribution: Distribution) -> CollectionShards:
     """Describe the shards of a collection in the form that the query engine uses."""
     count = len(placements)
     return CollectionShards(count, partial(distribution.shard_of, shard_count=count))

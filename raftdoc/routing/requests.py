@@ -20,6 +20,7 @@ from raftdoc.routing.cancellation import Cancellation
 from raftdoc.statemachine.catalog.machine import DatabaseRecord
 from raftdoc.statemachine.operation_time import operation_time
 from raftdoc.statemachine.outcome import Idempotency, Outcome
+from raftdoc.statemachine.shards.service import Distribution
 from raftdoc.telemetry.tracing import GROUP_ATTRIBUTE, NO_SPAN, Span
 
 Consistency = Literal["linearizable", "stale", "snapshot"]
@@ -63,6 +64,19 @@ class ConsistentSnapshot(NamedTuple):
             if each.group == group:
                 return each.node
         raise NoLeader(f"the consistent snapshot does not include group {group}")
+
+
+class ShardRoute(NamedTuple):
+    """Accompanies a query that one shard runs alone: see `database.reads.sole_shard`."""
+
+    distribution: Distribution
+    """The distribution by which the shard was chosen. The shard rejects the query if the collection has another."""
+    pending_numbers: Sequence[int] | None = None
+    """The positions of the shard's pending writes among those of all shards."""
+    joins_in_shard: bool = False
+    """Whether the shard tries to serve the joins from its own part of the other collections."""
+    collection_id: int = 0
+    """If the shard was chosen by a claim, the collection that the claim belongs to."""
 
 
 @dataclass(slots=True)
@@ -169,6 +183,8 @@ class Request(ResponseMetadata):
     """True if another node sent the request here because the data is here. It must not be forwarded again."""
     shard: GroupId | None = None
     """In a sharded database, the single group in which the request runs. None if that is not decided yet."""
+    route: ShardRoute | None = None
+    """Set if `shard` runs a whole query."""
     bound_to: DatabaseRecord | None = None
     """If set, the request may access only this database under its name.
 
@@ -201,6 +217,8 @@ class Request(ResponseMetadata):
     """
     joined_reads: JoinedReads | None = None
     """If set, collects the read sets of the query's joins."""
+    is_validated: bool = False
+    """True if a transaction or a live query later compares each shard with the state that this query has read there."""
     written: LatestWriteTime | None = None
     """If set, collects the operation time of the request's writes."""
     at: tuple[tuple[GroupId, Index], ...] = ()

@@ -54,7 +54,7 @@ from raftdoc.statemachine.reader import DatabaseReader
 from raftdoc.statemachine.resharding.reads import SplitReads
 from raftdoc.statemachine.resharding.state import NOT_IN_SPLIT, SplitParticipation, SplitStage
 from raftdoc.statemachine.shards.alignment import AlignmentReads
-from raftdoc.statemachine.shards.service import DEFAULT_DISTRIBUTION, ShardRole, distribution_of
+from raftdoc.statemachine.shards.service import DEFAULT_DISTRIBUTION, Distribution, ShardRole, distribution_of
 from raftdoc.statemachine.size_limit import SizeLimit, count_bytes
 from raftdoc.statemachine.staging import state_format
 from raftdoc.statemachine.transactions.open_transactions import OpenTransactions
@@ -253,10 +253,18 @@ class DatabaseMachine:
         is_whole = state.service is None and state.participation is NOT_IN_SPLIT
         return is_whole and state.closed is None and not self.has_locks
 
-    def allows_query_fast_path(self, collection: str) -> bool:
-        """Return whether a collection exists, and is not affected by a view, collation, shard, split or lock."""
-        found = self._state.collections.get(collection)
-        return found is not None and not (found.has_collation or found.is_view) and self.is_plain
+    def allows_query_fast_path(self, collection: str, taken_for: Distribution | None = None) -> bool:
+        """Return whether a collection exists, and is not affected by a view, collation, split or lock.
+
+        In a sharded database, `taken_for` is the distribution that the caller assumed when it chose this group.
+        """
+        found, role = self._state.collections.get(collection), self._state.service
+        if found is None or found.has_collation or found.is_view:
+            return False
+        if role is None:
+            return self.is_plain
+        is_as_assumed = distribution_of(found.options) == taken_for and collection not in role.arriving
+        return is_as_assumed and self.is_serving and not self.has_locks
 
     def look_up_unique(self, collection: str, filter: Mapping[str, JsonValue]) -> UniqueLookupResult | None:
         """Evaluate a filter in this group with a unique index lookup. Return None if it needs a full query."""

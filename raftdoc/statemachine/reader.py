@@ -63,7 +63,7 @@ def collection_epoch(id: int, created_ms: int) -> int:
 class DatabaseReader:
     """Reads all collections of one database. The code that created the reader must close it."""
 
-    __slots__ = ("_collections", "_engine", "_estimates", "_service", "_snapshot", "_time_ms")
+    __slots__ = ("_collections", "_engine", "_estimates", "_service", "_snapshot", "_time_ms", "joins_own_part")
 
     def __init__(
         self,
@@ -86,6 +86,8 @@ class DatabaseReader:
         self._service = service
         self._time_ms = time_ms
         self._estimates = estimates
+        self.joins_own_part = False
+        """Lets joins take a shard's part of a collection for all of it. Whoever sets this checks their result."""
 
     def collection(
         self, name: str, row_filter: Filter | None = None, *, taken_for: Distribution | None = None
@@ -114,6 +116,12 @@ class DatabaseReader:
         """See `ShardRole.check_readable`."""
         if self._service is not None and (collection := self._collections.get(name)) is not None:
             self._service.check_readable(name, collection.options)
+
+    def distribution_of(self, name: str) -> Distribution | None:
+        """Return how a collection is distributed, or None if it is missing or has not reached all shards yet."""
+        found = self._collections.get(name)
+        is_arriving = self._service is not None and name in self._service.arriving
+        return None if found is None or is_arriving else distribution_of(found.options)
 
     @property
     def is_settled(self) -> bool:
@@ -144,14 +152,12 @@ class DatabaseReader:
             OnePartOnly: not all of its documents are in this group.
         """
         found = self._collections.get(collection)
+        if found is not None and found.is_view:
+            raise IsView.for_name(collection)
+        if not self._has_all_documents(collection):
+            raise OnePartOnly(f"a join needs documents of {collection} from other shards")
         if found is None:
             return iter(())
-        if found.is_view:
-            raise IsView.for_name(collection)
-        if self._service is not None and (
-            self._service.span is not None or not distribution_of(found.options).is_whole
-        ):
-            raise OnePartOnly(f"the documents of {collection} are in several groups, and cannot be joined yet")
         if found.order is not None:
             inserts = OrderIndexReader(found.order, self._engine, self._snapshot).scan(None, reverse=False)
             stored = (self._snapshot.get(found.prefix + id_key) for _, id_key in inserts)
@@ -164,8 +170,16 @@ class DatabaseReader:
 
     def get_finder(self, collection: str, row_filter: Filter | None = None) -> IndexedJoinFinder | None:
         """Return an index-based document finder for a join, or None if the collection is missing or sharded."""
-        is_here = self._service is None and collection in self._collections
+        is_here = collection in self._collections and self._has_all_documents(collection)
         return IndexedJoinFinder(self.collection(collection, row_filter)) if is_here else None
+
+    def _has_all_documents(self, collection: str) -> bool:
+        if self._service is None:
+            return True
+        distribution = self.distribution_of(collection)
+        if distribution is None or distribution.is_whole != (self._service.span is None):
+            return False
+        return distribution.is_whole or self.joins_own_part
 
     def collection_ids(self) -> dict[str, int]:
         return {name: collection.id for name, collection in self._collections.items()}

@@ -2,6 +2,7 @@
 
     documents        read barriers and consistency levels; reads of documents by id
     queries          runs a query in time slices, on the event loop or in a thread
+    sole_shard       whether one shard can run a whole query
     earlier_states   caches recent states, so that snapshot reads have few changes to undo
     pinned_snapshots pins the snapshot of a driver's transaction in the local replicas
     views            reads a view by running a pipeline over its source collection

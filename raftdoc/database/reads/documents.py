@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import ExitStack, closing, suppress
 from functools import partial
-from typing import Final, NamedTuple, TypeAlias, TypeVar, cast
+from typing import Any, Final, NamedTuple, TypeAlias, TypeVar, cast
 
 import orjson
 
@@ -14,6 +14,7 @@ from raftdoc.access.grants import Verb
 from raftdoc.auth.permissions import follows_files, row_filter_of
 from raftdoc.cluster.diagnostics.index_uses import IndexUsageTracker
 from raftdoc.database.chunk_access import ChunkAccess
+from raftdoc.database.reads.sole_shard import find_sole_shard
 from raftdoc.database.rpcs import GET
 from raftdoc.document import DocumentId, JsonValue, id_key, id_to_json_value
 from raftdoc.errors import (
@@ -37,6 +38,7 @@ from raftdoc.query.context import QueryBudget
 from raftdoc.query.filters.filter import Filter
 from raftdoc.query.plans.inline_cost import LARGE_DOCUMENT_BYTES
 from raftdoc.query.reads.answers import FindResult
+from raftdoc.query.reads.prepared import PreparedRead
 from raftdoc.query.sharded.share import ShardResponse
 from raftdoc.routing.directory import ClusterDirectory, database_machine
 from raftdoc.routing.dispatcher import RpcDispatcher
@@ -201,7 +203,9 @@ class DocumentReads:
         uses.record_use((replica.group, lookup.epoch, lookup.index_name))
         return [] if document is None else [document]
 
-    def try_get_leader_machine(self, request: Request, database: str, collection: str) -> DatabaseMachine | None:
+    def try_get_leader_machine(
+        self, request: Request, database: str, collection: str, read: PreparedRead[Any]
+    ) -> DatabaseMachine | None:
         """Fast path of `pin_view` for a query on one collection. Return None if it does not apply.
 
         The caller must take its snapshot before its next `await`.
@@ -210,10 +214,16 @@ class DocumentReads:
             return None
         if request.caller is not None and follows_files(request, Verb.READ, database, collection):
             return None
-        replica = self._directory.database_replica(database)
-        if replica is None or not (machine := database_machine(replica)).allows_query_fast_path(collection):
+        replica, distribution = self._directory.database_replica(database), None
+        if replica is None and (record := self._directory.database_record(database)) is not None and record.parts:
+            distribution = self._placements.distribution(database, collection)
+            group = find_sole_shard(record, distribution, read)
+            replica = None if group is None or request.snapshot is not None else self._directory.group_replica(group)
+        if replica is None:
             return None
-        return machine if self._confirm_lease_read(request, replica) else None
+        machine = database_machine(replica)
+        is_allowed = machine.allows_query_fast_path(collection, distribution)
+        return machine if is_allowed and self._confirm_lease_read(request, replica) else None
 
     async def _get_from_follower(
         self, request: Request, replica: Replica, database: str, collection: str, id: DocumentId

@@ -24,10 +24,11 @@ from raftdoc.database.reads.documents import DocumentReads
 from raftdoc.database.reads.earlier_states import RecentStateCache
 from raftdoc.database.reads.memory_breaker import MemoryCircuitBreaker, may_use_much_memory
 from raftdoc.database.reads.pinned_snapshots import IS_PINNED, PinnedSnapshot
+from raftdoc.database.reads.sole_shard import confine_joins
 from raftdoc.document import JsonValue, check_id, format_id
 from raftdoc.document.key import decode_key
 from raftdoc.document.tagged import date_value
-from raftdoc.errors import Compacted, DeadlineExceeded, DefaultCollation, DuplicateKey, Fatal, RaftdocError
+from raftdoc.errors import Compacted, DeadlineExceeded, DefaultCollation, DuplicateKey, Fatal, OnePartOnly, RaftdocError
 from raftdoc.ids import GroupId
 from raftdoc.limits import NS_PER_MS, SCAN_SLICE_MS
 from raftdoc.node.tenants import charge_current_tenant, current_backlog
@@ -163,12 +164,15 @@ class QueryRunner:
             context.budget.can_hold_much = isinstance(work, PreparedRead) and may_use_much_memory(
                 work.value.kind, work.value.body
             )
-            documents = reader.collection(collection, row_filter)
+            documents = reader.collection(
+                collection, row_filter, taken_for=request.route and request.route.distribution
+            )
             if documents.has_collation and (
                 needs_default_collation(*work.value[:2]) if isinstance(work, PreparedRead) else takes_default
             ):
                 raise DefaultCollation.for_name(collection)
-            steps = self._start_work(work, documents, context)
+            start = partial(self._start_work, work, documents, context)
+            steps = self._start_in_shard(request, reader, collection, start) if request.route else start()
             answer = None
             try:
                 answer = await self.run_steps(
@@ -199,6 +203,26 @@ class QueryRunner:
             if spill.files:
                 self.close_files(spill.files)
 
+    def _start_in_shard(
+        self,
+        request: Request,
+        reader: DatabaseReader,
+        collection: str,
+        start: Callable[[], ReadSteps[ResultT]],
+    ) -> ReadSteps[ResultT]:
+        """Start a query that this shard runs alone. Raise OnePartOnly if it turns out to need other shards."""
+        route, shard, budget = request.route, request.shard, request.work
+        assert route is not None, collection
+        assert shard is not None, collection
+        assert budget is not None, collection
+        reader.check_readable(collection)
+        if route.collection_id and route.collection_id != reader.collection_ids()[collection]:
+            raise OnePartOnly(f"{collection} was replaced after the shard was chosen")
+        if not route.joins_in_shard:
+            return start()
+        record = self._directory.owning_database(shard)
+        return confine_joins(start, budget, reader, () if record is None else record.parts, shard)
+
     def _start_work(
         self, work: ReadWork[ResultT], documents: DocumentReader, context: EvaluationContext
     ) -> ReadSteps[ResultT]:
@@ -228,16 +252,19 @@ class QueryRunner:
     ) -> DatabaseReader:
         """Return a reader for the state that a query sees. The caller must close it."""
         pending = work.value.pending if isinstance(work, PreparedRead) else None
+        numbers = None if request.route is None else request.route.pending_numbers
         if request.at:
             assert isinstance(work, PreparedRead), work
             wanted = documents_needed_by(collection, work.value.body, work.query)
             with_synonyms = uses_synonyms(work.value.body.get("pipeline"))
-            return await self.open_snapshot_reader(request, database, wanted, pending, with_synonyms=with_synonyms)
+            return await self.open_snapshot_reader(
+                request, database, wanted, pending, numbers, with_synonyms=with_synonyms
+            )
         if pending is None:
             return await self._reads.pin_view(request, database, DatabaseMachine.open_reader)
         command = await self._reads.chunk_access.authorize_pending(request, database, pending)
         draft = await self._reads.pin_view(request, database, DatabaseMachine.open_draft)
-        return await self.apply_pending_writes(draft, pending, command)
+        return await self.apply_pending_writes(draft, pending, command, numbers)
 
     @contextmanager
     def open_spill(self, user: str) -> Iterator[RequestSpillFiles]:

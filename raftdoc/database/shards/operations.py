@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from itertools import chain
@@ -32,10 +33,24 @@ from raftdoc.database.writes.bulk import choose_reported_error
 from raftdoc.database.writes.predecessors import build_layout_lookups, remainder_key
 from raftdoc.database.writes.primary_shard import PrimaryShard
 from raftdoc.document import DocumentId, id_key
-from raftdoc.errors import Conflict, KeyExpired, Moved, NotFound, OnePartOnly, RaftdocError, Resharded, suppress_missing
+from raftdoc.errors import (
+    Conflict,
+    InvalidQuery,
+    KeyExpired,
+    Moved,
+    NotFound,
+    OnePartOnly,
+    RaftdocError,
+    Resharded,
+    suppress_missing,
+)
 from raftdoc.ids import GroupId
 from raftdoc.levels import Feature
+from raftdoc.query.filters.filter import parse_filter
+from raftdoc.query.plans.inline_cost import can_run_inline
+from raftdoc.query.sharded.targets import target_shards
 from raftdoc.routing.outcomes import error_from_code
+from raftdoc.routing.placement import to_query_shards
 from raftdoc.routing.requests import Request
 from raftdoc.statemachine.catalog.records import DatabaseRecord
 from raftdoc.statemachine.documents.update_steps import error_to_reason
@@ -44,7 +59,7 @@ from raftdoc.statemachine.outcome import (
     MultiCommandRequest,
     StoredDocument,
 )
-from raftdoc.statemachine.shards.service import is_key_registration
+from raftdoc.statemachine.shards.service import Distribution, is_key_registration
 
 
 class ShardedOperations:
@@ -114,11 +129,14 @@ class ShardedOperations:
                 groups = self._groups_of(database, collection)
                 if len(groups) == 1:
                     raise
+        distribution = self._placements.distribution(database, collection)
+        asked = self._find_named_shards(groups, distribution, spec)
         key_record = await self._primary.register_key_for_shares(
             request,
             database,
             collection,
-            MultiCommandRequest(len(groups), int(spec.upsert), is_ordered=False),
+            MultiCommandRequest(len(asked), int(spec.upsert), is_ordered=False),
+            None if asked == groups else distribution,
             must_exist=True,
         )
         # Safety: look the record up before the change. Afterwards the name may be gone, and that error would wrongly
@@ -134,6 +152,12 @@ class ShardedOperations:
                 if key_record is None
                 else key_record.collection_id
             )
+            if (
+                key_record is None
+                and asked != groups
+                and self._placements.distribution(database, collection) != distribution
+            ):
+                return await self._change_many(request, database, collection, spec)
         share = replace(spec, is_share=True, upsert=False, collection_id=collection_id)
         request.now_ms = request.now_ms or self._wall_ms()
 
@@ -154,9 +178,13 @@ class ShardedOperations:
             await self._primary.propagate_to_shards(record, deadline_ns)
             return await act()
 
-        answers = await asyncio.gather(*map(change_in_group, groups), return_exceptions=True)
+        answers = dict(
+            zip(asked, await asyncio.gather(*map(change_in_group, asked), return_exceptions=True), strict=True)
+        )
         try:
-            changed = combine_update_results(answers, request.idempotency, is_rest=bool(spec.covered))
+            changed = combine_update_results(
+                [*map(answers.get, groups)], request.idempotency, is_rest=bool(spec.covered)
+            )
         except NotFound as error:
             if error.what != "collection" or error.outcome != "not_applied" or collection_id == spec.collection_id:
                 raise
@@ -169,6 +197,22 @@ class ShardedOperations:
         if request.idempotency is not None:
             changed.operation = operation_id(record.group, request.idempotency.key)
         return changed
+
+    def _find_named_shards(self, groups: list[GroupId], distribution: Distribution, spec: UpdateSpec) -> list[GroupId]:
+        """Return the shards that can have the documents of a change.
+
+        Safety: the caller has to confirm the distribution for the collection id that its shares are bound to. A row
+        filter chooses no shards, because it can change between two attempts.
+        """
+        filter = spec.filter if spec.own_filter is None else spec.own_filter
+        is_bound_here = self._directory.cluster_version >= Feature.BOUND_SHARES and not spec.collection_id
+        if is_bound_here and spec.collation is None and can_run_inline(filter):
+            # Let the shards report an invalid filter.
+            with suppress(InvalidQuery):
+                return [
+                    groups[each] for each in target_shards(parse_filter(filter), to_query_shards(groups, distribution))
+                ]
+        return groups
 
     async def _fetch_collection_id(self, request: Request, database: str, collection: str) -> int:
         """Return the id of the collection that has a name now, or 0 if there is none."""
@@ -279,8 +323,10 @@ def _classify_lookups(
     return statuses, missing, silence
 
 
-def _progress_of(answer: FilterUpdateResult | BaseException) -> ResumeState:
+def _progress_of(answer: FilterUpdateResult | BaseException | None) -> ResumeState:
     """Return the progress of a shard that has finished its share, or was retired by a split before it finished."""
+    if answer is None:
+        return ResumeState(is_last=True)
     if isinstance(answer, Resharded):
         return decode_progress(answer.progress)[0] if answer.progress else ResumeState()
     assert isinstance(answer, FilterUpdateResult), answer
@@ -291,9 +337,11 @@ def _progress_of(answer: FilterUpdateResult | BaseException) -> ResumeState:
 
 
 def combine_update_results(
-    answers: Sequence[FilterUpdateResult | BaseException], key: Idempotency | None, *, is_rest: bool = False
+    answers: Sequence[FilterUpdateResult | BaseException | None], key: Idempotency | None, *, is_rest: bool = False
 ) -> FilterUpdateResult:
     """Combine the results of all shards. `key` is the request's key. `is_rest` means that retired shards did a part.
+
+    None stands for a shard that was not asked.
 
     Raises:
         RaftdocError: the change was rejected for all documents, or a shard failed to do its share. If another shard has
@@ -306,7 +354,7 @@ def combine_update_results(
             done.append(answer)
         elif isinstance(answer, RaftdocError):
             errors.append(answer)
-        else:
+        elif answer is not None:
             raise answer
     modified = sum(changed.modified for changed in done)
     if errors:

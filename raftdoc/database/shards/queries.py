@@ -3,13 +3,15 @@
 `query.sharded` defines the shards' work and how their results are merged. This module sends the requests, with one RPC
 for all groups on the same node. Each shard reads one point in time, after its own read barrier. With consistency
 `snapshot`, all shards read from one consistent snapshot.
+
+A query that concerns one shard needs no merge: see `reads.sole_shard`.
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
-from contextlib import aclosing, asynccontextmanager, closing
+from contextlib import aclosing, asynccontextmanager, closing, suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from traceback import clear_frames
@@ -24,6 +26,7 @@ from raftdoc.database.reads.memory_breaker import may_use_much_memory
 from raftdoc.database.reads.pinned_snapshots import PinnedSnapshot
 from raftdoc.database.reads.queries import QueryRunner, documents_needed_by
 from raftdoc.database.reads.results import QueryResultStore
+from raftdoc.database.reads.sole_shard import find_claimable_filter, find_sole_shard, may_join_in_shard
 from raftdoc.database.rpcs import ShardQueryShare
 from raftdoc.database.shards.pending import (
     GroupPendingWrites,
@@ -31,6 +34,7 @@ from raftdoc.database.shards.pending import (
     divide_pending_writes,
     request_all_shares,
 )
+from raftdoc.database.updates.shard_search import ShardedSearch
 from raftdoc.database.writes.primary_shard import PrimaryShard
 from raftdoc.document.tagged import date_value
 from raftdoc.document.value import JsonValue
@@ -43,11 +47,13 @@ from raftdoc.errors import (
     Moved,
     NoLeader,
     NotFound,
+    OnePartOnly,
     QueryOverBudget,
     RaftdocError,
     suppress_missing,
 )
 from raftdoc.ids import GroupId, Index, NodeId
+from raftdoc.levels import Feature
 from raftdoc.limits import KIB, NS_PER_MS
 from raftdoc.query.context import EvaluationContext, GatheredByteCounter, QueryBudget
 from raftdoc.query.filters.filter import Filter
@@ -55,6 +61,7 @@ from raftdoc.query.plans.inline_cost import can_run_inline
 from raftdoc.query.reads.answers import FindResult
 from raftdoc.query.reads.paging import PageBookmark, Pager, Paging, RemainingRows
 from raftdoc.query.reads.prepared import PreparedRead, needs_default_collation
+from raftdoc.query.sharded.joined import joined_collections
 from raftdoc.query.sharded.rows import create_chunk_pager
 from raftdoc.query.sharded.share import (
     CollectionShards,
@@ -71,7 +78,9 @@ from raftdoc.query.stages.stage import OWN_COLLECTION
 from raftdoc.routing.directory import database_machine
 from raftdoc.routing.fan_out import fan_out
 from raftdoc.routing.placement import Placement, to_query_shards
-from raftdoc.routing.requests import ConsistentSnapshot, Request
+from raftdoc.routing.requests import ConsistentSnapshot, Request, ResponseMetadata, ShardRoute
+from raftdoc.statemachine.catalog.records import DatabaseRecord
+from raftdoc.statemachine.claims.view import ValueClaim
 from raftdoc.statemachine.database_machine import DatabaseMachine
 from raftdoc.statemachine.draft import Draft
 from raftdoc.statemachine.reader import CollectionReader, DatabaseReader
@@ -101,6 +110,10 @@ class _ShardedRead:
     def shards(self) -> CollectionShards:
         return to_query_shards(self.placements, self.distribution)
 
+    @property
+    def first_group(self) -> GroupId:
+        return self.placements[0].group
+
     def resolve_collection_name(self, joined: str) -> str:
         """Return the name of a collection that the merge reads."""
         return self.collection if joined == OWN_COLLECTION else joined
@@ -115,7 +128,9 @@ class ShardedQueries:
         reads: DocumentReads,
         queries: QueryRunner,
         results: QueryResultStore,
+        search: ShardedSearch,
     ) -> None:
+        self._search = search
         self._results = results
         self._directory = services.directory
         self._router = services.router
@@ -136,29 +151,15 @@ class ShardedQueries:
         Raises:
             RaftdocError: any error from a shard or from the merge.
         """
-        value = work.value
-        started_ns = self._reads.now_ns()
         subrequest = request
         if max_time_ms is not None:
-            subrequest = replace(request, deadline_ns=min(request.deadline_ns, started_ns + max_time_ms * NS_PER_MS))
-        context = ShardRequestContext(date_value(request.now_ms or self._reads.wall_ms()), started_ns)
-        if work.paging is not None:
-            self._results.evict_if_full()
-        shared = build_shard_request(value.kind, work.query, value.body, context)
+            end_ns = self._reads.now_ns() + max_time_ms * NS_PER_MS
+            subrequest = replace(request, deadline_ns=min(request.deadline_ns, end_ns))
+        run = partial(self._run, subrequest, database, collection, work)
         try:
-            if value.kind == "find" and work.query.is_tailing:
-                tail = partial(self._run_tailable, subrequest, database, collection, work, shared)
-                return await self._primary.run_following_redirects(subrequest, database, collection, tail)
-            with self._queries.open_spill(request.user) as spill:
-                run = partial(self._run, subrequest, database, collection, shared, work.paging, spill)
-                if value.pending is not None:
-                    answer = await self._run_with_pending(subrequest, database, collection, run, value.pending)
-                else:
-                    answer = await self._primary.run_following_redirects(subrequest, database, collection, run)
-                if isinstance(answer, FindResult) and isinstance(answer.rest, RemainingRows):
-                    spill.detach(answer.rest.spool.file)
-                    return self._results.retain_remainder(subrequest, answer)
-                return answer
+            if work.value.pending is not None:
+                return await self._run_with_pending(subrequest, database, collection, run, work.value.pending)
+            return await self._primary.run_following_redirects(subrequest, database, collection, run)
         except NotFound as error:
             if error.what == "database":
                 # Safety: clear the indexes. The error does not describe the states that were read, and their database
@@ -172,21 +173,6 @@ class ShardedQueries:
         finally:
             if subrequest is not request:
                 request.merge_metadata(subrequest)
-
-    async def _run_tailable(
-        self, request: Request, database: str, collection: str, work: PreparedRead[Any], shared: ShardRequest
-    ) -> Any:
-        """Return a page of a tailable find on a capped collection, which is in one group.
-
-        Shards reject other collections.
-        """
-        if self._placements.distribution(database, collection).is_whole:
-            (placement,) = self._placements.shard_placements(database, collection)
-            return await self._dispatcher.dispatch_to_group(
-                placement.group, rpcs.QUERY, request, database, collection, work, None
-            )
-        with self._queries.open_spill(request.user) as spill:
-            return await self._run(request, database, collection, shared, None, spill)
 
     async def _run_with_pending(
         self,
@@ -215,10 +201,103 @@ class ShardedQueries:
         request: Request,
         database: str,
         collection: str,
+        work: PreparedRead[Any],
+        pending: ShardedPendingWrites | None = None,
+    ) -> Any:
+        record = self._directory.database_record(database)
+        if record is None:
+            raise NotFound("database", database)
+        distribution = self._placements.distribution(database, collection)
+        if self._directory.cluster_version < Feature.ONE_SHARD_QUERIES:
+            if distribution.is_whole and work.value.kind == "find" and work.query.is_tailing:
+                # The merge cannot tail. Only a capped collection allows that, and it is in one group.
+                return await self._dispatcher.dispatch_to_group(
+                    record.group, rpcs.QUERY, request, database, collection, work, None
+                )
+        elif request.snapshot is None and record.parts:
+            # Fall back to the merge if the query turns out to need other shards.
+            with suppress(OnePartOnly):
+                in_shard = partial(self._run_in_shard, request, database, collection, work, pending)
+                if (group := find_sole_shard(record, distribution, work)) is not None:
+                    return await in_shard(group, ShardRoute(distribution))
+                filter = find_claimable_filter(request, work)
+                claim = self._search.find_local_claim(collection, filter, record.parts) if filter else None
+                if claim and (group := await self._locate_value(request, record, collection, claim, filter)):
+                    return await in_shard(group, ShardRoute(distribution, collection_id=claim.collection_id))
+        if work.paging is not None:
+            self._results.evict_if_full()
+        context = ShardRequestContext(date_value(request.now_ms or self._reads.wall_ms()), self._reads.now_ns())
+        shared = build_shard_request(work.value.kind, work.query, work.value.body, context)
+        with self._queries.open_spill(request.user) as spill:
+            answer = await self._scatter(request, database, collection, shared, work.paging, spill, pending)
+            if isinstance(answer, FindResult) and isinstance(answer.rest, RemainingRows):
+                spill.detach(answer.rest.spool.file)
+                return self._results.retain_remainder(request, answer)
+            return answer
+
+    async def _locate_value(
+        self, request: Request, record: DatabaseRecord, collection: str, local: ValueClaim, filter: JsonValue
+    ) -> GroupId | None:
+        """Return the only shard that can have the unique value of a filter, or None if that is unknown."""
+        # Safety: a client may use the token in a check of all shards. A document that gets the value after the lookup
+        # must be newer than these indexes, so take them first.
+        known = {group: self._router.known_applied_index(group) for group in record.parts}
+        if not all(known.values()):
+            return None
+        own = self._dispatcher.internal_subrequest(request)
+        claim = await self._search.locate_claim(own, record.name, collection, local, filter, record.parts)
+        if claim is None or len({*claim.owners}) > 1:
+            return None
+        # If no document has the value, any shard can produce the empty result.
+        group = claim.owners[0] if claim.owners else claim.home
+        del known[group]
+        request.merge_metadata(ResponseMetadata(indexes=tuple(known.items())))
+        return group
+
+    async def _run_in_shard(
+        self,
+        request: Request,
+        database: str,
+        collection: str,
+        work: PreparedRead[Any],
+        pending: ShardedPendingWrites | None,
+        group: GroupId,
+        route: ShardRoute,
+    ) -> Any:
+        """Have one group run a whole query.
+
+        Raises:
+            OnePartOnly: the query needs other groups, or probably does.
+        """
+        joined = joined_collections(work.query.pipeline.stages) if work.value.kind == "aggregate" else ()
+        others = {name: self._placements.distribution(database, name) for name in joined if name != OWN_COLLECTION}
+        if others:
+            if not may_join_in_shard(route.distribution, others.values(), work):
+                raise OnePartOnly("a join needs documents from other shards")
+            route = route._replace(joins_in_shard=not route.distribution.is_whole)
+        if pending is not None:
+            command, numbers = pending.for_group(group)
+            work, route = (
+                replace(work, value=work.value._replace(pending=command)),
+                route._replace(pending_numbers=numbers),
+            )
+        try:
+            return await self._dispatcher.dispatch_to_group(
+                group, rpcs.SHARD_QUERY, request, database, route, collection, work, None
+            )
+        finally:
+            if others:
+                self._record_unqueried_groups(request, database, group, others)
+
+    async def _scatter(
+        self,
+        request: Request,
+        database: str,
+        collection: str,
         shared: ShardRequest,
         paging: Paging | None,
         spill: RequestSpillFiles,
-        pending: ShardedPendingWrites | None = None,
+        pending: ShardedPendingWrites | None,
     ) -> Any:
         reading = self._prepare_read(database, collection, shared, spill, pending)
         plan = split_query(shared, reading.shards, paging)
@@ -274,34 +353,41 @@ class ShardedQueries:
         except InvalidRequest:
             # The first error cancels the other shards. Record a state for them, because a transaction would treat a
             # shard without one as changed.
-            self._record_unqueried_groups(request, reading, [reading.collection])
+            self._record_unqueried_groups(request, reading.database, reading.first_group, [reading.collection])
             raise
         finally:
-            self._record_unqueried_groups(request, reading, map(reading.resolve_collection_name, plan.joined))
+            if plan.joined:
+                joined = map(reading.resolve_collection_name, plan.joined)
+                self._record_unqueried_groups(request, reading.database, reading.first_group, joined)
 
-    def _is_name_unchanged(self, reading: _ShardedRead) -> bool:
-        """Return whether the database in which a query started still has its name."""
-        record = self._directory.database_record(reading.database)
-        return record is not None and reading.placements[0].group in record.groups
+    def _is_name_unchanged(self, database: str, group: GroupId) -> bool:
+        """Return whether the database in which a query started, with this group, still has its name."""
+        record = self._directory.database_record(database)
+        return record is not None and group in record.groups
 
-    def _record_unqueried_groups(self, request: Request, reading: _ShardedRead, collections: Iterable[str]) -> None:
+    def _record_unqueried_groups(
+        self, request: Request, database: str, queried: GroupId, collections: Iterable[str]
+    ) -> None:
         """Record in the request an index for each group that may have documents of these collections.
 
         A transaction later checks that nothing has changed in these groups, and needs to know since which index. The
         result does not depend on a group that was not queried, so the last index that this node knows of is sufficient.
+        The commit still goes only to the shards that its filters name.
         """
-        if not self._is_name_unchanged(reading):
+        record = self._directory.database_record(database)
+        if record is None or queried not in record.groups:
             return
-        database, known = reading.database, {group for group, _ in request.indexes}
+        groups: set[GroupId] = set()
+        for name in collections:
+            is_whole = self._placements.distribution(database, name).is_whole or not record.parts
+            groups.update((record.group,) if is_whole else record.parts)
         kept = {each.group: Index(each.index) for each in (() if request.snapshot is None else request.snapshot.pinned)}
-        for group in {
-            placement.group for name in collections for placement in self._placements.shard_placements(database, name)
-        } - known:
-            index = kept.get(group) or self._router.known_applied_index(group)
-            if index:
-                state = request.for_shard(group)
-                state.indexes = ((group, index),)
-                request.merge_metadata(state)
+        unread = groups.difference(dict(request.indexes))
+        known = [
+            (group, index) for group in unread if (index := kept.get(group) or self._router.known_applied_index(group))
+        ]
+        if known:
+            request.merge_metadata(ResponseMetadata(indexes=tuple(known)))
 
     async def _supply_join_documents(self, request: Request, reading: _ShardedRead, needed: JoinFetchRequest) -> None:
         """Fetch the documents that a join may read, and pass them to the merge."""
@@ -337,7 +423,7 @@ class ShardedQueries:
         database = outer.database
 
         async def fetch_shares() -> Sequence[ShardResponse]:
-            if not self._is_name_unchanged(outer):
+            if not self._is_name_unchanged(database, outer.first_group):
                 # On this error, the dispatcher restarts the whole query if another database now has the name.
                 raise NotFound("database", database)
             reading = self._prepare_read(database, collection, shared, outer.spill, outer.pending)
@@ -373,7 +459,7 @@ class ShardedQueries:
                     # Safety: one shard may still lack a collection that has documents in the others.
                     await self._snapshots.check_collections_agree(request, reading.database)
                     # A transaction later checks that the collection is still missing in every shard.
-                    self._record_unqueried_groups(request, reading, [reading.collection])
+                    self._record_unqueried_groups(request, reading.database, reading.first_group, [reading.collection])
                     raise
                 if await self._is_missing_everywhere(request, reading.database, reading.collection, groups):
                     raise
@@ -519,6 +605,10 @@ class ShardedQueries:
         return list(batches.values())
 
     # On the nodes that host the shards ------------------------------------------------------------
+
+    def run_whole_here(self, request: Request, database: str, route: ShardRoute, *arguments: Any) -> Awaitable[Any]:
+        request.route = route
+        return self._results.query_here(request, database, *arguments)
 
     async def run_shares_here(
         self,

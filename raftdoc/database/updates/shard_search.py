@@ -61,6 +61,13 @@ class ShardedMatch(NamedTuple):
         return {group: read_set.marker for group, read_set in self.read_sets.items()}
 
 
+class ClaimLocation(NamedTuple):
+    home: GroupId
+    """The shard that stores the claim."""
+    owners: Sequence[GroupId]
+    """The shards of the documents that the claim lists, the latest last."""
+
+
 class ShardedSearch:
     def __init__(
         self, services: NodeServices, updates: UpdateService, reads: DocumentReads, queries: QueryRunner
@@ -83,28 +90,44 @@ class ShardedSearch:
         filter = plan.spec.filter if plan.spec.own_filter is None else plan.spec.own_filter
         if plan.sort is not None or plan.spec.collation is not None:
             return None
-        view = next((each for each in map(self._directory.claims_view, groups) if each is not None), None)
-        if view is None or not plan.is_filter_cheap or not isinstance(filter, dict):
+        if not plan.is_filter_cheap or (local := self.find_local_claim(collection, filter, groups)) is None:
             return None
-        if (local := view.find_claim(collection, filter)) is None:
+        own = self._dispatcher.internal_subrequest(request)
+        if (claim := await self.locate_claim(own, database, collection, local, filter, groups)) is None:
             return None
+        if not claim.owners:
+            request.merge_metadata(own)
+            return ShardedMatch(None, {}, is_unique=True, is_unclaimed=True)
+        match = await self.find_first(request, database, collection, plan, claim.owners[-1:], ticket, None)
+        return match if match is not None and match.found is not None else None
+
+    def find_local_claim(self, collection: str, filter: JsonValue, groups: Sequence[GroupId]) -> ValueClaim | None:
+        """Return the claim of a valid filter's unique value according to a local shard, or None if there is none."""
+        replica = next((each for each in map(self._directory.group_replica, groups) if each is not None), None)
+        view = None if replica is None else database_machine(replica).claims
+        return view.find_claim(collection, filter) if view is not None and isinstance(filter, dict) else None
+
+    async def locate_claim(
+        self,
+        request: Request,
+        database: str,
+        collection: str,
+        local: ValueClaim,
+        filter: JsonValue,
+        groups: Sequence[GroupId],
+    ) -> ClaimLocation | None:
+        """Return the shards that can have the unique value of `find_local_claim`, or None if any shard can."""
         table, home = (groups[0], *local[:2]), groups[shard_of(hash_of(local.key), len(groups))]
         # Safety: while a shard is still building the index, its documents may have no claims.
         asked = [home] if table in self._complete_claims else groups
-        own = self._dispatcher.internal_subrequest(request)
-        claims = await self._dispatcher.dispatch_to_groups(asked, FIND_CLAIM, own, database, collection, filter)
+        claims = await self._dispatcher.dispatch_to_groups(asked, FIND_CLAIM, request, database, collection, filter)
         # The local replica may be behind, and have an earlier index with the same key.
         if any(claim is None or claim[:3] != local[:3] for claim in claims):
             return None
         if len(asked) > 1:
             _retain(self._complete_claims, table, None)
-        owners = [owner for claim in claims if claim is not None for owner in claim.owner_hashes]
-        if not owners:
-            request.merge_metadata(own)
-            return ShardedMatch(None, {}, is_unique=True, is_unclaimed=True)
-        group = groups[shard_of(owners[-1], len(groups))]
-        match = await self.find_first(request, database, collection, plan, [group], ticket, None)
-        return match if match is not None and match.found is not None else None
+        hashes = [owner for claim in claims if claim is not None for owner in claim.owner_hashes]
+        return ClaimLocation(home, [groups[shard_of(each, len(groups))] for each in hashes])
 
     async def find_claim_here(
         self, request: Request, database: str, collection: str, filter: Mapping[str, JsonValue]
