@@ -15,9 +15,9 @@ from typing import Any, Final, Protocol, cast
 from raftdoc.access.caller import Caller
 from raftdoc.api.dispatcher import Dispatcher
 from raftdoc.api.protocol.exchange import Call
-from raftdoc.api.protocol.heads import ResponseHeadCache
 from raftdoc.api.protocol.known_header import CachedHeader
 from raftdoc.api.protocol.outbox import Outbox
+from raftdoc.api.protocol.responses import ResponseHeadCache
 from raftdoc.errors import MalformedHttp, RaftdocError
 from raftdoc.http.bodies import NO_BODY, BodyBuffer
 from raftdoc.http.fields import parse_header

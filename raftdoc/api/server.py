@@ -14,9 +14,9 @@ from raftdoc.api.connection import Connection
 from raftdoc.api.dispatcher import Dispatcher
 from raftdoc.api.http_metrics import HttpMetrics
 from raftdoc.api.openapi import describe_api
-from raftdoc.api.protocol.heads import ResponseHeadCache
 from raftdoc.api.protocol.outbox import Outbox
 from raftdoc.api.protocol.parsing import CallBodyParser
+from raftdoc.api.protocol.responses import ResponseHeadCache
 from raftdoc.api.routes.dependencies import RouteDependencies
 from raftdoc.api.routes.generated_ids import IdGenerator
 from raftdoc.api.routes.table import Routes

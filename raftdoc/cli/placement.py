@@ -4,13 +4,16 @@ from __future__ import annotations
 
 import argparse
 import json
-from typing import Any, Final
+from collections.abc import Mapping
+from typing import TYPE_CHECKING, Any, Final
+from urllib.parse import quote
 
 from raftdoc.cli.commands import Subparsers, integer_in_range, parse_database_argument, parse_non_empty
 from raftdoc.cli.connection import add_admin_command, get_admin_client
 from raftdoc.errors import InvalidRequest
 from raftdoc.limits import REPLICAS_MAX
-from raftdoc.tools.placement import UNSET_VALUES, show_or_change
+from raftdoc.tools.console import format_table, show
+from raftdoc.tools.membership import require_success, send_request
 
 DESCRIPTION: Final = """\
 Without options, this shows the placement. Each option changes one field, and the others stay as they are. The database
@@ -24,6 +27,17 @@ A field that a database does not set follows the cluster's default, also when th
 
 Exit code 1: the placement was rejected, because the nodes cannot meet it.
 """
+if TYPE_CHECKING:
+    from raftdoc.client.control import AdminClient
+
+DEFAULT_PATH: Final = "/v1/cluster/placement"
+UNSET_VALUES: Final = {
+    "replicas": "the nodes' setting",
+    "regions": "any",
+    "leader_region": "none",
+    "read_replicas": "none",
+}
+"""The fields of a placement, and what each means if it is not set."""
 
 
 def add_parser(commands: Subparsers) -> None:
@@ -106,3 +120,44 @@ def _parse_placement(text: str) -> dict[str, Any]:
         raise argparse.ArgumentTypeError(error.detail) from None
     except ValueError:
         raise argparse.ArgumentTypeError("""it must be JSON, such as '{"regions": ["eu"]}'""") from None
+
+
+def show_or_change(control: AdminClient, database: str | None, change: dict[str, Any]) -> int:
+    """Apply `change`, if it is not empty, and print the placement. Return the exit code.
+
+    Without a database, this concerns the cluster's default.
+    """
+    path = DEFAULT_PATH if database is None else f"/v1/dbs/{quote(database, safe='')}"
+    if change:
+        response = control.call_any_node(
+            "PATCH", path, change if database is None else {"placement": change}, has_key=True
+        )
+    else:
+        response = send_request(control, "GET", path)
+    info = require_success(response)
+    if database is None:
+        show(format_table(("FIELD", "DEFAULT"), [(name, _format_field(info, name)) for name in UNSET_VALUES]))
+    else:
+        show(_format_database(info))
+    if change:
+        show("\nreplicas and leaders move in the background: `raftdoc cluster rebalance` waits for them")
+    return 0
+
+
+def _format_database(info: Mapping[str, Any]) -> str:
+    own, effective = info.get("placement", {}), info.get("effective_placement", {})
+    fields = [
+        (name, _format_field(effective, name), info["name"] if name in own else "default") for name in UNSET_VALUES
+    ]
+    groups = [(each["group"], ", ".join(each["replicas"])) for each in (info, *info.get("parts", ()))]
+    return f"{format_table(('FIELD', 'VALUE', 'FROM'), fields)}\n\n{format_table(('GROUP', 'VOTERS'), groups)}"
+
+
+def _format_field(placement: Mapping[str, Any], name: str) -> str:
+    """Format a field as its command-line option takes it."""
+    value = placement.get(name)
+    if isinstance(value, dict):
+        value = [f"{region}={count}" for region, count in value.items()]
+    if not value:
+        return UNSET_VALUES[name]
+    return ",".join(value) if isinstance(value, list) else str(value)

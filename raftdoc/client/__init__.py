@@ -27,7 +27,6 @@ Public API:
 Converting method calls to requests, and responses to results:
     exchange         converts arguments to requests, and responses to results
     access           request bodies and results for users, roles and tokens
-    replayed_results  stores the result of a transaction under its idempotency key
     typed            encodes values that JSON lacks: dates, decimals, UUIDs
     models           dataclasses and pydantic models as documents; `model_schemas` has their schemas
     collection_schemas  sets or widens a collection's schema before a model's first write
@@ -46,7 +45,6 @@ Converting method calls to requests, and responses to results:
     transaction_run  the checks and writes of one run of a transaction's function
     transaction_snapshot  keeps the reads of a run in one snapshot until its first write
     held_writes      the buffered writes of a transaction
-    ranges           splits a query into ranges of ids
     index_build      waits until an index is ready
     searches         translates a full-text search into a find, and a vector search into a pipeline
     pymongo_names    errors that name the raftdoc equivalent of a pymongo attribute

@@ -22,13 +22,22 @@ the snapshot of its start, and the commit checks only the written documents.
 from __future__ import annotations
 
 import asyncio
+import base64
+import math
 import re
-from collections.abc import AsyncGenerator, Coroutine, Iterator, Mapping, Sequence
+from collections.abc import AsyncGenerator, Callable, Coroutine, Iterator, Mapping, Sequence
 from contextlib import suppress
+from datetime import date, datetime
+from decimal import Decimal
+from functools import reduce
 from inspect import CORO_CLOSED, getcoroutinestate
 from io import IOBase
+from operator import getitem
 from random import Random
 from typing import Any, Final, Literal, TypeAlias, get_args, overload
+from uuid import UUID
+
+import orjson
 
 from raftdoc.client.backoff import retry_delay_s
 from raftdoc.client.call import build_path, derive_transaction_run_key, outcome_path
@@ -43,16 +52,27 @@ from raftdoc.client.errors import (
 )
 from raftdoc.client.exchange import KEY_REUSED
 from raftdoc.client.options import CallOptions
-from raftdoc.client.replayed_results import RETURN_VALUE_FIELD, pack_result, unpack_result
 from raftdoc.client.transaction_collection import AsyncTransactionCollection
 from raftdoc.client.transaction_reads import error_pointers
 from raftdoc.client.transaction_run import JsonObject, TransactionRun
 from raftdoc.client.transaction_snapshot import RunSnapshot
 from raftdoc.client.uuids import StoredIds
-from raftdoc.client.values import Document, DocumentT, encode, read_documents
+from raftdoc.client.values import Document, DocumentT, decode, encode, read_documents
 
 Isolation: TypeAlias = Literal["serializable", "snapshot"]
 SINCE_POINTER: Final = re.compile(r"/checks/\d+/since")
+RETURN_VALUE_FIELD: Final = "returned"
+"""The field under which the cluster stores the function's result for a caller's key. No other request uses it."""
+TYPES_FIELD: Final = "types"
+_SCALARS: Final[dict[str, tuple[Any, Callable[[Any], str], Callable[[str], Any]]]] = {
+    "datetime": (datetime, datetime.isoformat, datetime.fromisoformat),
+    "date": (date, date.isoformat, date.fromisoformat),
+    "decimal": (Decimal, Decimal.__str__, Decimal),
+    "uuid": (UUID, str, UUID),
+    "float": (float, float.__repr__, float),
+    "bytes": (bytes | bytearray, lambda data: base64.b64encode(data).decode(), base64.b64decode),
+}
+"""For each stored name: the type, and its conversions to and from a string. A datetime is a date, so it is first."""
 
 
 def _is_database_replaced_error(error: RaftdocError) -> bool:
@@ -366,3 +386,58 @@ async def commit(
     done = await caller.call("POST", path, options, is_write=True, is_check_only=not writes, **details)
     results: list[JsonObject] = done.member("results", list)
     return read_documents(results, options)
+
+
+def pack_result(result: object, options: CallOptions) -> dict[str, Any]:
+    """Return the object to store for a result.
+
+    The result is stored as JSON. If that loses types, a second field lists where they were. Earlier clients ignore it.
+
+    Raises:
+        InvalidUse: a replay could not return an equal value.
+    """
+    plain: dict[str, Any] = {RETURN_VALUE_FIELD: result}
+    if _is_replayable(plain, options):
+        return plain
+    with_types = plain | {TYPES_FIELD: [*_iter_types(result, [RETURN_VALUE_FIELD])]}
+    if _is_replayable(with_types, options):
+        return with_types
+    raise InvalidUse(
+        f"the function of a transaction with an idempotency key returned {result!r:.60}, which a repeated call could "
+        "not return. Nothing was written: return JSON values, tuples, dates, decimals, UUIDs or bytes"
+    )
+
+
+def unpack_result(stored: dict[str, Any], options: CallOptions) -> Any:
+    """Return the result in the parsed JSON of a `pack_result`."""
+    restored = decode(stored, options)
+    for (*path, last), name, text in stored.get(TYPES_FIELD, ()):
+        parent = reduce(getitem, path, restored)
+        parent[last] = tuple(parent[last]) if name == "tuple" else _SCALARS[name][2](text)
+    return restored[RETURN_VALUE_FIELD]
+
+
+def _is_replayable(packed: dict[str, Any], options: CallOptions) -> bool:
+    result, replayed = (
+        packed[RETURN_VALUE_FIELD],
+        unpack_result(orjson.loads(encode(packed, typed=options.typed)), options),
+    )
+    try:
+        # NaN is not equal to itself, but has the same `repr`.
+        return bool(replayed == result) or repr(replayed) == repr(result)
+    except ValueError:
+        # Comparing with a numpy array yields an array, which has no truth value.
+        return False
+
+
+def _iter_types(value: object, path: list[str | int]) -> Iterator[tuple[list[str | int], str, str]]:
+    """Yield the path, type name and string of each value that JSON changes. A tuple comes after its elements."""
+    if isinstance(value, dict | list | tuple):
+        for key, member in value.items() if isinstance(value, dict) else enumerate(value):
+            yield from _iter_types(member, [*path, key])
+        if isinstance(value, tuple):
+            yield path, "tuple", ""
+    elif isinstance(value, float) and math.isfinite(value):
+        return
+    elif name := next((name for name, (kind, _, _) in _SCALARS.items() if isinstance(value, kind)), None):
+        yield path, name, _SCALARS[name][1](value)

@@ -20,7 +20,7 @@ Only `installed` is imported at node startup. All other code runs in query threa
     installed     whether the node has the libraries
     engine        the `ColumnEngine` of a node: the entry point for reads
     stages        the columnar implementation of each stage
-    groups        `$group`, `$sortByCount` and `$bucket`; `accumulators`, `sums` and `percentiles` compute their fields
+    groups        `$group`, `$sortByCount` and `$bucket`; `accumulators` and `sums` compute their fields
     filters       the rows that match a filter
     expressions   evaluates an expression for each row
     operations    the operator interface, for `arithmetic`, `arrays`, `conversions`, `dates`, `loops` and `strings`

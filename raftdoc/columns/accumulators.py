@@ -11,6 +11,7 @@ from typing import Any, Final, NamedTuple, TypeAlias
 
 import numpy as np
 
+from raftdoc.columns.arrays import zip_to_arrays
 from raftdoc.columns.column import BATCH_ROWS, NULLISH, NUMBERS, Column, ValueKind
 from raftdoc.columns.encoding import (
     concatenate_columns,
@@ -31,11 +32,10 @@ from raftdoc.columns.numbering import (
     totals_by_group,
 )
 from raftdoc.columns.order import min_or_max_rows, non_plain_mask, sort_key
-from raftdoc.columns.percentiles import SortedGroupValues
 from raftdoc.columns.steps import ColumnarUnsupported, Mask, NumberArray, Pausable
-from raftdoc.columns.sums import sum_by_group
+from raftdoc.columns.sums import DOUBLE_SUM_MAX, sum_by_group
 from raftdoc.query.accumulators.accumulator import Accumulator
-from raftdoc.query.stages.accumulators import AccumulatedField, finish_pending_sort
+from raftdoc.query.stages.accumulators import AccumulatedField, PercentileSpec, finish_pending_sort
 from raftdoc.query.stages.stage import StageMemoryMeter, build_evaluator
 
 DocumentFetcher: TypeAlias = Callable[[Column], Pausable[Column]]
@@ -44,6 +44,7 @@ DocumentFetcher: TypeAlias = Callable[[Column], Pausable[Column]]
 GROUP_VALUES_MAX: Final = 100_000
 """The maximum number of values per group. Building or reading a longer array would hold the GIL for too long."""
 SQUARABLE_VALUE_MAX: Final = 1e150
+PERCENTILES_MAX: Final = 64
 
 
 class GroupedRows(NamedTuple):
@@ -285,3 +286,48 @@ class _AccumulatorFeeder:
         assert self._value_of is not None
         self._budget.start_next_document()
         return self._value_of(document)
+
+
+class SortedGroupValues(NamedTuple):
+    """The numeric values of all groups, stored group after group and sorted within each group."""
+
+    doubles: NumberArray
+    starts: NumberArray
+    counts: NumberArray
+
+    @classmethod
+    def from_column(cls, column: Column, groups: NumberArray, count: int) -> SortedGroupValues:
+        """Sort the numbers of `count` groups. `groups` has the group of each row. Values of kind OTHER are skipped."""
+        is_number = column.kind_mask(*NUMBERS, ValueKind.DECIMAL)
+        doubles, groups = column.as_doubles()[is_number], groups[is_number]
+        # Stability matters only for 0.0 and -0.0, which are equal but distinct. An unstable sort is five times faster.
+        order = np.argsort(doubles, kind="stable" if np.signbit(doubles[doubles == 0]).any() else None)
+        counts = totals_by_group(groups, count)
+        return cls(doubles[order[sort_rows_by_group(groups[order], count)]], np.cumsum(counts) - counts, counts)
+
+    def percentiles(self, wanted: PercentileSpec, *, is_single: bool) -> Column | None:
+        """Return the result for each group, or None if the row engine must compute it."""
+        if len(wanted.shares) > PERCENTILES_MAX or not len(self.doubles) or np.abs(self.doubles).max() > DOUBLE_SUM_MAX:
+            return None
+        find = self._interpolated_percentile if wanted.is_continuous else self._discrete_percentile
+        found = [
+            with_nulls(Column.from_kind(ValueKind.DOUBLE, find(share)), self.counts == 0) for share in wanted.shares
+        ]
+        return found[0] if is_single else zip_to_arrays(found)
+
+    def partials(self, groups: slice) -> Iterator[list[float]]:
+        """Yield the partial state (`PercentileAccumulator.partial_state`) for a slice of the groups."""
+        for start, count in zip(self.starts[groups].tolist(), self.counts[groups].tolist(), strict=True):
+            yield self.doubles[start : start + count].tolist()
+
+    def _values_at(self, offsets: NumberArray) -> NumberArray:
+        doubles: NumberArray = self.doubles[(self.starts + offsets.astype(np.int64)) * (self.counts > 0)]
+        return doubles
+
+    def _discrete_percentile(self, share: float) -> NumberArray:
+        return self._values_at(np.maximum(np.ceil(share * self.counts) - 1, 0))
+
+    def _interpolated_percentile(self, share: float) -> NumberArray:
+        ranks = share * (self.counts - 1)
+        low, high = self._values_at(np.floor(ranks)), self._values_at(np.ceil(ranks))
+        return np.where(low == high, low, low + ranks % 1 * (high - low))

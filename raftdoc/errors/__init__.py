@@ -88,7 +88,7 @@ reports what happened to a write (`applied`, `not_applied` or `unknown`), and is
 attributes. Messages are built here, so that they are consistent everywhere.
 
 The classes are in `root`, `requests`, `access`, `state`, `availability` and `fatal`; import them from here.
-`format_for_message`, `pointers` and `suggestions` build parts of messages. `mongo_codes` has MongoDB's error codes, and
+`shown` and `suggestions` build parts of messages. `mongo_codes` has MongoDB's error codes, and
 `panics` recognises the panics of Rust libraries.
 """
 
@@ -140,7 +140,6 @@ from raftdoc.errors.fatal import (
     WrongCollationTables,
     WrongStore,
 )
-from raftdoc.errors.pointers import escape_pointer_token
 from raftdoc.errors.requests import (
     AmbiguousImport,
     HeadersTooLarge,
@@ -177,7 +176,7 @@ from raftdoc.errors.root import (
     OutcomeKind,
     RaftdocError,
 )
-from raftdoc.errors.shown import format_for_message
+from raftdoc.errors.shown import escape_pointer_token, format_for_message
 from raftdoc.errors.state import (
     MISSING_KINDS,
     AnswerForgotten,

@@ -1,4 +1,4 @@
-"""Formats a value from a request for an error message, with a bounded length."""
+"""Formats parts of a request for an error: a value, with a bounded length, and a JSON Pointer (RFC 6901)."""
 
 from __future__ import annotations
 
@@ -19,3 +19,8 @@ def format_for_message(value: object) -> str:
     if isinstance(value, bool):
         return "true" if value else "false"
     return "null" if value is None else str(value)
+
+
+def escape_pointer_token(name: str) -> str:
+    """Escape a field name for use as one component of a JSON Pointer."""
+    return name.replace("~", "~0").replace("/", "~1")

@@ -5,9 +5,8 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable
 from typing import Final
 
-from raftdoc.errors.pointers import escape_pointer_token
 from raftdoc.errors.requests import InvalidRequest, UnknownOption
-from raftdoc.errors.shown import format_for_message
+from raftdoc.errors.shown import escape_pointer_token, format_for_message
 
 MESSAGE_NAME_CHARS_MAX: Final = 100
 SIMILARITY_MIN: Final = 0.75

@@ -11,10 +11,10 @@ The other modules, by subject:
 - reads: `reads`, `staleness`
 - peers: `peer_messages`, `outbox`, `heartbeats`, `unknown_groups`, `applying`, `loads`, `digests`, `round_trips`
 - cut links: `relays`, `detours`
-- idle groups: `quiescent_groups`, `liveness`, `patrol`
+- idle groups: `quiescent_groups`, `patrol`
 - snapshots: `snapshots`, `snapshot_stream`, `snapshot_sender`, `snapshot_receiver`, `incarnations`
 - time and disk: `clock`, `ticker`, `campaigns`, `health`, `disk_reserve`, `maintenance`
-- sharing between databases: `tenants`, `fairness`, `heavy_cycles`, `usage`
+- sharing between databases: `tenants`, `fairness`, `usage`
 - work off the cycle: `executors`, `prefetching`, `parser`, `background_tasks`
 - metrics: `metrics`, `gauges`, `snapshot_metrics`
 

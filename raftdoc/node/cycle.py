@@ -20,18 +20,17 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Iterable
 from functools import partial
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from raftdoc.ids import GroupId, Index, NodeId
-from raftdoc.limits import APPLY_SLICE_MS, NS_PER_MS, NS_PER_US, WALL_CLOCK_SKEW_MS_MAX
+from raftdoc.limits import APPLY_SLICE_MS, KIB, LOG_LOOP_WRITE_BYTES_MAX, NS_PER_MS, NS_PER_US, WALL_CLOCK_SKEW_MS_MAX
 from raftdoc.node.fairness import ROUND_NS
-from raftdoc.node.heavy_cycles import HEAVY_EFFORT_US_MAX, HeavyCycles
 from raftdoc.node.log_writer import LogWriteTicket, Persister, build_persist_record
 from raftdoc.node.node import Node
 from raftdoc.node.peer_messages import handle_frame
 from raftdoc.node.replica import Replica, StateMachine
 from raftdoc.node.snapshots import SnapshotManager
-from raftdoc.node.tenants import LOG_COST_NS_PER_BYTE
+from raftdoc.node.tenants import LOG_COST_NS_PER_BYTE, CpuLedger, Tenant
 from raftdoc.node.ticker import process_tick
 from raftdoc.raft import LogMark, RoleChange
 from raftdoc.raft.messages import Message
@@ -41,6 +40,10 @@ from raftdoc.storage.log.log import LogRecord, SharedLog
 
 SHORT_ENTRY_BYTES_MAX = 2048
 """In each cycle, one replica may apply ahead of the others that wait, if its next entry is at most this large."""
+HEAVY_FRAME_BYTES: Final = 256 * KIB
+"""A heavy tenant's cycle stops proposing at this size, because a light write may have to wait for its log frame."""
+HEAVY_EFFORT_US_MAX: Final = 1500
+"""A heavy tenant's entry with a higher estimated apply time is computed in a thread, which the loop can interrupt."""
 
 
 class PostPersistWork(NamedTuple):
@@ -345,3 +348,61 @@ class CycleRunner:
             self._heavy.on_frame_submitted(ticket)
         self._apply_committed(replicas, now_ns, ROUND_NS // 2, HEAVY_EFFORT_US_MAX)
         self._move_to_back(proposed)
+
+
+class HeavyCycles:
+    """Tracks the replicas that skip the proposals and the apply of ordinary cycles, because their tenant is heavy."""
+
+    def __init__(self, ledger: CpuLedger, run_cycle: Callable[[], None]) -> None:
+        self._tenants = ledger.by_group
+        self._run_cycle = run_cycle
+        self._deferred: dict[Tenant, dict[GroupId, Replica]] = {}
+        self.granted: Tenant | None = None
+        """The heavy tenant for which the current cycle was started."""
+        self._frame: LogWriteTicket | None = None
+        """A large frame of a heavy tenant that is not durable yet. Heavy tenants propose nothing meanwhile."""
+        self._awaiting_frame: dict[GroupId, Replica] = {}
+
+    @property
+    def proposal_bytes_max(self) -> int:
+        """How much the granted tenant may propose now."""
+        return HEAVY_FRAME_BYTES if self._frame is None else 0
+
+    def is_heavy(self, replica: Replica) -> bool:
+        tenant = self._tenants.get(replica.group)
+        return tenant is not None and tenant.backlog is not None
+
+    def try_defer(self, replica: Replica, now_ns: int) -> bool:
+        """Leave a replica for the cycle of its tenant. Return False if the tenant is light, or it has no work."""
+        tenant = self._tenants.get(replica.group)
+        if tenant is None or tenant.backlog is None:
+            return False
+        if replica.should_apply_now(now_ns) or (replica.proposals.is_due and self._frame is None):
+            self._deferred.setdefault(tenant, {})[replica.group] = replica
+            tenant.backlog.request_cycle(partial(self._grant_cycle, tenant))
+            return True
+        if replica.proposals.is_due:
+            self._awaiting_frame[replica.group] = replica
+        return replica.proposals.is_due
+
+    def take_granted(self) -> Iterable[Replica]:
+        """Return the deferred replicas of the granted tenant. Some may have left the node."""
+        assert self.granted is not None
+        return self._deferred.pop(self.granted, {}).values()
+
+    def on_frame_submitted(self, ticket: LogWriteTicket) -> None:
+        """Record the frame that has the granted tenant's proposals."""
+        if ticket.byte_count > LOG_LOOP_WRITE_BYTES_MAX:
+            self._frame = ticket
+
+    def on_frame_durable(self, ticket: LogWriteTicket) -> Iterable[Replica]:
+        """Return the replicas whose proposals have waited for this frame. Some may have left the node."""
+        if ticket is not self._frame:
+            return ()
+        awaiting, self._awaiting_frame, self._frame = self._awaiting_frame, {}, None
+        return awaiting.values()
+
+    def _grant_cycle(self, tenant: Tenant) -> None:
+        self.granted = tenant
+        self._run_cycle()
+        self.granted = None

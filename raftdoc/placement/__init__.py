@@ -11,7 +11,6 @@
     rebalancing   plans the moves of replicas and leaders for a rebalancing pass
     splitting     when a database needs more shards, and whether there is space for them
     steps         the next membership change that takes a Raft group toward its new placement
-    quorums       which groups would lose their majority
 
 The caller must follow these rules:
 
@@ -36,7 +35,7 @@ Where to find the logic for:
   `rebalancing.plan_leader_returns` for a `leader_region`
 """
 
-from raftdoc.placement.exposure import Exposure, FailureDomains
+from raftdoc.placement.exposure import Exposure, FailureDomains, find_groups_at_risk
 from raftdoc.placement.feasibility import check_policy, explain_unmet_policy
 from raftdoc.placement.placement import (
     choose_catalog_voters,
@@ -46,7 +45,6 @@ from raftdoc.placement.placement import (
     plan_moves,
 )
 from raftdoc.placement.policy import NO_POLICY, PlacementPolicy, PolicyChange, parse_policy, parse_policy_change
-from raftdoc.placement.quorums import find_groups_at_risk
 from raftdoc.placement.read_replicas import plan_all_moves, with_copy_progress
 from raftdoc.placement.rebalancing import Relocation, iter_relocations, plan_leader_returns, plan_leader_transfers
 from raftdoc.placement.steps import (

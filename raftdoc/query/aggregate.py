@@ -10,7 +10,7 @@ the leading ones to the planner (`reads.head`).
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from itertools import dropwhile
@@ -39,7 +39,6 @@ from raftdoc.query.stages.rank_fusion import RANK_FUSION, RankFusion, build_rank
 from raftdoc.query.stages.ranked_search import build_search, build_search_meta, build_synonym_sources, uses_search_meta
 from raftdoc.query.stages.redact import build_redact
 from raftdoc.query.stages.rewrite import max_input_needed, optimize_stages, push_limits_into_sorts
-from raftdoc.query.stages.sections import run_sections
 from raftdoc.query.stages.sort import SortStage, build_sort
 from raftdoc.query.stages.stage import (
     MALFORMED_STAGE_CODE,
@@ -261,3 +260,65 @@ def _unknown_stage_error_code(name: str, setting: StageParseContext) -> int:
     if name.startswith("$changeStream") and setting.inside:
         return 40573
     return 73 if name in _UNSUPPORTED_STAGES and setting.inside else UNKNOWN_STAGE
+
+
+@dataclass(slots=True)
+class _HandoffSlot:
+    """The document that one section passes to the next."""
+
+    source: DocumentStream
+    document: Document | None = None
+    is_asked: bool = False
+    """Whether the next section is waiting because the slot is empty."""
+    is_at_end: bool = False
+
+    def iter_documents(self) -> DocumentStream:
+        """Yield the documents that are put here, and None while there is none."""
+        while self.document is not None or not self.is_at_end:
+            self.is_asked = self.document is None
+            yield self._take()
+
+    def _take(self) -> Document | None:
+        # Hold no local reference to the document in the generator, so that it can be freed while later stages run.
+        document, self.document = self.document, None
+        return document
+
+    def fill(self) -> bool:
+        """Pull a document from the previous section. Return False if that section paused instead."""
+        try:
+            self.document = next(self.source)
+        except StopIteration:
+            self.is_at_end = True
+        self.is_asked = self.document is None and not self.is_at_end
+        return not self.is_asked
+
+
+def run_sections(
+    first: DocumentStream, others: Sequence[Callable[[Iterator[Document | None]], DocumentStream]]
+) -> DocumentStream:
+    """Yield the results of the last section. Each section but the first gets the results of the one before it.
+
+    Each stage pulls documents from the previous one, so a thousand stages would nest a thousand calls deep. Instead,
+    two sections are connected by a slot that holds one document. A section that finds its slot empty pauses, and then
+    the previous section runs. These internal pauses are hidden from the caller.
+    """
+    slots: list[_HandoffSlot] = []
+    last = first
+    for section in others:
+        slots.append(_HandoffSlot(last))
+        last = section(slots[-1].iter_documents())
+    for document in last:
+        if document is not None or not _advance(slots):
+            yield document
+
+
+def _advance(slots: Sequence[_HandoffSlot]) -> bool:
+    """Move a document one section further. Return False if a section paused for its own
+    reasons, not for an empty slot.
+    """
+    for slot in reversed(slots):
+        if not slot.is_asked:
+            return False
+        if slot.fill():
+            return True
+    return False

@@ -13,12 +13,10 @@ Only `installed` is imported at node startup. It loads a library when the node f
     sequences        finds phrases in a segment, exactly or with a slop
     synonyms         finds the words of a query that have synonyms
     facets        the counts of `$searchMeta` for each value or range
-    typos         fuzzy matching; wraps rapidfuzz
     words         splits a text into words, and converts them to terms
     unspaced      scripts without spaces: their folding, their grams, and the words of a query
     memo          a cache for functions of characters and words
     stems         stemming and stop words; wraps tantivy
-    stop_words    the stop words in which MongoDB differs from tantivy
     postings      posting lists: the rows that contain each term
     vector_index  the segments of vector indexes, and `$vectorSearch` over them
     similarity    the vectors of documents, and their scores

@@ -19,6 +19,8 @@ from pathlib import Path
 from typing import Any, Final, TypeAlias, cast
 
 import numpy as np
+from rapidfuzz import process
+from rapidfuzz.distance import OSA
 
 from raftdoc.document.key import ascending_key
 from raftdoc.document.types import KEY_NUMBER, KEY_STRING
@@ -65,7 +67,6 @@ from raftdoc.search.ranked_fields import (
 )
 from raftdoc.search.ranked_segments import PREFIX_UPPER_BOUND, RankedSegment, RankedWriter, TermPattern
 from raftdoc.search.synonyms import QueryPart, SynonymTable, join_parts
-from raftdoc.search.typos import find_similar_words
 from raftdoc.search.unspaced import covering_grams, find_query_words, find_runs, fold_variants, is_run, positional_grams
 
 ScoringSteps: TypeAlias = Generator[None, None, RowScores]
@@ -531,3 +532,16 @@ def _tokenize_query(analyser: Analyser, text: str) -> list[list[str]]:
     if not isinstance(analyser, NormalizedAnalyser) or not any(map(split_compound, words)):
         return [words]
     return [words, [part for word in words for part in split_compound(word) or [word]]]
+
+
+def find_similar_words(word: str, known: Sequence[str], edits_max: int, *, is_prefix: bool) -> dict[str, int]:
+    """Return the words in `known` within `edits_max` edits, with their distances. A transposition is one edit.
+
+    With `is_prefix`, `word` is compared with prefixes of the known words.
+    """
+    found: dict[str, int] = {}
+    lengths = range(max(1, len(word) - edits_max), len(word) + edits_max + 1)
+    for compared in ([each[:length] for each in known] for length in lengths) if is_prefix else [known]:
+        for _, distance, at in process.extract(word, compared, scorer=OSA.distance, score_cutoff=edits_max, limit=None):
+            found[known[at]] = min(int(distance), found.get(known[at], edits_max))
+    return found

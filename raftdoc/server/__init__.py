@@ -10,12 +10,10 @@
     joining         asks a running cluster to accept this node
     first_user      creates the first user of a new cluster
     certificates    loads and reloads certificates
-    secret_file     reloads the cluster secret
     peer_secrets    what a node proves to its peers if it was given no secret
     backups         runs the scheduled backups
     crash           stops a node that cannot trust its state; the exit codes
     memory          measures memory, and returns it to the system
-    descriptors     raises the limit of open files
     systemd         notifies systemd when the node is ready
     tracing         sets up the export of traces
     vitals          the resource usage of the process

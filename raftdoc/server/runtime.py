@@ -56,8 +56,7 @@ from raftdoc.server.cores import processes
 from raftdoc.server.crash import translate_bind_errors
 from raftdoc.server.joining import JoinedCluster, join_cluster
 from raftdoc.server.memory import with_memory_defaults
-from raftdoc.server.peer_secrets import choose_implicit_secrets, load_account_secret
-from raftdoc.server.secret_file import SecretFile
+from raftdoc.server.peer_secrets import SecretFile, choose_implicit_secrets, load_account_secret
 from raftdoc.server.setting_values import Address
 from raftdoc.server.settings import Settings
 from raftdoc.server.tracing import start_tracing

@@ -15,11 +15,11 @@ from collections.abc import Callable
 from itertools import count
 from typing import Any, Protocol
 
-from raftdoc.errors import Fatal
+from raftdoc.errors import Fatal, InvalidSettings
+from raftdoc.limits import DESCRIPTORS_MIN
 from raftdoc.platform.current import system
 from raftdoc.server import systemd
 from raftdoc.server.crash import EXIT_INTERRUPTED, crash, reject_optimised_python, watch_threads
-from raftdoc.server.descriptors import raise_descriptor_limit
 from raftdoc.server.first_user import create_first_user, read_first_user
 from raftdoc.server.memory import MemoryMonitor
 from raftdoc.server.runtime import Runtime
@@ -183,3 +183,20 @@ def _install_signal_handlers(stopping: asyncio.Event) -> None:
         stopping.set()
 
     system.on_stop_signal(on_signal)
+
+
+def raise_descriptor_limit() -> None:
+    """Raise the limit of open descriptors of this process as far as possible.
+
+    This runs before the event loop is created, because with too few descriptors libuv aborts without a message.
+
+    Raises:
+        InvalidSettings: even the hard limit is too low for a node.
+    """
+    system.raise_descriptor_limit()
+    limit = system.descriptor_limit()
+    if limit is not None and limit < DESCRIPTORS_MIN:
+        raise InvalidSettings(
+            f"this process may open {limit} files and connections, but a node needs {DESCRIPTORS_MIN}, and one more "
+            "for each client: raise `ulimit -Hn`, or LimitNOFILE of its service"
+        )

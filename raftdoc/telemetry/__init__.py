@@ -4,7 +4,6 @@
     log          formats the standard library's log records as key=value or as JSON
     exceptions   the messages and tracebacks of exceptions, without user data
     log_output   writes log lines without ever blocking on their reader
-    log_buffer   retains the most recent log lines in memory
     tracing      the spans of requests, and which requests are sampled
     otel         exports spans with the OpenTelemetry SDK
     history      the last hour of a node's metrics

@@ -23,8 +23,7 @@ from typing import Final, Literal, TextIO, TypeAlias
 
 from raftdoc.limits import KIB, NS_PER_S
 from raftdoc.telemetry.exceptions import safe_message, safe_traceback
-from raftdoc.telemetry.log_buffer import LogBuffer
-from raftdoc.telemetry.log_output import NonBlockingLogHandler
+from raftdoc.telemetry.log_output import LogBuffer, NonBlockingLogHandler
 
 ROOT_LOGGER_NAME: Final = "raftdoc"
 REPEAT_AFTER_NS: Final = 600 * NS_PER_S

@@ -5,7 +5,6 @@
     mongodb            migrates a database from a running MongoDB, or from its dump
     recovery           reads and repairs the data directories of stopped nodes
     bench              the load generator
-    placement          `raftdoc cluster placement`
     splits             `raftdoc cluster split`
     shell              the interactive shell
     dev                a cluster on one machine

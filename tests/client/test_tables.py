@@ -12,8 +12,8 @@ from typing import Any
 import pytest
 
 from raftdoc import AsyncClient, Client, Database
+from raftdoc.client.cursor import id_ranges
 from raftdoc.client.errors import InvalidUse
-from raftdoc.client.ranges import id_ranges
 from raftdoc.query.filters.filter import parse_filter
 from raftdoc.testing import LocalCluster
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 
-from raftdoc.cluster.members.planner import FREE_BYTES_STEP, GROUPS_ON_LOOP_MAX, Planner
+from raftdoc.cluster.members.rebalancing import FREE_BYTES_STEP, GROUPS_ON_LOOP_MAX, Planner
 from raftdoc.ids import GroupId, NodeId
 from raftdoc.node.executors import Executors
 from raftdoc.placement import GroupView, NodeView, PlacementView

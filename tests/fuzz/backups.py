@@ -17,6 +17,7 @@ import zstandard
 
 from raftdoc.errors import InvalidId
 from raftdoc.tools.backup.archive import BackupArchive
+from raftdoc.tools.backup.contents import verify_chain
 from raftdoc.tools.backup.definitions import find_definitions
 from raftdoc.tools.backup.latest import LatestVersionFilter
 from raftdoc.tools.backup.manifest import (
@@ -31,7 +32,6 @@ from raftdoc.tools.backup.manifest import (
     parse_manifest,
 )
 from raftdoc.tools.backup.renames import Rename
-from raftdoc.tools.backup.verify import verify_chain
 
 WORDS = [
     b"null", b"true", b"-1", b"1e99", b"0.5", b"18446744073709551615", b'""', b"[]", b"{}", b"[1]", b'{"a":1}', b"\n",

@@ -13,8 +13,8 @@ from raftdoc.api.routes.page_cursors import STORED_RESULT_PREFIX, decode_continu
 from raftdoc.database.changes.token import TOKEN_FORMAT_VERSION, decode_token
 from raftdoc.errors import InvalidCursor
 from raftdoc.tools.backup.archive import BackupContentMismatch
+from raftdoc.tools.backup.contents import verify_chain
 from raftdoc.tools.backup.manifest import ArchiveError, ConsistentSnapshot, StoredCollection, parse_manifest
-from raftdoc.tools.backup.verify import verify_chain
 
 from . import backups, tokens
 

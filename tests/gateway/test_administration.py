@@ -24,7 +24,7 @@ from raftdoc.gateway.settings import GatewaySettings
 from raftdoc.ids import GroupId, Index, NodeId
 from raftdoc.storage.keyspace import KeyKind, parse_head
 from raftdoc.telemetry.log import configure, end_startup
-from raftdoc.telemetry.log_buffer import BUFFERED_LINES_MAX
+from raftdoc.telemetry.log_output import BUFFERED_LINES_MAX
 from raftdoc.telemetry.metrics import Registry
 from tests.database.world import InProcessCluster
 

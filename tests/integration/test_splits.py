@@ -22,12 +22,12 @@ from raftdoc.tools.backup import copy_database
 from raftdoc.tools.backup.archive import BackupArchive
 from raftdoc.tools.backup.chains import newest_chain
 from raftdoc.tools.backup.compaction import HOUR_MS, find_mergeable_runs, merge_backups
+from raftdoc.tools.backup.contents import verify_chain
 from raftdoc.tools.backup.continuous import ContinuousBackup
 from raftdoc.tools.backup.new_database import NewDatabase
 from raftdoc.tools.backup.restore import restore
 from raftdoc.tools.backup.take import BackupReader
 from raftdoc.tools.backup.target import Folder
-from raftdoc.tools.backup.verify import verify_chain
 from raftdoc.tools.progress import Progress
 
 pytestmark = pytest.mark.extended

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from raftdoc.ids import GroupId, Index
 from raftdoc.limits import NS_PER_MS
-from raftdoc.node.liveness import PeerLiveness
 from raftdoc.node.patrol import QUIESCENT_PER_ROUND, ReplicaSweep
+from raftdoc.node.quiescent_groups import PeerLiveness
 from raftdoc.node.staleness import PING_COVERAGE_NS, StalenessTracker
 from raftdoc.wire.messages import Ping
 from tests.raft.lone import N2, SingleCore

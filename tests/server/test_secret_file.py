@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from raftdoc.server.config import SettingsLayer, read_secrets, settings_from_layers
-from raftdoc.server.secret_file import SecretFile
+from raftdoc.server.peer_secrets import SecretFile
 
 OLD, NEW = b"alpha-1234", b"omega-5678"
 

@@ -25,7 +25,7 @@ QUIESCENCE = (
     ),
     InjectedBug(
         "a dead node that stays live",
-        "raftdoc.node.liveness",
+        "raftdoc.node.quiescent_groups",
         "if now_ns - at_ns < self._timeout_ns}",
         "if True}",
     ),

@@ -19,8 +19,8 @@ from raftdoc.query.indexes.definition import IndexDefinition
 from raftdoc.query.indexes.kinds import parse_index_definition
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.commands import AccessKind, ChangesAction, Op, ParticipantShare
+from raftdoc.statemachine.commands.catalog import QuotaSubject
 from raftdoc.statemachine.commands.documents import PreviousChunk
-from raftdoc.statemachine.commands.quotas import QuotaSubject
 from raftdoc.statemachine.documents.update_steps import BulkMode
 from raftdoc.statemachine.outcome import Idempotency, Outcome
 from tests.statemachine.catalog.test_machine import CatalogRunner

@@ -19,7 +19,6 @@
     errors          turns an error into a status and problem details
     refusals        logs rejected requests
     representations  exact longs, indented JSON and compression, as the client prefers
-    heads           caches the first lines of a response
     outbox          writes the responses of one event loop iteration together
 
 Where to find the logic for:

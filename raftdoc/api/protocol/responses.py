@@ -6,6 +6,7 @@ import re
 from collections.abc import Callable, Mapping
 from datetime import UTC, datetime
 from functools import lru_cache
+from http import HTTPStatus
 from typing import Any, Final, Protocol
 from urllib.parse import quote
 
@@ -14,11 +15,13 @@ import orjson
 from raftdoc.api.protocol.exchange import JSON_HEADER, Call, Response
 from raftdoc.document import DocumentId
 from raftdoc.http.urls import EMPTY_OR_DOT_SEGMENTS
-from raftdoc.ids import CATALOG_GROUP, GroupId, Index
+from raftdoc.ids import CATALOG_GROUP, GroupId, Index, NodeId
 from raftdoc.routing.requests import UNKNOWN_AGE_MS, Request
 
 DATE_CACHE_SIZE: Final = 4096
 _NOT_PRINTABLE: Final = re.compile(r"[^\x20-\x7e]")
+CACHEABLE_STATUSES: Final = frozenset({200, 206, 304, 404, 405, 410, 414, 501})
+"""The statuses that caches may store heuristically by default (RFC 9110, 15.1; RFC 9111, 4.2.2)."""
 
 
 @lru_cache(maxsize=DATE_CACHE_SIZE)
@@ -102,3 +105,38 @@ def format_location_header(path: str, id: DocumentId, *, parameter: str = "id_ty
     if isinstance(id, str) and id not in EMPTY_OR_DOT_SEGMENTS:
         return f"Location: {path}/{quote(id, safe='')}\r\n"
     return f"Location: {path}/{quote(orjson.dumps(id), safe='')}?{parameter}=json\r\n"
+
+
+class ResponseHeadCache:
+    """Status line, `Date`, `Raftdoc-Node` and `Cache-Control`. The server calls `set_time` every second.
+
+    Any response, including a 404, is valid only at the time it is sent. So a cache must revalidate each time, which an
+    ETag makes cheap.
+    """
+
+    def __init__(self, node: NodeId) -> None:
+        self._node = node
+        self._date = ""
+        self._heads: dict[int, str] = {}
+
+    def set_time(self, time_s: int) -> None:
+        """Set the date of the responses from now on, in seconds since 1970."""
+        date = http_date(time_s)
+        if date != self._date:
+            self._date = date
+            self._heads.clear()
+
+    def for_status(self, status: int) -> str:
+        """Return the lines for a status."""
+        try:
+            return self._heads[status]
+        except KeyError:
+            return self._build_head(status)
+
+    def _build_head(self, status: int) -> str:
+        phrase = HTTPStatus(status).phrase
+        head = f"HTTP/1.1 {status} {phrase}\r\nDate: {self._date}\r\nRaftdoc-Node: {self._node}\r\n"
+        if status in CACHEABLE_STATUSES:
+            head += "Cache-Control: no-cache\r\n"
+        self._heads[status] = head
+        return head

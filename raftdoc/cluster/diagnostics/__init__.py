@@ -17,7 +17,6 @@
     storage       verifies or compacts the replicas of a collection
     tables        whether all nodes have the same collation tables
     libraries     whether all nodes have the library that a derived index needs
-    segmentation  the text and search indexes that do not find words in scripts without spaces yet
 
 Where to find the logic for:
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, cast
 
 import orjson
 
@@ -34,16 +34,21 @@ from raftdoc.cluster.diagnostics.report import (
     list_nearly_full,
     read_report,
 )
-from raftdoc.cluster.diagnostics.segmentation import list_unsegmented_text_indexes
 from raftdoc.cluster.diagnostics.usage import list_recent_loads
 from raftdoc.cluster.members.status import StatusReporter
 from raftdoc.cluster.services import NodeServices
 from raftdoc.ids import CATALOG_GROUP, GroupId, NodeId
 from raftdoc.limits import NS_PER_MS
+from raftdoc.node.node import Node
+from raftdoc.query.indexes.text import TEXT_KIND
+from raftdoc.query.search_indexes.text import TextSearcher
 from raftdoc.routing.requests import Request
 from raftdoc.statemachine.catalog.backup_schedules import BackupSchedule
 from raftdoc.statemachine.catalog.layouts import STALLED_PREFIX, ReshardingState
 from raftdoc.statemachine.catalog.records import DatabaseRecord
+from raftdoc.statemachine.collection import Collection
+from raftdoc.statemachine.database_machine import DatabaseMachine
+from raftdoc.statemachine.indexes.search_changes import SearchIndexTracker
 
 REPORT_TOPIC: Final = "report"
 
@@ -247,3 +252,26 @@ def _build_backup_facts(schedule: BackupSchedule, group: GroupFacts) -> BackupFa
     status, settings = orjson.loads(schedule.status_json), orjson.loads(schedule.settings_json)
     until_ms = status.get("until_ms") or schedule.since_ms
     return BackupFacts(group, until_ms, settings.get("every_ms", 0), status.get("fault"), bool(status.get("until_ms")))
+
+
+def list_unsegmented_text_indexes(node: Node) -> list[tuple[GroupId, str]]:
+    """Return the group and the collection of each text index that would find more if it were created again."""
+    found = []
+    for group, collection, tracker in _iter_indexed_collections(node, node.replicas):
+        for definition in [each.definition for each in collection.indexes if each.definition.kind is TEXT_KIND]:
+            index = tracker.indexes.get(definition.id)
+            segments = () if index is None or index.generation is None else index.generation.segments
+            if any(cast(TextSearcher, each.segment.searcher).has_unsegmented_runs for each in segments):
+                found.append((group, collection.name))
+    return found
+
+
+def _iter_indexed_collections(
+    node: Node, groups: Iterable[GroupId]
+) -> Iterator[tuple[GroupId, Collection, SearchIndexTracker]]:
+    for group in groups:
+        machine = node.replicas[group].machine if group in node.replicas else None
+        if isinstance(machine, DatabaseMachine) and machine.index_work.has_search_indexes:
+            for collection in machine.index_work.search_indexed_collections():
+                assert collection.derived is not None, collection.name
+                yield group, collection, collection.derived

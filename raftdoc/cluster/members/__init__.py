@@ -4,7 +4,6 @@
     replica_scheduler   carries out those requests, one Raft configuration step at a time
     leader_regions      returns leaders to their `leader_region`
     rebalancing         passes that balance replicas and leaders across the nodes
-    planner             computes the plans of a large cluster in a thread
     status              the cluster as this node sees it
     upgrade             raises the cluster version, once every node runs the new release
 

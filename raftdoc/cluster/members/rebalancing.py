@@ -10,16 +10,16 @@ from __future__ import annotations
 import asyncio
 import logging
 import re
-from typing import Final
+from collections.abc import Callable
+from typing import Final, Generic, TypeVar
 
 from raftdoc.cluster.descriptions import OperationInfo, RebalancingInfo, RebalancingStep
 from raftdoc.cluster.group_calls import CATCH_UP_WAIT_NS, NOT_CAUGHT_UP, OK, GroupCalls
-from raftdoc.cluster.members.planner import Planner
 from raftdoc.cluster.services import NodeServices
 from raftdoc.cluster.view import PlacementViewBuilder
 from raftdoc.errors import NoLeader, NotFound
 from raftdoc.ids import GroupId, NodeId
-from raftdoc.limits import NS_PER_S
+from raftdoc.limits import MIB, NS_PER_S
 from raftdoc.node.executors import Executors
 from raftdoc.placement import PlacementView, Relocation, iter_relocations, plan_leader_transfers
 from raftdoc.routing.directory import ClusterDirectory
@@ -48,6 +48,11 @@ Otherwise a large cluster would need hours to rebalance after a restart.
 """
 STEPS_LEFT_MARKER: Final = "; steps left: "
 """Precedes the count at the end of a note. The catalog has no field for the count."""
+T = TypeVar("T")
+
+GROUPS_ON_LOOP_MAX: Final = 256
+FREE_BYTES_STEP: Final = 64 * MIB
+"""Free disk space changes constantly, so it is rounded to this step to avoid needless replanning."""
 
 
 class Rebalancing:
@@ -241,3 +246,33 @@ async def request_leader_transfer(directory: ClusterDirectory, calls: GroupCalls
     level = logging.INFO if answer.code == OK else logging.DEBUG
     log.log(level, "leadership handed over group=%d to=%s answer=%s", step.group, step.target, answer.code)
     return answer.code
+
+
+class Planner(Generic[T]):
+    """Computes a `placement` plan without blocking requests. With 5,000 groups, a plan takes about 100 ms."""
+
+    def __init__(self, decide: Callable[[PlacementView], list[T]], executors: Executors) -> None:
+        self._decide = decide
+        self._executors = executors
+        self._settled: PlacementView | None = None
+        """The last large view that needed no steps. Planning is skipped while the view stays the same."""
+
+    async def plan_steps(self, view: PlacementView) -> list[T]:
+        """Return the steps planned for a view."""
+        if len(view.groups) <= GROUPS_ON_LOOP_MAX:
+            return self._decide(view)
+        rounded = _round_free_space(view)
+        if rounded == self._settled:
+            return []
+        steps = await self._executors.run_query(self._decide, view)
+        self._settled = None if steps else rounded
+        return steps
+
+
+def _round_free_space(view: PlacementView) -> PlacementView:
+    """Return the view with free space in units of FREE_BYTES_STEP, rounded up so that only a full disk has 0."""
+    nodes = {
+        id: node if node.free_bytes is None else node._replace(free_bytes=-(-node.free_bytes // FREE_BYTES_STEP))
+        for id, node in view.nodes.items()
+    }
+    return view._replace(nodes=nodes)

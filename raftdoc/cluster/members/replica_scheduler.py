@@ -19,8 +19,7 @@ from typing import Final
 
 from raftdoc.cluster.group_calls import OK, GroupCalls
 from raftdoc.cluster.members.leader_regions import LeaderReturner
-from raftdoc.cluster.members.planner import Planner
-from raftdoc.cluster.members.rebalancing import LeaderBalancer, LeadershipPass
+from raftdoc.cluster.members.rebalancing import LeaderBalancer, LeadershipPass, Planner
 from raftdoc.cluster.services import NodeServices
 from raftdoc.cluster.view import PlacementViewBuilder
 from raftdoc.errors import NoLeader

@@ -3,7 +3,6 @@
     changes   changes the quota of a database in the catalog
     sizes     copies the size quota to the groups of a database, whose state machines enforce it
     traffic   limits request rates and connections on this node, and shares their use with the other nodes
-    buckets   the token bucket of one rate. Pure
     rpcs      the RPCs of `sizes` and `traffic`
 
 The quota of a user is a field of its record, which `auth.accounts` changes.

@@ -7,7 +7,7 @@ from collections.abc import Callable, Mapping
 from contextlib import aclosing
 from dataclasses import replace
 from hashlib import sha256
-from typing import Final
+from typing import Any, Final, TypeAlias
 
 from raftdoc.access.grants import Verb
 from raftdoc.auth.permissions import grant_filter_of
@@ -22,7 +22,6 @@ from raftdoc.gateway.protocol.failures import NOT_SUPPORTED, CommandRefused
 from raftdoc.gateway.protocol.framing import Body
 from raftdoc.gateway.protocol.versions import MONGODB_VERSION
 from raftdoc.gateway.reads.cursors import BATCH_BYTES, FIRST_BATCH_DOCUMENTS
-from raftdoc.gateway.reads.plan_stages import IndexKeyPatterns, build_stage_tree
 from raftdoc.gateway.request.command import (
     COMMON_FIELDS,
     INVALID_LENGTH,
@@ -50,6 +49,8 @@ MATCH_COUNT_FIELDS: Final = {"update": "nMatched", "delete": "nWouldDelete"}
 QUERY_SHAPE_FIELDS: Final = {"query": "filter", **{name: name for name in ("filter", "pipeline", "sort", "projection")}}
 """The fields of a command that make up the shape of its query, and their names in an HTTP query."""
 FIND_FIELDS: Final = ("filter", "sort", "projection", "skip")
+IndexKeyPatterns: TypeAlias = Mapping[str, Body]
+"""Maps each index name to its key pattern."""
 
 
 class ExplainCommands:
@@ -252,3 +253,43 @@ def _translate_query(command: MongoCommand) -> Body:
     # The plan is chosen for the first batch.
     found["limit"] = min(command.get_integer("limit", 0) or FIRST_BATCH_DOCUMENTS, FIRST_BATCH_DOCUMENTS)
     return {name: value for name, value in found.items() if value}
+
+
+def build_stage_tree(plan: dict[str, Any], keys: IndexKeyPatterns, name: str, asked: Body) -> Body:
+    """Return the stage tree for a plan from `Plan.describe`.
+
+    `name` is the explained command's name. `asked` is the command's body or, for a write, the body of the equivalent
+    find.
+    """
+    stage = _build_access_stage(plan, keys)
+    if stage["stage"] in ("IXSCAN", "OR") and plan["documents"] == "fetch":
+        stage = _wrap_stage(stage, "FETCH")
+    if plan["sort"] == "memory":
+        stage = _wrap_stage(stage, "SORT", **({"sortPattern": asked["sort"]} if asked.get("sort") else {}))
+    if name == "find":
+        if asked.get("skip"):
+            stage = _wrap_stage(stage, "SKIP", skipAmount=asked["skip"])
+        if asked.get("limit") and stage["stage"] != "IDHACK":
+            stage = _wrap_stage(stage, "LIMIT", limitAmount=asked["limit"])
+        if asked.get("projection"):
+            kind = "DEFAULT" if plan["documents"] == "fetch" else "COVERED"
+            stage = _wrap_stage(stage, f"PROJECTION_{kind}", transformBy=asked["projection"])
+    elif name in ("count", "update", "delete"):
+        stage = _wrap_stage(stage, name.upper())
+    return {**stage, "raftdoc": plan}
+
+
+def _build_access_stage(plan: dict[str, Any], keys: IndexKeyPatterns) -> Body:
+    if "branches" in plan:
+        return {"stage": "OR", "inputStages": [_build_access_stage(branch, keys) for branch in plan["branches"]]}
+    if plan["access"] == "ids":
+        return {"stage": "IDHACK"}
+    if plan["access"] == "scan":
+        return {"stage": "COLLSCAN", "direction": plan["direction"]}
+    # The index may have been dropped since the query.
+    pattern = {"keyPattern": keys[plan["index"]]} if plan["index"] in keys else {}
+    return {"stage": "IXSCAN", **pattern, "indexName": plan["index"], "direction": plan["direction"]}
+
+
+def _wrap_stage(stage: Body, name: str, **members: object) -> Body:
+    return {"stage": name, **members, "inputStage": stage}

@@ -13,7 +13,6 @@ index_names  the index names that drivers derive from fields
 index_specifications  converts the options and keys of indexes, in both directions
 text_indexes          converts the options that are specific to text indexes
 search_indexes        the definitions of search indexes
-geo_indexes           converts the options of geospatial indexes
 search_mappings       the definitions of search indexes for `$search`
 index_bounds          expresses the restrictions of a hint, `min` and `max` as filter conditions
 drivers      workarounds for particular drivers

@@ -15,6 +15,7 @@ from raftdoc.gateway.codec.values import bson_to_json, json_to_bson
 from raftdoc.gateway.options.collations import format_collation, parse_driver_collation
 from raftdoc.gateway.options.field_types import (
     BOOLEAN_OR_NUMBER,
+    NUMBER,
     OBJECT,
     STRING,
     OptionType,
@@ -23,7 +24,6 @@ from raftdoc.gateway.options.field_types import (
     to_number,
     wrong_value_error,
 )
-from raftdoc.gateway.options.geo_indexes import GEO_OPTIONS, format_geo_options, parse_geo_options
 from raftdoc.gateway.options.index_names import driver_visible_name, with_stored_name
 from raftdoc.gateway.options.text_indexes import (
     TEXT_OPTIONS,
@@ -35,13 +35,58 @@ from raftdoc.gateway.protocol.failures import CommandRefused
 from raftdoc.gateway.protocol.framing import Body
 from raftdoc.limits import DOCUMENT_DEPTH_MAX, INDEX_FIELDS_MAX
 from raftdoc.query.indexes.definition import ID_INDEX_NAME, IndexDefinition, IndexFields
-from raftdoc.query.indexes.geo import GEO_KEYWORDS
+from raftdoc.query.indexes.geo import GEO_KEYWORDS, PLANE_KEYWORD, PLANE_KIND, SPHERE_KEYWORD, SPHERE_KIND
 from raftdoc.query.indexes.hashed import HASHED_KEYWORD
 from raftdoc.query.indexes.kinds import parse_index_definition
 from raftdoc.query.indexes.partial_filters import with_untagged_numbers
 from raftdoc.query.indexes.text import TEXT_KEYWORD, TEXT_KIND
 from raftdoc.query.indexes.wildcard import WILDCARD_NAME, is_wildcard
 from raftdoc.query.values.collation import is_simple
+
+VERSION_OPTION: Final = "2dsphereIndexVersion"
+SPHERE_INDEX_VERSIONS: Final = (1, 2, 3, 4)
+REPORTED_VERSION: Final = 3
+"""The 2dsphere index version to report. Every MongoDB release since 3.2 can restore this version.
+
+Versions and levels only describe how MongoDB stores an index, so they have no effect here.
+"""
+INDEX_2D_OPTIONS: Final = ("bits", "min", "max")
+GEO_OPTIONS: Final[Mapping[str, OptionType]] = dict.fromkeys(
+    (*INDEX_2D_OPTIONS, VERSION_OPTION, "coarsestIndexedLevel", "finestIndexedLevel"),
+    NUMBER,
+)
+
+
+def parse_geo_options(given: Body, fields: Mapping[str, int | str]) -> dict[str, Any]:
+    """Return the options specific to a 2d index, in raftdoc's form.
+
+    As in MongoDB, other kinds of index accept these options and ignore them.
+
+    Raises:
+        CommandRefused: a 2dsphere index has an unknown version.
+    """
+    version = given.get(VERSION_OPTION, REPORTED_VERSION)
+    if SPHERE_KEYWORD in fields.values() and to_number(version) not in SPHERE_INDEX_VERSIONS:
+        raise CommandRefused(
+            f"a 2dsphere index cannot have the version {format_bson_for_message(version)}", CANNOT_CREATE_INDEX
+        )
+    return {
+        name: bson_to_json(given[name])
+        for name in INDEX_2D_OPTIONS
+        if name in given and PLANE_KEYWORD in fields.values()
+    }
+
+
+def format_geo_options(index: IndexDefinition) -> Body:
+    """Return the geospatial options of an index in MongoDB's form, or {} for a non-geospatial index."""
+    return (
+        {VERSION_OPTION: REPORTED_VERSION}
+        if index.kind is SPHERE_KIND
+        else {**index.options}
+        if index.kind is PLANE_KIND
+        else {}
+    )
+
 
 INVALID_INDEX_OPTION: Final = 197
 TOO_MANY_FIELDS_ERROR_CODE: Final = 13103

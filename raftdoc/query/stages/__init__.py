@@ -23,7 +23,6 @@ builder in the module for its kind, and add it to that module's table.
     rank_fusion    `$rankFusion`
     rewrite        reorders a pipeline so that it does less work
     input_fields   the fields of its input that a pipeline reads
-    sections       runs a long pipeline without deep recursion
 
 `sort`, `unwind`, `facet`, `densify` and `redact` each implement the stage of the same name.
 

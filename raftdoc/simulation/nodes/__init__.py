@@ -4,7 +4,6 @@
     clock        the clocks of a machine
     disk         a machine's log files and engine, the log's writer, and what survives a power cut
     network      the links between nodes, below MemoryHub
-    machines     state machines that report to the world what they applied
     process      one boot of one node
     gateway      how clients connect to a process, and lose that connection
     actors       the interface of the world for clients, readers and operators

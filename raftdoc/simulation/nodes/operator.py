@@ -2,7 +2,7 @@
 
 Each older node is restarted with the newer release. Some of them are rolled back once. The operator then finishes the
 upgrade, and retries that request because it is rejected while any node is not ready. An older node stops at any command
-that it does not support (`machines`), and at a directory with a newer format. So any feature that is used too early is
+that it does not support, and at a directory with a newer format. So any feature that is used too early is
 detected.
 """
 

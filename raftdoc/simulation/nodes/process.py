@@ -8,16 +8,17 @@ from contextvars import Context
 from functools import partial
 from pathlib import Path
 from random import Random
-from typing import Any, Final, Protocol
+from typing import Any, Final, Protocol, TypeAlias
 
 from raftdoc.cluster.descriptions import JoiningNode
-from raftdoc.cluster.factory import RaftTuning
+from raftdoc.cluster.factory import RaftTuning, StateMachineFactory
 from raftdoc.cluster.releases import Release
 from raftdoc.database.assembly import NodeAssembly
 from raftdoc.database.dependencies import NodeSettings, Platform
+from raftdoc.errors import FormatTooNew
 from raftdoc.ids import CATALOG_GROUP, BootId, ClusterId, GroupId, NodeId, StoreId
 from raftdoc.levels import CLUSTER_VERSION_MAX, CLUSTER_VERSIONS
-from raftdoc.limits import NS_PER_MS
+from raftdoc.limits import APPLY_ACCESS_CHANGES_MAX, APPLY_CHANGES_MAX, NS_PER_MS
 from raftdoc.node.log_writer import Persister
 from raftdoc.node.node import Node
 from raftdoc.node.replica import Replica, StateMachine
@@ -30,12 +31,15 @@ from raftdoc.simulation.nodes.clock import MachineClock
 from raftdoc.simulation.nodes.copies import ROWS_PER_STEP, FakeSearchLibrary
 from raftdoc.simulation.nodes.disk import Disk, SimulatedWriter
 from raftdoc.simulation.nodes.event_loop import VirtualLoop
-from raftdoc.simulation.nodes.machines import observed_machine_factory
 from raftdoc.simulation.nodes.network import Network
 from raftdoc.simulation.nodes.plan import NodeRunPlan
-from raftdoc.statemachine.catalog.machine import NodeRecord
+from raftdoc.statemachine.catalog.machine import CatalogMachine, NodeRecord
+from raftdoc.statemachine.database_machine import DatabaseMachine
+from raftdoc.statemachine.effort import UNLIMITED_EFFORT
 from raftdoc.statemachine.outcome import Outcome
 from raftdoc.storage.data_directory import SERVED_FORMAT_MIN
+from raftdoc.storage.engine import Engine
+from raftdoc.storage.keyspace import GroupKeys
 from raftdoc.storage.segments import SegmentStore
 from raftdoc.transport.handshake import REMOVED, removed_detail
 from raftdoc.transport.transport import Refusal
@@ -43,6 +47,12 @@ from raftdoc.transport.transport import Refusal
 CLUSTER: Final = ClusterId("simulated")
 REPLICAS: Final = 3
 SHUTDOWN_DELAY_S: Final = 0.1
+AppliedCallback: TypeAlias = Callable[[GroupId, StateMachine, Sequence[Entry], list[list[Outcome]]], None]
+"""Called after each apply, with the applied entries and the outcomes of their commands."""
+
+
+INLINE_EFFORT_MAX: Final = 40
+"""A budget so low that many entries are computed off the event loop, which changes the order of events."""
 
 
 class SimulatedMachine:
@@ -315,3 +325,51 @@ def first_error(error: BaseException) -> BaseException:
 
 async def _is_always_reachable(address: str) -> bool:
     return True
+
+
+class ObservedDatabaseMachine(DatabaseMachine):
+    """State machines that report to the world what they applied.
+
+    The machines of a simulated older release stop at a command whose level they do not support, as the real release
+    would.
+    """
+
+    def __init__(self, engine: Engine, keys: GroupKeys, on_applied: AppliedCallback, level_max: int) -> None:
+        super().__init__(engine, keys, changes_max=APPLY_CHANGES_MAX, effort_max=INLINE_EFFORT_MAX)
+        self._on_applied = on_applied
+        self._group = keys.group
+        self._level_max = level_max
+
+    def apply(self, entries: Sequence[Entry], effort_max: int = UNLIMITED_EFFORT) -> list[list[Outcome]]:
+        outcomes = super().apply(entries, effort_max)
+        _check_level_supported(self.cluster_version, self._level_max)
+        self._on_applied(self._group, self, entries[: len(outcomes)], outcomes)
+        return outcomes
+
+
+class ObservedCatalogMachine(CatalogMachine):
+    def __init__(self, engine: Engine, keys: GroupKeys, on_applied: AppliedCallback, level_max: int) -> None:
+        super().__init__(engine, keys, access_changes_max=APPLY_ACCESS_CHANGES_MAX)
+        self._on_applied = on_applied
+        self._level_max = level_max
+
+    def apply(self, entries: Sequence[Entry], effort_max: int = UNLIMITED_EFFORT) -> list[list[Outcome]]:
+        outcomes = super().apply(entries, effort_max)
+        _check_level_supported(self.level, self._level_max)
+        self._on_applied(CATALOG_GROUP, self, entries[: len(outcomes)], outcomes)
+        return outcomes
+
+
+def _check_level_supported(level: int, level_max: int) -> None:
+    if level > level_max:
+        raise FormatTooNew(f"a command of level {level} was proposed while a node knows {level_max}")
+
+
+def observed_machine_factory(on_applied: AppliedCallback, *, level_max: int) -> StateMachineFactory:
+    """Return a factory for the state machines of one process."""
+
+    def make(engine: Engine, keys: GroupKeys) -> StateMachine:
+        kind = ObservedCatalogMachine if keys.group == CATALOG_GROUP else ObservedDatabaseMachine
+        return kind(engine, keys, on_applied, level_max)
+
+    return make

@@ -33,7 +33,6 @@ apply stops at an unknown op. So a node never proposes a command that needs a hi
     pieces         a large command that is split across several entries
     catalog        the cluster, its nodes, databases and backups
     access         users, roles and tokens
-    quotas         the quotas of databases
 
 To add an operation:
 1. Add a row to `ops.Op`, with its field names. Its traits decide how locks, shards, holds and the tools treat it.
@@ -57,9 +56,11 @@ from raftdoc.statemachine.commands.access import (
 )
 from raftdoc.statemachine.commands.catalog import (
     CURSOR_KEY_BYTES,
+    QuotaSubject,
     add_node,
     begin_rebalancing,
     change_policy,
+    change_quota,
     create_database,
     drop_database,
     end_rebalancing,
@@ -76,6 +77,7 @@ from raftdoc.statemachine.commands.catalog import (
     rename_database,
     set_backup,
     set_node_state,
+    set_size_limit,
     settle_group,
 )
 from raftdoc.statemachine.commands.claims import fail_index, revoke_claims, take_claims, wrap_with_permits
@@ -152,7 +154,6 @@ from raftdoc.statemachine.commands.inspection import (
 )
 from raftdoc.statemachine.commands.ops import Op
 from raftdoc.statemachine.commands.pieces import assemble, store_piece
-from raftdoc.statemachine.commands.quotas import QuotaSubject, change_quota, set_size_limit
 from raftdoc.statemachine.commands.resharding import (
     advance_split,
     archive_layout,

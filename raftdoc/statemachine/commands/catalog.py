@@ -1,10 +1,12 @@
-"""Encoders for the catalog commands on the cluster, its nodes, its databases and their backups."""
+"""Encoders for the catalog commands on the cluster, its nodes, its databases, their backups, and quotas."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
+from enum import IntEnum
 from typing import Any, Final
 
+from raftdoc.access.quotas import QuotaChange
 from raftdoc.ids import ClusterId, GroupId, NodeId, StoreId
 from raftdoc.limits import NODE_GROUPS_MAX, REPLICAS
 from raftdoc.placement.policy import NO_POLICY, PlacementPolicy, PolicyChange
@@ -238,3 +240,30 @@ def record_restore_progress(database: str, note: dict[str, Any], *, attempt: str
     Outcome: ok, with the number of this command in its entry; database_not_found.
     """
     return encode(Op.NOTE_RESTORE, None, database, encode_options(note), *optional_field(attempt))
+
+
+class QuotaSubject(IntEnum):
+    """What CHANGE_QUOTA expects the name to refer to."""
+
+    EXISTING = 0
+    """An open database."""
+    NEW = 1
+    """A database that is about to be created. If it exists already, the command must change nothing."""
+
+
+def change_quota(
+    name: str, change: QuotaChange, subject: QuotaSubject, *, may_raise: bool, idempotency: Idempotency | None = None
+) -> bytes:
+    """Change the quota of a database name. Without `may_raise`, limits can only be added or lowered.
+
+    Outcome: ok; database_not_found or conflict (see `QuotaSubject`); access_denied; limit_reached.
+    """
+    return encode(Op.CHANGE_QUOTA, idempotency, name, sorted(change.items()), int(subject), may_raise)
+
+
+def set_size_limit(quota_bytes: int | None, other_bytes: int, as_of_ms: int) -> bytes:
+    """Set a group's `size_limit.SizeLimit`, unless the group has a later one.
+
+    Outcome: ok.
+    """
+    return encode(Op.SET_SIZE_LIMIT, None, quota_bytes, other_bytes, as_of_ms)

@@ -6,7 +6,6 @@ Storage and file formats:
     encryption      an encrypted target
     destinations    opens the target that a path or a URL names
     manifest        the description of one backup
-    field_types     checks the fields of a manifest against their type annotations
     layouts         positions in a database whose shards are split while it is backed up
     records         the content of a file: change feed records, one per line
     writer          writes the files of one backup
@@ -16,9 +15,7 @@ Storage and file formats:
     latest          reads records backwards, so that a restore sends each document once
     renames         the names of collections before and after a rename
     definitions     the options and indexes of the collections at a restore point
-    estimates       approximates them for backups from below cluster version 6
     expiry          the TTL rules of a collection
-    verify          reads a whole chain, and checks it against its digests
     compaction      merges small backups, and prunes old ones
     access          copies of a cluster's users, roles, tokens and schedules
 

@@ -8,16 +8,19 @@ from __future__ import annotations
 
 import sqlite3
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from itertools import groupby, islice
 from operator import attrgetter, lt
 from typing import Final
 
 from raftdoc.document import check_id, id_key
+from raftdoc.errors import InvalidId
 from raftdoc.statemachine.collection import document_digest, format_documents_digest
+from raftdoc.tools.backup.archive import BackupArchive, BackupContentMismatch
+from raftdoc.tools.backup.chains import BackupChain
 from raftdoc.tools.backup.layouts import spans_layouts
 from raftdoc.tools.backup.manifest import Manifest
-from raftdoc.tools.backup.records import REMOVING, Record
+from raftdoc.tools.backup.records import REMOVING, Record, in_batches
 from raftdoc.tools.backup.renames import Rename, undo_renames
 
 DIGEST_BYTES: Final = 16
@@ -185,3 +188,22 @@ class BackupReplayer:
             (number, key, share.to_bytes(DIGEST_BYTES, "big"), len(record.document)),
         )
         totals.add_document(share, record.document)
+
+
+def verify_chain(archive: BackupArchive, chain: BackupChain) -> None:
+    """Replay a chain, and compare the result with the cluster's digests at the end of each backup.
+
+    Raises:
+        ArchiveError: the message names the corrupt file, or the collections that differ.
+    """
+    with closing(BackupReplayer()) as contents:
+        for backup, records in archive.read_records(chain):
+            contents.begin_backup(backup)
+            for batch in in_batches(records):
+                try:
+                    contents.apply_records(batch)
+                except InvalidId as error:
+                    fault = f"{backup.name} has a record with an id that is not valid: {error.detail}"
+                    raise BackupContentMismatch(f"{archive.database}/{fault}", backup) from None
+            if detail := describe_digest_mismatch(backup, contents.totals):
+                raise BackupContentMismatch(f"{archive.database}/{detail}", backup)

@@ -17,11 +17,11 @@ from raftdoc.tools.backup.access import store_access
 from raftdoc.tools.backup.archive import BackupArchive, BackupListing
 from raftdoc.tools.backup.chains import BackupChain, newest_chain
 from raftdoc.tools.backup.compaction import estimate_now_ms, find_mergeable_runs, merge_backups, prune
+from raftdoc.tools.backup.contents import verify_chain
 from raftdoc.tools.backup.manifest import MANIFEST_FILE, ArchiveError, FileUnavailable, Manifest
 from raftdoc.tools.backup.new_database import DocumentFault, NewDatabase, name_with
 from raftdoc.tools.backup.restore import restore
 from raftdoc.tools.backup.take import CHANGES_LOST_CODES, QUIET_MS, REPLACED, BackupReader
-from raftdoc.tools.backup.verify import verify_chain
 from raftdoc.tools.backup.writer import time_in
 from raftdoc.tools.progress import Progress
 

@@ -12,8 +12,8 @@ from contextlib import suppress
 from raftdoc.tools.backup.archive import BackupArchive, BackupContentMismatch, BackupListing
 from raftdoc.tools.backup.chains import BackupChain, newest_chain
 from raftdoc.tools.backup.compaction import estimate_now_ms, prune
+from raftdoc.tools.backup.contents import verify_chain
 from raftdoc.tools.backup.manifest import ArchiveError, FileUnavailable, Manifest, format_time
-from raftdoc.tools.backup.verify import verify_chain
 from raftdoc.tools.console import EXIT_FAILURE, CommandFailed, format_count, format_table, print_error, show
 
 

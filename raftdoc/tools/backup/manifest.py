@@ -4,15 +4,15 @@ from __future__ import annotations
 
 import hashlib
 import re
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from datetime import UTC, datetime
-from typing import Any, Final, NamedTuple
+from types import UnionType
+from typing import Any, Final, NamedTuple, TypeAlias, get_args, get_origin, get_type_hints
 
 import orjson
 
 from raftdoc.document.json_writer import encode_json, encode_json_trimmed, is_same_json
 from raftdoc.query.indexes.definition import EXPIRY_INDEX_NAME
-from raftdoc.tools.backup.field_types import build_type_predicate
 from raftdoc.tools.backup.layouts import (
     PRIMARY_SHARD,
     UNSHARDED_SHARD,
@@ -24,6 +24,31 @@ from raftdoc.tools.backup.layouts import (
 )
 from raftdoc.tools.backup.renames import Rename
 from raftdoc.tools.console import CommandFailed
+
+TypePredicate: TypeAlias = Callable[[Any], bool]
+
+
+def build_type_predicate(annotation: Any) -> TypePredicate:
+    """Return a predicate that tests whether a value has this type. `True` does not count as an int.
+
+    A valid checksum is not enough, because another program may have written the file.
+    """
+    if annotation is Any:
+        return lambda _: True
+    if hasattr(annotation, "_fields"):
+        fields = [build_type_predicate(hint) for hint in get_type_hints(annotation).values()]
+        return lambda value: all(fits(field) for fits, field in zip(fields, value, strict=True))
+    origin = get_origin(annotation)
+    inner = [build_type_predicate(each) for each in get_args(annotation) if each is not Ellipsis]
+    if origin is UnionType:
+        return lambda value: any(fits(value) for fits in inner)
+    if origin is dict:
+        # JSON keys are always strings, so only the values need a check.
+        return lambda value: type(value) is dict and all(map(inner[1], value.values()))
+    if origin in (list, tuple):
+        return lambda value: type(value) is origin and all(map(inner[0], value))
+    return lambda value: type(value) is annotation
+
 
 NEWEST_FORMAT: Final = 3
 OPTIONAL_FIELDS: Final = {"placement": 2, "quota": 2, "definition_changes": 3}

@@ -2,5 +2,4 @@
 
 directory   the files of the cluster: its identity, its nodes, their ports
 cluster     starts, monitors and stops the nodes, and merges their logs
-waiting     decides what to report while the nodes start, and when to give up
 """

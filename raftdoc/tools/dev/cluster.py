@@ -10,8 +10,10 @@ import ssl
 import subprocess
 import sys
 import time
+from collections.abc import Sequence
 from contextlib import suppress
 from itertools import combinations
+from typing import Final, NamedTuple
 
 from raftdoc.client import control
 from raftdoc.platform.current import system
@@ -20,7 +22,6 @@ from raftdoc.server.settings import SETTINGS_BY_NAME
 from raftdoc.tls.contexts import client_context
 from raftdoc.tools.console import EXIT_FAILURE, print_error, program_command, show
 from raftdoc.tools.dev.directory import DevDirectory, NodeDirectory
-from raftdoc.tools.dev.waiting import NotReady, StartupWait
 
 READY_TIMEOUT_S = 2.0
 READY_POLL_S = 0.05
@@ -28,6 +29,9 @@ STOP_TIMEOUT_S = 20.0
 LOG_CHUNK_BYTES = 1 << 16
 LOG_LINE_BYTES_MAX = 1 << 20
 LOG_LINE_START = b"time="
+FIRST_REPORT_S: Final = 10.0
+STUCK_S: Final = 60.0
+"""Elections finish much sooner than this, even on a busy machine."""
 
 
 class DevCluster:
@@ -228,3 +232,43 @@ async def _check_ready(node: NodeDirectory, tls: ssl.SSLContext | None) -> NotRe
     if response.status == http.HTTPStatus.OK:
         return None
     return NotReady(node.name, str(response.json().get("detail", response.status)))
+
+
+class NotReady(NamedTuple):
+    """Why a node is not ready."""
+
+    node: str
+    reason: str
+    """The reason that the node reports, or an empty string if it does not respond yet."""
+
+    def __str__(self) -> str:
+        return f"{self.node} ({self.reason or 'starting'})"
+
+
+class StartupWait:
+    """Tracks the wait until all nodes are ready.
+
+    There is no time limit while the state keeps changing or a node is still starting, because after a crash a node
+    first replays the end of its log.
+    """
+
+    def __init__(self, now_s: float) -> None:
+        self._started_s = now_s
+        self._next_s = now_s + FIRST_REPORT_S
+        self._changed_s = now_s
+        self._missing: Sequence[NotReady] = ()
+
+    def is_stuck(self, now_s: float, missing: Sequence[NotReady]) -> bool:
+        """Return whether all nodes respond, but have reported the same reasons for not being ready for a long time."""
+        if missing != self._missing or not all(each.reason for each in missing):
+            self._changed_s = now_s
+        self._missing = missing
+        return now_s - self._changed_s >= STUCK_S
+
+    def progress_message(self, now_s: float) -> str:
+        """Return a progress line at doubling intervals, and an empty string in between."""
+        if now_s < self._next_s:
+            return ""
+        elapsed_s = now_s - self._started_s
+        self._next_s = now_s + elapsed_s
+        return f"not ready after {elapsed_s:.0f} s: {', '.join(map(str, self._missing))}"

@@ -25,7 +25,7 @@ from raftdoc.limits import (
 )
 from raftdoc.query.indexes.kinds import parse_index_definition
 from raftdoc.statemachine import commands
-from raftdoc.statemachine.commands.quotas import QuotaSubject
+from raftdoc.statemachine.commands.catalog import QuotaSubject
 from raftdoc.statemachine.database_machine import DatabaseMachine
 from raftdoc.statemachine.digest import recompute_digest
 from raftdoc.statemachine.documents import update_steps

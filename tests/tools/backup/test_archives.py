@@ -22,10 +22,10 @@ from raftdoc.tools.backup.compaction import (
     merge_backups,
     prune,
 )
+from raftdoc.tools.backup.contents import verify_chain
 from raftdoc.tools.backup.encryption import KEY_BYTES, EncryptedTarget, read_key
 from raftdoc.tools.backup.manifest import ENCRYPTED_MARKER, MANIFEST_FILE, ArchiveError, FileUnavailable, Manifest
 from raftdoc.tools.backup.target import Folder
-from raftdoc.tools.backup.verify import verify_chain
 from raftdoc.tools.backup.writer import time_prefix
 
 from .archives import SmallArchive, TimingOutFolder

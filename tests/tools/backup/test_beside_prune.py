@@ -10,8 +10,8 @@ from raftdoc.cli.main import main
 from raftdoc.tools.backup.archive import BackupArchive
 from raftdoc.tools.backup.chains import BackupChain
 from raftdoc.tools.backup.compaction import prune
+from raftdoc.tools.backup.contents import verify_chain
 from raftdoc.tools.backup.target import Folder
-from raftdoc.tools.backup.verify import verify_chain
 
 from .archives import SmallArchive
 

@@ -16,13 +16,13 @@ from raftdoc.database.backups.options import DAY_MS, BackupStatus, ScheduleSetti
 from raftdoc.tools.backup import continuous
 from raftdoc.tools.backup.access import ACCESS_FOLDER, read_access_at, store_access
 from raftdoc.tools.backup.chains import BackupChain
+from raftdoc.tools.backup.contents import verify_chain
 from raftdoc.tools.backup.continuous import INCREMENTAL_TASK, TASK_RETRY_MS, VERIFY_TASK, ContinuousBackup
 from raftdoc.tools.backup.encryption import KEY_BYTES, EncryptedTarget
 from raftdoc.tools.backup.manifest import MANIFEST_FILE, ArchiveError, FileUnavailable, Manifest
 from raftdoc.tools.backup.new_database import DocumentsRejected
 from raftdoc.tools.backup.records import Record
 from raftdoc.tools.backup.target import Folder, Target
-from raftdoc.tools.backup.verify import verify_chain
 
 from .archives import SmallArchive, TimingOutFolder
 

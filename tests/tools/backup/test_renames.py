@@ -17,7 +17,7 @@ from raftdoc.document import id_key
 from raftdoc.statemachine.collection import document_digest
 from raftdoc.tools.backup.archive import BackupArchive
 from raftdoc.tools.backup.compaction import HOUR_MS, find_mergeable_runs, merge_backups
-from raftdoc.tools.backup.contents import CollectionTotals
+from raftdoc.tools.backup.contents import CollectionTotals, verify_chain
 from raftdoc.tools.backup.definitions import find_definitions
 from raftdoc.tools.backup.latest import LatestVersionFilter
 from raftdoc.tools.backup.manifest import Manifest, StoredCollection
@@ -25,7 +25,6 @@ from raftdoc.tools.backup.records import in_batches, parse_record
 from raftdoc.tools.backup.renames import Rename, undo_renames
 from raftdoc.tools.backup.restore import newest_of
 from raftdoc.tools.backup.target import Folder
-from raftdoc.tools.backup.verify import verify_chain
 from raftdoc.tools.backup.writer import BackupWriter
 from tests.long import extended_case, sample_cases
 

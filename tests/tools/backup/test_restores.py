@@ -20,13 +20,13 @@ from raftdoc.client.errors import Conflict, NotFound
 from raftdoc.testing import LocalCluster
 from raftdoc.tools.backup import copy_database
 from raftdoc.tools.backup.archive import BackupArchive
+from raftdoc.tools.backup.contents import verify_chain
 from raftdoc.tools.backup.manifest import MANIFEST_FILE, ArchiveError, StoredCollection, format_time
 from raftdoc.tools.backup.new_database import NewDatabase
 from raftdoc.tools.backup.records import Record, parse_record
 from raftdoc.tools.backup.restore import Restored, restore
 from raftdoc.tools.backup.take import BackupReader, follower_of
 from raftdoc.tools.backup.target import Folder
-from raftdoc.tools.backup.verify import verify_chain
 from raftdoc.tools.progress import Progress
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(300)]

@@ -16,8 +16,8 @@ from raftdoc.limits import NAME_LENGTH_MAX
 from raftdoc.server.backups.scheduler import CREDENTIAL_TTL_MS
 from raftdoc.testing import LocalCluster
 from raftdoc.tools.backup.archive import BackupArchive
+from raftdoc.tools.backup.contents import verify_chain
 from raftdoc.tools.backup.target import Folder
-from raftdoc.tools.backup.verify import verify_chain
 from tests.cli.dev_process import wait_for_leader, wait_until
 
 pytestmark = [pytest.mark.extended, pytest.mark.processes, pytest.mark.timeout(300)]

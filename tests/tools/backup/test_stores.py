@@ -18,8 +18,8 @@ from raftdoc.client.blocking import Database
 from raftdoc.server.config import OBJECT_STORE_TIMEOUTS
 from raftdoc.testing import LocalCluster
 from raftdoc.tools.backup import stores
+from raftdoc.tools.backup.contents import verify_chain
 from raftdoc.tools.backup.manifest import ArchiveError
-from raftdoc.tools.backup.verify import verify_chain
 from tests.certificates import Certificates
 
 from .archives import SmallArchive

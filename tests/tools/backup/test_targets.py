@@ -19,12 +19,12 @@ from raftdoc.client.client import AsyncClient
 from raftdoc.database.backups.options import BackupStatus, ScheduleSettings
 from raftdoc.testing.cluster import LocalCluster
 from raftdoc.tools.backup.archive import BackupArchive
+from raftdoc.tools.backup.contents import verify_chain
 from raftdoc.tools.backup.continuous import ContinuousBackup
 from raftdoc.tools.backup.encryption import make_key
 from raftdoc.tools.backup.manifest import ArchiveError
 from raftdoc.tools.backup.take import BackupReader
 from raftdoc.tools.backup.target import Folder
-from raftdoc.tools.backup.verify import verify_chain
 
 Until: TypeAlias = Callable[[Callable[[BackupStatus], bool]], Awaitable[BackupStatus]]
 SCHEDULE = ScheduleSettings(every_ms=100)

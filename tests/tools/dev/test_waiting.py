@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from raftdoc.tools.dev.waiting import STUCK_S, NotReady, StartupWait
+from raftdoc.tools.dev.cluster import STUCK_S, NotReady, StartupWait
 
 STARTING = [NotReady("n1", "")]
 LEADERLESS = [NotReady("n1", "group 0 has no leader"), NotReady("n2", "group 0 has no leader")]
