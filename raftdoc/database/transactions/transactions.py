@@ -51,7 +51,7 @@ from raftdoc.statemachine.documents.update_steps import (
 from raftdoc.statemachine.outcome import Idempotency, Outcome
 from raftdoc.statemachine.transactions.checks import CheckKind
 from raftdoc.statemachine.transactions.handlers import CONFLICT
-from raftdoc.statemachine.transactions.transaction_limits import TransactionLimits, limits_for_version
+from raftdoc.statemachine.transactions.transaction_limits import LARGE_LIMITS
 
 CONCURRENT_READS_MAX: Final = 64
 """The number of possibly hidden documents that are read concurrently. Each can be large, and come from another node."""
@@ -98,12 +98,11 @@ class TransactionCommitter:
             AccessDenied: the caller may not read a checked document, or may not write a written one.
             RaftdocError: a write was rejected. Nothing was applied.
         """
-        limits = limits_for_version(self._writes.level)
-        limits.check_counts(len(checks), len(writes))
+        LARGE_LIMITS.check_counts(len(checks), len(writes))
         beside = partial(
             self._queries.run_in_thread_if_large, 0, is_brief=len(checks) + len(writes) <= ON_LOOP_STEPS_MAX
         )
-        checks, writes = await beside(self._validate_and_restrict, request, database, checks, writes, limits)
+        checks, writes = await beside(self._validate_and_restrict, request, database, checks, writes)
         refusal = partial(_build_rejection_error, request, database, checks, writes)
         caller = request.caller if request.lease is None else None
         if caller is not None and any(caller.rights.may_hide(database, check.collection) for check in checks):
@@ -141,9 +140,9 @@ class TransactionCommitter:
         self, request: Request, database: str, checks: Sequence[TransactionCheck]
     ) -> Sequence[TransactionCheck]:
         """Return checks as `commit` would send them: restricted to the documents that the caller can see."""
-        limits, is_brief = limits_for_version(self._writes.level), len(checks) <= ON_LOOP_STEPS_MAX
+        is_brief = len(checks) <= ON_LOOP_STEPS_MAX
         checks, _ = await self._queries.run_in_thread_if_large(
-            0, self._validate_and_restrict, request, database, checks, [], limits, is_brief=is_brief
+            0, self._validate_and_restrict, request, database, checks, [], is_brief=is_brief
         )
         has_filters = request.caller is not None and request.caller.rights.has_filters
         return await self._adapt_checks_to_row_filter(request, database, checks) if has_filters else checks
@@ -167,7 +166,6 @@ class TransactionCommitter:
         database: str,
         checks: Sequence[TransactionCheck],
         writes: Sequence[TransactionWrite],
-        limits: TransactionLimits,
     ) -> tuple[Sequence[TransactionCheck], Sequence[TransactionWrite]]:
         """Validate checks and writes, and return them restricted to the caller's rights. May run in a thread."""
         if request.caller is not None:
@@ -175,7 +173,7 @@ class TransactionCommitter:
             if request.lease is None:
                 checks = [self._restrict_check(request, database, check) for check in checks]
             writes = [_restrict_write_to_rights(request, database, write) for write in writes]
-        limits.check_bytes(sum([write.item.byte_count for write in writes]))
+        LARGE_LIMITS.check_bytes(sum([write.item.byte_count for write in writes]))
         self._reject_impossible_checks(request, database, checks)
         return checks, writes
 
