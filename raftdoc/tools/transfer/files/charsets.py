@@ -24,6 +24,8 @@ WINDOWS_CONFIDENCE_MIN: Final = {
 """The confidence that each of Excel's code pages needs. Accented Latin words score far lower than other scripts."""
 WINDOWS_LEAD: Final = 1.5
 """The factor by which the best reading must beat another code page's. Neighbours differ in only a few letters."""
+WESTERN_LEAD: Final = 1.3
+"""The same for cp1252, which is by far the most common. Italian and Dutch have few accents, so they lead by little."""
 ROMANIAN_LEAD: Final = 1.01
 """The same for cp1250 over ISO 8859-16. They spell Romanian with different letters, but get almost the same score."""
 SAMPLE_BYTES: Final = 32 * 1024
@@ -130,7 +132,7 @@ def _is_confident(best: _Reading, *others: _Reading) -> bool:
     if best.encoding not in WINDOWS_CONFIDENCE_MIN:
         # Their structure proves these. The other encodings are rare, and can score high by mistake.
         return best.encoding.startswith(("utf-16", "utf-32", "iso2022"))
-    leads = dict.fromkeys(WINDOWS_CONFIDENCE_MIN, WINDOWS_LEAD)
+    leads = dict.fromkeys(WINDOWS_CONFIDENCE_MIN, WESTERN_LEAD if best.encoding == "cp1252" else WINDOWS_LEAD)
     if best.encoding == "cp1250":
         leads["iso8859-16"] = ROMANIAN_LEAD
     return best.confidence >= WINDOWS_CONFIDENCE_MIN[best.encoding] and all(

@@ -47,7 +47,7 @@ USUAL_ENCODINGS = {
     "ko": "cp949",
 }
 """For each language, Excel's encoding comes first, if it has one."""
-NEED_THE_OPTION = {"ca", "it", "nl", "ro", "mt", "eo", "cy"}
+NEED_THE_OPTION = {"ca", "ro", "mt", "eo", "cy"}
 """The languages for which 20 names leave the detector in doubt, or that have no code page in Windows."""
 SYMBOLS = ("80 m²", "3 cm³", "Nº 5", "1ºA", "2ª", "5 µg", "Jean\xa0Paul", "O\xb4Brien")
 
