@@ -31,12 +31,19 @@ from operator import itemgetter
 from typing import Any, Final
 
 from raftdoc.document.number_key import BYTE_INVERSION_TABLE, SIGN_BIT, decode_number, encode_number
-from raftdoc.document.tagged import date_ms_of, object_id_of, tag_of, try_parse_utc_dates_ms, try_parse_utc_times_ms
+from raftdoc.document.tagged import (
+    date_ms_of,
+    long_of,
+    object_id_of,
+    tag_of,
+    try_parse_utc_dates_ms,
+    try_parse_utc_times_ms,
+)
 from raftdoc.document.text_key import decode_text, encode_text
 from raftdoc.document.types import KEY_DATE, KEY_NUMBER, KEY_STRING, VALUE_TYPES
 from raftdoc.document.value import JsonValue
 from raftdoc.errors import StateCorrupt
-from raftdoc.primitives.type_tags import DATE_TAG, OBJECT_ID_TAG
+from raftdoc.primitives.type_tags import DATE_TAG, LONG_TAG, OBJECT_ID_TAG
 
 __all__ = [
     "BYTE_INVERSION_TABLE",
@@ -94,6 +101,8 @@ def ascending_key(value: JsonValue) -> bytes:
             return _DATE_KEY.pack(KEY_DATE, date_ms_of(value) + SIGN_BIT)
         if OBJECT_ID_TAG in value:
             return b"\x68" + object_id_of(value)
+        if LONG_TAG in value:
+            return ascending_key(long_of(value))
     tag, rest = _encode_tag_and_body(value)
     return tag + rest
 

@@ -25,6 +25,8 @@ _DOUBLE_STRUCT = struct.Struct(">d")
 _UINT64_STRUCT = struct.Struct(">Q")
 _ALL_BITS: Final = (1 << 64) - 1
 _EXPONENT_BIAS: Final = 1 << 15
+_DIGIT_PAIR_TABLE: Final = bytes(10 * (byte >> 4) + (byte & 15) + 1 for byte in range(256))
+"""Maps two decimal digits that were read as hexadecimal to their value plus one."""
 
 
 def encode_number(value: float | Decimal) -> bytes:
@@ -33,23 +35,23 @@ def encode_number(value: float | Decimal) -> bytes:
     floor = float(value) + 0.0
     if math.isnan(floor):
         return NAN_KEY
-    if floor > value:
+    # Each comparison of a float with a Decimal would convert the float again.
+    nearest = Decimal.from_float(floor) if type(value) is Decimal else floor
+    if nearest > value:
         floor = math.nextafter(floor, -math.inf)
     (bits,) = _UINT64_STRUCT.unpack(_DOUBLE_STRUCT.pack(floor))
     head = _UINT64_STRUCT.pack(bits ^ _ALL_BITS if bits & SIGN_BIT else bits | SIGN_BIT)
-    if floor == value:
+    if nearest == value:
         return head + _EXACT_DOUBLE_MARKER
     return head + _ABOVE_DOUBLE_MARKER + _encode_digits(Decimal(value))
 
 
 def _encode_digits(value: Decimal) -> bytes:
     """Encode a number that no double equals: its exponent, then one byte per digit pair (plus one), then 0."""
-    sign, digits, _ = value.as_tuple()
-    text = "".join(map(str, digits)).lstrip("0").rstrip("0")
-    text += "0" * (len(text) % 2)
-    pairs = bytes(int(text[at : at + 2]) + 1 for at in range(0, len(text), 2))
+    text = f"{value:e}".partition("e")[0].replace(".", "").strip("-0")
+    pairs = bytes.fromhex(text + "0" * (len(text) % 2)).translate(_DIGIT_PAIR_TABLE)
     data = (value.adjusted() + _EXPONENT_BIAS).to_bytes(2, "big") + pairs + b"\x00"
-    return data.translate(BYTE_INVERSION_TABLE) if sign else data
+    return data.translate(BYTE_INVERSION_TABLE) if value.is_signed() else data
 
 
 def decode_number(data: bytes, offset: int) -> tuple[JsonValue, int]:

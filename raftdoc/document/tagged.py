@@ -90,7 +90,8 @@ def decimal_of(value: dict[str, JsonValue]) -> Decimal:
     if not isinstance(text, str) or len(text) > DECIMAL_CHARS_MAX or _DECIMAL_PATTERN.fullmatch(text) is None:
         raise _invalid_tag_error(DECIMAL_TAG, f"a string of at most {DECIMAL_CHARS_MAX} characters that holds a number")
     number = Decimal(text)
-    if number and number.is_finite() and not _fits_decimal128(number):
+    may_not_fit = len(text) > DECIMAL_DIGITS_MAX or "E" in text or "e" in text
+    if may_not_fit and number and number.is_finite() and not _fits_decimal128(number):
         raise _invalid_tag_error(
             DECIMAL_TAG, f"within decimal128: {DECIMAL_DIGITS_MAX} digits, exponents -6176 to 6144"
         )
@@ -323,9 +324,7 @@ def binary_value(data: bytes, subtype: int) -> dict[str, JsonValue]:
 
 
 def _parse_tagged_long(content: JsonValue) -> int | None:
-    if not isinstance(content, dict) or content.keys() != {LONG_TAG}:
-        return None
-    text = content[LONG_TAG]
+    text = content.get(LONG_TAG) if isinstance(content, dict) and len(content) == 1 else None
     return int(text) if isinstance(text, str) and _LONG_PATTERN.fullmatch(text) else None
 
 

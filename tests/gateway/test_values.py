@@ -39,6 +39,8 @@ OID = bson.ObjectId("65f0c0ffee65f0c0ffee65f0")
         (b"hi", b'{"$binary":{"base64":"aGk=","subType":"00"}}'),
         (bson.Binary(UUID(int=1).bytes, 4), b'{"$binary":{"base64":"AAAAAAAAAAAAAAAAAAAAAQ==","subType":"04"}}'),
         (bson.Decimal128("1.50"), b'{"$numberDecimal":"1.50"}'),
+        (bson.Decimal128("-0.00"), b'{"$numberDecimal":"-0.00"}'),
+        (bson.Decimal128(f"-{'9' * 17}.{'9' * 17}"), b'{"$numberDecimal":"-99999999999999999.99999999999999999"}'),
         (bson.Decimal128("-Infinity"), b'{"$numberDecimal":"-Infinity"}'),
         (bson.Int64(5), b'{"$numberLong":"5"}'),
         (float("nan"), b'{"$numberDouble":"NaN"}'),
