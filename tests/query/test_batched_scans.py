@@ -21,6 +21,8 @@ FILTERS = [
     {"_id": {"$in": [*range(-5, 120, 2)]}},
     {"$or": [{"_id": {"$lt": 20}}, {"_id": {"$gt": 45}}]},
     {"odd": True},
+    {"rank": {"$gt": 3}},
+    {"rank": {"$in": [1, 5, 6]}},
 ]
 
 
@@ -36,14 +38,18 @@ def read_pages(database: InProcessDatabase, body: dict[str, Any], bytes_max: int
 
 @pytest.mark.parametrize("filter_", FILTERS)
 def test_filling_pages_in_batches_changes_no_page(monkeypatch: pytest.MonkeyPatch, filter_: Any) -> None:
-    documents = [{"_id": number, "odd": number % 2 == 1, "text": "x" * number} for number in range(80)]
+    documents = [
+        {"_id": number, "odd": number % 2 == 1, "rank": number % 9, "text": "x" * number, "in": [{"a": 1, "b": 2}]}
+        for number in range(80)
+    ]
     documents[51]["text"] = "x" * WIDE_DOCUMENT_BYTES
     database = InProcessDatabase()
     database.insert("c", documents)
-    projections = ({}, {"projection": {"odd": 1}}, {"projection": {"odd": 0}})
-    for projection, direction, limit, bytes_max in product(projections, (1, -1), (2, 17, 40, 100), (900, 10**6)):
+    database.add_index("c", {"fields": {"rank": 1}})
+    projections = ({}, {"projection": {"odd": 1, "in.b": 1}}, {"projection": {"_id": 0, "in.a": 0}, "skip": 3})
+    for projection, direction, limit, bytes_max in product(projections, (1, -1), (2, 17, 100), (900, 10**6)):
         body = {"filter": filter_, "sort": {"_id": direction}, "limit": limit, **projection}
-        monkeypatch.setattr(find, "BATCHED_SCAN_ROWS_MIN", 1000)
-        expected = read_pages(database, body, bytes_max)
-        monkeypatch.setattr(find, "BATCHED_SCAN_ROWS_MIN", 2)
+        with monkeypatch.context() as patch:
+            patch.setattr(find._PageBuilder, "capacity", 0)
+            expected = read_pages(database, body, bytes_max)
         assert read_pages(database, body, bytes_max) == expected, (body, bytes_max)

@@ -175,7 +175,13 @@ def _all_of(predicates: list[Predicate]) -> Predicate:
         first, second = predicates
         return lambda subject: first(subject) and second(subject)
 
-    return lambda subject: all(predicate(subject) for predicate in predicates)
+    def are_all_true(subject: JsonValue) -> bool:
+        for predicate in predicates:  # noqa: SIM110  # `all` with a generator takes twice as long.
+            if not predicate(subject):
+                return False
+        return True
+
+    return are_all_true
 
 
 def _any_of(predicates: list[Predicate]) -> Predicate:

@@ -5,11 +5,11 @@ Entries are chosen, put in order and skipped first (`entries`, `index_order`). O
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Set
+from collections.abc import Callable, Generator, Iterator, Sequence, Set
 from dataclasses import dataclass
-from itertools import chain, islice
+from itertools import chain, islice, repeat
 from operator import itemgetter
-from typing import Final, NamedTuple, TypeAlias
+from typing import Any, Final, NamedTuple, Protocol, TypeAlias
 
 import orjson
 
@@ -41,6 +41,8 @@ from raftdoc.query.values.extent import encode_result
 
 Document: TypeAlias = dict[str, JsonValue]
 Predicate: TypeAlias = Callable[[Document], bool]
+_Fetched: TypeAlias = tuple[Any, bytes | None]
+"""An id key or an index entry, and its document. Without a document, it only counts towards a pause."""
 
 ROWS_PER_PAUSE: Final = 16
 CHUNK_COST_ROWS: Final = 4
@@ -50,6 +52,8 @@ _RANGE_PLACEHOLDER: Final = ((b"", None),)
 """A placeholder that makes each scanned range count towards a pause, because thousands of ranges may be empty."""
 _PAUSE_PLACEHOLDERS: Final = _RANGE_PLACEHOLDER * ROWS_PER_PAUSE
 """Enough placeholders to cause a pause."""
+_NOT_FETCHED: Final = b""
+"""Stands for the document of an entry in a covered plan."""
 _ENTRY_ID_KEY: Final = itemgetter(1)
 _PAIR_BODY: Final = itemgetter(1)
 _new: Final = tuple.__new__
@@ -97,6 +101,15 @@ class RowSkipper:
                 self.left, self.last_id_key = self.left - count, chunk[count - 1].id_key
             yield chunk[count:]
 
+    def skip_scanned(self, fetched: Iterator[_Fetched]) -> Iterator[_Fetched]:
+        """Consume the skipped documents of a scan by id, and yield placeholders for them."""
+        for key, body in fetched:
+            if body is not None:
+                self.left, self.last_id_key = self.left - 1, key
+            yield from _PAUSE_PLACEHOLDERS[: 1 + len(body or b"") * ROWS_PER_PAUSE // SCAN_SLICE_BYTES]
+            if not self.left:
+                return
+
     def skip_rows(self, rows: Rows) -> Rows:
         """Yield the rows that are not skipped. The producer of `rows` may already have skipped some."""
         for row in rows:
@@ -104,6 +117,17 @@ class RowSkipper:
                 yield row
             else:
                 self.left, self.last_id_key, self.last_row = self.left - 1, row.position.id_key, row
+
+
+class DocumentSink(Protocol):
+    """Takes the stored documents of a plan that tests nothing, several at a time, so that no rows are created."""
+
+    @property
+    def capacity(self) -> int:
+        """How many more documents it can take."""
+
+    def try_add_batch(self, bodies: list[bytes]) -> bool:
+        """Take all documents, or none. After False, these and all later documents are yielded as rows."""
 
 
 def run_plan(
@@ -115,24 +139,28 @@ def run_plan(
     *,
     row_count: int | None = None,
     skip: RowSkipper | None = None,
+    sink: DocumentSink | None = None,
 ) -> Rows:
     """Yield the rows of a plan after a position, in its order. Without a predicate, every document matches.
 
     `row_count` is the number of rows that the caller probably needs. The caller has to pass the rows through
-    `skip.rows`.
+    `skip.skip_rows`. The first documents may go to `sink` instead.
 
     Raises:
         QueryOverBudget: there are too many documents.
         InvalidCursor: the position does not belong to this plan.
     """
     if skip is not None and skip.left > SKIPPED_KEYS_PER_READ // 4 and after is None and _can_skip_by_keys(plan):
-        return _run_after_skipping_keys(plan, reader, counters, row_count, skip)
+        return _run_after_skipping_keys(plan, reader, counters, row_count, skip, sink)
     if not plan.is_primary_scan:
-        return fetch_matching_rows(
-            iter_plan_entries(plan, reader, counters, after, row_count), plan, reader, predicate, counters, skip
-        )
+        chunks = iter_plan_entries(plan, reader, counters, after, row_count)
+        return fetch_matching_rows(chunks, plan, reader, predicate, counters, skip, sink)
     counters.begin_plan(plan)
-    return _scan_by_id(plan, reader, predicate if plan.needs_predicate else None, counters, after, skip or RowSkipper())
+    predicate = predicate if plan.needs_predicate else None
+    fetched = _read_by_id(plan, after, reader, predicate, counters)
+    if predicate is None and skip is not None and skip.left:
+        fetched = chain(skip.skip_scanned(fetched), fetched)
+    return _match_documents(fetched, plan, reader, predicate, counters, sink)
 
 
 def _can_skip_by_keys(plan: Plan) -> bool:
@@ -144,7 +172,12 @@ def _can_skip_by_keys(plan: Plan) -> bool:
 
 
 def _run_after_skipping_keys(
-    plan: Plan, reader: DocumentReader, counters: QueryCounters, row_count: int | None, skip: RowSkipper
+    plan: Plan,
+    reader: DocumentReader,
+    counters: QueryCounters,
+    row_count: int | None,
+    skip: RowSkipper,
+    sink: DocumentSink | None,
 ) -> Rows:
     """Fast path of `run_plan` for a long skip: count keys instead of decoding entries.
 
@@ -161,7 +194,7 @@ def _run_after_skipping_keys(
         row_count = None if row_count is None else row_count - count
         yield None
     chunks = iter_plan_entries(plan.with_ranges([(start, stop), *later]), reader, counters, None, row_count)
-    yield from fetch_matching_rows(chunks, plan, reader, None, counters, skip)
+    yield from fetch_matching_rows(chunks, plan, reader, None, counters, skip, sink)
 
 
 def iter_plan_entries(
@@ -195,28 +228,53 @@ def fetch_matching_rows(
     predicate: BoundFilter | None,
     counters: QueryCounters,
     skip: RowSkipper | None = None,
+    sink: DocumentSink | None = None,
 ) -> Rows:
     """Fetch the documents of a plan's entries, and yield those that match."""
     if not plan.needs_predicate:
         predicate = None
         chunks = skip.skip_entries(chunks) if skip is not None and skip.left else chunks
+    batches: Iterator[Sequence[_Fetched]]
+    if plan.is_covered:
+        batches, sink = ([*zip(chunk, repeat(_NOT_FETCHED))] for chunk in chunks), None
+    else:
+        batches = fetch_chunks(chunks, _ENTRY_ID_KEY, reader, counters.budget)
+    fetched = chain.from_iterable(map(_pad_batch, batches))
+    return _match_documents(fetched, plan, reader, predicate, counters, sink)
+
+
+def _pad_batch(batch: Sequence[_Fetched]) -> Sequence[_Fetched]:
+    """Make a short batch count towards a pause, because many entries may have been rejected for it."""
+    assert None not in map(_PAIR_BODY, batch), "an index entry has no document"
+    if len(batch) >= ROWS_PER_PAUSE:
+        return batch
+    return [*batch, *_PAUSE_PLACEHOLDERS[:CHUNK_COST_ROWS]] if batch else _PAUSE_PLACEHOLDERS
+
+
+def _match_documents(
+    fetched: Iterator[_Fetched],
+    plan: Plan,
+    reader: DocumentReader,
+    predicate: BoundFilter | None,
+    counters: QueryCounters,
+    sink: DocumentSink | None,
+) -> Rows:
+    """Count and test fetched documents, and yield the rows of those that match."""
+    if sink is not None and predicate is None and counters.documents_max is None:
+        fetched = yield from _fill_sink(sink, fetched, counters)
     kind, origin = _position_kind(plan), 0 if plan.index is None else plan.index.id
-    budget, is_covered = counters.budget, plan.is_covered
-    batches = (
-        ([(entry, None) for entry in chunk] for chunk in chunks)
-        if is_covered
-        else fetch_chunks(chunks, _ENTRY_ID_KEY, reader, budget)
-    )
-    row_count = byte_count = 0
-    for batch in batches:
-        row_count += CHUNK_COST_ROWS if batch else ROWS_PER_PAUSE
-        for entry, fetched in batch:
-            position = _new(CursorPosition, (kind, origin, entry[0], entry[1]))
-            if is_covered and (document := _rebuild_from_entry(entry, plan)) is not None:
-                yield MatchedRow(position, None, document)
+    budget, byte_count, row_count = counters.budget, 0, 0
+    for key, stored in fetched:
+        row_count += 1
+        if stored is not None:
+            is_scanned = type(key) is bytes
+            position = _new(CursorPosition, (kind, 0, b"", key) if is_scanned else (kind, origin, key[0], key[1]))
+            if not stored and (document := _rebuild_from_entry(key, plan)) is not None:
+                yield _new(MatchedRow, (position, None, document))
             else:
-                body = fetched or reader.get(entry[1])
-                assert body is not None, (plan.name, entry)
+                body = stored or reader.get(position.id_key)
+                assert body is not None, (plan.name, key)
+                byte_count += len(body)
                 counters.count_document()
                 if len(body) > LARGE_DOCUMENT_BYTES and budget.on_loop:
                     budget.on_loop = False
@@ -227,16 +285,26 @@ def fetch_matching_rows(
                     yield from _match_wide_document(predicate, position, body)
                 elif predicate.matches(document := orjson.loads(body)):
                     yield _new(MatchedRow, (position, body, document))
-                byte_count += len(body)
-            row_count += 1
+            if is_scanned:
+                counters.scanned_to = key
             if budget.burst_left < DOCUMENT_STEPS_MAX:
                 row_count += ROWS_PER_PAUSE * budget.start_next_document()
-            if row_count >= ROWS_PER_PAUSE or byte_count >= SCAN_SLICE_BYTES:
-                byte_count = row_count = 0
-                yield None
-        if row_count >= ROWS_PER_PAUSE:
+        if row_count >= ROWS_PER_PAUSE or byte_count >= SCAN_SLICE_BYTES:
             byte_count = row_count = 0
             yield None
+
+
+def _fill_sink(
+    sink: DocumentSink, fetched: Iterator[_Fetched], counters: QueryCounters
+) -> Generator[None, None, Iterator[_Fetched]]:
+    """Pass documents to a sink for as long as it takes them, and return the others. No Python code runs per row."""
+    while chunk := [*islice(fetched, min(sink.capacity, ROWS_PER_PAUSE))]:
+        bodies = [*filter(None, map(_PAIR_BODY, chunk))]
+        if bodies and not sink.try_add_batch(bodies):
+            break
+        counters.documents_examined += len(bodies)
+        yield None
+    return chain(chunk, fetched)
 
 
 def _match_wide_document(predicate: BoundFilter, position: CursorPosition, body: bytes) -> tuple[MatchedRow, ...]:
@@ -270,63 +338,13 @@ def _rebuild_from_entry(entry: IndexEntry, plan: Plan) -> Document | None:
     return document
 
 
-def _scan_by_id(
-    plan: Plan,
-    reader: DocumentReader,
-    predicate: BoundFilter | None,
-    counters: QueryCounters,
-    after: CursorPosition | None,
-    skip: RowSkipper,
-) -> Rows:
-    kind, byte_count, row_count, budget = _position_kind(plan), 0, 0, counters.budget
-    for key, body in _read_bodies(plan, after, reader, predicate, counters):
-        row_count += 1
-        if body is not None:
-            byte_count += len(body)
-            if predicate is None and skip.left:
-                skip.left, skip.last_id_key = skip.left - 1, key
-            else:
-                counters.count_document()
-                if len(body) > LARGE_DOCUMENT_BYTES and budget.on_loop:
-                    budget.on_loop = False
-                    yield None
-                if predicate is None:
-                    yield _new(MatchedRow, (_new(CursorPosition, (kind, 0, b"", key)), body, None))
-                elif len(body) > WIDE_DOCUMENT_BYTES:
-                    yield from _match_wide_document(predicate, CursorPosition(kind, 0, b"", key), body)
-                elif predicate.matches(document := orjson.loads(body)):
-                    yield MatchedRow(CursorPosition(kind, 0, b"", key), body, document)
-                if budget.burst_left < DOCUMENT_STEPS_MAX:
-                    row_count += ROWS_PER_PAUSE * budget.start_next_document()
-            counters.scanned_to = key
-        if row_count >= ROWS_PER_PAUSE or byte_count >= SCAN_SLICE_BYTES:
-            byte_count = row_count = 0
-            yield None
-
-
-def scan_in_batches(
-    plan: Plan, reader: DocumentReader, counters: QueryCounters, after: CursorPosition | None, count: int
-) -> Iterator[tuple[list[bytes], CursorPosition | None]]:
-    """Fast path of `run_plan` for a scan by id that tests nothing. It runs no Python code for a single row.
-
-    Yield at most `count` documents in batches, each with the position after it. The caller must pause after each batch,
-    and count the documents that it uses.
-    """
-    counters.begin_plan(plan)
-    pairs, kind = _read_bodies(plan, after, reader, None, counters), _position_kind(plan)
-    while chunk := [*islice(pairs, min(count, ROWS_PER_PAUSE))]:
-        if found := [*filter(_PAIR_BODY, chunk)]:
-            count, after = count - len(found), CursorPosition(kind, 0, b"", found[-1][0])
-        yield [*map(_PAIR_BODY, found)], after
-
-
-def _read_bodies(
+def _read_by_id(
     plan: Plan,
     after: CursorPosition | None,
     reader: DocumentReader,
     predicate: BoundFilter | None,
     counters: QueryCounters,
-) -> Iterator[tuple[bytes, bytes | None]]:
+) -> Iterator[_Fetched]:
     ranges = plan.ranges
     if after is not None:
         if after.kind not in (_position_kind(plan), "s"):

@@ -10,13 +10,16 @@ the order of the projection. The document itself never changes, but the result m
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Final, NamedTuple, assert_never
+from functools import partial
+from typing import Final, NamedTuple
+
+import orjson
 
 from raftdoc.document.bulky_fields import WIDE_DOCUMENT_BYTES, decode_around_bulky_fields
 from raftdoc.document.json_writer import encode_each
 from raftdoc.document.member_search import decode_named_fields
 from raftdoc.document.members import decode_fields
-from raftdoc.document.path import MISSING, MissingType, Path
+from raftdoc.document.path import MISSING, Path, ValueOrMissing
 from raftdoc.document.tagged import tag_of
 from raftdoc.document.value import JsonValue
 from raftdoc.errors import InvalidQuery
@@ -34,7 +37,6 @@ from raftdoc.query.projections.tree import (
     IncludeLeaf,
     PositionalLeaf,
     ProjectionBranch,
-    ProjectionLeaf,
     ProjectionMode,
     SliceLeaf,
 )
@@ -42,6 +44,7 @@ from raftdoc.query.spec_size import check_spec_size
 from raftdoc.query.values.literals import invalid_query_error
 
 Document = dict[str, JsonValue]
+_ValueSelector = Callable[[JsonValue], ValueOrMissing]
 
 
 def parse_projection(
@@ -70,7 +73,7 @@ class _PositionalElement(NamedTuple):
 
 
 class Projection:
-    __slots__ = ("_flat", "_last", "_pointer", "_positional", "_root", "mode")
+    __slots__ = ("_fields_read", "_is_flat", "_last", "_pointer", "_positional", "_root", "_select", "mode")
 
     def __init__(self, mode: ProjectionMode, root: ProjectionBranch, pointer: str) -> None:
         self.mode: ProjectionMode = mode
@@ -87,11 +90,10 @@ class Projection:
             self._last = [
                 name for name, member in root.members.items() if isinstance(member, ElemMatchLeaf | ComputedLeaf)
             ]
-        plain = all(isinstance(member, IncludeLeaf | ExcludeLeaf) for member in root.members.values())
-        kept = IncludeLeaf if mode == "include" else ExcludeLeaf
-        self._flat: frozenset[str] | None = (
-            frozenset(name for name, member in root.members.items() if isinstance(member, kept)) if plain else None
-        )
+        self._select = _compile_object_selector(root, mode)
+        self._is_flat = all(isinstance(member, IncludeLeaf | ExcludeLeaf) for member in root.members.values())
+        self._fields_read = None if mode == "exclude" or self.may_raise else _listed_fields(root, mode)
+        """The top-level fields that `apply` needs, or None if it may need any."""
 
     @property
     def is_identity(self) -> bool:
@@ -159,20 +161,15 @@ class Projection:
         if len(body) <= WIDE_DOCUMENT_BYTES:
             return decode_named_fields(body, None)
         # Whole top-level fields are kept or dropped without a look at their values.
-        around = None if self._flat is None else decode_around_bulky_fields(body)
-        return decode_named_fields(body, self.included_fields()) if around is None else around
-
-    @property
-    def only_includes_fields(self) -> bool:
-        """Whether it only keeps some top-level fields. Then it cannot fail, and no result is longer than its input."""
-        return self._flat is not None and self.mode == "include"
+        around = decode_around_bulky_fields(body) if self._is_flat else None
+        return decode_named_fields(body, self._fields_read) if around is None else around
 
     def apply_to_each(self, bodies: list[bytes]) -> list[bytes]:
-        """Fast path of `apply` if `only_includes_fields`: project short stored documents, and return their JSON."""
-        names = self._flat
-        assert names is not None
-        documents = decode_fields(bodies, names)
-        return encode_each([{name: each[name] for name in each if name in names} for each in documents])
+        """Project short stored documents, and return their JSON, which is no longer. `may_raise` must be false."""
+        names = self._fields_read
+        documents = map(orjson.loads, bodies) if names is None else decode_fields(bodies, names)
+        selected = map(self._select, documents)
+        return encode_each(map(self._move_to_end, selected) if self._last else selected)
 
     def included_fields(self) -> frozenset[str] | None:
         """Return the top-level fields of `included_paths`."""
@@ -185,83 +182,24 @@ class Projection:
         Raises:
             InvalidQuery: an expression cannot take a value, or no element is known for the positional `$`.
         """
-        names = self._flat
-        if names is not None:
-            if self.mode == "include":
-                return {name: value for name, value in document.items() if name in names}
-            return {name: value for name, value in document.items() if name not in names}
-        projected = self._project_object(document, self._root)
+        projected = self._select(document)
         if self._root.computes:
             _set_computed_fields(projected, self._root, document, context, None)
-        for name in self._last:
-            if name in projected:
-                projected[name] = projected.pop(name)
+        if self._last:
+            self._move_to_end(projected)
         if self._positional is not None:
             self._apply_positional(projected, document, filter, context)
         return projected
 
     def bind(self, context: EvaluationContext) -> Callable[[Document | None], Document | None]:
         """Return `apply` as a function of a document, without a filter. None (a pause) is passed through."""
-        names = self._flat
-        if names is None:
-            return lambda document: None if document is None else self.apply(document, None, context)
+        return lambda document: None if document is None else self.apply(document, None, context)
 
-        def include_fields(document: Document | None) -> Document | None:
-            return None if document is None else {name: document[name] for name in document if name in names}
-
-        def exclude_fields(document: Document | None) -> Document | None:
-            return None if document is None else {name: document[name] for name in document if name not in names}
-
-        return include_fields if self.mode == "include" else exclude_fields
-
-    def _project_object(self, document: Document, branch: ProjectionBranch) -> Document:
-        members, includes = branch.members, self.mode == "include"
-        projected: Document = {}
-        for name, value in document.items():
-            member = members.get(name)
-            if member is None:
-                if not includes:
-                    projected[name] = value
-                continue
-            kept = (
-                self._project_branch(value, member)
-                if isinstance(member, ProjectionBranch)
-                else self._project_leaf(value, member)
-            )
-            if not isinstance(kept, MissingType):
-                projected[name] = kept
+    def _move_to_end(self, projected: Document) -> Document:
+        for name in self._last:
+            if name in projected:
+                projected[name] = projected.pop(name)
         return projected
-
-    def _project_branch(self, value: JsonValue, branch: ProjectionBranch) -> JsonValue | MissingType:
-        if isinstance(value, list):
-            return self._project_array(value, branch)
-        if isinstance(value, dict) and tag_of(value) is None:
-            return self._project_object(value, branch)
-        if self.mode == "exclude" or branch.only_slices:
-            return value
-        # If a field is computed within a value that is not an object, an object replaces the value.
-        return {} if branch.computes else MISSING
-
-    def _project_array(self, values: list[JsonValue], branch: ProjectionBranch) -> list[JsonValue]:
-        if self.mode == "include" and not branch.only_slices and not branch.computes:
-            # Drop scalars early: they contribute nothing, and there may be very many.
-            values = [value for value in values if isinstance(value, list | dict)]
-        elements = [self._project_branch(value, branch) for value in values]
-        return [element for element in elements if not isinstance(element, MissingType)]
-
-    def _project_leaf(self, value: JsonValue, leaf: ProjectionLeaf) -> JsonValue | MissingType:
-        match leaf:
-            case IncludeLeaf() | PositionalLeaf():
-                return value
-            case ExcludeLeaf() | ComputedLeaf():
-                return MISSING
-            case SliceLeaf():
-                return _apply_slice(value, leaf) if isinstance(value, list) else value
-            case ElemMatchLeaf(condition):
-                offset = condition.matched_position({"e": value}, ("e",)) if condition.matches({"e": value}) else None
-                return MISSING if offset is None or not isinstance(value, list) else [value[offset]]
-            case _:
-                assert_never(leaf)
 
     def _apply_positional(
         self, projected: Document, document: Document, filter: Filter | None, context: EvaluationContext
@@ -291,14 +229,71 @@ class Projection:
         return invalid_query_error(f"positional projection: {detail}", self._pointer, mongo_code)
 
 
-METADATA_REMOVING_PROJECTION: Final = Projection("exclude", ProjectionBranch({METADATA_FIELD: ExcludeLeaf()}), "")
+def _listed_fields(branch: ProjectionBranch, mode: ProjectionMode) -> frozenset[str]:
+    """Return the fields of an object that an inclusion keeps, or that an exclusion drops."""
+    dropped = {name for name, member in branch.members.items() if isinstance(member, ExcludeLeaf | ComputedLeaf)}
+    return frozenset(branch.members.keys() - dropped if mode == "include" else dropped)
 
 
-def _apply_slice(value: list[JsonValue], leaf: SliceLeaf) -> list[JsonValue]:
+def _compile_object_selector(branch: ProjectionBranch, mode: ProjectionMode) -> Callable[[Document], Document]:
+    """Return a function that copies the stored parts of an object that a branch keeps. It computes no fields."""
+    names, includes = _listed_fields(branch, mode), mode == "include"
+    inner: dict[str, _ValueSelector] = {}
+    for name, member in branch.members.items():
+        if isinstance(member, ProjectionBranch):
+            inner[name] = _compile_value_selector(member, mode)
+        elif isinstance(member, SliceLeaf):
+            inner[name] = partial(_apply_slice, member)
+        elif isinstance(member, ElemMatchLeaf):
+            inner[name] = partial(_apply_elem_match, member.condition)
+
+    def select(document: Document) -> Document:
+        selected = {}
+        # This is faster than a comprehension, which is another call.
+        for name in document:
+            if (name in names) is includes:
+                if name not in inner:
+                    selected[name] = document[name]
+                elif (value := inner[name](document[name])) is not MISSING:
+                    selected[name] = value
+        return selected
+
+    return select
+
+
+def _compile_value_selector(branch: ProjectionBranch, mode: ProjectionMode) -> _ValueSelector:
+    select_object = _compile_object_selector(branch, mode)
+    keeps_scalars = mode == "exclude" or branch.only_slices
+    drops_scalars = not keeps_scalars and not branch.computes
+
+    def select(value: JsonValue) -> ValueOrMissing:
+        if type(value) is dict and (len(value) != 1 or tag_of(value) is None):
+            return select_object(value)
+        if type(value) is list:
+            # Drop scalars early: they contribute nothing, and there may be very many.
+            elements = [each for each in value if type(each) in (dict, list)] if drops_scalars else value
+            return [each for each in map(select, elements) if each is not MISSING]
+        # If a field is computed within a value that is not an object, an object replaces the value.
+        return value if keeps_scalars else MISSING if drops_scalars else {}
+
+    return select
+
+
+def _apply_slice(leaf: SliceLeaf, value: JsonValue) -> JsonValue:
+    if not isinstance(value, list):
+        return value
     if leaf.skip is None:
         return value[-leaf.limit :]
     start = leaf.skip if leaf.skip >= 0 else max(0, len(value) + leaf.skip)
     return value[start : start + leaf.limit]
+
+
+def _apply_elem_match(condition: Filter, value: JsonValue) -> ValueOrMissing:
+    offset = condition.matched_position({"e": value}, ("e",)) if condition.matches({"e": value}) else None
+    return MISSING if offset is None or not isinstance(value, list) else [value[offset]]
+
+
+METADATA_REMOVING_PROJECTION: Final = Projection("exclude", ProjectionBranch({METADATA_FIELD: ExcludeLeaf()}), "")
 
 
 def _set_computed_fields(
@@ -328,7 +323,7 @@ def _set_computed_fields(
 
 
 def _compute_nested_fields(
-    value: JsonValue | MissingType,
+    value: ValueOrMissing,
     branch: ProjectionBranch,
     document: Document,
     context: EvaluationContext,

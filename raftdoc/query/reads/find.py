@@ -6,7 +6,7 @@ for step in find(query, reader, context): ...               # None: a pause; at 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Generator, Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from functools import partial
 from itertools import islice
@@ -19,7 +19,7 @@ from raftdoc.errors.mongo_codes import BAD_VALUE
 from raftdoc.limits import LIST_BYTES_MAX
 from raftdoc.query.context import EvaluationContext
 from raftdoc.query.plans.counters import QueryCounters
-from raftdoc.query.plans.execute import MatchedRow, Rows, RowSkipper, scan_in_batches
+from raftdoc.query.plans.execute import DocumentSink, MatchedRow, Rows, RowSkipper
 from raftdoc.query.plans.insertion_order import position_after_insert, sequence_number_at
 from raftdoc.query.plans.plan import Plan
 from raftdoc.query.plans.planner import rank_all_plans
@@ -34,8 +34,6 @@ from raftdoc.query.values.extent import encode_result
 
 LOOK_AHEAD_STEPS: Final = 4
 """The number of steps to look ahead after a page is full, to find out whether it is the last page."""
-BATCHED_SCAN_ROWS_MIN: Final = 64
-"""A shorter page saves less in batches than it costs to start the scan again for its end."""
 PROJECTED_BATCH_ROWS: Final = 64
 """Projecting this many documents takes about 0.3 ms, and less than half as long for each as projecting one."""
 
@@ -153,13 +151,13 @@ def execute_find(
     counters = QueryCounters(documents_max=query.documents_max, budget=context.budget)
     end = _tail_position(query, reader) if query.is_tailing else None
     skip = RowSkipper(query.effective_skip)
-    run, rows = ordered_rows(
-        plans or choose_find_plans(query, reader, None, context), query, reader, context, counters, skip
-    )
     page = _PageBuilder(query, context)
     documents, projection = page.documents, query.projection
-    if _can_fill_in_batches(query, run, reader):
-        rows = yield from _fill_in_batches(page, query, run, reader, counters)
+    # A batch is read before its size is known, so it must be unlikely to have wide documents.
+    is_narrow = reader.document_bytes <= reader.document_count * WIDE_DOCUMENT_BYTES // 2
+    plans = plans or choose_find_plans(query, reader, None, context)
+    sink = page if is_narrow and query.limit > 1 and (projection is None or not projection.may_raise) else None
+    run, rows = ordered_rows(plans, query, reader, context, counters, skip, sink)
     for row in rows:
         if row is None:
             yield None
@@ -179,44 +177,27 @@ def execute_find(
     yield FoundPage(page.finish(), end, run.plan, counters)
 
 
-def _can_fill_in_batches(query: FindQuery, run: PlanExecution, reader: DocumentReader) -> bool:
-    if query.limit < BATCHED_SCAN_ROWS_MIN or query.skip or query.documents_max is not None or not run.is_plain_scan:
-        return False
-    is_narrow = reader.document_bytes <= reader.document_count * WIDE_DOCUMENT_BYTES // 2
-    return is_narrow and (query.projection is None or query.projection.only_includes_fields)
-
-
-def _fill_in_batches(
-    page: _PageBuilder, query: FindQuery, run: PlanExecution, reader: DocumentReader, counters: QueryCounters
-) -> Generator[None, None, Rows]:
-    """Add the documents of a plain scan to a page, until one is wide or the page is almost full. Return the other rows.
-
-    So only the general path decides where a page ends.
-    """
-    reached, count = query.after, query.limit - 1
-    for bodies, position in scan_in_batches(run.plan, reader, counters, reached, count):
-        if not page.try_add_batch(bodies):
-            return run.rows(reached)
-        counters.documents_examined += len(bodies)
-        reached = position
-        yield None
-    return run.rows(reached) if len(page.documents) == count else iter(())
-
-
 class _PageBuilder:
-    """Projects the rows of a page. A projection that only selects fields is applied to several documents at a time."""
+    """Projects the rows of a page. A projection that only selects parts is applied to several documents at a time.
+
+    As a `DocumentSink`, it never takes the document that ends the page, because that needs a position.
+    """
 
     __slots__ = ("_context", "_is_batched", "_projected_count", "_query", "byte_count", "documents")
 
     def __init__(self, query: FindQuery, context: EvaluationContext) -> None:
         self._query = query
         self._context = context
-        self._is_batched = query.projection is not None and query.projection.only_includes_fields
+        self._is_batched = query.projection is not None and not query.projection.may_raise
         self.documents: list[bytes] = []
         self._projected_count = 0
         """If the projection is batched, the documents after these are still as they are stored."""
         self.byte_count = 0
         """The size of `documents`, which a pending projection can only reduce."""
+
+    @property
+    def capacity(self) -> int:
+        return self._query.limit - len(self.documents) - 1
 
     def add(self, row: MatchedRow) -> bool:
         """Add a row, and return whether a pause is due."""
@@ -235,7 +216,7 @@ class _PageBuilder:
     def try_add_batch(self, bodies: list[bytes]) -> bool:
         """Add stored documents, unless one is wide, or they might fill the page."""
         sizes = [*map(len, bodies)]
-        if max(sizes, default=0) > WIDE_DOCUMENT_BYTES or self.byte_count + sum(sizes) >= self._query.bytes_max:
+        if max(sizes) > WIDE_DOCUMENT_BYTES or self.byte_count + sum(sizes) >= self._query.bytes_max:
             return False
         self.documents += bodies
         self.byte_count += sum(sizes)
@@ -299,10 +280,11 @@ def ordered_rows(
     context: EvaluationContext,
     counters: QueryCounters,
     skip: RowSkipper | None = None,
+    sink: DocumentSink | None = None,
 ) -> tuple[PlanExecution, Rows]:
     """Return the rows of a query in the requested order, from its position on, and the run that gives them.
 
-    No rows are omitted except through `skip`.
+    No rows are omitted except through `skip` and `sink`.
 
     Raises:
         InvalidCursor: the position belongs to an earlier collection with the same name.
@@ -319,7 +301,7 @@ def ordered_rows(
     run = PlanExecution(
         plans, query, reader, context, counters, row_count=query.limit + (0 if skip is None else skip.left)
     )
-    return run, run.rows(query.after, skip)
+    return run, run.rows(query.after, skip, sink)
 
 
 def _row_position(row: MatchedRow, query: FindQuery) -> CursorPosition:

@@ -14,7 +14,7 @@ from raftdoc.query.filters.filter import Filter
 from raftdoc.query.filters.ranked import RankedSearch
 from raftdoc.query.plans.costs import LARGE_RANGE_KEYS
 from raftdoc.query.plans.counters import QueryCounters
-from raftdoc.query.plans.execute import Rows, RowSkipper, run_plan
+from raftdoc.query.plans.execute import DocumentSink, Rows, RowSkipper, run_plan
 from raftdoc.query.plans.insertion_order import follows_insertion_order, scan_in_insertion_order
 from raftdoc.query.plans.plan import Plan
 from raftdoc.query.plans.planner import NO_PLAN, find_best_plans, rank_all_plans
@@ -149,15 +149,10 @@ class PlanExecution:
         """The plan that gave the last rows."""
         return (self._contention and self._counters.plan) or self._plan
 
-    @property
-    def is_plain_scan(self) -> bool:
-        """Whether the rows are all the documents in the plan's ranges of ids, in the order of the scan."""
-        plan = self._plan
-        is_direct = self._search is None and self._contention is None and not plan.insertions
-        return is_direct and plan.is_primary_scan and not plan.needs_predicate and plan.sort != "memory"
-
-    def rows(self, after: CursorPosition | None, skip: RowSkipper | None = None) -> Rows:
-        """Yield the rows of the plan after a position, without those that are skipped."""
+    def rows(
+        self, after: CursorPosition | None, skip: RowSkipper | None = None, sink: DocumentSink | None = None
+    ) -> Rows:
+        """Yield the rows of the plan after a position, without those that are skipped or that go to `sink`."""
         reading = self._reader, self._predicate, self._counters, after
         skip = skip or RowSkipper()
         if self._search is not None:
@@ -169,7 +164,7 @@ class PlanExecution:
             scan, index = self._contention
             rows = race_plans(scan, index, *reading, row_count=self._row_count, skip=skip)
         else:
-            rows = run_plan(self._plan, *reading, row_count=self._row_count, skip=skip)
+            rows = run_plan(self._plan, *reading, row_count=self._row_count, skip=skip, sink=sink)
             if self._plan.is_full_scan and self._plan.needs_predicate and not self._plan.reverse:
                 rows = self._with_columnar_fallback(rows, after)
         return skip.skip_rows(rows) if skip.left else rows
