@@ -72,14 +72,9 @@ def estimate_element_count(document: bytes) -> int:
     return (document.count(b",") if len(document) <= COUNTED_BYTES_MAX else len(document) // 2) + 1
 
 
-def count_change_parts(change: EncodedChange) -> int:
-    """Return a rough count of the operators and conditions in a change."""
-    return sum([text.count(b":") + text.count(b",") for text in change[1:] if text])
-
-
-def effort_of_change(change: EncodedChange, stored: bytes, part_count: int | None = None) -> int:
-    """Return the effort of a change to a stored document. `part_count` is its `count_change_parts`, if known."""
-    kind, body, _, _ = change
+def effort_of_change(change: EncodedChange, stored: bytes) -> int:
+    """Return the effort of a change to a stored document."""
+    kind, body, array_filters, guard = change
     effort = len(stored) // UPDATE_BYTES_PER_US
     if kind == ChangeKind.JSON_PATCH:
         # Each copy can double the document.
@@ -87,7 +82,9 @@ def effort_of_change(change: EncodedChange, stored: bytes, part_count: int | Non
         effort += min((len(stored) + len(body)) * ((1 << copy_count) - 1), DOCUMENT_BYTES_MAX) // UPDATE_BYTES_PER_US
     if _ARRAY_START not in stored or len(stored) > COUNTED_BYTES_MAX:
         return effort
-    return effort + (part_count or count_change_parts(change)) * stored.count(b",") // TESTS_PER_US
+    texts = body + (array_filters or b"") + (guard or b"")
+    part_count = texts.count(b":") + texts.count(b",")  # roughly, of operators and conditions
+    return effort + part_count * stored.count(b",") // TESTS_PER_US
 
 
 def effort_of_splice(change: EncodedChange, stored: bytes, split: SplitDocument) -> int:

@@ -13,7 +13,7 @@ from bson import Binary, Int64
 from pymongo import UpdateOne
 
 from raftdoc.database.updates import statement_batch
-from raftdoc.database.updates.plan import UpdatePlan, UpdateSpec
+from raftdoc.database.updates.plan import MatchedDocument, UpdatePlan, UpdateSpec
 from raftdoc.document import id_key
 from raftdoc.errors import AccessDenied, LoginRequired, NotFound
 from raftdoc.gateway.server import GatewayServer
@@ -127,7 +127,7 @@ async def test_statement_failing_before_it_is_logged_causes_no_other_to_be_appli
 def test_ordered_statement_reports_no_match_only_after_earlier_writes_are_applied() -> None:
     """Otherwise it could miss a document written by a client that saw the earlier writes as not yet applied."""
     change = partial(UpdateSpec, update={"$inc": {"n": 1}}, is_ordered=True)
-    documents = {id_key(id): b'{"_id":%d,"code":%d}' % (id, id) for id in (1, 2)}
+    documents = [MatchedDocument(id_key(id), 7, b'{"_id":%d,"code":%d}' % (id, id)) for id in (1, 2)]
     plans = [UpdatePlan(change(filter={"code": code}), 0) for code in (0, 1, 2, 3, 1)]
     decided = [*statement_batch.evaluate_statements(plans, documents)]
     assert [each.step is not None for each in decided] == [False, True, True]

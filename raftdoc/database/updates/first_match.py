@@ -9,7 +9,7 @@ only the documents that were written in the meantime, so it is brief enough to r
 
 from __future__ import annotations
 
-from collections.abc import Generator, Iterator
+from collections.abc import Generator, Iterator, Sequence
 from itertools import islice
 from typing import NamedTuple
 
@@ -76,7 +76,7 @@ def find_first_match(
         yield FirstMatch(first.key, found)
         return
     is_small = not is_caught_up and plans.search is None
-    read_set = describe_read_set(reader, chosen if is_small else None, counters, None if row is None else row.position)
+    read_set = describe_read_set(reader, [chosen] if is_small else [], counters, None if row is None else row.position)
     if row is not None and (is_share or read_set.searched is None):
         first = first._replace(rank=_rank_of(plan, chosen, reader, row))
     is_unique = chosen.index is not None and chosen.has_unique_points and len(chosen.ranges) == 1
@@ -97,16 +97,19 @@ def _read_match(
 
 
 def describe_read_set(
-    reader: DocumentReader, plan: Plan | None, counters: QueryCounters, found: CursorPosition | None = None
+    reader: DocumentReader, plans: Sequence[Plan], counters: QueryCounters, found: CursorPosition | None = None
 ) -> SearchReadSet:
-    """Return the read set of a search that has run a plan up to a position, or to its end. No plan gives no ranges."""
+    """Return the read set of a search that has run plans to their end, or one plan up to a position.
+
+    No plans give no ranges.
+    """
     id, digest, time_ms = reader.version
-    order = reader.insertion_order if plan is not None and plan.insertions == "forward" else None
+    order = reader.insertion_order if plans and plans[0].insertions == "forward" else None
     number = 0 if order is None or found is None else order.sequence_number_of(found.id_key)
     searched = None
     is_short = max(counters.keys_examined, counters.documents_examined) <= VALIDATED_KEYS_MAX
-    if plan is not None and is_short and not counters.is_on_columns and not (number and _is_wide(plan)):
-        searched = _list_searched_ranges(plan, found)
+    if plans and is_short and not counters.is_on_columns and not (number and _is_wide(plans[0])):
+        searched = _list_searched_ranges(plans, found)
     elif number and order is not None:
         # Only older documents matter, and the plan's ranges have the newer ones too.
         oldest = islice(order.scan(None, reverse=False), VALIDATED_KEYS_MAX)
@@ -120,9 +123,9 @@ def _is_wide(plan: Plan) -> bool:
     return plan.is_full_scan or plan.estimated_keys > VALIDATED_KEYS_MAX // 2
 
 
-def _list_searched_ranges(plan: Plan, found: CursorPosition | None) -> list[SearchedRanges] | None:
-    searched = []
-    for each in plan.branches or (plan,):
+def _list_searched_ranges(plans: Sequence[Plan], found: CursorPosition | None) -> list[SearchedRanges] | None:
+    searched, plan = [], plans[0]
+    for each in [branch for whole in plans for branch in whole.branches or (whole,)]:
         index = each.index
         if len(each.ranges) > VALIDATED_KEYS_MAX or each.branches:
             return None

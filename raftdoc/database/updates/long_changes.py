@@ -108,10 +108,11 @@ class ExpensiveUpdates:
 
     def modify(self, request: Request, database: str, modification: DocumentModification) -> Awaitable[Outcome]:
         """Change a document. The awaitable returns a successful outcome, or raises."""
-        reading = self._reads.route_to_local_shard(request, database, modification.collection, modification.document)
         collection, step = modification.collection, modification.step
-        if step[0] != StepKind.UPDATE:
+        # A search has read its document, and would have computed an expensive change itself.
+        if step[0] != StepKind.UPDATE or (modification.aim == DocumentSelection.FOUND and step[2] is not None):
             return self._propose(request, database, modification)
+        reading = self._reads.route_to_local_shard(request, database, collection, modification.document)
         uncached = self._reads.find_uncached_documents(reading, database, collection, step[1:2])
         if uncached is None:
             return self._modify_now(request, reading, database, modification)

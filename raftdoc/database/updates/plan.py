@@ -24,7 +24,7 @@ from raftdoc.database.updates.progress import ProcessedRange
 from raftdoc.document import DocumentId, JsonValue, can_be_id, check_id, document_from_value, id_key, id_to_json_value
 from raftdoc.document.document import id_json, json_bytes_max
 from raftdoc.document.json_writer import encode_json
-from raftdoc.document.path import is_object
+from raftdoc.document.path import MISSING, ValueOrMissing, is_object
 from raftdoc.document.pieces import decode_json
 from raftdoc.document.strict_json import is_too_deep
 from raftdoc.document.value import NULL_ID
@@ -35,11 +35,11 @@ from raftdoc.limits import DOCUMENT_BYTES_MAX, FILTER_DEPTH_MAX, MIB
 from raftdoc.query.context import REQUEST_STEPS_MAX, STEPS_PER_PAUSE, EvaluationContext
 from raftdoc.query.expressions.calendar import tagged_now
 from raftdoc.query.expressions.scope import SpecParseState
-from raftdoc.query.filters.ast import And, Compare, FilterNode
-from raftdoc.query.filters.filter import Filter, parse_filter
+from raftdoc.query.filters.filter import Filter
 from raftdoc.query.filters.named import extract_filter_id, is_id_only_filter
+from raftdoc.query.filters.normal import normalize_filter
 from raftdoc.query.filters.portable import extract_portable_conditions, is_portable
-from raftdoc.query.filters.shapes import try_parse_by_shape
+from raftdoc.query.filters.shapes import prepare_filter
 from raftdoc.query.filters.text import TEXT_METADATA
 from raftdoc.query.plans.inline_cost import can_run_inline
 from raftdoc.query.projections.projection import Projection, parse_projection
@@ -54,7 +54,7 @@ from raftdoc.query.values.collation import Collation, contains_string, is_simple
 from raftdoc.read_sets.collations import drop_string_conditions
 from raftdoc.statemachine.documents import update_steps
 from raftdoc.statemachine.documents.update_steps import ChangeKind, EncodedChange, ReturnDocument, WriteStep
-from raftdoc.statemachine.effort import count_change_parts, effort_of_change, effort_of_splice
+from raftdoc.statemachine.effort import effort_of_change, effort_of_splice
 
 STEP_EFFORT_MAX = 300
 """A change with a higher estimated effort is computed here even if the state machine could do it, because a chunk has
@@ -131,7 +131,11 @@ class UpdateSpec:
 
     @property
     def single_target_id(self) -> DocumentId | None:
-        """The only id that the filter can match, or None if it names no id or the collation lets other ids match."""
+        """The only id that the filter can match, or None if it names no id or the collation lets other ids match.
+
+        Safety: this reads the filter as it is written. It decides which shard records the request's key, and all
+        releases must agree on that.
+        """
         id = extract_filter_id(self.filter)
         return None if self.collation is not None and self.is_collated and contains_string(id) else id
 
@@ -221,7 +225,6 @@ class UpdatePlan:
         self.spec = spec
         self.now_ms = now_ms
         self.level = level
-        self._is_any_size = is_any_size
         self._seed = seed
         self._rested_at = REQUEST_STEPS_MAX
         collation = None if spec.collation is None else parse_collation(spec.collation, "/collation")
@@ -231,6 +234,8 @@ class UpdatePlan:
         self._projection: Projection | None = None
         self._only_id_key = _extract_only_id_key(spec)
         """Set if the id alone selects the document. The filter is then parsed only if it is needed, which is rare."""
+        self.normal_filter = spec.filter if self._only_id_key else normalize_filter(spec.filter)
+        """The filter that commands carry. Errors are reported from `spec.filter`, as it was written."""
         if self._only_id_key is None:
             self._parse_selection(collation)
         self._update: Update | None = None
@@ -246,16 +251,18 @@ class UpdatePlan:
                 )
                 raise InvalidQuery(detail, pointer="/update", mongo_code=FAILED_TO_PARSE)
         self._upserted: bytes | None = None
+        self.runs_in_state_machine = self._can_run_in_state_machine(is_any_size=is_any_size)
+        """Whether the state machine executes the change itself. Otherwise the new document is computed here."""
 
     def _parse_selection(self, collation: Collation | None) -> None:
         """Parse the filter, the sort and the projection."""
         spec = self.spec
         # Parse the caller's own filter first, so that an error's pointer refers to the request.
-        self._own_filter = own = None if spec.own_filter is None else _parse_spec_filter(spec.own_filter, collation)
+        self._own_filter = own = None if spec.own_filter is None else prepare_filter(spec.own_filter, collation)
         if own is None:
-            self.filter = _parse_spec_filter(spec.filter, collation)
+            self.filter = prepare_filter(spec.filter, collation)
         else:
-            self.filter = own.restrict_to(_parse_spec_filter(spec.grant_conditions, None))
+            self.filter = own.restrict_to(prepare_filter(spec.grant_conditions))
         self._placing = own or self.filter
         reading = SpecParseState(collation)
         if self.filter.text is not None:
@@ -274,7 +281,7 @@ class UpdatePlan:
 
     @cached_property
     def filter(self) -> Filter:
-        return _parse_spec_filter(self.spec.filter, None)
+        return prepare_filter(self.spec.filter)
 
     @cached_property
     def _placing(self) -> Filter:
@@ -283,7 +290,7 @@ class UpdatePlan:
 
     @cached_property
     def has_portable_filter(self) -> bool:
-        return is_within_size_limits(self.spec.filter, PORTABLE_QUERY_LIMITS) and is_portable(self.filter.root)
+        return is_within_size_limits(self.normal_filter, PORTABLE_QUERY_LIMITS) and is_portable(self.filter.root)
 
     @cached_property
     def context(self) -> EvaluationContext:
@@ -293,12 +300,17 @@ class UpdatePlan:
     @cached_property
     def is_filter_cheap(self) -> bool:
         """Whether the filter is cheap enough to evaluate on the event loop, for documents of ordinary size."""
-        return can_run_inline(self.spec.filter)
+        return can_run_inline(self.normal_filter)
+
+    @property
+    def is_change_cheap(self) -> bool:
+        """Like `is_filter_cheap`, for the change."""
+        return self.runs_in_state_machine or (isinstance(self.spec.update, list) and can_run_inline(self.spec.update))
 
     @cached_property
     def is_entirely_cheap(self) -> bool:
         """Like `is_filter_cheap`, but also covers the change and the projection."""
-        return self.is_filter_cheap and self.runs_in_state_machine and can_run_inline(self.spec.projection)
+        return self.is_filter_cheap and self.is_change_cheap and can_run_inline(self.spec.projection)
 
     @cached_property
     def revision_checked_changes(self) -> list[EncodedChange]:
@@ -310,11 +322,9 @@ class UpdatePlan:
         """The approximate number of bytes by which a document may grow."""
         return self._change_size
 
-    @cached_property
-    def runs_in_state_machine(self) -> bool:
-        """Whether the state machine executes the change itself. Otherwise the new document is computed here."""
+    def _can_run_in_state_machine(self, *, is_any_size: bool) -> bool:
         update = self._update
-        if self._change_size > CHANGE_BYTES_MAX and not self._is_any_size:
+        if self._change_size > CHANGE_BYTES_MAX and not is_any_size:
             return False
         if update is None or not update.is_portable:
             return update is None
@@ -323,16 +333,10 @@ class UpdatePlan:
 
     def estimate_effort(self, body: bytes) -> int:
         """Return the estimated cost of changing a document in the state machine."""
-        if self._update is None or not self.revision_checked_changes:
+        if self._update is None or not self.runs_in_state_machine:
             return 0
         change, split = self.revision_checked_changes[0], self._update.split_document(body, self.filter)
-        if split is None:
-            return effort_of_change(change, body, self._change_part_count)
-        return effort_of_splice(change, body, split)
-
-    @cached_property
-    def _change_part_count(self) -> int:
-        return count_change_parts(self.revision_checked_changes[0])
+        return effort_of_change(change, body) if split is None else effort_of_splice(change, body, split)
 
     def count_and_should_yield(self) -> bool:
         """Record that a document has been processed. Return whether to yield to the event loop before the next one."""
@@ -408,7 +412,7 @@ class UpdatePlan:
 
     def encoded_changes(self) -> list[EncodedChange]:
         """Return the changes that the steps of this plan refer to."""
-        return self._encode_changes(is_settled=self._only_id_key is not None or is_id_only_filter(self.spec.filter))
+        return self._encode_changes(is_settled=self._only_id_key is not None or is_id_only_filter(self.normal_filter))
 
     def changes_used_by(self, steps: Sequence[WriteStep]) -> list[EncodedChange]:
         """Return only the changes that these steps need.
@@ -426,7 +430,7 @@ class UpdatePlan:
         # If a step's key or revision already implies the filter, omit the guard, so that no replica has to parse and
         # match it.
         uses_position = self._update is not None and self._update.uses_position
-        guard = self.spec.filter if (uses_position or not is_settled) and self.has_portable_filter else None
+        guard = self.normal_filter if (uses_position or not is_settled) and self.has_portable_filter else None
         body = {} if self._update is None else self.spec.update
         return [update_steps.encode_change(ChangeKind.UPDATE, body, array_filters=self.spec.array_filters, guard=guard)]
 
@@ -447,7 +451,7 @@ class UpdatePlan:
 
     def build_search_condition(self, found: MatchedDocument | None) -> bytes | None:
         """Return the `SearchCheck.condition` of a search with this result."""
-        condition: Any = drop_string_conditions(self.spec.filter) if self.spec.is_collated else self.spec.filter
+        condition: Any = drop_string_conditions(self.normal_filter) if self.spec.is_collated else self.normal_filter
         if not self.has_portable_filter:
             condition = extract_portable_conditions(condition) or {}
         is_by_fields = not (self.spec.is_collated or self.sorts_by_metadata)
@@ -477,8 +481,8 @@ class UpdatePlan:
             return None
         if self.must_project_before_write or self.spec.refusal is not None or self.spec.collation is not None:
             return None
-        key = self._only_id_key or (_find_single_id_key(self.filter.root) if self.has_portable_filter else None)
-        if key is None:
+        key = self._only_id_key or _id_key_or_none(self.filter.fixed_value(ID_PATH))
+        if key is None or not (self._only_id_key or self.has_portable_filter):
             return None
         expected = self.spec.if_match
         if self._update is None:
@@ -613,13 +617,6 @@ class UpdatePlan:
         )
 
 
-def _parse_spec_filter(spec: JsonValue, collation: Collation | None) -> Filter:
-    if collation is None and (filter := try_parse_by_shape(spec)) is not None:
-        return filter
-    reading = None if collation is None else SpecParseState(collation)
-    return parse_filter(spec, "/filter", reading=reading, may_search=True).validate_for_request()
-
-
 def _parse_update(spec: UpdateSpec, text: bytes, level: int, collation: Collation | None) -> Update:
     if collation is None:
         return parse_encoded_update(spec.update, text, spec.array_filters, level)
@@ -636,20 +633,8 @@ def _extract_only_id_key(spec: UpdateSpec) -> bytes | None:
     return None if id is None or id is NULL_ID else id_key(id)
 
 
-def _conjuncts(node: FilterNode) -> tuple[FilterNode, ...]:
-    return node.children if isinstance(node, And) else (node,)
-
-
-def _find_single_id_key(root: FilterNode) -> bytes | None:
-    """Return the key of the one id that a filter names."""
-    for node in _conjuncts(root):
-        if isinstance(node, Compare) and node.path == ID_PATH and node.op == "$eq":
-            return _id_key_or_none(node.value)
-    return None
-
-
-def _id_key_or_none(value: JsonValue) -> bytes | None:
+def _id_key_or_none(value: ValueOrMissing) -> bytes | None:
     """Return a value's id key, or None if the value cannot be an id."""
-    if value is None or isinstance(value, list) or (is_object(value) and not can_be_id(value)):
+    if value is MISSING or value is None or isinstance(value, list) or (is_object(value) and not can_be_id(value)):
         return None
     return id_key(value)

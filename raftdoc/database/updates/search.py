@@ -181,7 +181,7 @@ class UpdateTargetSearch:
             self._collection,
             work,
             max_time_ms=None,
-            body=self._plan.spec.filter,
+            body=self._plan.normal_filter,
             takes_default=self._plan.spec.uses_default_collation,
         )
 
@@ -290,9 +290,14 @@ class UpdateTargetSearch:
         The list ends early if the new documents in the steps would exceed `bytes_max`, but always includes the first
         step.
         """
-        if self._plan.runs_in_state_machine and all(each.effort <= STEP_EFFORT_MAX for each in found):
-            return [*map(self._plan.build_step, found)]
-        return await self._queries.run_in_thread(self._build_steps, found, bytes_max)
+        plan = self._plan
+        if plan.runs_in_state_machine and all(each.effort <= STEP_EFFORT_MAX for each in found):
+            return [*map(plan.build_step, found)]
+        is_brief = len(found) == 1 and found[0].effort <= STEP_EFFORT_MAX and plan.is_change_cheap
+        byte_count = sum([each.size for each in found])
+        return await self._queries.run_in_thread_if_large(
+            byte_count, self._build_steps, found, bytes_max, is_brief=is_brief
+        )
 
     async def build_upsert_step(self) -> tuple[WriteStep, DocumentId]:
         """Return the step that creates the new document, and its id.
@@ -301,7 +306,7 @@ class UpdateTargetSearch:
         """
         plan = self._plan
         return await self._queries.run_in_thread_if_large(
-            plan.estimated_growth_bytes, plan.build_upsert_step, is_brief=plan.runs_in_state_machine
+            plan.estimated_growth_bytes, plan.build_upsert_step, is_brief=plan.is_change_cheap
         )
 
     async def check_projection(self, found: MatchedDocument | None) -> None:

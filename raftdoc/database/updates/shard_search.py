@@ -247,7 +247,7 @@ class ShardedSearch:
                 collection,
                 work,
                 max_time_ms=None,
-                body=spec.filter,
+                body=plan.normal_filter,
                 takes_default=spec.uses_default_collation,
             )
             if distribution is not None:

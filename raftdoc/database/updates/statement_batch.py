@@ -1,7 +1,7 @@
 """Executes several single-document statements with filters as one command. No I/O: `UpdateService` sends the command.
 
-A bulk of upserts by key would otherwise need one search and one commit per statement, in sequence. Instead, one query
-finds the documents for all statements. The statements are then computed in order, and each sees the writes of the
+A bulk of upserts by key would otherwise need one snapshot and one commit per statement, in sequence. Instead, one pass
+finds the documents of all statements. The statements are then computed in order, and each sees the writes of the
 earlier ones. The state machine stores the results up to the first document that has changed since the query
 (`BulkMode.PREFIX`). A statement that is rejected, here or by the state machine, ends the batch. The caller then
 executes it alone, and gets its error.
@@ -13,34 +13,33 @@ executed. So every attempt continues at the same statement, whether it sent the 
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Generator, Hashable, Iterable, Iterator, Sequence
+from collections.abc import Generator, Hashable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from itertools import count
 from typing import Final, NamedTuple
 
-import orjson
-
 from raftdoc.database.updates.first_match import describe_read_set
 from raftdoc.database.updates.plan import MatchedDocument, UpdatePlan
 from raftdoc.database.updates.progress import ResumeState
-from raftdoc.document import JsonValue, encode_json
+from raftdoc.document import encode_json
 from raftdoc.document.path import Path
 from raftdoc.errors import AccessDenied, InvalidRequest
-from raftdoc.limits import KIB, MIB
+from raftdoc.limits import KIB, MIB, SCAN_SLICE_BYTES
 from raftdoc.query.context import EvaluationContext
 from raftdoc.query.filters.allowance import MatchBudget
-from raftdoc.query.filters.ast import required_equalities
+from raftdoc.query.filters.ast import Or, required_equalities
 from raftdoc.query.filters.filter import Filter
 from raftdoc.query.filters.matcher import equality_keys_at
 from raftdoc.query.plans.conjuncts import build_disjunction
 from raftdoc.query.plans.counters import QueryCounters
+from raftdoc.query.plans.inline_cost import LARGE_DOCUMENT_BYTES
 from raftdoc.query.plans.insertion_order import follows_insertion_order
+from raftdoc.query.plans.plan import Plan
 from raftdoc.query.plans.requirements import PlanRequirements
 from raftdoc.query.reader import DocumentReader, InsertionOrder
 from raftdoc.query.reads.selection import Selection, select_unordered_rows
 from raftdoc.statemachine.documents.searches import SearchReadSet
 from raftdoc.statemachine.documents.update_steps import WriteStep
-from raftdoc.statemachine.outcome import StoredDocument
 
 EXAMINED_MAX: Final = 16_384
 """The maximum number of documents that the query examines. Beyond that, a single statement may well find its first
@@ -52,6 +51,10 @@ FOUND_BYTES_MAX: Final = 1 * MIB
 WRITTEN_BYTES_MAX: Final = 256 * KIB
 ID_BYTES_MAX: Final = 16 * KIB
 """The maximum total size of the ids that upserts create, because they are recorded under the idempotency key."""
+SEPARATE_KEYS_MAX: Final = 32
+"""A statement that reads more keys probably reads the same as the following ones, so they share one search."""
+WRITTEN_REVISION: Final = 0
+"""Stands for the revision of a document that an earlier statement has written."""
 LOOKUP_PATHS_MAX: Final = 8
 """The maximum number of paths for which in-memory lookup tables are built."""
 
@@ -61,10 +64,6 @@ class StatementEffect(NamedTuple):
 
     step: WriteStep | None = None
     """None if no document matches."""
-    queried: bytes | None = None
-    """The stored document that the step changes. None if the step creates a document, or an earlier step has written
-    it.
-    """
     upserted: bytes = b""
     """The JSON of the id of the document that the step creates, if any."""
     byte_count: int = 0
@@ -80,39 +79,37 @@ class EvaluatedBatch(NamedTuple):
 class _CandidateDocuments:
     """The candidate documents of the statements, including the changes of the statements so far."""
 
-    def __init__(self, stored: dict[bytes, bytes], order: InsertionOrder | None) -> None:
-        self.stored = stored
-        """The JSON of the documents that no statement has written yet, by id key."""
-        self._current: dict[bytes, dict[str, JsonValue]] = {key: orjson.loads(body) for key, body in stored.items()}
+    def __init__(self, stored: Iterable[MatchedDocument], order: InsertionOrder | None) -> None:
+        self._current = {each.key: each for each in stored}
         self._tables: dict[Path, defaultdict[Hashable, set[bytes]]] = {}
         """For each path, the id keys by the values that their documents have, or have had, at that path."""
         self._order = order
-        self._numbers = {} if order is None else {key: order.sequence_number_of(key) for key in stored}
+        self._numbers = {} if order is None else {key: order.sequence_number_of(key) for key in self._current}
         """The sequence number of each document in the insertion order."""
         self._next_number = count(max(self._numbers.values(), default=0) + 1)
 
-    def find_first(self, filter: Filter) -> MatchedDocument | None:
+    def find_first(self, plan: UpdatePlan) -> MatchedDocument | None:
         """Return the matching document that the statement would find if it ran alone."""
         candidates: Iterable[bytes] = self._current
-        for path, values in required_equalities(filter.root).items():
+        for path, values in required_equalities(plan.filter.root).items():
             if (table := self._get_lookup_table(path)) is not None:
                 having = set[bytes]().union(*[table.get(value, ()) for value in values])
                 candidates = having if candidates is self._current else having.intersection(candidates)
-        is_oldest_first = follows_insertion_order(PlanRequirements(filter), self._order)
+        is_oldest_first = follows_insertion_order(PlanRequirements(plan.filter), self._order)
         for key in sorted(candidates, key=self._numbers.__getitem__ if is_oldest_first else None):
-            if key in self._current and filter.matches(self._current[key]):
-                return MatchedDocument(key, 0, encode_json(self._current[key]), 0, self._current[key])
+            plan.count_and_should_yield()
+            if (found := self._current.get(key)) is not None and plan.matches(found.document):
+                return found
         return None
 
     def write(self, key: bytes, after: bytes) -> None:
         """Store the new JSON of a document. JSON null deletes it."""
-        self.stored.pop(key, None)
-        if (document := orjson.loads(after)) is None:
+        if after == b"null":
             del self._current[key]
         else:
             if key not in self._current:
                 self._numbers[key] = next(self._next_number)
-            self._current[key] = document
+            self._current[key] = MatchedDocument(key, WRITTEN_REVISION, after)
             for path in self._tables:
                 self._add_to_lookup_table(path, key)
 
@@ -124,43 +121,55 @@ class _CandidateDocuments:
         return self._tables.get(path)
 
     def _add_to_lookup_table(self, path: Path, key: bytes) -> None:
-        document = self._current[key]
+        document = self._current[key].document
         for value in equality_keys_at(document, path, MatchBudget(document)):
             self._tables[path][value].add(key)
 
 
 def evaluate_batch(
-    offered: Iterable[UpdatePlan], reader: DocumentReader, context: EvaluationContext
+    offered: Iterable[UpdatePlan], reader: DocumentReader, context: EvaluationContext, *, is_long: bool
 ) -> Generator[EvaluatedBatch | None, None, None]:
-    """Yield None at pause points, then the effects of the first statements, as many as fit in one command."""
-    # Move to a thread: parsing each statement and changing its document is too slow for the event loop.
-    context.budget.on_loop = False
-    yield None
+    """Yield None at pause points, then the effects of the first statements, as many as fit in one command.
+
+    `offered` parses the statements. `is_long` means that one of them is too long to parse on the event loop.
+    """
+    if is_long:
+        yield from context.budget.leave_event_loop()
     plans: list[UpdatePlan] = []
     with suppress(InvalidRequest, AccessDenied):
         for plan in offered:
-            if plan.sort is not None or plan.filter.uses_expressions or plan.spec.collation is not None:
+            if not _can_match_in_memory(plan):
                 break
-            if plan.filter.text is not None or plan.filter.spatial is not None:
-                break
+            yield from plan.bind_to_query(reader, context)
+            if not plan.is_filter_cheap or not plan.is_change_cheap:
+                context.budget.on_loop = False
             plans.append(plan)
             yield None
     decided: list[StatementEffect] = []
-    counters = QueryCounters(budget=context.budget)
+    counters, searches = QueryCounters(budget=context.budget), list[Plan]()
     with suppress(InvalidRequest):
-        stored = (yield from _find_candidates(plans, reader, context, counters)) if len(plans) > 1 else None
-        if stored is not None:
-            for one in evaluate_statements(plans, stored, reader.insertion_order):
-                decided.append(one)
-                yield None
+        stored = (yield from _find_candidates(plans, reader, context, counters, searches)) if len(plans) > 1 else None
+        for one in () if stored is None else evaluate_statements(plans, stored, reader.insertion_order):
+            decided.append(one)
+            if one.byte_count > LARGE_DOCUMENT_BYTES:
+                context.budget.on_loop = False
+            yield None
     is_checked = bool(decided) and (reader.insertion_order is not None or any(each.upserted for each in decided))
-    yield EvaluatedBatch(decided, describe_read_set(reader, counters.plan, counters) if is_checked else None)
+    yield EvaluatedBatch(decided, describe_read_set(reader, searches, counters) if is_checked else None)
+
+
+def _can_match_in_memory(plan: UpdatePlan) -> bool:
+    """Return whether testing the candidates again gives a statement's first match."""
+    filter = plan.filter
+    is_repeatable = not filter.uses_expressions or filter.fields is not None  # It has no `$rand`.
+    is_search = filter.text is not None or filter.spatial is not None
+    return is_repeatable and not is_search and plan.sort is None and plan.spec.collation is None
 
 
 def evaluate_statements(
-    plans: Sequence[UpdatePlan], stored: dict[bytes, bytes], order: InsertionOrder | None = None
+    plans: Sequence[UpdatePlan], stored: Iterable[MatchedDocument], order: InsertionOrder | None = None
 ) -> Iterator[StatementEffect]:
-    """Yield the effects of the first statements. `stored` has the JSON of all documents that they match, by id key.
+    """Yield the effects of the first statements. `stored` has all documents that they match.
 
     Raises:
         InvalidRequest: the next statement is rejected.
@@ -179,59 +188,61 @@ def evaluate_statements(
 
 
 def _find_candidates(
-    plans: Sequence[UpdatePlan], reader: DocumentReader, context: EvaluationContext, counters: QueryCounters
-) -> Generator[None, None, dict[bytes, bytes] | None]:
-    """Return the JSON of all documents that any plan matches, by id key, or None if there are too many.
+    plans: Sequence[UpdatePlan],
+    reader: DocumentReader,
+    context: EvaluationContext,
+    counters: QueryCounters,
+    searches: list[Plan],
+) -> Generator[None, None, list[MatchedDocument] | None]:
+    """Return all documents that any statement matches, or None if there are too many. Yield at pause points.
 
-    Yields pauses.
+    The query plans that run are appended to `searches`.
     """
-    filter = Filter(build_disjunction([plan.filter.root for plan in plans]))
-    found, byte_count = {}, 0
-    counters.plan, rows = select_unordered_rows(Selection(filter=filter), reader, context, counters)
-    for row in rows:
-        if row is None:
-            yield None
-        elif (body := row.body or reader.get(row.position.id_key)) is not None:
-            found[row.position.id_key] = body
-            byte_count += len(body)
-        if len(found) > FOUND_MAX or byte_count > FOUND_BYTES_MAX or counters.documents_examined > EXAMINED_MAX:
+    keys, filters = set[bytes](), [plan.filter for plan in plans]
+    if not isinstance(union := build_disjunction([each.root for each in filters]), Or):
+        filters = [Filter(union)]
+    while filters:
+        # One filter has a prepared plan, whereas planning a disjunction takes longer than running a narrow search.
+        search, rows = select_unordered_rows(Selection(filter=filters[0]), reader, context, counters)
+        if len(filters) > 1 and (search.is_full_scan or search.estimated_keys > SEPARATE_KEYS_MAX):
+            yield from context.budget.leave_event_loop()
+            filters = [Filter(build_disjunction([each.root for each in filters]))]
+            continue
+        del filters[0]
+        searches.append(search)
+        if search.index_name is not None and search is not counters.plan:
+            context.budget.joined_by.add((reader.epoch, search.index_name))
+        for row in rows:
+            if row is None:
+                yield None
+            else:
+                keys.add(row.position.id_key)
+            if len(keys) > FOUND_MAX or counters.documents_examined > EXAMINED_MAX:
+                return None
+        yield None
+    found, byte_count = [], 0
+    for key, revision, body in reader.iter_versions(sorted(keys)):
+        assert body is not None, key
+        found.append(MatchedDocument(key, revision, body))
+        if (byte_count := byte_count + len(body)) > FOUND_BYTES_MAX:
             return None
+        if len(body) > LARGE_DOCUMENT_BYTES or byte_count > SCAN_SLICE_BYTES:
+            yield from context.budget.leave_event_loop()
     return found
 
 
 def _evaluate_statement(plan: UpdatePlan, documents: _CandidateDocuments) -> StatementEffect:
-    found = documents.find_first(plan.filter)
+    found = documents.find_first(plan)
     if found is None and not plan.spec.upsert:
         return StatementEffect()
     step, id, after = plan.compute_replacement(found)
-    queried = documents.stored.get(step[1])
     documents.write(step[1], after)
-    if found is None:
-        return StatementEffect(step, None, encode_json(id), len(after))
-    # The state machine stops at the first rejected step, so a document that an earlier step has written needs no
-    # revision.
-    return StatementEffect(_with_expected_revision(step, None), queried, b"", len(after))
-
-
-def add_expected_revisions(
-    decided: Sequence[StatementEffect], get: Callable[[bytes], StoredDocument | None]
-) -> list[StatementEffect]:
-    """Add expected revisions to the steps, and drop the statements from the first one whose document has changed."""
-    kept = []
-    for one in decided:
-        if one.step is None or one.queried is None:
-            kept.append(one)
-        elif (stored := get(one.step[1])) is not None and stored.body == one.queried:
-            kept.append(one._replace(step=_with_expected_revision(one.step, stored.revision)))
-        else:
-            break
-    return kept
+    if found is not None and found.revision == WRITTEN_REVISION:
+        # The state machine stops at the first rejected step, so this document needs no revision.
+        step = (*step[:2], None, *step[3:])
+    return StatementEffect(step, encode_json(id) if found is None else b"", len(after))
 
 
 def build_batch_resume_state(decided: Sequence[StatementEffect]) -> ResumeState:
     """Return the resume state that the command records in addition to the results of its steps."""
     return ResumeState(is_last=True, statements=tuple([None if one.step is None else one.upserted for one in decided]))
-
-
-def _with_expected_revision(step: WriteStep, revision: int | None) -> WriteStep:
-    return *step[:2], revision, *step[3:]

@@ -175,7 +175,8 @@ class UpdateService:
             )
             for number, spec in enumerate(first.spec.following, 1)
         )
-        work = partial(statement_batch.evaluate_batch, chain([first], following))
+        is_long = any(map(_is_large_spec, [first.spec, *first.spec.following]))
+        work = partial(statement_batch.evaluate_batch, chain([first], following), is_long=is_long)
         try:
             decided, read_set = await self._queries.run(
                 request, database, collection, work, max_time_ms=None, takes_default=first.spec.uses_default_collation
@@ -183,9 +184,6 @@ class UpdateService:
         except (NotFound, DeadlineExceeded, Cancelled, Unavailable):
             # Executed alone, the statement hits the same error, and can handle an earlier attempt correctly.
             return None
-        decided = statement_batch.add_expected_revisions(
-            decided, partial(self._reads.get_local_document, request, database, collection)
-        )
         if len(decided) < 2:
             return None
         search = None

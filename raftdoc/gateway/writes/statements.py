@@ -22,6 +22,7 @@ from raftdoc.errors import AccessDenied, DuplicateKey, LoginRequired, NotFound, 
 from raftdoc.errors.mongo_codes import BAD_VALUE, TYPE_MISMATCH
 from raftdoc.gateway.codec.values import bson_to_json
 from raftdoc.gateway.options.index_bounds import add_condition, build_geo_condition, build_membership_condition
+from raftdoc.gateway.options.variables import has_expr_operator
 from raftdoc.gateway.protocol.failures import CommandRefused, build_write_error, is_command_level_error
 from raftdoc.gateway.protocol.framing import Body
 from raftdoc.gateway.request.command import MongoCommand, format_bson_for_message
@@ -346,7 +347,9 @@ def _parse_statement(
 def _to_bulk_item(wanted: UpdateSpec, asked: Body, now_ms: int) -> BulkItem | None:
     """Return the bulk item that lets the state machine run a statement, or None if it needs a search."""
     id = extract_filter_id(wanted.filter)
-    if wanted.multi or id is None or asked.get("hint") or wanted.sort:
+    # Safety: a bulk has one idempotency key, so every release must group the statements alike. That is why this reads
+    # the filter as it is written.
+    if wanted.multi or id is None or asked.get("hint") or wanted.sort or has_expr_operator(wanted.filter):
         return None
     plan = UpdatePlan(wanted, now_ms)
     step = plan.build_by_id_step()

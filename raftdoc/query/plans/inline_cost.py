@@ -30,6 +30,7 @@ INLINE_OPERATORS: Final = frozenset(
         "$eq", "$ne", "$gt", "$gte", "$lt", "$lte", "$in", "$nin", "$exists", "$type", "$size", "$all", "$mod",
         "$and", "$or", "$nor", "$not", "$elemMatch", "$slice",
         "$match", "$project", "$set", "$addFields", "$unset", "$limit", "$skip", "$count", "$sort", "$group", "$sample",
+        "$add", "$subtract", "$multiply", "$divide", "$cond", "$ifNull", "$literal",
         "$sum", "$avg", "$min", "$max", "$first", "$last",
         "$text", "$search", "$language", "$caseSensitive", "$diacriticSensitive", "$meta",
         "$near", "$nearSphere", "$geoNear", "$geometry", "$minDistance", "$maxDistance",
