@@ -197,6 +197,8 @@ class Feature:
     """A write filter rejects an array that it does not ask for, and a file whose folder is not that of its name."""
     GUARD_TERMS: Final = 6
     """A guarded command can limit the size of documents for the user of an issuer, and carry the time of `$$NOW`."""
+    ACCESS_RULES: Final = 6
+    """Grants can have `when`, narrow verbs and lookups. A forbidden write of a readable document is denied."""
     DATED_RIGHTS: Final = 6
     """The index token of a read under a row filter has the catalog's index, which shows if its grants are outdated."""
     IMPLICIT_SECRETS: Final = 6

@@ -12,7 +12,7 @@ simplify the filter around it.
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, Final, TypeAlias
 
 from raftdoc.limits import INTEGER_MAX
@@ -40,8 +40,12 @@ def iter_claim_variables(filter: object) -> Iterator[str]:
     if isinstance(filter, dict | list):
         for value in filter.values() if isinstance(filter, dict) else filter:
             yield from iter_claim_variables(value)
-    elif isinstance(filter, str) and _CLAIM_VARIABLE.fullmatch(filter):
+    elif isinstance(filter, str) and is_claim_variable(filter):
         yield filter
+
+
+def is_claim_variable(text: str) -> bool:
+    return _CLAIM_VARIABLE.fullmatch(text) is not None
 
 
 def look_up_claim(claims: object, variable: str) -> Any:
@@ -57,12 +61,23 @@ def look_up_claim(claims: object, variable: str) -> Any:
         if not length:
             return None
         value, parts = fields[".".join(parts[:length])], parts[length:]
-    return value if all(map(_is_scalar, value if isinstance(value, list) else [value])) else None
+    return value if all(map(is_scalar, value if isinstance(value, list) else [value])) else None
 
 
-def _is_scalar(value: object) -> bool:
+def is_scalar(value: object) -> bool:
     # A larger integer has been rounded by the parser, so it could equal the id of another user.
     return isinstance(value, str) or (isinstance(value, int | float) and abs(value) <= INTEGER_MAX)
+
+
+def has_claims(values: Mapping[str, Any], wanted: Mapping[str, Any]) -> bool:
+    """Return whether each claim equals its wanted value, or is an array that contains it."""
+
+    def has_claim(value: Any, expected: Any) -> bool:
+        items = value if isinstance(value, list) else [value]
+        # In Python, 1 equals True.
+        return any(item == expected and isinstance(item, bool) == isinstance(expected, bool) for item in items)
+
+    return all(has_claim(values.get(variable), expected) for variable, expected in wanted.items())
 
 
 def bind_claims(filter: dict[str, Any], values: dict[str, Any]) -> dict[str, Any]:
@@ -148,7 +163,7 @@ def _drop_unknown(parts: Sequence[Any], *, needs_all: bool) -> Any:
 
 def _is_user_variable(text: str) -> bool:
     # `$user.name` is still in a filter only if the caller is a visitor, who has no name.
-    return text == USER_NAME_VARIABLE or _CLAIM_VARIABLE.fullmatch(text) is not None
+    return text == USER_NAME_VARIABLE or is_claim_variable(text)
 
 
 def _is_variable(value: object, *, must_equal: bool) -> bool:

@@ -1,17 +1,20 @@
 """What one caller may do. Rights are computed from the grants once, and consulted for every request.
 
 The result of a check is a *permit*: no documents, all documents, or the documents that match a filter.
+
+The permit for `write` says which stored documents a caller can reach by any verb that writes. If narrow verbs
+contribute to it, it is always a filter, and `Rights.get_write_rules` says what the caller may do with those documents.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from fnmatch import fnmatchcase
 from typing import Any, Final, NamedTuple, TypeAlias
 
 from raftdoc.access.buckets import DEPENDENT_SUFFIXES, FILES_SUFFIX, bucket_of, build_file_filter
-from raftdoc.access.claims import USER_NAME_VARIABLE, bind_claims
-from raftdoc.access.grants import CLUSTER_VERBS, FILTERED_VERBS, Filter, Grant, Verb
+from raftdoc.access.claims import NO_DOCUMENTS, USER_NAME_VARIABLE, bind_claims, has_claims
+from raftdoc.access.grants import CLUSTER_VERBS, FILTERED_VERBS, NARROW_VERBS, NO_TERMS, Filter, Grant, Verb
 from raftdoc.access.issuers import VISITOR_NAME, issuer_of
 from raftdoc.access.staging import name_for_grants
 from raftdoc.errors import AccessDenied
@@ -33,6 +36,19 @@ Permit: TypeAlias = "AllDocuments | dict[str, Any] | None"
 """ALL_DOCUMENTS for all documents, a filter for the documents that match it, or None for no access."""
 
 
+class WriteRule(NamedTuple):
+    """One way in which a caller may write to a collection. The filters have no variables."""
+
+    verb: str
+    """`write`, or a narrow verb."""
+    before: Filter
+    """The filter for the stored document."""
+    after: Filter
+    """The filter for the new document."""
+    fields: Sequence[str] | None = None
+    now: Sequence[str] | None = None
+
+
 class Rights:
     """The rights of one caller: a user, or a token that may have fewer rights than its user."""
 
@@ -41,11 +57,13 @@ class Rights:
         "_file_filters",
         "_index",
         "_known",
+        "_rules",
         "_seen",
         "cache_size",
         "claims",
         "grants",
         "has_filters",
+        "has_narrow_verbs",
         "name",
         "passed",
         "within",
@@ -56,16 +74,23 @@ class Rights:
     ) -> None:
         """`name` is the user's name. If `within` is given, an action must also be allowed by those rights."""
         self.name = name
-        self.grants = tuple(grants)
         self.claims = claims or {}
         """The values of the claim variables in the grants. Other claims do not matter, and change with every token."""
+        self.grants = tuple(
+            [g._replace(when={}) if g.when else g for g in grants if not g.when or has_claims(self.claims, g.when)]
+        )
+        """The grants that apply to the caller. Their `when` has been decided, and is removed."""
         self.cache_size = EXTERNAL_PERMIT_CACHE_SIZE if issuer_of(name) else PERMIT_CACHE_SIZE
         self.within = within
         """The user's rights, if this object holds the rights of a restricted token."""
-        self.has_filters: bool = any(filter_ is not None for grant in grants for filter_ in grant.verbs.values()) or (
-            within is not None and within.has_filters
-        )
-        """Whether a row filter may hide some of a collection's documents from the caller."""
+        verbs = [pair for grant in self.grants for pair in grant.verbs.items()]
+        self.has_narrow_verbs: bool = not NARROW_VERBS.isdisjoint(dict(verbs))
+        self.has_filters: bool = self.has_narrow_verbs or any(filter_ is not None for _, filter_ in verbs)
+        """Whether the caller may be limited to some of a collection's documents, or to some changes of them."""
+        if within is not None:
+            self.has_narrow_verbs |= within.has_narrow_verbs
+            self.has_filters |= within.has_filters
+        self._rules: dict[tuple[str, str], list[list[WriteRule]]] = {}
         self._known: dict[tuple[Verb, str, str], Permit] = {}
         self._file_filters: Mapping[tuple[Verb, str, str], Permit] = {}
         self._seen: dict[tuple[str, str | None], bool] = {}
@@ -92,7 +117,9 @@ class Rights:
             if len(self._known) >= self.cache_size:
                 self._known.clear()
             name = name_for_grants(collection)
-            permit = self.get_granted_permit(verb, database, name)
+            # Safety: a staging collection replaces its target as a whole, which the narrow verbs cannot check.
+            granting = self if name == collection else self.without_narrow_verbs()
+            permit = granting.get_granted_permit(verb, database, name)
             if self.follows_files(verb, database, name):
                 permit = _intersect_permits(permit, self._file_filters.get(key) or build_file_filter(name, ()))
             elif key in self._file_filters and name.endswith(FILES_SUFFIX):
@@ -106,6 +133,29 @@ class Rights:
         if permit is None or self.within is None:
             return permit
         return _intersect_permits(permit, self.within.get_granted_permit(verb, database, collection))
+
+    def get_write_rules(self, database: str, collection: str) -> list[list[WriteRule]]:
+        """Return lists of rules. One rule of each list must allow a write: a restricted token has two lists.
+
+        The result is empty if no narrow verb applies, so that the permit for `write` decides alone.
+        """
+        if not self.has_narrow_verbs:
+            return []
+        key = database, collection
+        if key not in self._rules:
+            if len(self._rules) >= self.cache_size:
+                self._rules.clear()
+            lists = [rules for rights in (self, self.within) if rights and (rules := rights._list_own_rules(*key))]
+            is_narrow = any(rule.verb != Verb.WRITE for rules in lists for rule in rules)
+            self._rules[key] = lists if is_narrow and name_for_grants(collection) == collection else []
+        return self._rules[key]
+
+    def without_narrow_verbs(self) -> Rights:
+        """Return the rights for replacing whole collections, which only `write` itself allows."""
+        if not self.has_narrow_verbs:
+            return self
+        grants = [g._replace(verbs={v: f for v, f in g.verbs.items() if v not in NARROW_VERBS}) for g in self.grants]
+        return Rights(self.name, grants, self.within and self.within.without_narrow_verbs(), self.claims)
 
     def follows_files(self, verb: Verb, database: str, collection: str) -> bool:
         """Return whether a collection holds chunks, and the caller may use the verb only on those of some files."""
@@ -196,28 +246,49 @@ class Rights:
         return is_seen and (self.within is None or self.within.can_see(database, collection))
 
     def _permit_from_own_grants(self, verb: Verb, database: str, collection: str) -> Permit:
-        filters = []
-        for grant in self.grants if verb in CLUSTER_VERBS else self._candidate_grants(database, collection):
-            if verb not in grant.verbs:
-                continue
-            if verb not in CLUSTER_VERBS and not (
-                _matches(database, grant.database) and _matches(collection, grant.collection)
-            ):
-                continue
-            filter_ = grant.verbs[verb]
-            if filter_ is None:
+        if verb in CLUSTER_VERBS:
+            return ALL_DOCUMENTS if any(verb in grant.verbs for grant in self.grants) else None
+        whole = Verb.WRITE if verb in NARROW_VERBS else verb
+        verbs = {verb, whole, *(NARROW_VERBS if verb == Verb.WRITE else ())}
+        filters, is_granted = [], False
+        for grant in self._iter_grants(database, collection, verbs):
+            if whole in grant.verbs and grant.verbs[whole] is None:
                 return ALL_DOCUMENTS
-            # Safety: the claims come last, so that a claim with the value `$user.name` is not substituted again.
-            named = filter_ if self.name == VISITOR_NAME else _substitute_user_name(filter_, self.name)
-            filters.append(bind_claims(named, self.claims))
+            # Safety: a narrow verb without a filter gives `{}`. ALL_DOCUMENTS would turn off the checks at apply.
+            filters += [each or {} for own, each in grant.verbs.items() if own in verbs and own != Verb.CREATE]
+            is_granted = True
         if not filters:
-            return None
-        if len(filters) > 1:
-            # Change feeds and their resume tokens compare the filter's text. Sort and deduplicate, so that reordering
-            # roles or repeating a grant does not invalidate them.
-            by_text = {ascii(each): each for each in filters}
-            filters = [by_text[text] for text in sorted(by_text)]
-        return filters[0] if len(filters) == 1 else {"$or": filters}
+            # `create` reaches no stored document.
+            return NO_DOCUMENTS if is_granted else None
+        return _unite_filters([*map(self._bind_variables, filters)])
+
+    def _list_own_rules(self, database: str, collection: str) -> list[WriteRule]:
+        """Return the rules of the caller's own grants. Return none if it may write everything."""
+        grants, rules = [*self._iter_grants(database, collection, {Verb.WRITE, *NARROW_VERBS})], []
+        if filters := [grant.verbs[Verb.WRITE] for grant in grants if Verb.WRITE in grant.verbs]:
+            if None in filters:
+                return []
+            writable = _unite_filters([*map(self._bind_variables, filters)])
+            rules.append(WriteRule(Verb.WRITE, writable, writable))
+        for grant in grants:
+            for verb in sorted(NARROW_VERBS.intersection(grant.verbs)):
+                after, fields, now = grant.terms.get(verb, NO_TERMS)
+                before = self._bind_variables(grant.verbs[verb] or {})
+                after = before if after is None else self._bind_variables(after)
+                rules.append(WriteRule(verb, before, after, fields, now))
+        return rules
+
+    def _iter_grants(self, database: str, collection: str, verbs: set[Verb]) -> Iterator[Grant]:
+        """Yield the grants for a collection that have at least one of the verbs."""
+        for grant in self._candidate_grants(database, collection):
+            has_verb = not verbs.isdisjoint(grant.verbs)
+            if has_verb and _matches(database, grant.database) and _matches(collection, grant.collection):
+                yield grant
+
+    def _bind_variables(self, filter: Filter) -> dict[str, Any]:
+        # Safety: the claims come last, so that a claim with the value `$user.name` is not substituted again.
+        named = filter if self.name == VISITOR_NAME else _substitute_user_name(filter, self.name)
+        return bind_claims(named, self.claims)
 
 
 class _GrantIndex:
@@ -247,6 +318,15 @@ def _matches(name: str, pattern: str) -> bool:
 def is_identical(one: object, other: object) -> bool:
     """Return whether two grants or filters are identical. `==` would treat 1 and true as equal; queries do not."""
     return repr(one) == repr(other)
+
+
+def _unite_filters(filters: list[dict[str, Any]]) -> dict[str, Any]:
+    if len(filters) > 1:
+        # Change feeds and their resume tokens compare the filter's text. Sort and deduplicate, so that reordering
+        # roles or repeating a grant does not invalidate them.
+        by_text = {ascii(each): each for each in filters}
+        filters = [by_text[text] for text in sorted(by_text)]
+    return filters[0] if len(filters) == 1 else {"$or": filters}
 
 
 def _intersect_permits(one: Permit, other: Permit) -> Permit:

@@ -18,8 +18,7 @@ from random import Random
 from typing import Final, Literal, NamedTuple, TypeVar
 
 from raftdoc.access.caller import Caller
-from raftdoc.access.claims import bind_placeholders
-from raftdoc.access.grants import Grant, Verb, grants_to_json
+from raftdoc.access.grants import Grant, Verb, grants_to_json, iter_filters_to_validate
 from raftdoc.access.issuers import Issuer, PublicKey
 from raftdoc.access.passwords import SALT_BYTES, PasswordKeys, check_new_password, derive_keys
 from raftdoc.access.quotas import QuotaChange
@@ -40,10 +39,12 @@ from raftdoc.errors import (
     RaftdocError,
     TooLarge,
     Unavailable,
+    UpgradeUnfinished,
     format_for_message,
 )
 from raftdoc.errors.mongo_codes import BAD_VALUE
 from raftdoc.ids import CATALOG_GROUP, Index, NodeId
+from raftdoc.levels import Feature
 from raftdoc.limits import GRANTS_BYTES_MAX, INHERITANCE_LINKS_MAX, INHERITED_ROLES_MAX, NS_PER_MS
 from raftdoc.node.node import Node
 from raftdoc.platform.threads import wait_despite_cancellation
@@ -137,7 +138,7 @@ class Accounts:
             name,
             keys=keys,
             roles=change.roles,
-            grants=_encode_grants(change.grants),
+            grants=_encode_grants(change.grants, self._directory.cluster_version),
             must_exist=must_exist,
             must_be_new=must_be_new,
             epoch=_caller_password_epoch(request, name),
@@ -200,7 +201,7 @@ class Accounts:
             PreconditionFailed: `must_be_new` is set and the role exists.
         """
         key = self._router.catalog_key(request)
-        encoded = _encode_grants(grants) or b"[]"
+        encoded = _encode_grants(grants, self._directory.cluster_version) or b"[]"
         command = commands.set_role(name, encoded, roles=roles, must_be_new=must_be_new, idempotency=key)
         with _explain_inheritance_errors(name, roles):
             return await self._set_record(request, command, "role", name)
@@ -215,7 +216,7 @@ class Accounts:
         """
         while True:
             before = (await self.get_role(request, name)).grants_json
-            after = _encode_grants(change(decode_grants(before))) or b"[]"
+            after = _encode_grants(change(decode_grants(before)), self._directory.cluster_version) or b"[]"
             key = self._router.new_idempotency_key(CATALOG_GROUP)
             command = commands.set_role(name, after, expected=before, idempotency=key)
             with suppress(PreconditionFailed):
@@ -478,26 +479,23 @@ def check_filters(grants: Sequence[Grant]) -> None:
     Raises:
         InvalidQuery: a filter is not allowed. The error has a JSON pointer to it.
     """
-    for position, grant in enumerate(grants):
-        for verb, filter_ in grant.verbs.items():
-            pointer = f"/grants/{position}/verbs/{verb}/filter"
-            if filter_ is not None and not is_portable(
-                parse_filter(bind_placeholders(filter_), pointer, limits=PORTABLE_QUERY_LIMITS)
-                .validate_for_request()
-                .root
-            ):
-                detail = "the filter of a grant compares values: it has no $regex, $expr or $jsonSchema"
-                raise InvalidQuery(detail, pointer=pointer, mongo_code=BAD_VALUE)
+    for filter_, pointer in iter_filters_to_validate(grants):
+        if not is_portable(parse_filter(filter_, pointer, limits=PORTABLE_QUERY_LIMITS).validate_for_request().root):
+            detail = "the filter of a grant compares values: it has no $regex, $expr or $jsonSchema"
+            raise InvalidQuery(detail, pointer=pointer, mongo_code=BAD_VALUE)
 
 
-def _encode_grants(grants: Sequence[Grant] | None) -> bytes | None:
+def _encode_grants(grants: Sequence[Grant] | None, level: int) -> bytes | None:
     """Encode grants in their stored form.
 
     Raises:
         TooLarge: the encoded grants would be too large for a restore to send.
+        UpgradeUnfinished: a node of the cluster version `level` could not read them.
     """
     if grants is None:
         return None
+    if any(grant.when or grant.is_narrow for grant in grants):
+        UpgradeUnfinished.check(Feature.ACCESS_RULES, level)
     encoded = encode_json(grants_to_json(grants))
     if len(encoded) > GRANTS_BYTES_MAX:
         raise TooLarge("the stored form of the grants", limit=GRANTS_BYTES_MAX, came=len(encoded))

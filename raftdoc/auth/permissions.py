@@ -8,6 +8,7 @@ the new document.
 from __future__ import annotations
 
 from collections.abc import Iterator
+from dataclasses import replace
 from functools import partial
 from hashlib import blake2b
 from typing import Any, Final
@@ -15,6 +16,7 @@ from typing import Any, Final
 import orjson
 
 from raftdoc.access.caller import Caller
+from raftdoc.access.claims import NO_DOCUMENTS
 from raftdoc.access.grants import Verb
 from raftdoc.access.rights import AllDocuments, is_identical
 from raftdoc.access.staging import UNRESTRICTED_SCOPE, parse_staging_name
@@ -24,13 +26,13 @@ from raftdoc.errors import AccessDenied, DuplicateKey, SchemaViolation
 from raftdoc.levels import SERVED_VERSION_MIN, Feature
 from raftdoc.query.expressions.calendar import tagged_now
 from raftdoc.query.filters.filter import Filter, parse_filter
-from raftdoc.query.filters.named import is_id_only_filter
+from raftdoc.query.filters.named import extract_filter_id, is_id_only_filter
 from raftdoc.query.spec_size import LONG_QUERY_LIMITS
 from raftdoc.query.stages.stage import JoinFinder
 from raftdoc.routing.requests import Request
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.commands.ops import decode, reencode_transaction
-from raftdoc.statemachine.documents.guards import check_size_with_grants, parse_grant_filter
+from raftdoc.statemachine.documents.guards import check_size_with_grants, encode_rules_guard, parse_grant_filter
 from raftdoc.statemachine.documents.update_steps import (
     EncodedChange,
     change_position_of,
@@ -92,10 +94,28 @@ def row_filter_of(request: Request, database: str, collection: str) -> Filter | 
     return parse_filter(filter_) if is_listed else parse_grant_filter(encode_json(filter_))
 
 
+def replaceable_filter_of(request: Request, database: str, collection: str) -> JsonValue:
+    """Like `grant_filter_of` for `write`, for an `$out`. The narrow verbs do not allow one."""
+    if (caller := request.caller) is not None:
+        request = replace(request, caller=replace(caller, rights=caller.rights.without_narrow_verbs()))
+    return grant_filter_of(request, Verb.WRITE, database, collection)
+
+
 def restrict_to_writable(
-    request: Request, database: str, collection: str, filter: JsonValue, *, reveals: bool
+    request: Request,
+    database: str,
+    collection: str,
+    filter: JsonValue,
+    *,
+    reveals: bool,
+    is_delete: bool,
+    is_upsert: bool,
+    level: int,
 ) -> JsonValue:
-    """Restrict the filter of an update or a delete to the documents that the caller may write.
+    """Restrict the filter of an update or a delete to the documents that the caller may change in that way.
+
+    A filter that names an id also selects a document that the caller may only read, so that apply denies the write
+    instead of finding nothing. That depends on the cluster version `level`.
 
     `reveals` means that the response includes the document, so the caller also needs the right to read it. That right
     is also needed if the filter tests more than the id, because the caller could infer content from what matches.
@@ -104,15 +124,46 @@ def restrict_to_writable(
         AccessDenied: the caller lacks a right.
         InvalidQuery: the combined filters are too large.
     """
-    filters = [grant_filter_of(request, Verb.WRITE, database, collection)]
-    if (reveals or not is_id_only_filter(filter)) and not may_read_own_writes(request, database, collection):
-        filters.append(grant_filter_of(request, Verb.READ, database, collection))
+    writable = grant_filter_of(request, Verb.WRITE, database, collection)
+    needs_read, readable = reveals or not is_id_only_filter(filter), None
+    if writable is not None:
+        assert request.caller is not None
+        rights = request.caller.rights
+        if rights.get_write_rules(database, collection):
+            verb = Verb.DELETE if is_delete else Verb.UPDATE
+            can_only_create = is_upsert and not rights.is_allowed(verb, database, collection)
+            writable = NO_DOCUMENTS if can_only_create else grant_filter_of(request, verb, database, collection)
+        if not is_upsert and extract_filter_id(filter) is not None:
+            readable = _find_readable_filter(request, database, collection, level)
+    if readable is not None:
+        filters: list[JsonValue] = [readable if needs_read else {"$or": [writable, readable]}]
+    elif needs_read and not may_read_own_writes(request, database, collection):
+        filters = [writable, grant_filter_of(request, Verb.READ, database, collection)]
+    else:
+        filters = [writable]
     others = [each for each in filters if each is not None]
     if not others:
         return filter
     whole: JsonValue = {"$and": [*others, filter]}
     check_size_with_grants(whole, filter, LONG_QUERY_LIMITS)
     return whole
+
+
+def _find_readable_filter(request: Request, database: str, collection: str, level: int) -> JsonValue:
+    """Return the filter for the documents whose forbidden writes are denied, rather than treated as not found.
+
+    Return None if the write filter makes that distinction by itself.
+    """
+    assert request.caller is not None
+    rights = request.caller.rights
+    readable = rights.get_permit(Verb.READ, database, collection)
+    # The permits for chunks list only the files of the current request.
+    if level < Feature.ACCESS_RULES or rights.follows_files(Verb.WRITE, database, collection):
+        return None
+    if isinstance(readable, AllDocuments):
+        return {}
+    is_redundant = may_read_own_writes(request, database, collection)
+    return None if is_redundant and not rights.get_write_rules(database, collection) else readable
 
 
 def includes_grant_filter(condition: bytes | None, granted: JsonValue) -> bool:
@@ -180,9 +231,20 @@ def add_write_guards(request: Request, database: str, command: bytes, level: int
         parse_grant_filter(encoded)
         return encoded
 
+    def rules_for_collection(collection: str) -> bytes | None:
+        assert caller is not None
+        rules = caller.rights.get_write_rules(database, collection)
+        readable = _find_readable_filter(request, database, collection, level)
+        return encode_rules_guard(rules, readable) if rules or readable is not None else None
+
     validates = partial(should_validate_schema, request, database)
     return commands.wrap_with_guards(
-        command, guard_for_collection, validates, document_bytes_max=bytes_max, now_ms=now_ms
+        command,
+        guard_for_collection,
+        validates,
+        rules=rules_for_collection,
+        document_bytes_max=bytes_max,
+        now_ms=now_ms,
     )
 
 
@@ -352,8 +414,9 @@ def require_rename(caller: Caller, database: str, name: str, to: str) -> None:
     written = caller.rights.get_permit(Verb.WRITE, database, name)
     if written is None:
         return
-    writable = caller.rights.require(Verb.WRITE, database, to)
-    if not isinstance(writable, AllDocuments) and not is_identical(writable, written):
+    writable = caller.rights.without_narrow_verbs().require(Verb.WRITE, database, to)
+    is_same = is_identical(writable, written) and not caller.rights.get_write_rules(database, name)
+    if not isinstance(writable, AllDocuments) and not is_same:
         raise caller.rights.build_denied_error(f"may write some documents of {to} only, and so cannot put {name} there")
 
 

@@ -7,6 +7,8 @@
 
 `LocalCluster(regions=["eu", "uk", "us"])` also delays the links between the regions (`regions`, `relay`).
 
+`LocalIssuer(client, roles=["member"]).token("ada")` signs a token for a made-up user, to test a role (`issuer`).
+
 Installing raftdoc registers three pytest fixtures: `raftdoc_cluster` is a running cluster for the whole session,
 `raftdoc_database` is a fresh database in it for each test, and `raftdoc_async_database` is that database for asyncio.
 
@@ -20,14 +22,15 @@ from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from raftdoc.testing.cluster import CannotStart, LocalCluster
+    from raftdoc.testing.issuer import LocalIssuer
 
-__all__ = ["CannotStart", "LocalCluster"]
+__all__ = ["CannotStart", "LocalCluster", "LocalIssuer"]
 
 
 def __getattr__(name: str) -> object:
     """Import a public name on first use, because pytest imports this package on every run if raftdoc is installed."""
     if name not in __all__:
         raise AttributeError(f"module 'raftdoc.testing' has no attribute {name!r}")
-    from raftdoc.testing import cluster
+    from raftdoc.testing import cluster, issuer
 
-    return getattr(cluster, name)
+    return getattr(issuer if name == "LocalIssuer" else cluster, name)

@@ -16,6 +16,7 @@ from raftdoc.access.staging import StagingName
 from raftdoc.auth import permissions
 from raftdoc.document import id_key
 from raftdoc.errors import AccessDenied, InvalidRequest
+from raftdoc.levels import Feature
 from raftdoc.query.filters.filter import parse_filter
 from raftdoc.query.spec_size import SHORT_QUERY_LIMITS
 from raftdoc.routing.requests import Request
@@ -27,6 +28,7 @@ from tests.statemachine.histories import MachineRunner
 
 DOCUMENTS = [{"_id": id, "mine": id % 2, "open": id // 2} for id in range(4)]
 ALL = frozenset(range(4))
+UPSERT: dict[str, Any] = {"is_delete": False, "is_upsert": True, "level": Feature.ACCESS_RULES}
 
 
 class ModelRight(NamedTuple):
@@ -80,7 +82,9 @@ def test_an_update_that_inspects_documents_needs_both_read_and_write_rights() ->
         requests_for_all_rights(), ({"_id": 1}, {"open": 0}, {}), (False, True)
     ):
         needed = [write, read] if tells or "open" in asked or not asked else [write]
-        narrowed = call_or_denied(permissions.restrict_to_writable, request, "shop", "orders", asked, reveals=tells)
+        narrowed = call_or_denied(
+            permissions.restrict_to_writable, request, "shop", "orders", asked, reveals=tells, **UPSERT
+        )
         if NOTHING in needed:
             assert narrowed is AccessDenied
         else:
@@ -117,7 +121,7 @@ def test_full_read_access_to_one_collection_does_not_lift_the_filter_on_another(
 
 def test_a_row_filter_is_added_to_a_change_only_once() -> None:
     request = build_request(grant("shop", "orders", read=MINE, write=MINE))
-    guard = permissions.restrict_to_writable(request, "shop", "orders", {"open": 1}, reveals=False)
+    guard = permissions.restrict_to_writable(request, "shop", "orders", {"open": 1}, reveals=False, **UPSERT)
     change = update_steps.encode_change(ChangeKind.UPDATE, {"$set": {"seen": 1}}, guard=guard)
     assert permissions.add_row_filter_if_conditional(request, "shop", "orders", change) == change
 
@@ -229,7 +233,9 @@ def test_no_unneeded_or_duplicate_row_filter_is_added() -> None:
     assert permissions.add_write_guards(Request(0), "shop", command) == command
     assert permissions.write_filter_digest(None) == "0" * 8
     request = build_request(grant("shop", "orders", read=MINE, write=MINE))
-    assert permissions.restrict_to_writable(request, "shop", "orders", {}, reveals=True) == {"$and": [MINE.filter, {}]}
+    assert permissions.restrict_to_writable(request, "shop", "orders", {}, reveals=True, **UPSERT) == {
+        "$and": [MINE.filter, {}]
+    }
 
 
 def test_the_command_of_a_caller_without_filters_is_not_decoded() -> None:

@@ -69,6 +69,12 @@ ROLES_SCHEMA: Final[Schema] = _NAMES_SCHEMA | {
     "description": "For example `root`, or `read@shop`, `write@shop` and `owner@shop` for one database."
 }
 _VERB_SCHEMA: Final[Schema] = {"enum": [str(verb) for verb in Verb]}
+_VERB_LIMITS: Final[dict[str, Schema]] = {
+    "filter": {"type": "object"},
+    "after": {"type": "object", "description": "For `update`: the filter for the new document."},
+    "fields": _NAMES_SCHEMA | {"description": "For `create` and `update`: the fields that a write may change."},
+    "now": _NAMES_SCHEMA | {"description": "For `create` and `update`: the fields that hold the write's time."},
+}
 _GRANTS_SCHEMA: Final[Schema] = array_of(ref("Grant"))
 PENDING_NODES_SCHEMA: Final[Schema] = _NAMES_SCHEMA | {
     "description": "Nodes that did not confirm this change, and may not know it yet."
@@ -84,6 +90,7 @@ SCHEMAS: Final[dict[str, Schema]] = {
         {
             "database": STRING_SCHEMA | {"description": "A name in which * stands for any characters."},
             "collection": STRING_SCHEMA | {"description": "A name of the same form; by default the whole database."},
+            "when": {"type": "object", "description": "The claims that a user needs for the grant to apply."},
             "verbs": {
                 "description": "The allowed verbs. As an object, each has a filter for the documents it applies to.",
                 "anyOf": [
@@ -91,13 +98,13 @@ SCHEMAS: Final[dict[str, Schema]] = {
                     {
                         "type": "object",
                         "propertyNames": _VERB_SCHEMA,
-                        "additionalProperties": object_of({"filter": {"type": "object"}}, optional=("filter",)),
+                        "additionalProperties": object_of(_VERB_LIMITS, optional=tuple(_VERB_LIMITS)),
                         "minProperties": 1,
                     },
                 ],
             },
         },
-        optional=("database", "collection"),
+        optional=("database", "collection", "when"),
     ),
     "Me": object_of(
         {

@@ -45,7 +45,7 @@ def parse_grant(text: str) -> dict[str, Any]:
 
 def format_grant(grant: dict[str, Any]) -> str:
     """Format a grant in the syntax that `parse_grant` accepts."""
-    if isinstance(grant["verbs"], dict):
+    if isinstance(grant["verbs"], dict) or "when" in grant:
         return json.dumps(grant)
     place = grant.get("database", "")
     collection = grant.get("collection", "*")

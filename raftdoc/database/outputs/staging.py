@@ -6,9 +6,8 @@ import logging
 from collections.abc import Sequence
 from typing import Final
 
-from raftdoc.access.grants import Verb
 from raftdoc.access.staging import StagingName
-from raftdoc.auth.permissions import grant_filter_of, write_filter_digest
+from raftdoc.auth.permissions import replaceable_filter_of, write_filter_digest
 from raftdoc.database.outputs.progress import OutputProgress
 from raftdoc.database.outputs.spec import OutputStage
 from raftdoc.database.store import DocumentStore
@@ -49,9 +48,7 @@ class StagingCollection:
 
     def _write_grant_scope(self) -> str:
         return write_filter_digest(
-            grant_filter_of(
-                self._progress.build_step_request(), Verb.WRITE, self._output.database, self._output.collection
-            )
+            replaceable_filter_of(self._progress.build_step_request(), self._output.database, self._output.collection)
         )
 
     async def write(self, request: Request, name: str, items: Sequence[BulkItem]) -> None:

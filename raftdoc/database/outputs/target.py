@@ -10,7 +10,7 @@ from typing import Final
 import orjson
 
 from raftdoc.access.grants import Verb
-from raftdoc.auth.permissions import grant_filter_of, may_read_own_writes
+from raftdoc.auth.permissions import may_read_own_writes, replaceable_filter_of
 from raftdoc.database.outputs.progress import OutputProgress
 from raftdoc.database.outputs.spec import OutputStage
 from raftdoc.database.store import DocumentStore
@@ -34,7 +34,7 @@ class OutTarget:
         self._progress = progress
         self._output = output
         request = progress.build_step_request()
-        self.writable = grant_filter_of(request, Verb.WRITE, output.database, output.collection)
+        self.writable = replaceable_filter_of(request, output.database, output.collection)
         """The filter for the documents that the `$out` replaces, or None if it replaces all."""
         self.may_have_hidden = not may_read_own_writes(request, output.database, output.collection)
         """Whether the caller's grants could hide some of those documents."""

@@ -168,10 +168,10 @@ class UpdateService:
     async def _attempt_batch(
         self, request: Request, database: str, collection: str, first: UpdatePlan, reservation: DocumentReservation
     ) -> FilterUpdateResult | None:
-        now_ms, seed = self._time_and_seed(request)
+        (now_ms, seed), level = self._time_and_seed(request), self._writes.level
         following = (
             UpdatePlan(
-                _restrict_to_rights(request, database, collection, spec), now_ms, seed + number, self._writes.level
+                restrict_spec_to_rights(request, database, collection, spec, level), now_ms, seed + number, level
             )
             for number, spec in enumerate(first.spec.following, 1)
         )
@@ -244,7 +244,7 @@ class UpdateService:
             permitted = await self._reads.chunk_access.for_filter(
                 request, database, collection, spec.filter, READ_AND_WRITE
             )
-            spec = _restrict_to_rights(permitted, database, collection, spec)
+            spec = restrict_spec_to_rights(permitted, database, collection, spec, self._writes.level)
         now_ms, seed = self._time_and_seed(request)
         if isinstance(spec.update, list) or (isinstance(spec.update, dict) and "$currentDate" in spec.update):
             # The document may be computed on this node, and a validator must then see the same time.
@@ -262,10 +262,21 @@ def _is_large_spec(spec: UpdateSpec) -> bool:
     return is_long_request([spec.filter, spec.update, spec.array_filters, spec.projection], INLINE_PARSE_VALUES_MAX)
 
 
-def _restrict_to_rights(request: Request, database: str, collection: str, spec: UpdateSpec) -> UpdateSpec:
+def restrict_spec_to_rights(
+    request: Request, database: str, collection: str, spec: UpdateSpec, level: int
+) -> UpdateSpec:
     """Return the update, narrowed to the documents that the caller of a request may change."""
     if request.caller is None:
         return spec
     return spec.restrict_to(
-        restrict_to_writable(request, database, collection, spec.filter, reveals=spec.reveals_document)
+        restrict_to_writable(
+            request,
+            database,
+            collection,
+            spec.filter,
+            reveals=spec.reveals_document,
+            is_delete=spec.is_delete,
+            is_upsert=spec.upsert,
+            level=level,
+        )
     )

@@ -10,7 +10,7 @@ from collections.abc import Iterable, Mapping
 from types import MappingProxyType
 from typing import Any, Final
 
-from raftdoc.access.grants import GRANTS_MAX, Grant, Verb, parse_grants
+from raftdoc.access.grants import GRANTS_MAX, NARROW_VERBS, Grant, Verb, parse_grants
 from raftdoc.document import encode_json
 from raftdoc.errors.mongo_codes import BAD_VALUE
 from raftdoc.gateway.protocol.failures import CommandRefused
@@ -25,6 +25,9 @@ ACTIONS_BY_VERB: Final[Mapping[Verb, tuple[str, ...]]] = MappingProxyType(
         Verb.MONITOR: ("serverStatus", "replSetGetStatus", "inprog"),
         Verb.ADMIN: ("createUser", "dropUser", "createRole", "dropRole", "grantRole", "revokeRole"),
     }
+)
+_SHOWN_ACTIONS_BY_VERB: Final[Mapping[Verb, tuple[str, ...]]] = MappingProxyType(
+    {**ACTIONS_BY_VERB, Verb.CREATE: ("insert",), Verb.UPDATE: ("update",), Verb.DELETE: ("remove",)}
 )
 IMPLIED_ACTIONS_BY_VERB: Final[Mapping[Verb, tuple[str, ...]]] = MappingProxyType(
     {
@@ -68,11 +71,11 @@ def add_grants(own: tuple[Grant, ...], added: tuple[Grant, ...]) -> tuple[Grant,
     """
     grants = list(own)
     for grant in added:
-        position = next((at for at, each in enumerate(grants) if _has_same_resource(each, grant)), None)
-        if position is None:
+        same = (at for at, each in enumerate(grants) if _has_same_resource(each, grant) and not each.when)
+        if (position := next(same, None)) is None:
             grants.append(grant)
         else:
-            grants[position] = grant._replace(verbs={**grants[position].verbs, **grant.verbs})
+            grants[position] = grants[position]._replace(verbs={**grants[position].verbs, **grant.verbs})
     if len(grants) > GRANTS_MAX:
         raise CommandRefused(f"there can be at most {GRANTS_MAX} privileges, not {len(grants)}", BAD_VALUE)
     return tuple(grants)
@@ -83,6 +86,8 @@ def remove_grants(own: tuple[Grant, ...], removed: tuple[Grant, ...]) -> tuple[G
     grants = []
     for grant in own:
         revoked = {verb for each in removed if _has_same_resource(each, grant) for verb in each.verbs}
+        if Verb.WRITE in revoked:
+            revoked |= NARROW_VERBS
         if verbs := {verb: filter_ for verb, filter_ in grant.verbs.items() if verb not in revoked}:
             grants.append(grant._replace(verbs=verbs))
     return tuple(grants)
@@ -131,20 +136,19 @@ def _explain_unsupported_action(action: object) -> str:
 def grants_to_privileges(grants: Iterable[Grant]) -> list[Body]:
     """Convert grants to MongoDB privileges.
 
-    A row filter is included as JSON text in the field `filter`. `privileges_to_grants` rejects that field, so a round
-    trip cannot silently drop the filter.
+    A row filter is included as JSON text in the field `filter`, and likewise the other limits of a grant.
+    `privileges_to_grants` rejects these fields, so a round trip cannot silently drop them.
     """
     privileges: list[Body] = []
     for grant in grants:
-        resource = _grant_to_resource(grant)
-        whole = [action for verb, filter_ in grant.verbs.items() if filter_ is None for action in ACTIONS_BY_VERB[verb]]
+        resource, when = _grant_to_resource(grant), {"when": dict(grant.when)} if grant.when else {}
+        limits = {verb: grant.describe_verb(verb) | when for verb in grant.verbs}
+        whole = [action for verb, own in limits.items() if not own for action in _SHOWN_ACTIONS_BY_VERB[verb]]
         if whole:
             privileges.append({"resource": resource, "actions": whole})
-        privileges += [
-            {"resource": resource, "actions": [*ACTIONS_BY_VERB[verb]], "filter": encode_json(filter_).decode()}
-            for verb, filter_ in grant.verbs.items()
-            if filter_ is not None
-        ]
+        for verb, own in limits.items():
+            if texts := {name: encode_json(value).decode() for name, value in own.items()}:
+                privileges.append({"resource": resource, "actions": [*_SHOWN_ACTIONS_BY_VERB[verb]], **texts})
     return privileges
 
 

@@ -14,7 +14,6 @@ from typing import Any, Final, NamedTuple, TypeVar
 
 import orjson
 
-from raftdoc.auth.permissions import restrict_to_writable
 from raftdoc.database.chunk_access import READ_AND_WRITE
 from raftdoc.database.database import Database
 from raftdoc.database.reads.queries import rejected_write_position
@@ -22,6 +21,7 @@ from raftdoc.database.transaction_snapshots import Snapshot
 from raftdoc.database.transactions.spec import TransactionWrite
 from raftdoc.database.updates.plan import UpdatePlan, UpdateSpec
 from raftdoc.database.updates.results import FilterUpdateResult
+from raftdoc.database.updates.updates import restrict_spec_to_rights
 from raftdoc.database.writes.bulk_writes import BulkItem
 from raftdoc.document import encode_json, id_key, with_id
 from raftdoc.document.path import is_object
@@ -158,10 +158,7 @@ class TransactionWriteBuffer:
         permitted = await self._database.chunk_access.for_filter(
             command.request, command.database, collection, wanted.filter, READ_AND_WRITE
         )
-        reveals = wanted.reveals_document
-        return wanted.restrict_to(
-            restrict_to_writable(permitted, command.database, collection, wanted.filter, reveals=reveals)
-        )
+        return restrict_spec_to_rights(permitted, command.database, collection, wanted, self._database.level)
 
     async def _begin_statement(self, transaction: OpenTransaction, command: MongoCommand) -> None:
         """Start a statement, periodically checking for conflicts. The dispatcher does the final check."""

@@ -14,7 +14,7 @@ from raftdoc.limits import DOCUMENT_BYTES_MAX
 from raftdoc.statemachine.commands.envelope import encode, optional_field
 from raftdoc.statemachine.commands.inspection import request_of
 from raftdoc.statemachine.commands.ops import LEVEL_OFFSET, TRANSACTION_OPS, Op, command_from_array
-from raftdoc.statemachine.documents.guards import SIZE_GUARD, SKIP_VALIDATION_GUARD, TIME_GUARD
+from raftdoc.statemachine.documents.guards import RULES_GUARD_PREFIX, SIZE_GUARD, SKIP_VALIDATION_GUARD, TIME_GUARD
 from raftdoc.statemachine.documents.update_steps import (
     ATOMIC_STEPS_MAX,
     STEPS_MAX,
@@ -175,6 +175,7 @@ def wrap_with_guards(
     guard: Callable[[str], bytes | None],
     validates: Callable[[str], bool] | None = None,
     *,
+    rules: Callable[[str], bytes | None] | None = None,
     document_bytes_max: int | None = None,
     now_ms: int | None = None,
 ) -> bytes:
@@ -182,7 +183,7 @@ def wrap_with_guards(
 
     `guard` returns, as JSON, the filter for the documents that the user may write in a collection, or None for no
     restriction. If `validates` is false for all of the command's collections, schema and validator checks are bypassed.
-    For the last two arguments, see `WriteGuards`. The outcome is the inner command's, access_denied or too_large.
+    For the other arguments, see `WriteGuards`. The outcome is the inner command's, access_denied or too_large.
     """
     # The inner command is built from the raw array, because `decoded` has defaults for the fields that it omits.
     op, level, request, *fields = array = msgpack.unpackb(command, use_list=False)
@@ -193,6 +194,9 @@ def wrap_with_guards(
     else:
         names = [decoded.collection]
     guards = tuple([(name, filter) for name in names if (filter := guard(name)) is not None])
+    for name in dict(guards):
+        if rules is not None and (encoded_rules := rules(name)) is not None:
+            guards, level = (*guards, (RULES_GUARD_PREFIX + name, encoded_rules)), max(level, Feature.ACCESS_RULES)
     if validates is not None and not any(map(validates, names)):
         guards = *guards, (SKIP_VALIDATION_GUARD, b"")
     for name, number in ((SIZE_GUARD, document_bytes_max), (TIME_GUARD, now_ms)):

@@ -10,7 +10,7 @@ from raftdoc.statemachine.commands.ops import Command, command_from_array
 from raftdoc.statemachine.database_slice import DatabaseSlice
 from raftdoc.statemachine.documents.atomic_limit import TOO_MANY_KEYS, atomic_keys_max, key_count_min
 from raftdoc.statemachine.documents.batches import try_create_batch
-from raftdoc.statemachine.documents.guards import GUARDS_WITHOUT_COLLECTION, parse_guards
+from raftdoc.statemachine.documents.guards import is_collection_guard, parse_guards
 from raftdoc.statemachine.documents.results import ItemResult
 from raftdoc.statemachine.documents.validation import build_view_write_error
 from raftdoc.statemachine.documents.writes import check_work_budget, create_fast_path, delete_document, write_document
@@ -169,7 +169,7 @@ def _find_first_duplicate(target: DatabaseSlice, name: str, id_keys: tuple[bytes
 def apply_guarded(target: DatabaseSlice, command: Command) -> Outcome:
     """Apply the inner command, subject to the user's row filters."""
     guards, inner = command.guards, command_from_array(command.inner)._replace(level=command.level, request=None)
-    missing = [name for name, _ in guards if name not in GUARDS_WITHOUT_COLLECTION and target.collection(name) is None]
+    missing = [name for name, _ in guards if is_collection_guard(name) and target.collection(name) is None]
     savepoint = target.savepoint() if missing else None
     try:
         target.guards = parse_guards(target.staged, guards)

@@ -164,11 +164,12 @@ class StepApplier:
             raise build_view_write_error(self._target.staged, self._name)
         self._target.staged.work_bytes += 0 if old is None else len(old)
         guards = self._target.guards
-        if guards is not None and kind != StepKind.INSERT and guards.is_hidden(self._name, old):
-            if not creates_document(step):
+        if guards is not None and kind != StepKind.INSERT and guards.is_unwritable(self._name, old):
+            if creates_document(step):
+                # An upsert may not see the document, but cannot reuse its id either, so deny access.
+                raise guards.build_denial()
+            if guards.is_hidden(self._name, old):
                 return NOT_FOUND, None
-            # An upsert cannot see the hidden document, but cannot reuse its id either, so deny access.
-            guards.check_write(self._name, old, None)
         if kind == StepKind.INSERT:
             return (DUPLICATE_ID if old is not None else self._write(id_key, step[2], None)), None
         expected, argument = step[2:4]

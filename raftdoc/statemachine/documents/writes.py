@@ -65,7 +65,7 @@ def write_document(
     staged.charge_effort(DOCUMENT_EFFORT)
     staged.work_keys += 1
     if target.guards is not None:
-        target.guards.check_write(collection.name, old, document)
+        target.guards.check_write(collection.name, old, document, _list_earlier_times(target))
     if collection.shard_key is not None and not decided:
         check_shard_key(target, collection, id_key, old, document)
     violations = staged.violations

@@ -402,9 +402,8 @@ def _is_hidden(target: DatabaseSlice, collection: Collection, holder: bytes | No
         return False
     stored = target.staged.get(collection.prefix + holder)
     # The filter cannot be evaluated on a document in another shard, so treat such a document as hidden.
-    return (
-        collection.name in target.guards.filters if stored is None else target.guards.is_hidden(collection.name, stored)
-    )
+    guards = target.guards
+    return collection.name in guards.filters if stored is None else guards.is_unwritable(collection.name, stored)
 
 
 def add_document(
