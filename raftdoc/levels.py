@@ -219,6 +219,8 @@ class Feature:
     """A backup schedule stays with its name when the database is dropped or renamed."""
     LOST_SHARDS_IN_SPLITS: Final = 6
     """A recovery can close a database that has lost shards even while it is being split."""
+    ONE_SHARD_COMMITS: Final = 6
+    """A shard decides a driver's transaction that concerns no other, and write intents are spread over the shards."""
     ONE_SHARD_QUERIES: Final = 6
     """A query that concerns one shard is sent there whole, with the distribution by which the shard was chosen."""
     UPDATE_PATHS: Final = 6

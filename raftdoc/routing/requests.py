@@ -169,6 +169,11 @@ class Request(ResponseMetadata):
     idempotency: Idempotency | None = None
     is_key_fresh: bool = False
     """True if the idempotency key was generated for this request, so no other request will ever use it."""
+    key_scope: Literal["primary", "one_shard", "all_groups"] = "primary"
+    """Where a transaction without checks and writes records its idempotency key in a sharded database.
+
+    `one_shard` is the shard of the key's hash. `all_groups` fences off a transaction with a fresh key.
+    """
     is_deletion: bool = False
     """True if the request only deletes documents, so its idempotency key may be registered on a full disk."""
     is_check_only: bool = False

@@ -267,7 +267,7 @@ async def test_a_settings_change_does_not_return_another_databases_settings(
     assert raised.value.outcome == "applied"
 
 
-@pytest.mark.parametrize("method", ["commit_transaction", "get_transaction_status"])
+@pytest.mark.parametrize("method", ["commit_transaction", "get_request_status"])
 async def test_a_commit_is_not_denied_if_its_database_is_renamed_during_the_outcome_lookup(
     client: Any, world: InProcessCluster, monkeypatch: pytest.MonkeyPatch, method: str
 ) -> None:

@@ -863,7 +863,7 @@ async def test_a_database_without_a_leader_does_not_hide_the_commit_of_another(
 
 
 @pytest.mark.parametrize(
-    ("method", "name"), [("list_records", None), ("commit_transaction", "shop"), ("get_transaction_status", "shop")]
+    ("method", "name"), [("list_records", None), ("commit_transaction", "shop"), ("get_request_status", "shop")]
 )
 async def test_node_that_cannot_resolve_a_commit_in_time_returns_a_retryable_error(
     world: InProcessCluster,

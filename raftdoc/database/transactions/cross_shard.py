@@ -28,6 +28,7 @@ import orjson
 from raftdoc.auth.permissions import add_write_guards, redact_outcome
 from raftdoc.cluster.services import NodeServices
 from raftdoc.database.chunk_access import ChunkAccess, limits_writes
+from raftdoc.database.descriptions import has_succeeded
 from raftdoc.database.reads.queries import QueryRunner
 from raftdoc.database.transactions.coordinator import (
     CommandSender,
@@ -43,7 +44,8 @@ from raftdoc.database.transactions.turns import TransactionTurns, Turn, list_cha
 from raftdoc.database.writes.bulk_writes import encode_items
 from raftdoc.database.writes.primary_shard import PrimaryShard
 from raftdoc.document import DocumentId
-from raftdoc.errors import KeyExpired, Moved, PreconditionFailed, RaftdocError, Resharded
+from raftdoc.document.shard_hash import hash_of, shard_of
+from raftdoc.errors import Conflict, KeyExpired, KeyReused, Moved, PreconditionFailed, RaftdocError, Resharded
 from raftdoc.ids import GroupId
 from raftdoc.levels import Feature
 from raftdoc.query.filters.filter import parse_filter
@@ -52,10 +54,11 @@ from raftdoc.query.sharded.targets import candidate_shard_sets
 from raftdoc.query.spec_size import SHORT_QUERY_LIMITS
 from raftdoc.routing.claims import UniqueKeyClaimer
 from raftdoc.routing.fan_out import fan_out
-from raftdoc.routing.outcomes import KEY_REUSED_MESSAGE, error_from_code, reject_replayed_registration
+from raftdoc.routing.outcomes import KEY_REUSED_MESSAGE, check_outcome, error_from_code, reject_replayed_registration
 from raftdoc.routing.placement import Placement, to_query_shards
 from raftdoc.routing.requests import Request
 from raftdoc.statemachine import commands
+from raftdoc.statemachine.catalog.records import DatabaseRecord
 from raftdoc.statemachine.commands import ParticipantShare
 from raftdoc.statemachine.commands.inspection import DocumentWrite
 from raftdoc.statemachine.documents.update_steps import StepResult, creates_document, encode_results, error_to_reason
@@ -68,6 +71,8 @@ NOT_ATTEMPTED_CODE: Final = "kept"
 """The code for a transaction that was not attempted, because a shard may already have
 executed it under the same key.
 """
+FENCED_CODE: Final = Conflict.code
+"""The outcome with which a shard records a fence."""
 
 
 class CrossShardTransactions:
@@ -133,6 +138,10 @@ class CrossShardTransactions:
             participants = await self._divide_by_group(
                 database, checks, writes if last_refused is None else writes[:-1]
             )
+            if request.key_scope == "all_groups":
+                await self._fence_shards(request, record)
+            elif request.key_scope == "one_shard" and record.parts:
+                return await self._record_in_shard(request, record)
             if skips_missing or session:
                 participants = {
                     group: participant._replace(skips_missing=skips_missing, session=session)
@@ -168,6 +177,32 @@ class CrossShardTransactions:
                 moved = error_from_code(Moved.code, {}, outcome.data)
                 await self._router.back_off(attempt, request.deadline_ns, moved)
             attempt += 1
+
+    async def _fence_shards(self, request: Request, record: DatabaseRecord) -> None:
+        """Make every shard that does not know the request's key reject any other request with it.
+
+        The fence is a recorded rejection, so that it is not mistaken for the commit, and is still found after a split.
+
+        Raises:
+            KeyReused: a shard has applied another request with the key.
+        """
+        command = commands.record_rejection(FENCED_CODE, idempotency=request.idempotency)
+        send = partial(self._send_command, request, record.name, command=command, deadline_ns=request.deadline_ns)
+        others = [each for each in await fan_out(map(send, record.parts)) if each.code != FENCED_CODE]
+        for outcome in others:
+            if outcome.code != KeyReused.code:
+                check_outcome(outcome, {"database": record.name})
+        if others and any(
+            map(has_succeeded, (await self._primary.find_outcomes(request, record.name, record.group)).values())
+        ):
+            raise error_from_code(KeyReused.code, {})
+
+    async def _record_in_shard(self, request: Request, record: DatabaseRecord) -> Outcome:
+        """Record an empty transaction in the shard of its key's hash."""
+        assert request.idempotency is not None, record.name
+        shard = record.parts[shard_of(hash_of(request.idempotency.key.encode()), len(record.parts))]
+        command = commands.transaction([], [], idempotency=request.idempotency)
+        return await self._send_command(request, record.name, shard, command, request.deadline_ns)
 
     def _admit_writes(
         self, request: Request, database: str, collections: Collection[str], writes: Sequence[TransactionWrite]

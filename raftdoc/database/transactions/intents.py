@@ -1,7 +1,7 @@
 """Write intents: the first open transaction to write a document owns it, and a second one gets a conflict at its write.
 
 Intents are advisory, and correctness does not depend on them, because the checks at commit decide. So they are kept
-only in the memory of the node that leads the database's primary shard. If that node fails, conflicts are briefly
+only in the memory of the node that leads the shard of the key's hash. If that node fails, conflicts are briefly
 detected only at commit.
 
 Intents are never released by a message, because a late or lost message would reject writes that have no conflict.
@@ -17,6 +17,7 @@ import asyncio
 from collections import OrderedDict
 from collections.abc import Callable, Collection, Iterable, Sequence
 from hashlib import blake2b
+from itertools import starmap
 from typing import Any, Final, NamedTuple, Protocol
 from weakref import WeakValueDictionary
 
@@ -24,11 +25,15 @@ from raftdoc.cluster.services import NodeServices
 from raftdoc.database.rpcs import ARE_OWNERS_WRITING, TAKE_WRITE_INTENTS
 from raftdoc.database.wait_queues import Age, WaitQueues, wait_for_event
 from raftdoc.database.writes.open_documents import LIVENESS_CHECK_NS
+from raftdoc.document.shard_hash import hash_of, shard_of
 from raftdoc.errors import TRANSIENT_ERRORS
 from raftdoc.ids import GroupId, NodeId
+from raftdoc.levels import Feature
 from raftdoc.limits import NS_PER_MS
+from raftdoc.node.document_holds import DocumentKey
 from raftdoc.routing.fan_out import fan_out
 from raftdoc.routing.requests import Request
+from raftdoc.statemachine.catalog.records import DatabaseRecord
 
 INTENTS_MAX: Final = 65_536
 """The maximum number of intents that a node keeps. The oldest ones are evicted."""
@@ -74,6 +79,8 @@ class WriteIntents:
     def __init__(self, services: NodeServices) -> None:
         self._node = services.node
         self._dispatcher = services.dispatcher
+        self._directory = services.directory
+        self._placements = services.placements
         self._leaders = services.leaders
         self._writers: WeakValueDictionary[IntentOwner, WritingTransaction] = WeakValueDictionary()
         self._owners: OrderedDict[bytes, IntentOwner] = OrderedDict()
@@ -82,24 +89,50 @@ class WriteIntents:
         """The transactions that have or await a turn, by the same digests."""
 
     async def acquire(
-        self, writer: WritingTransaction, primary: GroupId, collection: str, keys: Iterable[bytes], end_ns: int
+        self, writer: WritingTransaction, database: str, collection: str, keys: Iterable[bytes], end_ns: int
     ) -> bool:
         """Take intents on the keys of ids or unique values. Return False if another transaction is known to own one."""
-        leader = self._leaders.best_guess(primary)
-        if leader is None:
+        record = self._directory.database_record(database)
+        if record is None:
             return True
         owner = IntentOwner(self._node.node, writer.session, writer.number, writer.age)
         self._writers[owner] = writer
-        documents = [digest_document(primary, collection, key) for key in keys]
-        request = self._dispatcher.internal_request(
-            min(end_ns, self._node.clock.now_ns() + CHECK_TIMEOUT_MS * NS_PER_MS)
-        )
-        try:
-            return await self._dispatcher.dispatch_to_node(
-                leader, TAKE_WRITE_INTENTS, request, owner.encode(), documents
-            )
-        except TRANSIENT_ERRORS:
-            return True
+        end_ns = min(end_ns, self._node.clock.now_ns() + CHECK_TIMEOUT_MS * NS_PER_MS)
+
+        async def acquire_on(node: NodeId, documents: Sequence[DocumentKey]) -> bool:
+            request = self._dispatcher.internal_request(end_ns)
+            digests = [digest_document(record.group, *each) for each in documents]
+            try:
+                return await self._dispatcher.dispatch_to_node(
+                    node, TAKE_WRITE_INTENTS, request, owner.encode(), digests
+                )
+            except TRANSIENT_ERRORS:
+                return True
+
+        shares = self.divide_among_nodes(record, [(collection, key) for key in keys])
+        return all(await fan_out(starmap(acquire_on, shares.items())))
+
+    def divide_among_nodes(
+        self, record: DatabaseRecord, documents: list[DocumentKey]
+    ) -> dict[NodeId, list[DocumentKey]]:
+        """Group documents and unique values by the node that keeps their intents. Omit those without a known node."""
+        groups = {record.group: documents}
+        if record.parts and self._directory.cluster_version >= Feature.ONE_SHARD_COMMITS:
+            groups = {}
+            for collection, key in documents:
+                distribution = self._placements.distribution(record.name, collection)
+                is_spread = key and not distribution.is_whole
+                group = (
+                    record.parts[shard_of(hash_of(key, distribution.near), len(record.parts))]
+                    if is_spread
+                    else record.group
+                )
+                groups.setdefault(group, []).append((collection, key))
+        shares: dict[NodeId, list[DocumentKey]] = {}
+        for group, its_own in groups.items():
+            if (leader := self._leaders.best_guess(group)) is not None:
+                shares.setdefault(leader, []).extend(its_own)
+        return shares
 
     async def acquire_here(self, request: Request, fields: Sequence[Any], documents: Sequence[bytes]) -> bool:
         owner, ended = IntentOwner.decode(*fields), set[IntentOwner]()

@@ -113,7 +113,8 @@ class TransactionCommitter:
         request.is_check_only = not writes
 
         async def send(earlier: PreSplitAttempt | None) -> Outcome:
-            if earlier is not None:
+            # A fence from before a split may not have reached all groups.
+            if earlier is not None and request.key_scope != "all_groups":
                 return await self._replay_earlier_outcome(request, database, earlier.group, refusal)
             if not await self._placements.has_shards(database, request.deadline_ns):
                 encode = partial(

@@ -1,8 +1,9 @@
 """Turns: a transaction that has lost a conflict waits in line for its documents before it runs again.
 
-The leader of the primary shard has one queue for each contended document. The oldest transaction goes first, and a
-rerun keeps its age. While a transaction has its turn, younger driver transactions cannot take write intents on its
-documents (`intents`), and the shards' leaders can hold back other writes to them (`updates.holds`).
+There is one queue for each contended document. Drivers' transactions queue on the nodes that have the write intents,
+and all others on the leader of the primary shard. The oldest transaction goes first, and a rerun keeps its age. While a
+transaction has its turn, younger driver transactions cannot take write intents on its documents (`intents`), and the
+shards' leaders can hold back other writes to them (`updates.holds`).
 
     await turns.take(turn, ...)    wait in line, then run the transaction again
     await turns.admit(turn, ...)   then send its commit
@@ -36,7 +37,7 @@ from raftdoc.document import encode_json
 from raftdoc.document.key import decode_key
 from raftdoc.document.value import id_from_stored_value
 from raftdoc.errors import TRANSIENT_ERRORS, NotFound, TransactionConflict
-from raftdoc.ids import GroupId
+from raftdoc.ids import GroupId, NodeId
 from raftdoc.limits import NS_PER_S
 from raftdoc.node.document_holds import DocumentKey
 from raftdoc.routing.fan_out import fan_out
@@ -111,6 +112,8 @@ class Turn:
     is_granted: bool = False
     will_rerun: bool = False
     """Whether the client runs the transaction again after a conflict, and sends the ticket with that commit."""
+    nodes: Sequence[NodeId] = ()
+    """The nodes on which a driver's transaction has queued."""
 
     @property
     def name(self) -> str:
@@ -128,7 +131,7 @@ class _QueuedTransaction:
 
 
 class TransactionTurns:
-    """This node's access to the queues, and the queues of the databases whose primary shard it leads."""
+    """This node's access to the queues, and the queues that it keeps as a leader."""
 
     def __init__(
         self,
@@ -204,16 +207,26 @@ class TransactionTurns:
         if not documents:
             return False
         turn.ticket, held = turn.ticket or self._holds.generate_ticket(), held if holds_writes else ()
-        arguments, end_ns = (turn.database, documents, held, age, turn_ns), (self._now_ns() + request.deadline_ns) // 2
+        end_ns = (self._now_ns() + request.deadline_ns) // 2
+        shares: dict[NodeId | None, Sequence[DocumentKey]] = {None: documents}
+        if age is not None and (record := self._directory.database_record(turn.database)) is not None:
+            divided = self._intents.divide_among_nodes(record, [*documents])
+            # All transactions queue on the nodes in the same order, so that they cannot deadlock.
+            turn.nodes = sorted(divided)
+            shares = {node: divided[node] for node in turn.nodes}
         # Waiting in line is no work, so leave the slot to other commits.
         self._node.admission.finish(request)
-        # Keep waiting while the line moves. Runs without a turn would only slow it down, and lose again.
-        while (result := await self._send(TAKE_TURN, turn, request.deadline_ns, *arguments)) is not None:
-            turn.is_granted, is_moving = result
-            if turn.is_granted or not is_moving or self._now_ns() >= end_ns:
-                return True
-        turn.is_granted = False
-        return False
+        for node, share in shares.items():
+            arguments, is_moving = (turn.database, share, [each for each in held if each in share], age, turn_ns), True
+            turn.is_granted = False
+            # Keep waiting while the line moves. Runs without a turn would only slow it down, and lose again.
+            while is_moving and not turn.is_granted:
+                if (result := await self._send(TAKE_TURN, turn, node, request.deadline_ns, *arguments)) is None:
+                    return False
+                turn.is_granted, is_moving = result[0], result[1] and self._now_ns() < end_ns
+            if not turn.is_granted:
+                break
+        return bool(shares)
 
     async def _may_delay_writes(self, request: Request, database: str, collection: str, key: bytes) -> bool | None:
         """Return whether the caller may write a document, and no row filter hides it.
@@ -274,16 +287,19 @@ class TransactionTurns:
         request.hold_ticket = turn.name
         if not self._holds.has_tickets:
             key = "" if request.idempotency is None else request.idempotency.key
-            await self._send(ADMIT_TURN, turn, request.deadline_ns, key)
+            await self._send(ADMIT_TURN, turn, None, request.deadline_ns, key)
 
     def release(self, turn: Turn) -> None:
         """Give a turn to the next transaction."""
-        self._begin(self._send(RELEASE_TURN, turn, self._now_ns() + HOLD_NS_MAX))
+        for node in turn.nodes or [None]:
+            self._begin(self._send(RELEASE_TURN, turn, node, self._now_ns() + HOLD_NS_MAX))
 
-    async def _send(self, kind: RpcKind[Result], turn: Turn, deadline_ns: int, *arguments: Any) -> Result | None:
-        """Call the node that has the queues of a turn's database. Return None if it does not respond."""
+    async def _send(
+        self, kind: RpcKind[Result], turn: Turn, node: NodeId | None, deadline_ns: int, *arguments: Any
+    ) -> Result | None:
+        """Call a node that has queues, by default the primary shard's leader. Return None if it does not respond."""
         record = self._directory.database_record(turn.database)
-        leader = None if record is None else self._leaders.best_guess(record.group)
+        leader = node or (None if record is None else self._leaders.best_guess(record.group))
         if leader is not None:
             own = self._dispatcher.internal_request(min(deadline_ns, self._now_ns() + RESPONSE_NS_MAX))
             with suppress(NotFound, *TRANSIENT_ERRORS):

@@ -94,6 +94,8 @@ class CommitCommands:
         self._transactions = transactions
         self._followed: dict[str, tuple[GroupId | None, int]] = {}
         """For each database name: its primary shard, and until when its change log is known to be enabled."""
+        self._upgraded_ns: int | None = None
+        """A time at which the cluster was known to have no nodes of 0.5.0."""
 
     def command_specs(self) -> Mapping[str, CommandSpec]:
         fields = frozenset({RECOVERY_TOKEN_FIELD})
@@ -250,6 +252,16 @@ class CommitCommands:
         request.idempotency = Idempotency(
             f"{key}:node", fingerprint.digest(), ASSIGNMENT_RETENTION_MS, owner=request.key_owner
         )
+        record, now_ns = self._database.record_of(database), self._database.now_ns()
+        if self._upgraded_ns is None and self._database.level >= Feature.ONE_SHARD_COMMITS:
+            self._upgraded_ns = now_ns
+        # Safety: a node of 0.5.0 records its assignments only in the primary shard.
+        has_old_records = self._database.first_level < Feature.ONE_SHARD_COMMITS and (
+            self._upgraded_ns is None or now_ns < self._upgraded_ns + ASSIGNMENT_RETENTION_MS * NS_PER_MS
+        )
+        if has_old_records and (record is None or record.parts):
+            await self._send_commit(request, database)
+        request.key_scope = "one_shard"
         await self._send_commit(request, database)
 
     async def commit(self, command: MongoCommand) -> Body:
@@ -323,18 +335,21 @@ class CommitCommands:
             return {"ok": 1.0}
         request = self._build_short_request(command, more_ms=transaction.step_count // STEPS_PER_MS)
         request.idempotency = _build_idempotency(transaction.key, COMMIT_PAYLOAD, request)
+        # Safety: the recovery of a node of 0.5.0 asks only the primary shard.
+        request.is_key_fresh = self._database.level >= Feature.ONE_SHARD_COMMITS
         try:
             await self._commit(request, transaction, transaction.writes)
         except KeyReused:
-            # The client retried the commit on another node, which did not know the transaction and fenced it off. The
-            # client has since restarted the transaction.
-            self._transactions.abort(command)
-            raise no_such_transaction_error(transaction.key) from None
+            # The client retried the commit on another node, which did not know the transaction and fenced it off.
+            # Safety: that fence may be incomplete, or an earlier attempt may have committed in another group.
+            if not await self._confirm_or_fence(command, transaction.recovery_token, transaction.key):
+                self._transactions.abort(command)
+                raise no_such_transaction_error(transaction.key) from None
         except (TooLarge, LimitReached):
             # A retry would fail in the same way.
             self._transactions.abort(command)
             raise
-        except (Conflict, InvalidRequest, NotFound) as error:
+        except (Conflict, InvalidRequest, NotFound, KeyExpired) as error:
             self._transactions.abort(command)
             # Safety: an earlier attempt may have committed. The request can be rejected before its idempotency key is
             # looked up, for example if the database has been renamed.
@@ -498,26 +513,28 @@ class CommitCommands:
     async def _confirm_or_fence_in(self, command: MongoCommand, record: DatabaseRecord, key: str) -> bool:
         """Return whether one database has applied a commit. If it has not, fence the commit off.
 
-        This commits an empty transaction under the commit's idempotency key. If the key was already used, the commit's
-        outcome is decided. Otherwise the key is now taken, and the commit can never be applied.
+        This uses the commit's idempotency key in every group that could decide it. If the key was already used, the
+        commit's outcome is decided. Otherwise the key is now taken, and the commit can never be applied.
 
         Raises:
             OutcomeUnknown: the database has just been dropped or renamed. The driver's retry may find it under its new
                 name.
         """
         request = self._build_short_request(command, record)
-        request.idempotency = _build_idempotency(key, FENCE_PAYLOAD, request)
+        fence = request.idempotency = _build_idempotency(key, FENCE_PAYLOAD, request)
+        # Safety: fence the shards at any cluster version, because the committing node may know a higher one.
+        request.key_scope = "all_groups"
         try:
             await self._send_commit(request, record.name)
         except NotFound as error:
             raise OutcomeUnknown(error.detail) from None
         except KeyReused:
             try:
-                request_status = await self._database.get_transaction_status(
+                request_status = await self._database.get_request_status(
                     self._build_short_request(command, record), record.name, key
                 )
                 request_status.check_not_discarded()
-                return request_status.outcome.is_ok
+                return request_status.outcome.is_ok and request_status.fingerprint != fence.fingerprint
             except NotFound as error:
                 # If the request is not found, the key was used by another user.
                 if error.what != "request":

@@ -53,14 +53,16 @@ async def acquire_write_intents(database: Database, transaction: OpenTransaction
         CommandRefused: another open transaction has written one of them.
     """
     unchecked = transaction.unchecked
-    if unchecked is None or not unchecked.keys or (primary := database.primary_shard_of(transaction.database)) is None:
+    if unchecked is None or not unchecked.keys:
         return
     written, unchecked.keys = unchecked.keys, {}
     if command.request.continues_transaction:
         # This may wait for the owner of an intent, whose next statement needs a slot in the same lane.
         database.admission.finish(command.request)
     for collection, keys in written.items():
-        if not await database.intents.acquire(transaction, primary, collection, keys, command.request.deadline_ns):
+        if not await database.intents.acquire(
+            transaction, transaction.database, collection, keys, command.request.deadline_ns
+        ):
             transaction.rejected_keys = [(collection, key) for key in keys[:TURN_DOCUMENTS_MAX]]
             detail = f"another open transaction has written the same document or unique value in {collection}"
             raise write_conflict_error(Conflict(detail))

@@ -381,7 +381,7 @@ def swap_after_a_repeated_commit(
         replayed = await commit(*arguments, **options)
         await swap_databases(world)
         if failure is not None:
-            patch.setattr(database, "get_transaction_status", fail)
+            patch.setattr(database, "get_request_status", fail)
         return replayed
 
     database = world.database("n1")

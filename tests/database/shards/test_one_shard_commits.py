@@ -1,0 +1,97 @@
+"""A shard decides a driver's transaction alone, and every node can still tell whether the commit was applied."""
+
+from __future__ import annotations
+
+from itertools import count
+from typing import Any
+
+import pytest
+from bson import Binary, Int64
+
+from tests.database.resharding.shop import ShopFixture
+from tests.database.shards.costs import SHARD_COUNTS, MeteredDatabase, metered_database
+
+COLLECTIONS: dict[str, dict[str, Any]] = {"orders": {"near": "/"}}
+NO_SUCH_TRANSACTION = 251
+OTHER_SESSION = {"id": Binary(bytes(16), 4)}
+NODE_JS = {"driver": {"name": "nodejs", "version": "6.0.0"}}
+
+
+def in_transaction(number: int) -> dict[str, Any]:
+    return {"txnNumber": Int64(number), "autocommit": False}
+
+
+async def begin(shop: MeteredDatabase, number: int, names: list[str], on: str = "n1") -> dict[str, Any]:
+    """Insert an order for each name in a new transaction, and return the command that commits it."""
+    documents = [{"_id": f"{name}/{number}"} for name in names]
+    response = await shop.run(
+        "shop", on, insert="orders", documents=documents, startTransaction=True, **in_transaction(number)
+    )
+    return {"commitTransaction": 1, "recoveryToken": response["recoveryToken"], **in_transaction(number)}
+
+
+@pytest.mark.parametrize("shard_count", SHARD_COUNTS)
+async def test_transaction_in_one_shard_adds_no_entry_to_the_primary_shard(shard_count: int) -> None:
+    async with metered_database(shard_count, COLLECTIONS) as shop:
+        numbers = count(1)
+
+        async def transact() -> None:
+            await shop.run("admin", **await begin(shop, next(numbers), ["ada"]))
+
+        cost = await shop.measure(transact)
+        assert (cost.shard_entries, cost.primary_entries) == (1, 0)
+        # This driver's transactions are assigned to their node, which takes an entry in some shard.
+        await shop.run("admin", hello=1, client=NODE_JS)
+        cost = await shop.measure(transact)
+        assert (cost.shard_entries, cost.primary_entries) == (2, 0)
+
+
+async def test_commit_stays_in_the_primary_shard_while_a_node_of_the_last_release_may_recover_it() -> None:
+    async with metered_database(4, COLLECTIONS, 3, old=["n2"]) as shop:
+        numbers = count(1)
+
+        async def transact() -> None:
+            await shop.run("admin", **await begin(shop, next(numbers), ["ada"]))
+
+        plain = await shop.measure(transact)
+        assert plain.primary_entries
+        await shop.run("admin", hello=1, client=NODE_JS)
+        assert (await shop.measure(transact)).primary_entries > plain.primary_entries
+
+
+@pytest.mark.parametrize("names", [["ada"], ["ada", "bob", "cy", "dee"]], ids=["one shard", "several"])
+@pytest.mark.parametrize("order", ["commit recover", "recover commit", "commit split recover", "recover split commit"])
+async def test_all_nodes_report_the_same_outcome_of_a_commit(order: str, names: list[str]) -> None:
+    async with metered_database(3, COLLECTIONS, 3) as shop:
+        commit, codes = await begin(shop, 1, names), []
+        for step in [*order.split(), "recover", "commit"]:
+            if step == "split":
+                await ShopFixture(shop.world).split(5)
+            else:
+                codes.append((await shop.send("admin", "n1" if step == "commit" else "n2", **commit)).get("code"))
+        is_applied = order.startswith("commit")
+        assert set(codes) == {None if is_applied else NO_SUCH_TRANSACTION}
+        assert len(await shop.run(find="orders")) == (len(names) if is_applied else 0)
+
+
+async def test_rejected_commit_is_not_taken_for_applied_after_its_fence_and_a_split() -> None:
+    async with metered_database(3, COLLECTIONS, 3) as shop:
+        commit = await begin(shop, 1, ["ada"])
+        await shop.world.database("n3").create_document(
+            shop.world.request(), "shop", "orders", "ada/1", b'{"_id":"ada/1"}'
+        )
+        assert not (await shop.send("admin", **commit))["ok"]
+        assert (await shop.send("admin", "n2", **commit))["code"] == NO_SUCH_TRANSACTION
+        await ShopFixture(shop.world).split(5)
+        assert (await shop.send("admin", "n2", **commit))["code"] == NO_SUCH_TRANSACTION
+
+
+async def test_write_intents_are_spread_over_the_leaders_of_the_shards() -> None:
+    async with metered_database(6, COLLECTIONS, 3) as shop:
+        names = [f"user{n}" for n in range(30)]
+        await begin(shop, 1, names)
+        assert all(shop.world.database(id).intents._owners for id in shop.world.ids)
+        for number, name in enumerate(names[:6], 1):
+            insert = {"insert": "orders", "documents": [{"_id": f"{name}/1"}], "startTransaction": True}
+            response = await shop.send("shop", "n2", **insert, **in_transaction(number), lsid=OTHER_SESSION)
+            assert response["codeName"] == "WriteConflict"
