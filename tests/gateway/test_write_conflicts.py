@@ -14,6 +14,7 @@ from pymongo import AsyncMongoClient
 
 from raftdoc.access.grants import parse_grants
 from raftdoc.database.transactions import intents, turns
+from raftdoc.document import id_key
 from raftdoc.errors import OutcomeUnknown
 from raftdoc.gateway.commands.commits import CommitCommands
 from raftdoc.gateway.request.command import MongoCommand
@@ -78,13 +79,16 @@ class WireSession:
         return {each["_id"]: each["qty"] for each in (await self.wire.command(find="stock"))["cursor"]["firstBatch"]}
 
 
-async def wait_for_primary_shard_leader(world: InProcessCluster) -> str:
-    def leaders() -> set[Any]:
-        return {world.router(node).leader_and_applied_index(home)[0] for node in world.processes}
+async def wait_for_keeper_of_intent(world: InProcessCluster) -> str:
+    """Return the node that keeps the write intent of the document `ink`."""
 
-    home = world.database("n1").primary_shard_of("shop")
-    await world.wait_until("the nodes know the leader", lambda: len(leaders()) == 1 and None not in leaders())
-    return leaders().pop()
+    def keepers() -> set[tuple[str, ...]]:
+        divide = [world.database(node).intents.divide_among_nodes for node in world.processes]
+        return {tuple(each(record, [("stock", id_key("ink"))])) for each in divide}
+
+    record = world.database("n1").record_of("shop")
+    await world.wait_until("the nodes know the leader", lambda: len(keepers()) == 1 and () not in keepers())
+    return keepers().pop()[0]
 
 
 @pytest.fixture(autouse=True)
@@ -102,10 +106,10 @@ async def world(request: Any) -> AsyncIterator[InProcessCluster]:
 
 @pytest_asyncio.fixture
 async def programs(world: InProcessCluster, client: Any) -> AsyncIterator[list[WireSession]]:
-    """Return two sessions, on the nodes that do not lead the database."""
+    """Return two sessions, on the nodes that do not keep the intent of `ink`."""
     await client.shop.stock.insert_many([{"_id": "ink", "qty": 3}, {"_id": "pen", "qty": 5}])
     programs = []
-    for node in sorted({*world.members} - {await wait_for_primary_shard_leader(world)}):
+    for node in sorted({*world.members} - {await wait_for_keeper_of_intent(world)}):
         server = GatewayServer(
             world.database(node), GatewaySettings(), Registry(), Random(2), world.members[node].fatal.append
         )
@@ -281,7 +285,7 @@ async def test_commit_detects_a_conflict_after_write_intents_are_lost(
     one, other = programs
     assert await one.begin(update_command("ink")) == DONE
     if lost == "leader":
-        await world.kill(await wait_for_primary_shard_leader(world))
+        await world.kill(await wait_for_keeper_of_intent(world))
     else:
         await one.wire.close()
         one.wire = await WireClient.open(one.server.port)
@@ -343,7 +347,7 @@ async def test_error_that_is_caused_by_an_outdated_read_is_reported_as_a_conflic
         assert await one.run_command(failing) == CONFLICT
 
 
-@pytest.mark.usual_cases(1)
+@pytest.mark.parametrize("world", [1], indirect=True)
 async def test_oldest_intent_is_evicted_and_its_conflict_is_detected_at_commit(
     programs: list[WireSession], monkeypatch: pytest.MonkeyPatch
 ) -> None:
