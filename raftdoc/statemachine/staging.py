@@ -12,7 +12,7 @@ from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
-from operator import attrgetter, itemgetter
+from operator import attrgetter
 from typing import Any, Final, Generic, NamedTuple, TypeVar
 
 import msgpack
@@ -355,13 +355,14 @@ class StagedWrites:
 
         Many changes are sorted one key prefix at a time, because a sort holds the GIL until it finishes.
         """
-        if len(self.changes) <= _SINGLE_SORT_KEYS_MAX:
-            self.changes = dict(sorted(self.changes.items(), key=itemgetter(0)))
-            return
         changes, parts = self.changes, dict[bytes, list[bytes]]()
-        for key in changes:
-            parts.setdefault(key[:INDEX_PREFIX_BYTES], []).append(key)
-        self.changes = {key: changes[key] for part in sorted(parts) for key in sorted(parts[part])}
+        if len(changes) <= _SINGLE_SORT_KEYS_MAX:
+            keys = sorted(changes)
+        else:
+            for key in changes:
+                parts.setdefault(key[:INDEX_PREFIX_BYTES], []).append(key)
+            keys = [key for part in sorted(parts) for key in sorted(parts[part])]
+        self.changes = {key: changes[key] for key in keys}
 
     def put_meta(self, key: bytes, value: bytes | None) -> None:
         """Set or delete a META, COLLECTION or transaction record, and update `meta_digest`."""

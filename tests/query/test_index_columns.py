@@ -54,7 +54,18 @@ def test_columnar_entries_equal_per_document_entries(fields, sparse, documents) 
         check_same_entries(maker, documents, made)
 
 
-@pytest.mark.parametrize("fields", [{"at": -1}, {"n": 1, "at": -1}, {"tags": 1}, {"at": 1, "lines.sku": -1}, {"x": 1}])
+@pytest.mark.parametrize(
+    "fields",
+    [
+        {"at": -1},
+        {"n": 1, "at": -1},
+        {"tags": 1},
+        {"at": 1, "lines.sku": -1},
+        {"lines.sku": 1, "n": 1, "lines.at": -1},
+        {"lines": 1, "lines.sku": 1},
+        {"x": 1},
+    ],
+)
 def test_ordinary_documents_use_the_columnar_path(fields) -> None:
     documents = [
         {"n": 1, "at": DATES[0], "tags": ["a", "b", "a"], "lines": [{"sku": 1.0}, {"sku": 1}, {}]},

@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from itertools import chain, compress, repeat
 from operator import itemgetter
-from typing import Any, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from raftdoc.document.json_writer import encode_each
 from raftdoc.document.key import BYTE_INVERSION_TABLE, ascending_keys
@@ -21,17 +21,20 @@ from raftdoc.query.indexes.definition import IndexDefinition
 from raftdoc.query.indexes.entries import KeyMaker
 from raftdoc.query.indexes.keys import (
     EMPTY_ARRAY,
+    EMPTY_ARRAY_KEY,
     LOSSLESS_KEY_TYPES,
-    ascending_field_key,
     encode_exact_values,
     field_key,
+    need_exact_values,
 )
 from raftdoc.query.indexes.ordered import OrderedKeyMaker
 from raftdoc.query.indexes.work import SHORT_KEY_BYTES, SMALL_ENTRIES_MAX
 
+_MISSING_KEY: Final = field_key(MISSING, descending=False)
+
 
 class IndexColumns(NamedTuple):
-    """The values of documents at the fields of an index. At most one field has arrays on its path."""
+    """The values of documents at the fields of an index. All fields with arrays on their path share the array."""
 
     values: list[list[Any]]
     """For each field, one value per document, or one value per row if the field has arrays."""
@@ -67,27 +70,28 @@ def extract_columns(maker: KeyMaker, documents: list[dict[str, Any]]) -> IndexCo
         positions, documents = [*compress(positions, documents)], [*filter(None, documents)]
     columns, multikey_paths = [], []
     rows: Sequence[int] = range(len(documents))
+    array_paths = set[Path]()
     for path in maker.paths:
         column = _extract_column(documents, path)
         if column is None:
             return None
-        values, counts = column
-        if counts:
-            if True in multikey_paths:
-                return None
-            rows = [row for row, count in enumerate(counts) for _ in range(count)]
+        values, counts, array_path = column
+        if counts and array_path not in array_paths:
+            array_paths.add(array_path)
+            rows = [*chain.from_iterable(map(repeat, range(len(counts)), counts))]
         columns.append(values)
         multikey_paths.append(bool(counts))
-    return IndexColumns(columns, tuple(multikey_paths), rows, positions, empty)
+    return None if len(array_paths) > 1 else IndexColumns(columns, tuple(multikey_paths), rows, positions, empty)
 
 
-def _extract_column(documents: list[dict[str, Any]], path: Path) -> tuple[list[Any], list[int]] | None:
-    """Return the values at a path, and if there are arrays on it, how many values each document has.
+def _extract_column(documents: list[dict[str, Any]], path: Path) -> tuple[list[Any], list[int], Path] | None:
+    """Return the values at a path, and if there are arrays on it, how many values each document has, and their path.
 
     Return None if there are arrays at several depths, or if an array is too long.
     """
     values: list[Any] = documents
     counts: list[int] = []
+    array_path: Path = ()
     for depth, name in enumerate(path, start=1):
         try:
             values = [*map(itemgetter(name), values)]
@@ -98,11 +102,11 @@ def _extract_column(documents: list[dict[str, Any]], path: Path) -> tuple[list[A
                 return None
             of_empty = [EMPTY_ARRAY if depth == len(path) else MISSING]
             arrays = [(value or of_empty) if type(value) is list else [value] for value in values]
-            counts = [*map(len, arrays)]
+            counts, array_path = [*map(len, arrays)], path[:depth]
             if max(counts) > SMALL_ENTRIES_MAX:
                 return None
             values = [*chain.from_iterable(arrays)]
-    return values, counts
+    return values, counts, array_path
 
 
 def build_entry_batch(definition: IndexDefinition, columns: IndexColumns) -> IndexEntryBatch | None:
@@ -125,7 +129,9 @@ def _build_row_entries(definition: IndexDefinition, columns: IndexColumns) -> In
     parts, values, kinds = [], [], []
     for column, is_multikey in zip(columns.values, columns.multikey_paths, strict=True):
         kinds.append({*map(type, column)})
-        keys = [*map(ascending_field_key, column)] if _has_placeholder_values(kinds[-1]) else ascending_keys(column)
+        keys = (
+            _encode_keys_around_placeholders(column) if _has_placeholder_values(kinds[-1]) else ascending_keys(column)
+        )
         # Check the length now, before each key is copied for every array element.
         if has_arrays and _has_oversized_key(keys):
             return None
@@ -161,14 +167,31 @@ def _has_placeholder_values(kinds: set[type]) -> bool:
     return MissingType in kinds or type(EMPTY_ARRAY) in kinds
 
 
+def _encode_keys_around_placeholders(column: list[Any]) -> list[bytes]:
+    """Return the `ascending_field_key` of each value. The real values are encoded together."""
+    keys = iter(ascending_keys([value for value in column if value is not MISSING and value is not EMPTY_ARRAY]))
+    return [
+        _MISSING_KEY if value is MISSING else EMPTY_ARRAY_KEY if value is EMPTY_ARRAY else next(keys)
+        for value in column
+    ]
+
+
 def _encode_exact_forms(values: list[list[Any]], kinds: list[set[type]]) -> list[bytes]:
     """Return the `encode_exact_values` of each row. `kinds` holds the types that occur in each column."""
     if all(each <= LOSSLESS_KEY_TYPES for each in kinds):
         return [b""] * len(values[0])
-    if {dict} in kinds and not any(map(_has_placeholder_values, kinds)):
-        # A column of dates or object ids: every row needs its exact values, each wrapped in an array.
-        return encode_each(zip(*[zip(column, strict=True) for column in values], strict=True))
-    return [*map(encode_exact_values, zip(*values, strict=True))]
+    wrapped = [
+        [() if value is MISSING else ((),) if value is EMPTY_ARRAY else (value,) for value in column]
+        if _has_placeholder_values(kind)
+        else zip(column, strict=True)
+        for column, kind in zip(values, kinds, strict=True)
+    ]
+    rows = zip(*wrapped, strict=True)
+    if any(each.isdisjoint(LOSSLESS_KEY_TYPES) and float not in each for each in kinds):
+        return encode_each(rows)
+    needs = [*map(any, zip(*map(need_exact_values, values), strict=True))]
+    forms = iter(encode_each(compress(rows, needs)))
+    return [next(forms) if is_needed else b"" for is_needed in needs]
 
 
 def _deduplicate_entries(made: IndexEntryBatch) -> IndexEntryBatch:

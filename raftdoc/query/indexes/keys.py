@@ -74,6 +74,11 @@ def encode_exact_values(values: Sequence[Any]) -> bytes:
     return b""
 
 
+def need_exact_values(values: Sequence[Any]) -> list[bool]:
+    """Return for each value whether an entry with it has an `exact` part."""
+    return [value.is_integer() if type(value) is float else type(value) not in LOSSLESS_KEY_TYPES for value in values]
+
+
 def encode_exact_value(value: Any) -> bytes:
     """Return `encode_exact_values` for an index with a single field."""
     if type(value) in LOSSLESS_KEY_TYPES or (type(value) is float and not value.is_integer()):
