@@ -1,4 +1,4 @@
-"""Decodes only the beginning or the end of each document, if that part has the fields that the caller needs.
+"""Decodes only the beginning and the end of each document, if those parts have the fields that the caller needs.
 
 The documents of a collection usually have their fields in the same order, so the first document determines where to cut
 all of them. That guess is then verified for each document. In canonical JSON, `,"name":` always begins a field, at some
@@ -9,8 +9,8 @@ from __future__ import annotations
 
 import re
 from collections.abc import Set
-from itertools import repeat
-from operator import contains
+from itertools import pairwise, repeat
+from operator import contains, ior
 from typing import Any, Final
 
 import orjson
@@ -22,6 +22,8 @@ from raftdoc.document.pieces import CHUNK_BYTES, SINGLE_DECODE_BYTES_MAX
 
 PARTIAL_DECODE_FRACTION_MAX: Final = 0.6
 """The largest fraction of a document to decode partially. If the needed part is larger, cutting saves no time."""
+MERGE_COST_BYTES: Final = 200
+"""Decoding both ends of a document and merging them takes as long as decoding this many more bytes."""
 SAMPLE_DOCUMENTS: Final = 4
 """How many documents are checked to decide whether searching all of them for the names is likely to save time."""
 _OBJECT_ID_START: Final = b'{"_id":{"$oid":"'
@@ -55,7 +57,7 @@ def _find_documents_with_any(documents: list[bytes], markers: list[bytes]) -> li
 def _decode_documents(documents: list[bytes], names: Set[str]) -> list[dict[str, Any]]:
     try:
         is_short = 0 < sum(map(len, documents)) <= SINGLE_DECODE_BYTES_MAX
-        ends = _decode_prefix_or_suffix(documents, names) if is_short else None
+        ends = _decode_around_gap(documents, names) if is_short else None
     except orjson.JSONDecodeError:
         # A nested object has a field with the name at which the documents were cut.
         ends = None
@@ -71,29 +73,38 @@ def _decode_documents(documents: list[bytes], names: Set[str]) -> list[dict[str,
     ]
 
 
-def _decode_prefix_or_suffix(documents: list[bytes], names: Set[str]) -> list[dict[str, Any]] | None:
-    """Decode the prefix or suffix of each document that, judging by the first document, holds all of `names`.
+def _decode_around_gap(documents: list[bytes], names: Set[str]) -> list[dict[str, Any]] | None:
+    """Decode each document without the longest run of fields that, judging by the first one, has none of `names`.
 
-    Return None if neither part is short enough to save time.
+    Return None if that run is too short to save time.
     """
     first = documents[0]
     order = [*(decode_around_bulky_fields(first) or orjson.loads(first))]
     positions = [position for position, name in enumerate(order) if name in names]
     if not positions or len(positions) < len(names):
         return None
-    stop = _field_start_bytes(order[positions[-1] + 1]) if positions[-1] + 1 < len(order) else None
-    start = _field_start_bytes(order[positions[0]]) if positions[0] else None
-    head_bytes = len(first) if stop is None else first.find(stop)
-    tail_bytes = len(first) if start is None else len(first) - first.rfind(start)
-    if min(head_bytes, tail_bytes) > PARTIAL_DECODE_FRACTION_MAX * len(first):
-        return None
+    saved_bytes_max, cuts = (1 - PARTIAL_DECODE_FRACTION_MAX) * len(first), None
+    for before, after in pairwise([-1, *positions, len(order)]):
+        if after - before > 1:
+            stop = b"" if before < 0 else _field_start_bytes(order[before + 1])
+            start = b"" if after == len(order) else _field_start_bytes(order[after])
+            if stop is not None and start is not None:
+                saved_bytes = first.rfind(start) - first.find(stop) - (MERGE_COST_BYTES if stop and start else 0)
+                if saved_bytes >= saved_bytes_max:
+                    saved_bytes_max, cuts = saved_bytes, (stop, start)
+    return None if cuts is None else _decode_ends(documents, names, *cuts)
+
+
+def _decode_ends(documents: list[bytes], names: Set[str], stop: bytes, start: bytes) -> list[dict[str, Any]]:
+    """Decode the fields before `stop` and those from `start` on. Either may be empty, to omit that end."""
     # A document that lacks the field at which the others are cut is decoded whole.
-    if stop is not None and head_bytes <= tail_bytes:
-        skips_ids = "_id" not in names and all(map(bytes.startswith, documents, repeat(_OBJECT_ID_START)))
-        offset = _OBJECT_ID_FIELD_BYTES if skips_ids else 1
-        return _decode_objects([document[offset : document.find(stop)] for document in documents])
-    assert start is not None, (head_bytes, tail_bytes)
-    return _decode_objects([document[max(0, document.rfind(start)) + 1 : -1] for document in documents])
+    tails = _decode_objects([each[max(0, each.rfind(start)) + 1 : -1] for each in documents]) if start else []
+    if not stop:
+        return tails
+    skips_ids = "_id" not in names and all(map(bytes.startswith, documents, repeat(_OBJECT_ID_START)))
+    offset = _OBJECT_ID_FIELD_BYTES if skips_ids else 1
+    heads = _decode_objects([each[offset : each.find(stop)] for each in documents])
+    return [*map(ior, heads, tails)] if start else heads
 
 
 def _decode_objects(contents: list[bytes]) -> list[dict[str, Any]]:

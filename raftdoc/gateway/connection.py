@@ -187,7 +187,7 @@ class GatewayConnection(asyncio.Protocol):
                 self._data[:0] = self._last
         if self.is_closing:
             self._transport.close()
-        else:
+        elif not self._is_taking_up:
             self._serve_buffered_messages()
 
     def pause_writing(self) -> None:

@@ -8,7 +8,7 @@ in the order of their ids, so a sorted list can be continued after any of them.
 from __future__ import annotations
 
 from functools import lru_cache
-from itertools import repeat
+from itertools import chain, repeat
 from typing import Any, Final, NamedTuple
 
 from raftdoc.document import encode_key, id_key
@@ -18,6 +18,7 @@ from raftdoc.document.tagged import tag_of
 from raftdoc.document.value import JsonValue
 from raftdoc.errors import format_for_message
 from raftdoc.errors.mongo_codes import FAILED_TO_PARSE
+from raftdoc.primitives.type_tags import TAGS
 from raftdoc.query.expressions.scope import SpecParseState
 from raftdoc.query.filters.allowance import PATH_VALUE_COST, MatchBudget
 from raftdoc.query.filters.named import extract_filter_id
@@ -115,7 +116,7 @@ class Sort(NamedTuple):
                 values = [*map(dict.get, documents, repeat(path[0]))]
             else:
                 values = [None if (value := _get_unless_array(each, path)) is MISSING else value for each in documents]
-            if not _SCALAR_TYPES.issuperset(map(type, values)) and not all(map(_is_scalar, values)):
+            if not _are_scalars(values):
                 return None
             keys = ascending_keys(values)
             columns.append([key.translate(BYTE_INVERSION_TABLE) for key in keys] if is_descending else keys)
@@ -188,8 +189,11 @@ def _parse_meta_field(value: dict[str, JsonValue], pointer: str, reading: SpecPa
     return SortField((METADATA_FIELD, name), is_descending=True)
 
 
-def _is_scalar(value: Any) -> bool:
-    return type(value) in _SCALAR_TYPES or (type(value) is dict and tag_of(value) is not None)
+def _are_scalars(values: list[Any]) -> bool:
+    tagged = [value for value in values if type(value) not in _SCALAR_TYPES]
+    return not tagged or (
+        {*map(type, tagged)} == {dict} and {*map(len, tagged)} == {1} and TAGS.issuperset(chain.from_iterable(tagged))
+    )
 
 
 def _get_unless_array(document: dict[str, JsonValue], path: Path) -> Any:

@@ -1,4 +1,4 @@
-"""Decoding only one end of a document yields the same requested fields as decoding all of it."""
+"""Decoding only the ends of a document yields the same requested fields as decoding all of it."""
 
 from __future__ import annotations
 
@@ -14,12 +14,14 @@ _texts = st.sampled_from(["", ",", ',"a":', '},"b":{', "x" * 40])
 _values = st.recursive(
     st.integers(0, 9) | _texts, lambda inner: st.lists(inner, max_size=2) | st.dictionaries(_names, inner), max_leaves=4
 )
-LONG = "x" * 100
+LONG = "x" * 1000
 
 
 @settings(max_examples=scale_example_count(400), deadline=None)
 @given(
-    st.sampled_from([{}, {"a": 1, "b": 2, "c": LONG}, {"c": LONG, "b": 1, "a": 2}, {"a": 1, ":": LONG}]),
+    st.sampled_from(
+        [{}, {"a": 1, "b": 2, "c": LONG}, {"c": LONG, "b": 1, "a": 2}, {"a": 1, ":": LONG}, {"a": 1, "c": LONG, "b": 2}]
+    ),
     st.lists(st.dictionaries(_names, _values), max_size=2),
     st.sampled_from([{"a"}, {"b"}, {"a", "b"}, {"_id", "a"}]),
     st.sampled_from([{}, {"_id": {"$oid": "0" * 24}}]),
@@ -29,13 +31,14 @@ def test_partial_decode_returns_the_same_requested_fields_as_a_full_decode(first
     decoded = decode_fields([encode_json(document) for document in documents], names)
     for part, whole in zip(decoded, documents, strict=True):
         assert part.items() <= whole.items()
-        assert part.keys() & names == whole.keys() & names
+        assert [name for name in part if name in names] == [name for name in whole if name in names]
 
 
-def test_long_fields_at_the_other_end_of_the_document_are_not_decoded() -> None:
+def test_long_fields_before_after_or_between_the_requested_ones_are_not_decoded() -> None:
     documents = [encode_json({"_id": id, "a": 1, "text": LONG, "z": 2}) for id in range(2)]
     assert decode_fields(documents, {"a"}) == [{"_id": 0, "a": 1}, {"_id": 1, "a": 1}]
     assert decode_fields(documents, {"z"}) == [{"z": 2}] * 2
+    assert decode_fields(documents, {"_id", "z"}) == [{"_id": 0, "z": 2}, {"_id": 1, "z": 2}]
 
 
 def test_nested_field_is_not_mistaken_for_a_top_level_field() -> None:

@@ -56,7 +56,7 @@ _NOT_FETCHED: Final = b""
 """Stands for the document of an entry in a covered plan."""
 _ENTRY_ID_KEY: Final = itemgetter(1)
 _PAIR_BODY: Final = itemgetter(1)
-_new: Final = tuple.__new__
+new_tuple: Final = tuple.__new__
 """Creates a NamedTuple in half the time of its constructor, which is written in Python."""
 
 
@@ -268,9 +268,9 @@ def _match_documents(
         row_count += 1
         if stored is not None:
             is_scanned = type(key) is bytes
-            position = _new(CursorPosition, (kind, 0, b"", key) if is_scanned else (kind, origin, key[0], key[1]))
+            position = new_tuple(CursorPosition, (kind, 0, b"", key) if is_scanned else (kind, origin, key[0], key[1]))
             if not stored and (document := _rebuild_from_entry(key, plan)) is not None:
-                yield _new(MatchedRow, (position, None, document))
+                yield new_tuple(MatchedRow, (position, None, document))
             else:
                 body = stored or reader.get(position.id_key)
                 assert body is not None, (plan.name, key)
@@ -280,11 +280,11 @@ def _match_documents(
                     budget.on_loop = False
                     yield None
                 if predicate is None:
-                    yield _new(MatchedRow, (position, body, None))
+                    yield new_tuple(MatchedRow, (position, body, None))
                 elif len(body) > WIDE_DOCUMENT_BYTES:
                     yield from _match_wide_document(predicate, position, body)
                 elif predicate.matches(document := orjson.loads(body)):
-                    yield _new(MatchedRow, (position, body, document))
+                    yield new_tuple(MatchedRow, (position, body, document))
             if is_scanned:
                 counters.scanned_to = key
             if budget.burst_left < DOCUMENT_STEPS_MAX:

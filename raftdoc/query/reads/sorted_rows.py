@@ -4,13 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 from itertools import takewhile
+from operator import itemgetter
 from typing import Final
 
 from raftdoc.document.members import decode_fields
 from raftdoc.limits import KIB, LIST_LIMIT_MAX, SCAN_SLICE_BYTES, SORT_BYTES_MAX
 from raftdoc.query.context import EvaluationContext
 from raftdoc.query.external_sort import ExternalSorter
-from raftdoc.query.plans.execute import ROWS_PER_PAUSE, Document, MatchedRow, Rows
+from raftdoc.query.plans.execute import ROWS_PER_PAUSE, Document, MatchedRow, Rows, new_tuple
 from raftdoc.query.plans.position_token import CursorPosition
 from raftdoc.query.reader import DocumentReader
 from raftdoc.query.reads.columnar import ColumnarScan
@@ -41,7 +42,7 @@ def sort_top_rows(
     row_count = skip + limit + 1
     chosen = None if scan is None else (yield from scan.find_top_candidates(sort, row_count))
     rows, presorted = (run.rows(None), run.plan.presorted) if chosen is None else (chosen, None)
-    last_key = None if after is None else after.first + after.id_key
+    last_key = b"" if after is None else after.first + after.id_key
     sorter = ExternalSorter(row_count if row_count < reader.document_count else None, "/sort", context)
     # A document larger than its share of the memory is fetched again later: a page of large documents ends long before
     # its limit anyway.
@@ -54,13 +55,14 @@ def sort_top_rows(
         if batch is None:
             yield None
             continue
-        for sort_key, (position, body, document) in batch:
-            key = sort_key + position.id_key
-            if takes(key) and (last_key is None or key > last_key):
-                # A row has no body if it was built from an index entry, or if it has metadata.
-                kept = encode_result(document) if body is None else body if len(body) <= body_bytes_max else b""
-                if add(key, (len(sort_key), kept), len(kept)):
-                    yield from sorter.trim_or_spill()
+        keyed = [(key, row) for sort_key, row in batch if (key := sort_key + row.position.id_key) > last_key]
+        for key, (position, body, document) in sorted(keyed, key=itemgetter(0))[:row_count]:
+            if not takes(key):
+                break
+            # A row has no body if it was built from an index entry, or if it has metadata.
+            kept = encode_result(document) if body is None else body if len(body) <= body_bytes_max else b""
+            if add(key, (len(key) - len(position.id_key), kept), len(kept)):
+                yield from sorter.trim_or_spill()
     yield from _iter_sorted_rows(sorter, reader)
 
 
@@ -112,9 +114,9 @@ def _iter_sorted_rows(sorter: ExternalSorter, reader: DocumentReader) -> Rows:
             yield None
             continue
         key, (length, body) = entry
-        position = CursorPosition("s", 0, key[:length], key[length:])
+        position = new_tuple(CursorPosition, ("s", 0, key[:length], key[length:]))
         if body:
-            yield MatchedRow(position, body, None)
+            yield new_tuple(MatchedRow, (position, body, None))
             continue
         body = reader.get(position.id_key)
         assert body is not None, position
