@@ -80,7 +80,6 @@ class WriteIntents:
         self._node = services.node
         self._dispatcher = services.dispatcher
         self._directory = services.directory
-        self._placements = services.placements
         self._leaders = services.leaders
         self._writers: WeakValueDictionary[IntentOwner, WritingTransaction] = WeakValueDictionary()
         self._owners: OrderedDict[bytes, IntentOwner] = OrderedDict()
@@ -119,15 +118,9 @@ class WriteIntents:
         groups = {record.group: documents}
         if record.parts and self._directory.cluster_version >= Feature.ONE_SHARD_COMMITS:
             groups = {}
-            for collection, key in documents:
-                distribution = self._placements.distribution(record.name, collection)
-                is_spread = key and not distribution.is_whole
-                group = (
-                    record.parts[shard_of(hash_of(key, distribution.near), len(record.parts))]
-                    if is_spread
-                    else record.group
-                )
-                groups.setdefault(group, []).append((collection, key))
+            for document in documents:
+                # Ignore the collection's distribution. Nodes learn it at different times, but have to agree here.
+                groups.setdefault(record.parts[shard_of(hash_of(document[1]), len(record.parts))], []).append(document)
         shares: dict[NodeId, list[DocumentKey]] = {}
         for group, its_own in groups.items():
             if (leader := self._leaders.best_guess(group)) is not None:
