@@ -132,6 +132,10 @@ class GatewayServer:
         await self._listener.open(host, port)
         self._sweep_idle()
 
+    async def listen_on(self, host: str, port: int, *, is_shared: bool) -> None:
+        """Also listen on another port, which the other processes of this node may share. Raises like `start`."""
+        await self._listener.open(host, port, is_shared=is_shared)
+
     async def close(self, drain_s: float = 10.0) -> None:
         """Stop accepting, wait up to drain_s for running commands, then close every connection."""
         await self._listener.close()

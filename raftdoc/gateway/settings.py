@@ -22,6 +22,8 @@ class GatewaySettings:
     """The timeout of a single-document write. The maxTimeMS of a command can only shorten it."""
     mongo_replica_set: str = ""
     """The replica set name that the nodes report. If it is empty, they present themselves as routers."""
+    mongo_shared_port: int | None = None
+    """The port that several processes may share. It serves only drivers that expect a load balancer."""
     mongo_isolation: str | None = None
     """The isolation of drivers' transactions: `serializable` or `snapshot`. By default, the cluster version decides."""
     mongo_advertise: Mapping[NodeId, str] = field(default_factory=dict)

@@ -381,6 +381,12 @@ def _check_previous_secret(secret: bytes, previous_secret: bytes) -> str:
     return "previous_secret is set without secret: with secret_file, put `previous: OLD` on the file's second line"
 
 
+def _check_shared_mongo_port(port: int | None, mongo: Address | None, replica_set: str) -> str:
+    if port is None or (mongo is not None and mongo.port != port and not replica_set):
+        return ""
+    return "mongo_shared_port needs mongo with another port, and does not work with mongo_replica_set"
+
+
 def _check_unique_addresses(peers: Mapping[str, str]) -> str:
     addresses = list(peers.values())
     twice = next((address for address in addresses if addresses.count(address) > 1), None)
@@ -390,6 +396,7 @@ def _check_unique_addresses(peers: Mapping[str, str]) -> str:
 _CONSTRAINTS: tuple[tuple[tuple[str, ...], Callable[..., str]], ...] = (
     (("http", "insecure", "tls_cert"), partial(_check_client_tls_required, "http")),
     (("mongo", "insecure", "tls_cert"), partial(_check_client_tls_required, "mongo")),
+    (("mongo_shared_port", "mongo", "mongo_replica_set"), _check_shared_mongo_port),
     (("peer", "insecure", "peer_tls"), _check_peer_tls_required),
     (("peer_tls", "peer_tls_cert", "peer_tls_key", "peer_tls_ca"), _check_peer_tls_complete),
     (("tls_cert", "tls_key", "tls_client_ca"), _check_tls_complete),

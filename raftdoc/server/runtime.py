@@ -386,6 +386,13 @@ class Runtime:
         with translate_bind_errors("http", address):
             await self._http.listen_on_shared_port(*await self._choose_listen_address(address))
 
+    async def listen_on_shared_mongo_port(self) -> None:
+        """Also serve drivers on `mongo_shared_port`, if it is set. Raises like `listen_on_shared_port`."""
+        if self._mongo is not None and (address := self._settings.mongo_shared_address) is not None:
+            with translate_bind_errors("mongo_shared_port", address):
+                host, port = await self._choose_listen_address(address)
+                await self._mongo.listen_on(host, port, is_shared=self._settings.cores != 1)
+
     async def serve_ready_port(self) -> None:
         """Serve HTTP on `ready_port`, if it is set, whenever the node is ready. Runs until cancelled.
 

@@ -148,6 +148,7 @@ async def _start_and_run(runtime: Runtime, settings: Settings, oversight: NodeLi
             await asyncio.sleep(min(READY_POLL_S, next(looks) * READY_POLL_S / 200))
         if first_user is not None:
             await create_first_user(runtime.database, first_user)
+        await runtime.listen_on_shared_mongo_port()
         await oversight.on_ready(runtime)
 
 

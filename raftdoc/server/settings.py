@@ -132,6 +132,13 @@ class Settings:
         ADDRESS_METAVAR,
         "address on which the node speaks MongoDB's protocol, such as 127.0.0.1:27017; needs the extra `mongo`",
     )
+    mongo_shared_port: int | None = declare_setting(
+        values.count_parser(1, limits.PORT_MAX),
+        None,
+        "PORT",
+        "second port for MongoDB clients, on the host of `mongo`, that all processes of `cores` share; the URI must "
+        "have `loadBalanced=true`",
+    )
     mongo_replica_set: str = declare_setting(
         values.parse_label,
         "",
@@ -549,6 +556,11 @@ class Settings:
         "text|json",
         "format of log lines: key=value, or one JSON object each",
     )
+
+    @property
+    def mongo_shared_address(self) -> Address | None:
+        port = self.mongo_shared_port
+        return None if self.mongo is None or port is None else Address(self.mongo.host, port)
 
     def build_layer_settings(self, kind: type[LayerSettings], **given: object) -> LayerSettings:
         """Build the settings of a lower layer. A field not in `given` takes the value of the setting with its name."""

@@ -8,12 +8,14 @@ itself as a replica set member instead (see `replica_set`).
 from __future__ import annotations
 
 from collections.abc import Mapping
+from hashlib import blake2b
 from importlib.metadata import version
 from typing import Final
 from uuid import uuid4
 
 from bson.binary import Binary
 from bson.datetime_ms import DatetimeMS
+from bson.objectid import ObjectId
 
 from raftdoc.access.passwords import MECHANISM
 from raftdoc.database.database import Database
@@ -23,7 +25,7 @@ from raftdoc.gateway.commands.logins import LoginCommands
 from raftdoc.gateway.monitoring.sessions import SESSION_TIMEOUT_MINUTES
 from raftdoc.gateway.options.drivers import detect_driver_quirks
 from raftdoc.gateway.protocol.compression import COMPRESSORS
-from raftdoc.gateway.protocol.failures import SHUTDOWN_IN_PROGRESS, CommandRefused
+from raftdoc.gateway.protocol.failures import NOT_SUPPORTED, SHUTDOWN_IN_PROGRESS, CommandRefused
 from raftdoc.gateway.protocol.framing import HELLO_COMMANDS, Body
 from raftdoc.gateway.protocol.versions import MONGODB_VERSION, MONGODB_VERSION_PARTS, WIRE_VERSION_MAX
 from raftdoc.gateway.request.command import WRITES_MAX, CommandSpec, MongoCommand
@@ -60,6 +62,9 @@ class HandshakeCommands:
         self._database = database
         self._logins = logins
         self._gate = database.access
+        self._shared_port = settings.mongo_shared_port
+        self._service_id = ObjectId(blake2b(database.node.encode(), digest_size=12).digest())
+        """After an error, a driver behind a load balancer closes only the connections with the same id."""
         self._wall_ms = database.wall_ms
 
     def command_specs(self) -> Mapping[str, CommandSpec]:
@@ -129,6 +134,11 @@ class HandshakeCommands:
         match command.body:
             case {"client": {"application": {"name": "mongotop"}}}:
                 command.session.driver = command.session.driver._replace(rejects_routers=True)
+        session = command.session
+        session.is_load_balanced |= command.body.get("loadBalanced") is True
+        if self._shared_port and session.server.endswith(f":{self._shared_port}") and not session.is_load_balanced:
+            # Safety: its connections would reach different processes, and each knows only its own transactions.
+            raise CommandRefused("several processes share this port: add loadBalanced=true to the URI", NOT_SUPPORTED)
         is_monitor = "maxAwaitTimeMS" in command.body
         if is_monitor:
             await self._monitors.wait_for_change(command)
@@ -154,6 +164,8 @@ class HandshakeCommands:
         command.session.hears_of_stop = self._monitors.should_offer_version(command.session)
         if command.session.hears_of_stop:
             answer["topologyVersion"] = command.session.sent_version
+        if session.is_load_balanced and role is ROUTER_ROLE:
+            answer["serviceId"] = self._service_id
         if command.body.get("helloOk"):
             answer["helloOk"] = True
         offered = command.body.get("compression")

@@ -162,6 +162,8 @@ class ConnectionSession:
     """False once the connection is closing, so that no command may start a long poll."""
     is_waiting: bool = False
     """Whether a hello or a change stream is in a long poll. Closing the connection does not wait for it."""
+    is_load_balanced: bool = False
+    """Whether the driver keeps each cursor and transaction on one connection, because of `loadBalanced=true`."""
     hears_of_stop: bool = False
     """Whether the driver is notified immediately when this node starts to stop. See `monitors`."""
     is_streaming: bool = False

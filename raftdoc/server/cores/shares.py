@@ -42,7 +42,7 @@ def derive_process_settings(
     if process.is_first:
         return own
     peer_advertise = str(_offset_port(parse_address(settings.peer_advertise), step))
-    # A driver's cursors and transactions span its connections, so processes cannot share the MongoDB port. In replica
+    # A driver's cursors and transactions span its connections, so each process has its own MongoDB port. In replica
     # set mode, each node appears as a single member.
     mongo = None if settings.mongo is None or settings.mongo_replica_set else _offset_port(settings.mongo, step)
     audit = settings.audit_file
@@ -65,6 +65,7 @@ def derive_process_settings(
 def check_ports(settings: Settings, processes: Sequence[ProcessSlot]) -> None:
     """Raise InvalidSettings if the ports of the processes overlap, or are too high."""
     addresses = [Address(settings.http.host, port) for port in (settings.http.port, settings.ready_port) if port]
+    addresses += filter(None, [settings.mongo_shared_address])
     for process in processes:
         own = derive_process_settings(process, settings, len(processes))
         addresses += [each for each in (own.http, own.peer, own.mongo) if each is not None]
@@ -74,6 +75,16 @@ def check_ports(settings: Settings, processes: Sequence[ProcessSlot]) -> None:
             raise InvalidSettings(
                 f"{len(processes)} processes would use {each} {fault}: choose other ports, or another core_port_offset"
             )
+
+
+def format_mongo_uri(settings: Settings, processes: Sequence[ProcessSlot]) -> str | None:
+    """Return the URI with which a driver spreads its commands over all processes, if they have such ports."""
+    if settings.mongo is None or settings.mongo_replica_set:
+        return None
+    ports = [derive_process_settings(each, settings, len(processes)).mongo for each in processes]
+    host = parse_url(settings.http_advertise).host
+    hosts = ",".join(str(Address(host, each.port)) for each in ports if each is not None)
+    return f"mongodb://{hosts}/{'?tls=true' if settings.tls_cert else ''}"
 
 
 def _offset_port(of_node: Address, step: int) -> Address:

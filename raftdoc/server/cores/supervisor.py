@@ -30,9 +30,10 @@ from raftdoc.server.cores.link import ProcessReport, ProcessStartMessage, Superv
 from raftdoc.server.cores.machine import auto_process_count
 from raftdoc.server.cores.processes import ProcessSlot
 from raftdoc.server.cores.restarts import RestartPolicy
-from raftdoc.server.cores.shares import check_ports
+from raftdoc.server.cores.shares import check_ports, format_mongo_uri
 from raftdoc.server.crash import EXIT_BUG, EXIT_INTERRUPTED, reject_optimised_python, translate_bind_errors
 from raftdoc.server.memory import default_memory_limit
+from raftdoc.server.setting_values import Address
 from raftdoc.server.settings import Settings
 from raftdoc.storage.data_directory import has_had_log
 from raftdoc.transport.acceptor import list_listen_addresses
@@ -61,15 +62,17 @@ def supervise(settings: Settings, layers: Sequence[SettingsLayer]) -> int:
     found = processes.discover_processes(settings.data)
     chosen = processes.choose_processes(settings.node, found, wanted_count, is_auto=settings.cores == "auto")
     check_ports(settings, chosen)
-    _check_shared_port(settings)
+    _check_shared_port("http", settings.http)
+    if (shared := settings.mongo_shared_address) is not None:
+        _check_shared_port("mongo_shared_port", shared)
     return asyncio.run(Supervisor(settings, layers, chosen).run())
 
 
-def _check_shared_port(settings: Settings) -> None:
+def _check_shared_port(setting: str, shared: Address) -> None:
     """Fail if the shared port is in use. The processes would share it with another node, and take half its clients."""
     # If DNS is down, the processes use the name's last known address, or report the error.
-    with translate_bind_errors("http", settings.http), suppress(socket.gaierror):
-        family, address = list_listen_addresses(*settings.http)[0]
+    with translate_bind_errors(setting, shared), suppress(socket.gaierror):
+        family, address = list_listen_addresses(*shared)[0]
         with socket.socket(family) as probe:
             probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
             probe.bind(address)
@@ -231,6 +234,8 @@ class Supervisor:
         if not (self._was_ready or news.unready or news.is_stopping):
             self._was_ready = True
             log.info("node is ready http=%s processes=%d", self._settings.http, len(self._children))
+            if uri := format_mongo_uri(self._settings, [each.process for each in self._children.values()]):
+                log.info("drivers use all processes with uri=%s", uri)
             systemd.notify(systemd.READY)
 
     def _reports(self) -> dict[str, ProcessReport]:

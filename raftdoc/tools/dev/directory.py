@@ -71,6 +71,17 @@ class NodeDirectory(NamedTuple):
         return _number(self.name)
 
     @property
+    def core_port_offset(self) -> int:
+        # The nodes have consecutive ports, so give their processes consecutive, non-overlapping port ranges.
+        return CORE_PORT_OFFSET + (self.number - 1) * (CORES_MAX - 1)
+
+    @property
+    def mongo_ports(self) -> list[int]:
+        """The port for drivers of each process."""
+        steps = [0, *range(self.core_port_offset + 1, self.core_port_offset + self.cores)]
+        return [] if self.mongo_port is None else [self.mongo_port + step for step in steps]
+
+    @property
     def url(self) -> str:
         return f"{'https' if self.has_tls else 'http'}://{LOOPBACK}:{self.http_port}"
 
@@ -96,8 +107,10 @@ class DevDirectory(NamedTuple):
 
     @property
     def mongo_uri(self) -> str | None:
-        """The MongoDB URI for all nodes, or None if the MongoDB protocol is not enabled."""
-        hosts = ",".join(self._mongo_addresses().values())
+        """The MongoDB URI for all processes, or None if the MongoDB protocol is not enabled."""
+        # In replica set mode, only the first process of a node has a port for drivers.
+        ports = [port for node in self.nodes for port in node.mongo_ports[: 1 if self.replica_set else None]]
+        hosts = ",".join(f"{LOOPBACK}:{port}" for port in ports)
         options = [] if self.replica_set is None else [f"replicaSet={self.replica_set}"]
         options += [] if self.ca is None else [f"tls=true&tlsCAFile={quote(str(self.ca), safe='')}"]
         return f"mongodb://{hosts}/{'?' if options else ''}{'&'.join(options)}" if hosts else None
@@ -134,9 +147,7 @@ class DevDirectory(NamedTuple):
             options["--mongo-advertise"] = ",".join(map("=".join, self._mongo_addresses().items()))
         if node.cores > 1:
             options["--cores"] = str(node.cores)
-            # The nodes have consecutive ports, so give their processes consecutive, non-overlapping port ranges.
-            step = CORES_MAX - 1
-            options["--core-port-offset"] = str(CORE_PORT_OFFSET + (_number(node.name) - 1) * step)
+            options["--core-port-offset"] = str(node.core_port_offset)
         if others:
             # Override the peer addresses, because the cluster has stored the ports of its previous run.
             options["--dial"] = ",".join(map("=".join, others.items()))

@@ -131,6 +131,14 @@ def test_overlapping_or_out_of_range_ports_are_rejected(values: dict[str, str]) 
         check_ports(node_settings(**values), [FIRST_PROCESS, ProcessSlot(2)])
 
 
+@pytest.mark.parametrize(
+    "values", [{}, {"mongo": "127.0.0.1:27016"}, {"mongo": "127.0.0.1:27017", "mongo_replica_set": "rs0"}]
+)
+def test_shared_port_for_drivers_needs_routers_with_another_port(values: dict[str, str]) -> None:
+    with pytest.raises(InvalidSettings, match="mongo_shared_port needs"):
+        node_settings(mongo_shared_port="27016", **values)
+
+
 def test_process_is_restarted_until_it_fails_too_often_or_needs_an_operator() -> None:
     restarts = RestartPolicy()
     pauses = [restarts.next_backoff_s(EXIT_BUG, 1) or 0 for _ in range(FAILURES_MAX - 1)]

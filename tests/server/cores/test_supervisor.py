@@ -94,6 +94,34 @@ def node(tmp_path: Path) -> Iterator[SupervisedNode]:
         yield SupervisedNode(tmp_path, stack)
 
 
+def test_one_connection_string_spreads_a_driver_over_all_processes(node: SupervisedNode) -> None:
+    shared = node.port + 7
+    supervisor = node.spawn(2, "--mongo-shared-port", str(shared), "--mongo-shards", "2")
+    assert node.systemd.recv(100) == b"READY=1"
+    uri = f"mongodb://127.0.0.1:{node.port + 4},127.0.0.1:{node.port + 6}/"
+    assert uri in node.log
+    with pymongo.MongoClient[dict[str, str]](f"mongodb://127.0.0.1:{shared}/?loadBalanced=true") as driver:
+        # Each open transaction and cursor keeps its own connection.
+        sessions = [driver.start_session() for _ in IDS]
+        driver.shop.create_collection("c")
+        for session, id in zip(sessions, IDS, strict=True):
+            session.start_transaction()
+            driver.shop.c.insert_one({"_id": id}, session=session)
+        assert len({session._pinned_connection.service_id for session in sessions}) == 2
+        for session in sessions:
+            session.commit_transaction()
+            session.end_session()
+        cursors = [driver.shop.c.find(batch_size=30) for _ in IDS]
+        assert all(next(cursor) for cursor in cursors)
+        assert {len([*cursor]) for cursor in cursors} == {len(IDS) - 1}
+    with (
+        pymongo.MongoClient[dict[str, str]]("127.0.0.1", shared, serverSelectionTimeoutMS=300) as driver,
+        pytest.raises(pymongo.errors.ServerSelectionTimeoutError, match="add loadBalanced=true"),
+    ):
+        driver.shop.c.find_one()
+    node.stop(supervisor)
+
+
 def test_node_keeps_its_data_when_its_core_count_grows_and_shrinks(node: SupervisedNode) -> None:
     single = node.start(1)
     node.fill()
