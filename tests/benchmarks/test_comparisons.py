@@ -140,3 +140,14 @@ def test_contention_benchmark_keeps_its_invariants(tmp_path: Path) -> None:
     flags = "--only", "flash sale: raftdoc 4 shards", "--seconds", 0.2, "--port", 32100, "--json", tmp_path / "rows"
     output_of([sys.executable, "-m", "tests.benchmarks.compare_contention", *flags], cwd=ROOT)
     assert [row["commits"] > 0 for row in json.loads((tmp_path / "rows").read_text())] == [True] * 2
+
+
+@pytest.mark.long
+@pytest.mark.processes
+def test_help_desk_is_measured_with_and_without_shards(tmp_path: Path) -> None:
+    flags = "--tenants", 4, "--no-key", "--seconds", 0.3, "--port", 32300, "--json", tmp_path / "rows"
+    scale = "--shards", "1,2", "--only", "^get|transaction"
+    output_of([sys.executable, "-m", "tests.benchmarks.compare_scale", *flags, *scale], cwd=ROOT)
+    assert [len(rows) for rows in json.loads((tmp_path / "rows").read_text())["raftdoc"].values()] == [5, 5]
+    output_of([sys.executable, "-m", "tests.benchmarks.compare_capacity", *flags, "--clusters", "1x1,1x2"], cwd=ROOT)
+    assert [row["failed"] for row in json.loads((tmp_path / "rows").read_text()).values()] == [{}, {}]
