@@ -23,6 +23,7 @@ from raftdoc.query.reads.prepared import PreparedRead
 from raftdoc.query.reads.requests import AggregateQuery, DistinctQuery, GetManyQuery
 from raftdoc.query.reads.search_inputs import needs_search_inputs
 from raftdoc.query.reads.selection import Selection
+from raftdoc.query.sharded.lists import split_get_many
 from raftdoc.query.sharded.targets import target_shards
 from raftdoc.query.spec_size import SHORT_QUERY_LIMITS
 from raftdoc.read_sets.collations import is_collated
@@ -50,9 +51,8 @@ def find_sole_shard(record: DatabaseRecord, distribution: Distribution, read: Pr
         query = query.selection
     if isinstance(query, Selection):
         first, *others = target_shards(query.filter, shards)
-    elif isinstance(query, GetManyQuery) and query.keys:
-        first = shards.shard_of(query.keys[0])
-        return record.parts[first] if all(shards.shard_of(key) == first for key in query.keys[1:]) else None
+    elif isinstance(query, GetManyQuery):
+        first, *others = split_get_many(query, shards).first
     else:
         return None
     return None if others else record.parts[first]
