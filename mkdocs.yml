@@ -37,6 +37,7 @@ nav:
       - guide/changes.md
       - guide/files.md
       - guide/web.md
+      - guide/rules.md
       - guide/import-export.md
       - guide/sharding.md
       - guide/splitting.md

@@ -489,6 +489,11 @@ HTTP_CONNECTIONS_MAX: Final = 4096
 """The connection limit of a node with little memory. The default follows the machine: see `server.memory`."""
 OPTIONS_BYTES_MAX: Final = 32 * KIB
 """Maximum body size of an operation that does not carry documents."""
+LOOKUPS_MAX: Final = 8
+"""Different lookups in the grants of one user or role. Each request of their user may have to run all of them."""
+LOOKUP_MATCHES_MAX: Final = 500
+LOOKUP_BYTES_MAX: Final = 128 * KIB
+"""What one lookup may find. Its values travel with every call to another node, and in the guards of every write."""
 GRANTS_BYTES_MAX: Final = 32 * KIB
 """Maximum stored size of the grants of a user or role. It can exceed their size in the request."""
 ACCOUNT_BYTES_MAX: Final = GRANTS_BYTES_MAX + 16 * KIB

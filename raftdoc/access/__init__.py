@@ -5,6 +5,7 @@
     issuers     the identity providers whose tokens are accepted, and the names of their users
     web_tokens  the checks of a JWT, except for its signature
     claims      the claims of a JWT as variables of row filters
+    lookups     conditions of row filters whose values come from another collection
     grants      (databases, collections, verbs) with an optional row filter, as users write them
     roles       named sets of grants, both built-in and user-defined
     rights      everything that one caller may do, computed once per access change

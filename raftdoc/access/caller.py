@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Final, Literal, NamedTuple
 
 from raftdoc.access.grants import Verb
@@ -67,6 +67,16 @@ class Caller:
     def name(self) -> str:
         return self.identity.user
 
+    def with_rights(self, rights: Rights) -> Caller:
+        return self if rights is self.rights else replace(self, rights=rights)
+
+    def with_bindings_of(self, earlier: Caller | None) -> Caller:
+        """Return this caller with the results of the lookups that were run for an earlier step of its request."""
+        if earlier is None or not earlier.rights.bindings:
+            return self
+        is_same = earlier.rights.unbound is (self.rights.unbound or self.rights)
+        return self.with_rights(earlier.rights if is_same else self.rights.with_bindings(earlier.rights.bindings))
+
 
 def is_administrator(caller: Caller | None) -> bool:
     """Return whether a caller may administer the cluster. Everybody may if the cluster has no users."""
@@ -79,14 +89,19 @@ def is_outsider(caller: Caller | None) -> bool:
 
 
 def has_same_rights(caller: Caller | None, earlier: Caller | None) -> bool:
-    """Return whether `caller` may receive data that was read with the rights of `earlier`.
+    """Return whether `caller` would read the same data as `earlier`.
 
     A caller is None if the cluster has no users.
     """
     return caller is None or (earlier is not None and caller.rights.is_same_as(earlier.rights))
 
 
+def has_kept_rights(caller: Caller | None, earlier: Caller | None) -> bool:
+    """Return whether `caller` may receive data that was read with the rights of `earlier`."""
+    return caller is None or (earlier is not None and caller.rights.includes(earlier.rights))
+
+
 def check_same_rights(caller: Caller | None, earlier: Caller | None) -> None:
     """Raise AccessDenied if `caller` may not receive data that was read with the rights of `earlier`."""
-    if not has_same_rights(caller, earlier):
+    if not has_kept_rights(caller, earlier):
         raise AccessDenied("what you may read has changed: send the query again")

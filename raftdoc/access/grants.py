@@ -7,6 +7,7 @@
 In a pattern, `*` matches any characters. A grant without a collection covers the whole database. If a grant has a
 filter, only matching documents can be read or written. In a filter, `$user.name` is replaced by the name of the user
 who sends the request, and `$user.claims.NAME` by a claim of its token (see `claims`).
+A filter can also take values from another collection (see `lookups`).
 
 A grant with `when` exists only for users with certain claims. The *narrow* verbs `create`, `update` and `delete` are
 the parts of `write`, and can also limit the fields that a write changes (see `WriteTerms`).
@@ -29,6 +30,7 @@ from raftdoc.access.claims import (
     is_scalar,
     iter_claim_variables,
 )
+from raftdoc.access.lookups import iter_lookups, split_off_lookups
 from raftdoc.errors import InvalidRequest, UnknownOption, escape_pointer_token, format_for_message
 from raftdoc.limits import COLLECTION_NAME_BYTES_MAX, NAME_LENGTH_MAX
 
@@ -97,6 +99,7 @@ class Grant(NamedTuple):
     terms: Mapping[Verb, WriteTerms] = _EMPTY
     when: Mapping[str, Any] = _EMPTY
     """Claim variables, each with the value that the claim must have or contain."""
+    has_lookups: bool = False
 
     @property
     def is_narrow(self) -> bool:
@@ -154,7 +157,11 @@ def _parse_grant(value: object, pointer: str) -> Grant:
     if grant.is_narrow and ("*" in collection or collection.endswith((FILES_SUFFIX, *DEPENDENT_SUFFIXES))):
         detail = "create, update and delete need the exact name of a collection that holds no files: use write here"
         raise InvalidRequest(detail, pointer=f"{pointer}/collection")
-    return grant
+    if not any(iter_lookups(value["verbs"])):
+        return grant
+    if "*" in database:
+        raise InvalidRequest("a grant with a lookup needs the exact name of a database", pointer=f"{pointer}/database")
+    return grant._replace(has_lookups=True)
 
 
 def _check_field_names(value: dict[str, Any], known: Sequence[str], owner: str, pointer: str) -> None:
@@ -244,10 +251,15 @@ def iter_filters(grant: Grant, pointer: str = "") -> Iterator[tuple[Filter, str]
 
 
 def iter_filters_to_validate(grants: Sequence[Grant]) -> Iterator[tuple[Filter, str]]:
-    """Yield each filter in some grants with arbitrary values for its variables, and with its JSON pointer."""
+    """Yield each filter in some grants with arbitrary values for its variables, and with its JSON pointer.
+
+    Raises:
+        InvalidRequest: a lookup is not valid.
+    """
     for position, grant in enumerate(grants):
-        for filter_, pointer in iter_filters(grant, f"/grants/{position}"):
-            yield bind_placeholders(filter_), pointer
+        for whole in iter_filters(grant, f"/grants/{position}"):
+            for filter_, pointer in split_off_lookups(*whole):
+                yield bind_placeholders(filter_), pointer
 
 
 def check_variables(grants: Sequence[Grant]) -> None:

@@ -12,10 +12,23 @@ from collections.abc import Iterator, Mapping, Sequence
 from fnmatch import fnmatchcase
 from typing import Any, Final, NamedTuple, TypeAlias
 
+import msgpack
+import orjson
+
 from raftdoc.access.buckets import DEPENDENT_SUFFIXES, FILES_SUFFIX, bucket_of, build_file_filter
 from raftdoc.access.claims import NO_DOCUMENTS, USER_NAME_VARIABLE, bind_claims, has_claims
-from raftdoc.access.grants import CLUSTER_VERBS, FILTERED_VERBS, NARROW_VERBS, NO_TERMS, Filter, Grant, Verb
+from raftdoc.access.grants import (
+    CLUSTER_VERBS,
+    FILTERED_VERBS,
+    NARROW_VERBS,
+    NO_TERMS,
+    Filter,
+    Grant,
+    Verb,
+    iter_filters,
+)
 from raftdoc.access.issuers import VISITOR_NAME, issuer_of
+from raftdoc.access.lookups import Bindings, Lookup, includes_values, iter_lookups, replace_lookups
 from raftdoc.access.staging import name_for_grants
 from raftdoc.errors import AccessDenied
 
@@ -59,13 +72,16 @@ class Rights:
         "_known",
         "_rules",
         "_seen",
+        "bindings",
         "cache_size",
         "claims",
         "grants",
         "has_filters",
+        "has_lookups",
         "has_narrow_verbs",
         "name",
         "passed",
+        "unbound",
         "within",
     )
 
@@ -87,7 +103,13 @@ class Rights:
         self.has_narrow_verbs: bool = not NARROW_VERBS.isdisjoint(dict(verbs))
         self.has_filters: bool = self.has_narrow_verbs or any(filter_ is not None for _, filter_ in verbs)
         """Whether the caller may be limited to some of a collection's documents, or to some changes of them."""
+        self.has_lookups: bool = True in [grant.has_lookups for grant in self.grants]
+        self.bindings: Bindings = {}
+        """The results of the lookups, for one request: see `with_bindings`."""
+        self.unbound: Rights | None = None
+        """The shared rights that `with_bindings` has made these from."""
         if within is not None:
+            self.has_lookups |= within.has_lookups
             self.has_narrow_verbs |= within.has_narrow_verbs
             self.has_filters |= within.has_filters
         self._rules: dict[tuple[str, str], list[list[WriteRule]]] = {}
@@ -99,14 +121,42 @@ class Rights:
         """Cache of the (operation, database, collection) triples that have passed the check against these rights."""
 
     def is_same_as(self, other: Rights) -> bool:
-        """Return whether both belong to the same user and consist of identical grants and claims."""
-        if self is other:
+        """Return whether both belong to the same user and have identical grants, claims and results of lookups."""
+        return self.bindings == other.bindings and self._has_same_grants(other)
+
+    def includes(self, earlier: Rights) -> bool:
+        """Like `is_same_as`, but the lookups may have gained values."""
+        return self._has_same_grants(earlier) and includes_values(self.bindings, earlier.bindings)
+
+    def _has_same_grants(self, other: Rights) -> bool:
+        if (self.unbound or self) is (other.unbound or other):
             return True
         if self.name != other.name or not is_identical((self.grants, self.claims), (other.grants, other.claims)):
             return False
         if self.within is None or other.within is None:
             return self.within is other.within
-        return self.within.is_same_as(other.within)
+        return self.within._has_same_grants(other.within)
+
+    def list_lookups(self) -> list[Lookup]:
+        """Return the different lookups in the caller's grants, sorted."""
+        found = set(() if self.within is None else self.within.list_lookups())
+        for grant in self.grants:
+            for filter_, _ in iter_filters(grant) if grant.has_lookups else ():
+                operands = iter_lookups(self._bind_user(filter_))
+                found.update(self._build_lookup(grant.database, operand) for operand, _ in operands)
+        return sorted(found)
+
+    def with_bindings(self, bindings: Bindings) -> Rights:
+        """Return a copy with these results of lookups. The original is shared, and must not keep them."""
+        if not self.has_lookups or bindings == self.bindings:
+            return self
+        rights = Rights(self.name, self.grants, self.within and self.within.with_bindings(bindings), self.claims)
+        rights.bindings, rights.unbound = bindings, self.unbound or self
+        return rights
+
+    def explain_failed_lookups(self) -> str:
+        """Return a suffix for the message of a denial. It is empty unless a lookup has failed."""
+        return "".join([f"; {result}" for result in self.bindings.values() if isinstance(result, str)])
 
     def get_permit(self, verb: Verb, database: str = "", collection: str = "") -> Permit:
         """Return the caller's permit for a verb on a collection. Omit the database for cluster-wide verbs."""
@@ -155,7 +205,9 @@ class Rights:
         if not self.has_narrow_verbs:
             return self
         grants = [g._replace(verbs={v: f for v, f in g.verbs.items() if v not in NARROW_VERBS}) for g in self.grants]
-        return Rights(self.name, grants, self.within and self.within.without_narrow_verbs(), self.claims)
+        rights = Rights(self.name, grants, self.within and self.within.without_narrow_verbs(), self.claims)
+        rights.bindings = self.bindings
+        return rights
 
     def follows_files(self, verb: Verb, database: str, collection: str) -> bool:
         """Return whether a collection holds chunks, and the caller may use the verb only on those of some files."""
@@ -176,6 +228,7 @@ class Rights:
         """Return these rights for a request whose files have been looked up, by (verb, database, collection)."""
         rights = Rights(self.name, self.grants, self.within, self.claims)
         rights._file_filters, rights.has_filters = {**self._file_filters, **filters}, True
+        rights.bindings = self.bindings
         return rights
 
     def is_allowed(self, verb: Verb, database: str = "", collection: str = "") -> bool:
@@ -198,7 +251,7 @@ class Rights:
         where = f" in {database}.{collection}" if collection else f" in {database}" if database else ""
         if verb in CLUSTER_VERBS:
             where = " of the cluster"
-        return self.build_denied_error(f"needs the right {verb}{where} for this")
+        return self.build_denied_error(f"needs the right {verb}{where} for this{self.explain_failed_lookups()}")
 
     def build_denied_error(self, lack: str) -> AccessDenied:
         """Return an AccessDenied error whose message is the caller's name followed by `lack`.
@@ -250,31 +303,35 @@ class Rights:
             return ALL_DOCUMENTS if any(verb in grant.verbs for grant in self.grants) else None
         whole = Verb.WRITE if verb in NARROW_VERBS else verb
         verbs = {verb, whole, *(NARROW_VERBS if verb == Verb.WRITE else ())}
-        filters, is_granted = [], False
+        filters, may_create = [], False
         for grant in self._iter_grants(database, collection, verbs):
             if whole in grant.verbs and grant.verbs[whole] is None:
                 return ALL_DOCUMENTS
             # Safety: a narrow verb without a filter gives `{}`. ALL_DOCUMENTS would turn off the checks at apply.
             filters += [each or {} for own, each in grant.verbs.items() if own in verbs and own != Verb.CREATE]
-            is_granted = True
-        if not filters:
-            # `create` reaches no stored document.
-            return NO_DOCUMENTS if is_granted else None
-        return _unite_filters([*map(self._bind_variables, filters)])
+            may_create |= Verb.CREATE in verbs and Verb.CREATE in grant.verbs
+        permit = self._bind_filters(database, filters)
+        # `create` reaches no stored document.
+        return NO_DOCUMENTS if permit is None and may_create else permit
 
     def _list_own_rules(self, database: str, collection: str) -> list[WriteRule]:
         """Return the rules of the caller's own grants. Return none if it may write everything."""
         grants, rules = [*self._iter_grants(database, collection, {Verb.WRITE, *NARROW_VERBS})], []
+
+        def bind(*filters: Filter) -> Filter:
+            bound = self._bind_filters(database, filters)
+            return NO_DOCUMENTS if bound is None else bound
+
         if filters := [grant.verbs[Verb.WRITE] for grant in grants if Verb.WRITE in grant.verbs]:
             if None in filters:
                 return []
-            writable = _unite_filters([*map(self._bind_variables, filters)])
+            writable = bind(*filters)
             rules.append(WriteRule(Verb.WRITE, writable, writable))
         for grant in grants:
             for verb in sorted(NARROW_VERBS.intersection(grant.verbs)):
                 after, fields, now = grant.terms.get(verb, NO_TERMS)
-                before = self._bind_variables(grant.verbs[verb] or {})
-                after = before if after is None else self._bind_variables(after)
+                before = bind(grant.verbs[verb] or {})
+                after = before if after is None else bind(after)
                 rules.append(WriteRule(verb, before, after, fields, now))
         return rules
 
@@ -285,7 +342,25 @@ class Rights:
             if has_verb and _matches(database, grant.database) and _matches(collection, grant.collection):
                 yield grant
 
-    def _bind_variables(self, filter: Filter) -> dict[str, Any]:
+    def _bind_filters(self, database: str, filters: Sequence[Filter]) -> dict[str, Any] | None:
+        """Return the union of some filters without variables, or None if failed lookups leave none of them."""
+
+        def get_values(operand: Any) -> list[Any] | None:
+            result = self.bindings.get(self._build_lookup(database, operand), b"[]")
+            return None if isinstance(result, str) else orjson.loads(result)
+
+        bound = [*map(self._bind_user, filters)]
+        if self.has_lookups:
+            # Safety: the lookups come last, so that a stored value such as `$user.name` is not substituted.
+            bound = [each for filter_ in bound if (each := replace_lookups(filter_, get_values)) is not None]
+        return _unite_filters(bound) if bound else None
+
+    def _build_lookup(self, database: str, operand: Any) -> Lookup:
+        # `_bind_user` substitutes the user's name inside a lookup, but not the claims.
+        packed = msgpack.packb(bind_claims(operand["filter"], self.claims))
+        return Lookup(database, operand["from"], operand["field"], packed)
+
+    def _bind_user(self, filter: Filter) -> dict[str, Any]:
         # Safety: the claims come last, so that a claim with the value `$user.name` is not substituted again.
         named = filter if self.name == VISITOR_NAME else _substitute_user_name(filter, self.name)
         return bind_claims(named, self.claims)

@@ -608,12 +608,19 @@ class Dispatcher:
             if call.fields[b"raftdoc-collection"] != b"existing":
                 raise InvalidRequest("the only value of Raftdoc-Collection is existing")
             call.request.required_collection = validate_collection_name(call.parameters[1])
-        if restore is None and self._may_be_unfinished(call.parameters[0]):
-            return self._handle_unless_restoring(call, route)
+        caller, may_be_restoring = call.request.caller, restore is None and self._may_be_unfinished(call.parameters[0])
+        binding = self._database.lookups.bind(call.request) if caller and caller.rights.has_lookups else None
+        if binding is not None or may_be_restoring:
+            return self._handle_later(call, route, binding, may_be_restoring)
         return route.handler(call)
 
-    async def _handle_unless_restoring(self, call: Call, route: Route) -> Reply:
-        await self._database.check_not_restoring(call.request, call.parameters[0])
+    async def _handle_later(
+        self, call: Call, route: Route, binding: Awaitable[None] | None, may_be_restoring: bool
+    ) -> Reply:
+        if binding is not None:
+            await binding
+        if may_be_restoring:
+            await self._database.check_not_restoring(call.request, call.parameters[0])
         return await maybe_await(route.handler(call))
 
     async def _receive_body_and_handle(self, call: Call, route: Route, limit: int, room: int) -> Reply:

@@ -20,18 +20,22 @@ from typing import Final, Literal, NamedTuple, TypeVar
 from raftdoc.access.caller import Caller
 from raftdoc.access.grants import Grant, Verb, grants_to_json, iter_filters_to_validate
 from raftdoc.access.issuers import Issuer, PublicKey
+from raftdoc.access.lookups import iter_lookups
 from raftdoc.access.passwords import SALT_BYTES, PasswordKeys, check_new_password, derive_keys
 from raftdoc.access.quotas import QuotaChange
 from raftdoc.access.roles import ROLES_MAX, grants_of_role
 from raftdoc.access.tokens import SECRET_BYTES, format_token, token_hash
 from raftdoc.auth.signatures import parse_key_set
 from raftdoc.document import encode_json
+from raftdoc.document.names import parse_collection_name
+from raftdoc.document.path import parse_path
 from raftdoc.errors import (
     AccessDenied,
     Conflict,
     DeadlineExceeded,
     InvalidName,
     InvalidQuery,
+    InvalidRequest,
     LimitReached,
     LoginRequired,
     NotFound,
@@ -45,7 +49,7 @@ from raftdoc.errors import (
 from raftdoc.errors.mongo_codes import BAD_VALUE
 from raftdoc.ids import CATALOG_GROUP, Index, NodeId
 from raftdoc.levels import Feature
-from raftdoc.limits import GRANTS_BYTES_MAX, INHERITANCE_LINKS_MAX, INHERITED_ROLES_MAX, NS_PER_MS
+from raftdoc.limits import GRANTS_BYTES_MAX, INHERITANCE_LINKS_MAX, INHERITED_ROLES_MAX, LOOKUPS_MAX, NS_PER_MS
 from raftdoc.node.node import Node
 from raftdoc.platform.threads import wait_despite_cancellation
 from raftdoc.query.filters.filter import parse_filter
@@ -474,15 +478,27 @@ def _caller_password_epoch(request: Request, user: str) -> int | bytes | None:
 
 
 def check_filters(grants: Sequence[Grant]) -> None:
-    """Reject a filter that might not evaluate identically on every replica when a command is applied.
+    """Reject a filter that might not evaluate identically on every replica when a command is applied, and a bad lookup.
 
     Raises:
-        InvalidQuery: a filter is not allowed. The error has a JSON pointer to it.
+        InvalidRequest: a filter is not allowed. The error has a JSON pointer to it.
     """
     for filter_, pointer in iter_filters_to_validate(grants):
         if not is_portable(parse_filter(filter_, pointer, limits=PORTABLE_QUERY_LIMITS).validate_for_request().root):
             detail = "the filter of a grant compares values: it has no $regex, $expr or $jsonSchema"
             raise InvalidQuery(detail, pointer=pointer, mongo_code=BAD_VALUE)
+    distinct = set[tuple[str, str, str, bytes]]()
+    for position, grant in enumerate(grants):
+        for lookup, pointer in iter_lookups(grant.to_json(), f"/grants/{position}"):
+            parse_path(lookup["field"], f"{pointer}/field")
+            try:
+                source = parse_collection_name(lookup["from"])
+            except InvalidName as error:
+                error.pointer = f"{pointer}/from"
+                raise
+            distinct.add((grant.database, source, lookup["field"], encode_json(lookup["filter"])))
+            if len(distinct) > LOOKUPS_MAX:
+                raise InvalidRequest(f"there can be at most {LOOKUPS_MAX} different lookups", pointer=pointer)
 
 
 def _encode_grants(grants: Sequence[Grant] | None, level: int) -> bytes | None:
@@ -494,7 +510,7 @@ def _encode_grants(grants: Sequence[Grant] | None, level: int) -> bytes | None:
     """
     if grants is None:
         return None
-    if any(grant.when or grant.is_narrow for grant in grants):
+    if any(grant.when or grant.is_narrow or grant.has_lookups for grant in grants):
         UpgradeUnfinished.check(Feature.ACCESS_RULES, level)
     encoded = encode_json(grants_to_json(grants))
     if len(encoded) > GRANTS_BYTES_MAX:

@@ -97,7 +97,7 @@ def row_filter_of(request: Request, database: str, collection: str) -> Filter | 
 def replaceable_filter_of(request: Request, database: str, collection: str) -> JsonValue:
     """Like `grant_filter_of` for `write`, for an `$out`. The narrow verbs do not allow one."""
     if (caller := request.caller) is not None:
-        request = replace(request, caller=replace(caller, rights=caller.rights.without_narrow_verbs()))
+        request = replace(request, caller=caller.with_rights(caller.rights.without_narrow_verbs()))
     return grant_filter_of(request, Verb.WRITE, database, collection)
 
 
@@ -235,7 +235,8 @@ def add_write_guards(request: Request, database: str, command: bytes, level: int
         assert caller is not None
         rules = caller.rights.get_write_rules(database, collection)
         readable = _find_readable_filter(request, database, collection, level)
-        return encode_rules_guard(rules, readable) if rules or readable is not None else None
+        note = caller.rights.explain_failed_lookups()
+        return encode_rules_guard(rules, readable, note) if rules or note or readable is not None else None
 
     validates = partial(should_validate_schema, request, database)
     return commands.wrap_with_guards(

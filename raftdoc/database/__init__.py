@@ -7,6 +7,7 @@ modules that are listed below it.
     erasure                erases the data of the replicas that have left this node
     database               `Database`: a `DocumentStore` plus files, outputs, live queries and cluster administration
     live                   live queries
+    lookups                runs the lookups in a caller's grants before each request
     files                  files of any size (GridFS)
     outputs                `$out` and `$merge`
     empty_input            runs a pipeline whose collections do not exist

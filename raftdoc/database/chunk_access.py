@@ -393,7 +393,7 @@ def _rights_of(request: Request) -> Rights:
 
 def _add_filters(request: Request, filters: Mapping[tuple[Verb, str, str], Any]) -> Request:
     assert request.caller is not None
-    return replace(request, caller=replace(request.caller, rights=request.caller.rights.with_file_filters(filters)))
+    return replace(request, caller=request.caller.with_rights(request.caller.rights.with_file_filters(filters)))
 
 
 def _owner_record_id(file: JsonValue) -> str:

@@ -16,6 +16,7 @@ from raftdoc.database.components import DatabaseComponents
 from raftdoc.database.descriptions import DatabaseInfo
 from raftdoc.database.files.files import FileService
 from raftdoc.database.live.streams import LiveQueries
+from raftdoc.database.lookups import LookupBinder
 from raftdoc.database.outputs.outputs import PipelineOutputWriter
 from raftdoc.database.reads.cursors import CursorKey, get_cursor_key
 from raftdoc.database.resharding.layouts import combine_inventories
@@ -47,6 +48,7 @@ class Database(DocumentStore):
         self.tenants = components.node.tenants
         self.files = FileService(self, components.random)
         self.outputs = PipelineOutputWriter(self)
+        self.lookups = LookupBinder(self)
         self.live = LiveQueries(self, components.registry)
         # The operations that one component does on its own.
         self.record_restore = components.restores.record_progress

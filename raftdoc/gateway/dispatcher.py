@@ -312,8 +312,11 @@ class CommandDispatcher:
             command.request.consistency = "stale"
             command.request.max_staleness_ms = max_staleness_ms_of(command.body)
         self.times.begin_command(command)
-        if self._database.may_be_restoring(command.database):
-            return self._run_unless_restoring(command, row)
+        # A command of a transaction binds its lookups later, when it has its place among the transaction's commands.
+        has_lookups = caller is not None and caller.rights.has_lookups and not command.is_in_transaction
+        binding = self._database.lookups.bind(command.request) if has_lookups else None
+        if binding is not None or self._database.may_be_restoring(command.database):
+            return self._run_later(command, row, binding)
         return self._invoke_handler(command, row)
 
     def _may_read_stale(self, command: MongoCommand) -> bool:
@@ -350,8 +353,11 @@ class CommandDispatcher:
         # Safety: check the rights again, because they may have changed during the wait.
         return await maybe_await(self._authorize_and_run(command, row, is_admitted=True))
 
-    async def _run_unless_restoring(self, command: MongoCommand, row: CommandSpec) -> Body:
-        await self._database.check_not_restoring(command.request, command.database)
+    async def _run_later(self, command: MongoCommand, row: CommandSpec, binding: Awaitable[None] | None) -> Body:
+        if binding is not None:
+            await binding
+        if self._database.may_be_restoring(command.database):
+            await self._database.check_not_restoring(command.request, command.database)
         return await maybe_await(self._invoke_handler(command, row))
 
     def _invoke_handler(self, command: MongoCommand, row: CommandSpec) -> CommandResult:
@@ -512,12 +518,15 @@ class CommandDispatcher:
             return
         database, collection = _namespace_of(command)
         transaction.check_database(database)
+        if command.request.caller is not None and (binding := self._database.lookups.bind(command.request)):
+            await binding
+            transaction.check_open()
         if is_first:
             transaction.caller = transaction.caller or command.request.caller
             await begin_run(self._database, transaction, command)
             command.request.continues_transaction = transaction.lost is not None
             await self._commits.prepare_transaction(command, transaction, collection)
-        transaction.check_same_rights(command.request.caller)
+        transaction.check_same_rights(command.request)
         if "pipeline" in command.body and has_write_stage(command.body["pipeline"]):
             raise CommandRefused(
                 "$out and $merge cannot be in a multi-document transaction.", NOT_SUPPORTED_IN_TRANSACTION
@@ -566,10 +575,14 @@ class CommandDispatcher:
                 raise AccessDenied(NO_USERS_YET)
             return
         try:
-            command.request.caller = caller = gate.revalidate(caller)
+            caller = gate.revalidate(caller)
         except LoginRequired as error:
             command.session.lockout = f"the login of {caller.name} has ended: {error.detail}"
             raise
+        # After a wait in a queue, the command already has the results of its lookups.
+        command.request.caller = (
+            caller.with_bindings_of(command.request.caller) if caller.rights.has_lookups else caller
+        )
         if row is self._rows["aggregate"] and command.database == ADMIN_DATABASE and is_cluster_stream(command.body):
             # The stream checks the rights in each database.
             return

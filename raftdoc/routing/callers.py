@@ -95,6 +95,8 @@ class CallerResolver:
     def refresh(self, caller: Caller | None) -> Caller | None:
         """Return the caller with its current rights. Long-running requests call this periodically.
 
+        Its lookups keep their results. `LookupBinder.renew` runs those again too.
+
         Raises:
             LoginRequired: the caller's credential is no longer valid.
         """
@@ -102,7 +104,9 @@ class CallerResolver:
             if not self._directory.is_open and self._directory.catalog.access.users:
                 raise LoginRequired("the cluster was locked since this began: send it again with a user or a token")
             return None
-        return caller if self.is_current(caller) else self.resolve(caller.identity, caller.number)
+        if self.is_current(caller):
+            return caller
+        return self.resolve(caller.identity, caller.number).with_bindings_of(caller)
 
     def is_current(self, caller: Caller) -> bool:
         """Return whether a caller is still up to date: access has not changed, and its credential has not expired."""

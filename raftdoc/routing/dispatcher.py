@@ -453,10 +453,13 @@ class RpcDispatcher:
         return self._for_peers[call.kind.name](call.request, call.database, *arguments)
 
     def _resolve_caller(self, call: RpcCall) -> None:
-        # A node that still believes the cluster to be open sends no caller.
-        call.request.caller = (
-            self._callers.refresh(None) if call.sender is None else self._callers.resolve(*call.sender)
-        )
+        if call.sender is None:
+            # A node that still believes the cluster to be open sends no caller.
+            call.request.caller = self._callers.refresh(None)
+            return
+        identity, number, bindings = call.sender
+        caller = self._callers.resolve(identity, number)
+        call.request.caller = caller.with_rights(caller.rights.with_bindings(bindings)) if bindings else caller
 
     async def _serve_large_peer_call(self, call: RpcCall) -> Any:
         """Run an operation whose arguments are too large to decode on the event loop."""

@@ -77,6 +77,8 @@ class Collection:
     """The field whose value never changes, whether or not the documents are placed by it yet."""
     is_described_anew: bool = False
     """Whether this slice has changed the descriptor."""
+    version: object = field(default_factory=object, compare=False)
+    """Differs in every copy, and a collection is copied before it changes. A digest can return to an earlier value."""
 
     @property
     def stores_only_documents(self) -> bool:
@@ -107,7 +109,7 @@ class Collection:
     def copy(self) -> Collection:
         copy = Collection(*_COLLECTION_FIELDS(self))
         copy.indexes, copy.order = [*map(CollectionIndex.copy, self.indexes)], self.order and self.order.copy()
-        copy.is_described_anew = False
+        copy.is_described_anew, copy.version = False, object()
         return copy
 
     def end_watch(self) -> None:

@@ -232,6 +232,15 @@ class DatabaseMachine:
         found = self._state.collections.get(collection)
         return None if found is None else found.id
 
+    def collection_version(self, collection: str, *, is_whole: bool) -> object:
+        """Return a value that changes with the collection, and never recurs. Return None if this group does not serve
+        the collection's documents, or with `is_whole`, if it has only some of them.
+        """
+        state = self._state
+        found = state.collections.get(collection)
+        has_moved = not self.is_serving or (is_whole and state.participation.was_undivided)
+        return None if found is None or has_moved else found.version
+
     def is_view(self, collection: str) -> bool:
         found = self._state.collections.get(collection)
         return found is not None and found.is_view

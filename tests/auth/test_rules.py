@@ -1,19 +1,32 @@
-"""Access rules by example: `when` and the narrow verbs. `test_rules_model` checks their combinations."""
+"""Access rules by example: `when`, the narrow verbs and lookups. `test_rules_model` checks their combinations."""
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import AsyncIterator
+from random import Random
 from typing import Any
 
 import pytest
 import pytest_asyncio
+from pymongo import AsyncMongoClient
+from pymongo.errors import OperationFailure
 
 from raftdoc.access.grants import parse_grants
+from raftdoc.access.lookups import Lookup
 from raftdoc.access.rights import Rights
 from raftdoc.gateway.accounts.privileges import add_grants, grants_to_privileges, remove_grants
+from raftdoc.gateway.server import GatewayServer
+from raftdoc.gateway.settings import GatewaySettings
+from raftdoc.ids import NodeId
+from raftdoc.limits import LOOKUP_MATCHES_MAX
+from raftdoc.routing.requests import Request
+from raftdoc.telemetry.metrics import Registry
 from tests.auth.conftest import PASSWORD, SendHttpRequest
 from tests.auth.provider import Provider
+from tests.database.resharding.shop import ShopFixture
 from tests.database.world import InProcessCluster
+from tests.gateway.users import admin_request
 
 SHOP = "/v1/dbs/shop"
 ORDERS = f"{SHOP}/collections/orders"
@@ -26,6 +39,9 @@ CUSTOMER = {
 }
 STAFF = {"database": "shop", "when": {"$user.claims.roles": "staff"}, "verbs": ["read", "write"]}
 PROVIDER = Provider()
+MEMBERS = f"{SHOP}/collections/members"
+LOOKUP = {"from": "members", "field": "team", "filter": {"user": "$user.name"}}
+OF_TEAM = {"team": {"$inLookup": LOOKUP}}
 EVE = PROVIDER.token("eve")
 
 
@@ -37,6 +53,13 @@ async def admit(ask: SendHttpRequest, *grants: Any) -> None:
     saved = await ask("PUT", "/v1/roles/member", {"grants": grants}, by="ada")
     assert saved.status < 300, saved.body
     assert (await ask("PUT", "/v1/issuers/web", PROVIDER.fixed_settings("member"), by="ada")).status < 300
+
+
+async def index_users(ask: SendHttpRequest, collection_path: str) -> None:
+    index = await ask("POST", f"{collection_path}/indexes", {"name": "user", "fields": {"user": 1}}, by="ada")
+    while index.json()["state"] == "building":
+        await asyncio.sleep(0)
+        index = await ask("GET", f"{collection_path}/indexes/user", by="ada")
 
 
 async def update(ask: SendHttpRequest, id: str, change: Any, by: str = EVE, **options: Any) -> tuple[int, str]:
@@ -126,6 +149,143 @@ async def test_a_token_with_roles_needs_a_rule_of_both_its_roles_and_its_user(lo
     assert [(await update(locked, "1", {"$set": {name: 1}}, token))[0] for name in "abc"] == [403, 200, 403]
 
 
+async def admit_teams(ask: SendHttpRequest, *teams: Any) -> None:
+    """Let `web:eve` and `bob` use the orders of their teams, and put both into these teams."""
+    await admit(
+        ask, grant({verb: {"filter": OF_TEAM} for verb in ("read", "create")}), grant(["read", "write"], "notes")
+    )
+    await ask("PUT", "/v1/users/bob", {"password": PASSWORD, "roles": ["member"]}, by="ada")
+    await ask("PUT", MEMBERS, {}, by="ada")
+    await index_users(ask, MEMBERS)
+    for number, team in enumerate(teams):
+        await join(ask, number, team)
+
+
+async def join(ask: SendHttpRequest, number: int, team: Any) -> None:
+    for path, body in ((MEMBERS, {"user": ["web:eve", "bob"], "team": team}), (ORDERS, {"team": team})):
+        assert (await ask("PUT", f"{path}/docs/t{number}", body, by="ada")).status < 300
+
+
+async def put(world: InProcessCluster, collection: str, id: str, **fields: Any) -> None:
+    """Write without HTTP, whose connection a waiting request may occupy."""
+    await ShopFixture(world).put(id, collection, admin_request(world), **fields)
+
+
+async def list_orders(ask: SendHttpRequest) -> Any:
+    body = (await ask("POST", f"{ORDERS}/query", {}, by=EVE)).json()
+    return body.get("detail") or [order["_id"] for order in body["documents"]]
+
+
+async def test_only_keys_count_as_values_and_none_is_a_variable(locked: SendHttpRequest) -> None:
+    keys = ["$user.name", 1.5, {"$oid": "0" * 24}, {"$numberLong": "7"}]
+    others = [None, True, ["a"], {"a": 1}, {"$regularExpression": {"pattern": "", "options": ""}}]
+    await admit_teams(locked, *keys, *others)
+    assert await list_orders(locked) == ["t0", "t1", "t2", "t3"]
+
+
+async def test_a_lookup_that_fails_grants_nothing_and_the_errors_say_why(locked: SendHttpRequest) -> None:
+    await admit(locked, grant({"read": {"filter": OF_TEAM}}))
+    assert await list_orders(locked) == []
+    await join(locked, 0, "a")
+    assert "no index serves its filter" in await list_orders(locked)
+    await admit_teams(locked, "a")
+    crowd = [{"collection": "members", "insert": {"user": "web:eve"}}] * (LOOKUP_MATCHES_MAX - 1)
+    assert (await locked("POST", f"{SHOP}/txn", {"writes": crowd}, by="ada")).status == 200
+    assert await list_orders(locked) == ["t0"]
+    await join(locked, 1, "b")
+    live = await locked(
+        "POST", f"{SHOP}/live", {"queries": {"q": {"collection": "orders"}}}, by=EVE, Accept="application/json"
+    )
+    created = await locked("POST", f"{ORDERS}/docs", {"team": "a"}, by=EVE)
+    for detail in (await list_orders(locked), live.json()["errors"]["q"]["detail"], created.json()["detail"]):
+        assert "the lookup of team in shop.members grants nothing: it matches over 500" in detail
+
+
+async def test_a_cached_result_does_not_return_with_the_contents_of_its_source(
+    locked: SendHttpRequest, world: InProcessCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The user joins between the reads of the source's version and of its documents, and then leaves."""
+    await admit_teams(locked)
+    binder = world.database("n1").lookups
+    run = binder._run
+
+    async def join_and_run(request: Request, lookup: Lookup) -> Any:
+        monkeypatch.undo()
+        await put(world, "members", "t", user="web:eve", team=1)
+        return await run(request, lookup)
+
+    await locked("PUT", f"{ORDERS}/docs/t", {"team": 1}, by="ada")
+    monkeypatch.setattr(binder, "_run", join_and_run)
+    assert await list_orders(locked) == ["t"]
+    await locked("DELETE", f"{MEMBERS}/docs/t", by="ada")
+    assert await list_orders(locked) == []
+
+
+async def test_a_feed_ends_before_it_shows_a_write_that_follows_a_removal(
+    locked: SendHttpRequest, world: InProcessCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await admit_teams(locked, "a")
+    page = await locked("GET", f"{ORDERS}/changes?snapshot=true", by=EVE, Accept="application/json")
+    database = world.database("n1")
+
+    async def remove_and_follow(request: Request, *arguments: Any, **options: Any) -> Any:
+        monkeypatch.undo()
+        await put(world, "members", "t0")
+        await put(world, "orders", "secret", team="a")
+        return await database.follow_feed(request, *arguments, **options)
+
+    for media in ("application/json", "application/x-ndjson"):
+        await join(locked, 0, "a")
+        monkeypatch.setattr(database, "follow_feed", remove_and_follow)
+        ended = await locked("GET", f"{ORDERS}/changes?since={page.json()['token']}", by=EVE, Accept=media)
+        assert ended.code == "access_denied"
+
+
+class TestDrivers:
+    @pytest_asyncio.fixture
+    async def bob(self, world: InProcessCluster, locked: SendHttpRequest) -> AsyncIterator[Any]:
+        await admit_teams(locked, "a")
+        fail = world.members[NodeId("n1")].fatal.append
+        gateway = GatewayServer(world.database("n1"), GatewaySettings(), Registry(), Random(1), fail)
+        await gateway.start("127.0.0.1", 0)
+        async with AsyncMongoClient[Any]("127.0.0.1", gateway.port, username="bob", password=PASSWORD) as client:
+            yield client
+        await gateway.close(drain_s=5)
+
+    async def test_a_transaction_keeps_its_values_and_conflicts_if_it_loses_one(
+        self, bob: Any, locked: SendHttpRequest
+    ) -> None:
+        async with bob.start_session() as session:
+            await session.start_transaction()
+            await bob.shop.notes.insert_one({}, session=session)
+            await locked("PUT", f"{MEMBERS}/docs/new", {"user": "bob", "team": "b"}, by="ada")
+            await bob.shop.orders.insert_one({"team": "a"}, session=session)
+            await locked("DELETE", f"{MEMBERS}/docs/t0", by="ada")
+            with pytest.raises(OperationFailure) as raised:
+                await session.commit_transaction()
+        assert raised.value.has_error_label("TransientTransactionError")
+
+    @pytest.mark.parametrize("scope", ["collection", "cluster"])
+    async def test_a_change_stream_ends_at_a_removal(self, bob: Any, locked: SendHttpRequest, scope: str) -> None:
+        async with await (bob if scope == "cluster" else bob.shop.orders).watch() as stream:
+            await locked("PUT", f"{ORDERS}/docs/open", {"team": "a"}, by="ada")
+            assert (await anext(stream))["documentKey"] == {"_id": "open"}
+            waiting = asyncio.ensure_future(anext(stream))
+            await locked("DELETE", f"{MEMBERS}/docs/t0", by="ada")
+            await locked("PUT", f"{ORDERS}/docs/secret", {"team": "a"}, by="ada")
+            with pytest.raises(OperationFailure, match="has changed"):
+                await waiting
+
+
+def reading(filter: Any, **more: Any) -> dict[str, Any]:
+    return grant({"read": {"filter": filter}}, **more)
+
+
+def looking_up(**changes: Any) -> dict[str, Any]:
+    return reading({"a": {"$inLookup": LOOKUP | changes}})
+
+
+IN_FILTER = "/verbs/read/filter"
 REJECTED: list[tuple[Any, str]] = [
     ({"verbs": ["monitor"], "when": {"$user.claims.a": 1}}, "/when"),
     (grant(["read"], when={}), "/when"),
@@ -141,6 +301,19 @@ REJECTED: list[tuple[Any, str]] = [
     (grant({"update": {"now": ["_id"]}}), "/verbs/update/now/0"),
     (grant({"update": {"after": {"a": {"$gt": "$$NOW"}}}}), "/verbs/update/after/a/$gt"),
     (grant({"update": {"after": {"a": {"$regex": "b"}}}}), "/verbs/update/after"),
+    (reading(OF_TEAM, database="shop*"), "/database"),
+    (reading({"$nor": [OF_TEAM]}), f"{IN_FILTER}/$nor/0/team/$inLookup"),
+    (reading({"a": {"$not": OF_TEAM["team"]}}), f"{IN_FILTER}/a/$not/$inLookup"),
+    (reading({"a": {"$elemMatch": OF_TEAM}}), f"{IN_FILTER}/a/$elemMatch/team/$inLookup"),
+    (reading({"a": {"$inLookup": LOOKUP, "$in": []}}), f"{IN_FILTER}/a/$inLookup"),
+    (reading({"a": {"$inLookup": "members"}}), f"{IN_FILTER}/a/$inLookup"),
+    (looking_up(limit=1), f"{IN_FILTER}/a/$inLookup"),
+    (looking_up(field="$user.name"), f"{IN_FILTER}/a/$inLookup/field"),
+    (looking_up(**{"from": "$user.name"}), f"{IN_FILTER}/a/$inLookup/from"),
+    (looking_up(filter=OF_TEAM), f"{IN_FILTER}/a/$inLookup/filter/team/$inLookup"),
+    (looking_up(filter={"a": {"$regex": "b"}}), f"{IN_FILTER}/a/$inLookup/filter"),
+    (looking_up(filter={"a": {"$ne": "$team"}}), f"{IN_FILTER}/a/$inLookup/filter/a/$ne"),
+    (reading({name: {"$inLookup": LOOKUP | {"field": name}} for name in "abcdefghi"}), f"{IN_FILTER}/i/$inLookup"),
 ]
 
 
@@ -165,7 +338,7 @@ class TestBeforeTheUpgradeIsFinished:
             yield world
 
     async def test_new_syntax_is_rejected_and_a_forbidden_write_finds_nothing(self, locked: SendHttpRequest) -> None:
-        for new in (STAFF, grant(["create"])):
+        for new in (STAFF, grant(["create"]), reading(OF_TEAM)):
             assert (await locked("PUT", "/v1/roles/a", {"grants": [new]}, by="ada")).code == "upgrade_unfinished"
         await admit(locked, grant({"read": {}, "write": {"filter": OWN}}))
         assert (await locked("DELETE", f"{ORDERS}/docs/1", by=EVE)).status == 404

@@ -69,6 +69,11 @@ LIMITS: dict[str, list[tuple[str, ...]]] = {
         ("Roles", format_count(limits.ROLES_MAX)),
         ("Custom roles that other roles inherit", format_count(limits.INHERITED_ROLES_MAX)),
         ("Pairs of a role and a role that it inherits directly", format_count(limits.INHERITANCE_LINKS_MAX)),
+        ("Different lookups in the grants of a user or role", format_count(limits.LOOKUPS_MAX)),
+        (
+            "Matches of a lookup",
+            f"{limits.LOOKUP_MATCHES_MAX}, and {format_size(limits.LOOKUP_BYTES_MAX)} of ids and values",
+        ),
         ("Grants of a user or role, as `GET` shows them", f"{GRANTS_MAX}, and {format_size(limits.GRANTS_BYTES_MAX)}"),
     ],
     "requests": [

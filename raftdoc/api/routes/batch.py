@@ -51,6 +51,7 @@ from raftdoc.database.writes.bulk_writes import BulkItem, BulkResult
 from raftdoc.database.writes.shared_puts import KeyedPut, PutGroup
 from raftdoc.document import DocumentId, check_id, format_id, parse_json
 from raftdoc.errors import (
+    TRANSIENT_ERRORS,
     AccessDenied,
     InvalidRequest,
     LoginRequired,
@@ -223,21 +224,25 @@ class BatchRoutes:
                 await results.wait()
             if reads:
                 await yield_to_others(HTTP_REQUEST_COST_NS)
-                self._start_reads(call, database, reads, results, deadline_ns)
+                await self._start_reads(call, database, reads, results, deadline_ns)
 
-    def _start_reads(
+    async def _start_reads(
         self, call: Call, database: str, reads: deque[tuple[int, BatchLine]], results: ResultLines, deadline_ns: int
     ) -> None:
         """Start the next reads, with the caller's current privileges."""
+        current, failure = Request(deadline_ns, caller=call.request.caller), None
+        try:
+            await self._database.lookups.renew(current)
+        except (LoginRequired, *TRANSIENT_ERRORS) as error:
+            failure = _format_error_line(error)
+        call.request.caller = current.caller
         for _ in range(LINES_STARTED_PER_YIELD):
             if not (reads and results.can_start_read):
                 return
             number, line = reads.popleft()
             put = results.register_line(number, line)
-            try:
-                call.request.caller = self._database.access.renew_caller(call.request.caller)
-            except LoginRequired as error:
-                put(_format_error_line(error))
+            if failure is not None:
+                put(failure)
             else:
                 span = results.spans.get(number, call.request.span)
                 self._start_line(Request(deadline_ns, caller=call.request.caller, span=span), database, line, put)

@@ -279,6 +279,7 @@ class FeedRoutes:
             return await self._poll(call, feed, since)
         try:
             result = await self._database.follow_feed(call.request, database, feed.scope, since, wait_ms=0)
+            await self._recheck_privileges(call, feed)
         except RaftdocError as error:
             if error.retryable and EVENT_STREAM.encode() in call.fields.get(b"accept", b"").lower():
                 # Send the error as an event with status 200. A browser reconnects automatically after a stream ends,
@@ -342,7 +343,7 @@ class FeedRoutes:
                 )
                 or result
             )
-        self._recheck_privileges(call, feed)
+        await self._recheck_privileges(call, feed)
         pieces = result.batch.split_by_size(PIECE_BYTES)
         texts = self._stream_poll_response(feed, result, pieces)
         if len(pieces) > 1 and not call.is_pretty:
@@ -404,12 +405,12 @@ class FeedRoutes:
             deadline_ns = self._database.now_ns() + (IDLE_TOKEN_INTERVAL_MS + self._timeout_ms) * NS_PER_MS
             try:
                 call.request.check_not_cancelled()
-                request = Request(deadline_ns, caller=self._recheck_privileges(call, feed))
+                request = Request(deadline_ns, caller=await self._recheck_privileges(call, feed))
                 work = self._wait_for_batch(request, feed, since, wait_ms)
                 result = await report_cancellation(
                     self._await_batch_unless_stopping(work), lambda: call.request.is_cancelled
                 )
-                self._recheck_privileges(call, feed)
+                await self._recheck_privileges(call, feed)
             except Fatal:
                 raise
             except RaftdocError as error:
@@ -433,13 +434,17 @@ class FeedRoutes:
             require_whole_database(call.request.caller, Verb.READ, database, "follow")
         return grant_filter_of(call.request, Verb.READ, database, collection)
 
-    def _recheck_privileges(self, call: Call, feed: FeedSubscription) -> Caller | None:
+    async def _recheck_privileges(self, call: Call, feed: FeedSubscription) -> Caller | None:
         """Check the reader's privileges again, because they may have changed during the wait.
+
+        Safety: this follows the read of each batch. So if the batch has a write after a removal, the lookups show it.
 
         Raises:
             LoginRequired, AccessDenied: the reader may no longer follow this feed.
         """
-        caller = call.request.caller = self._database.access.renew_caller(call.request.caller)
+        current = Request(self._database.now_ns() + self._timeout_ms * NS_PER_MS, caller=call.request.caller)
+        await self._database.lookups.renew(current)
+        caller = call.request.caller = current.caller
         if caller is not None:
             check_rights(caller, call.route, call.parameters)
         if TokenHolder.for_reader(feed.database, self._row_filter(call, *call.parameters)) != feed.holder:

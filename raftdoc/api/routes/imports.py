@@ -175,7 +175,7 @@ class ImportRoutes:
             return Response(200, JSON_HEADER, summary)
         rows = await self._read_rows(call, output, is_upsert=is_upsert)
         # Safety: the rights may have changed during the upload, or during the wait for the parser.
-        request.caller = self._database.access.renew_caller(request.caller)
+        await self._database.lookups.renew(request)
         if request.caller is not None:
             check_rights(request.caller, call.route, call.parameters)
         await self._check_id_types(call, rows)

@@ -512,8 +512,8 @@ class QueryRoutes:
                 yield page
                 call.is_resting = False
                 # The caller's privileges may have changed in the meantime.
-                request.caller = self._database.access.renew_caller(request.caller)
                 request.deadline_ns = self._database.now_ns() + span_ns
+                await self._database.lookups.renew(request)
 
     async def _run_writing_pipeline(
         self, call: Call, request: ReadRequest[AggregateQuery], output: OutputStage
@@ -638,7 +638,7 @@ class QueryRoutes:
             try:
                 call.request.check_not_cancelled()
                 # The caller's privileges may have changed in the meantime.
-                call.request.caller = self._database.access.renew_caller(call.request.caller)
+                await self._database.lookups.renew(call.request)
                 following = self._fetch_page(call, request, query, Continuation.from_page(page), query.limit - count)
                 page = await report_cancellation(following, lambda: call.request.is_cancelled)
             except Fatal:

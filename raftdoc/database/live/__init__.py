@@ -22,4 +22,6 @@ Invariants:
 4. Nothing is queued for a stream. It requests a round only after its client has read the previous state.
 5. The first snapshot of a stream is taken after the stream has opened, so a client that reconnects never goes back in
    time.
+6. A stream shows a round only if its caller's lookups have, in that round's snapshot, the values that its row filters
+   were built from. Each lookup is a hidden query of the stream for that.
 """

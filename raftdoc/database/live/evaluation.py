@@ -117,6 +117,8 @@ async def _run(store: DocumentStore, request: Request, database: str, query: Liv
         try:
             await _run_directly(store, request, database, query, evaluation)
         except (IsView, DefaultCollation):
+            if query.is_lookup:
+                raise
             answer = await _run_indirectly(store, request, database, query, evaluation)
             evaluation.documents = _take_documents(store, answer)
         return

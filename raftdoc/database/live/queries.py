@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import Any, Final, NamedTuple, TypeAlias
 
+from raftdoc.access.lookups import Lookup
+from raftdoc.database.lookups import build_lookup_body
 from raftdoc.document import encode_json
 from raftdoc.document.names import parse_collection_name
 from raftdoc.errors import InvalidRequest, RaftdocError, TooLarge, check_known_fields, invalid_field_error
@@ -27,6 +29,8 @@ class LiveQuery(NamedTuple):
     work: PreparedRead[FindResult]
     json: bytes
     """The query as it was sent. Equal queries have equal JSON."""
+    is_lookup: bool = False
+    """True for the hidden query of a lookup in the caller's grants. It runs with the node's rights."""
 
 
 NamedQueries: TypeAlias = dict[str, LiveQuery | RaftdocError]
@@ -57,6 +61,10 @@ def parse_live_request(body: dict[str, Any]) -> NamedQueries:
 def build_stand_in_query(collection: str, body: dict[str, Any]) -> LiveQuery:
     """Return a query that runs a pipeline on another collection: see `database.empty_input`."""
     return _parse_query({"collection": collection, **body})
+
+
+def build_lookup_query(lookup: Lookup) -> LiveQuery:
+    return _parse_query({"collection": lookup.source, **build_lookup_body(lookup)})._replace(is_lookup=True)
 
 
 def _parse_query(spec: object) -> LiveQuery:

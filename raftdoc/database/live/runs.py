@@ -9,6 +9,7 @@ from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
 from raftdoc.access.caller import Caller
+from raftdoc.access.lookups import Lookup
 from raftdoc.database.changes.audience import SubscriptionIndex
 from raftdoc.database.changes.scope import FeedScope
 from raftdoc.database.live.evaluation import Evaluation, ReadSet, build_scopes, evaluate
@@ -68,10 +69,11 @@ class Subscriber:
     """A stream, as its hub sees it."""
 
     caller: Caller | None
-    wanted: dict[str, WantedQuery] = field(default_factory=dict)
+    wanted: dict[str | Lookup, WantedQuery] = field(default_factory=dict)
+    """The client's queries by name, and a hidden query for each lookup in its grants."""
     snapshot: Snapshot = ()
     """The snapshot of the stream's last round. Empty while it waits for a round."""
-    runs: dict[str, Run] = field(default_factory=dict)
+    runs: dict[str | Lookup, Run] = field(default_factory=dict)
     """The runs of that round, by the names of their queries."""
     held: list[Run] = field(default_factory=list)
     """The runs that the stream still needs: see `RunTable.hold`."""
@@ -181,6 +183,8 @@ class RunTable:
                 request = Request(
                     started_ns + LIVE_RUN_MS_MAX * NS_PER_MS + STEP_TIMEOUT_NS, caller=run.caller, at=snapshot
                 )
+                if wanted.query.is_lookup:
+                    request.caller = self._store.components.callers.node_caller()
                 evaluation = await evaluate(self._store, request, self._database, wanted.query, wanted.cover)
                 await self._watch_read_set(run, evaluation, is_brief=wanted.query.work.can_run_inline)
                 self._charge_memory(run, evaluation)

@@ -7,11 +7,13 @@ from collections.abc import AsyncGenerator, Sequence
 from typing import Final, NamedTuple
 
 from raftdoc.access.caller import has_same_rights
+from raftdoc.access.lookups import Lookup
 from raftdoc.database.live.evaluation import build_scopes, derive_cover
 from raftdoc.database.live.hub import STOPPING_MESSAGE, LiveHub
 from raftdoc.database.live.memory import PARSED_SIZE_FACTOR, QUERY_OVERHEAD_BYTES, LiveMemory
-from raftdoc.database.live.queries import LiveQuery, NamedQueries
+from raftdoc.database.live.queries import LiveQuery, NamedQueries, build_lookup_query
 from raftdoc.database.live.runs import LiveResources, Run, Subscriber, WantedQuery
+from raftdoc.database.lookups import read_lookup_result
 from raftdoc.database.store import DocumentStore
 from raftdoc.database.transaction_snapshots import Snapshot
 from raftdoc.document import encode_json
@@ -197,6 +199,26 @@ class _Stream:
             # The cover has the row filter of each collection that the query names.
             key = query.json, encode_json([*map(list, cover)])
             self._subscriber.wanted[name] = WantedQuery(key, query, cover, scopes)
+        caller = self._request.caller
+        for lookup in () if caller is None else caller.rights.list_lookups():
+            if lookup.database == self._database:
+                self._subscriber.wanted[lookup] = await self._store.aside_if_large(0, _want_lookup, lookup)
+
+    def _adopt_lookups(self) -> bool:
+        """Give the caller the results that its lookups had in the last round. Return whether it already had them.
+
+        If not, the round's other queries have used the wrong values, and must not be shown.
+        """
+        caller = self._request.caller
+        if caller is None or not caller.rights.has_lookups:
+            return True
+        bindings = dict(caller.rights.bindings)
+        for lookup, run in self._subscriber.runs.items():
+            if isinstance(lookup, Lookup):
+                found = run.task.result()
+                bindings[lookup] = read_lookup_result(lookup, found.documents, found.error)
+        self._request.caller = caller.with_rights(caller.rights.with_bindings(bindings))
+        return self._request.caller is caller
 
     def _can_show_round(self) -> bool:
         """Return whether the client may get the runs of the last round. If not, schedule another round."""
@@ -209,6 +231,8 @@ class _Stream:
                 failure = failure or run.failure
         if failure is not None and self._failure_count == FAILURES_MAX:
             raise Unavailable(f"this node cannot keep the results current: {failure.detail}")
+        if failure is None and is_usable and not self._adopt_lookups():
+            is_usable = self._is_resolved = False
         if failure is not None or not is_usable:
             self._round_due_ns = self._now_ns() + (BACKOFF_NS_MIN << self._failure_count if failure else 0)
         self._failure_count = 0 if failure is None else self._failure_count + 1
@@ -219,6 +243,8 @@ class _Stream:
         edits: dict[str, list[bytes]] = {}
         sent, self._sent = self._sent, {}
         for name, run in subscriber.runs.items():
+            if isinstance(name, Lookup):
+                continue
             if (error := run.task.result().error) is not None:
                 errors[name] = error
                 continue
@@ -229,6 +255,12 @@ class _Stream:
         new_errors = {name: each for name, each in errors.items() if name not in known or known[name].args != each.args}
         self._hub.runs.hold(subscriber, subscriber.runs.values())
         return LiveState(subscriber.snapshot, edits, new_errors)
+
+
+def _want_lookup(lookup: Lookup) -> WantedQuery:
+    query = build_lookup_query(lookup)
+    cover = derive_cover(Request(0), lookup.database, lookup.source, query.read.body)
+    return WantedQuery(lookup, query, cover, build_scopes(cover))
 
 
 def _find_edits(sent: Run | None, run: Run) -> list[bytes] | None:

@@ -89,8 +89,8 @@ class ClusterSource:
         grants = [_list_read_grants(rights) for rights in (caller.rights, caller.rights.within) if rights is not None]
         if not all(grants):
             raise caller.rights.missing_right_error(Verb.READ)
-        # A row filter can refer to the user's name.
-        return TokenHolder.for_reader(_ANY_DATABASE, repr((caller.name, grants)))
+        # A row filter can refer to the user's name, and to lookups.
+        return TokenHolder.for_reader(_ANY_DATABASE, repr((caller.name, grants, *caller.rights.bindings.items())))
 
     async def find_start(self, command: MongoCommand, time: int) -> tuple[bytes, int]:
         records, _ = await self._list_databases(command)

@@ -236,7 +236,7 @@ class ChangeStream:
             # Yield, so that a long run of filtered-out events does not block other requests.
             await asyncio.sleep(0)
             # The reader's privileges may have changed during the wait.
-            command.request.caller = self._database.access.renew_caller(command.request.caller)
+            await self._database.lookups.renew(command.request)
             self._check_row_filter(command)
             batch = self._dequeue_batch(size)
             # The feed makes no progress if a group has lost its leader, or if a `drop` is waiting for a shard.

@@ -314,13 +314,19 @@ class CommitCommands:
 
     async def _commit_local(self, command: MongoCommand, transaction: OpenTransaction) -> Body:
         """Commit a transaction that is open on this node."""
+        # Safety: a retry keeps the rights of the first attempt, which may have been applied.
+        if (
+            command.request.caller
+            and not transaction.is_sealed
+            and (bound := self._database.lookups.bind(command.request))
+        ):
+            await bound
         transaction.check_not_failed()
-        if not transaction.is_sealed:
-            try:
-                transaction.check_same_rights(command.request.caller)
-            except CommandRefused:
-                self._transactions.abort(command)
-                raise
+        try:
+            transaction.check_same_rights(command.request)
+        except CommandRefused:
+            self._transactions.abort(command)
+            raise
         is_retry, transaction.is_sealed = transaction.is_sealed, True
         if command.orders_new_collections and not is_retry:
             self._defer_ordered_collections(command, transaction)

@@ -57,7 +57,7 @@ class TailableBatchSource:
             await database.await_change(command.request, min(until_ns, now_ns + STOP_CHECK_INTERVAL_NS))
             command.restart_timeout(database.now_ns())
             # The caller's privileges may have changed during the wait.
-            command.request.caller = database.access.renew_caller(command.request.caller)
+            await database.lookups.renew(command.request)
         documents = await self._converter.convert(page.documents, command.request.deadline_ns)
         self._left -= len(page.documents)
         if page.after is not None:

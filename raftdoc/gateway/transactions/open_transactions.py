@@ -20,7 +20,7 @@ from dataclasses import dataclass, field
 from itertools import islice
 from typing import Any, Final, TypeAlias
 
-from raftdoc.access.caller import Caller, has_same_rights
+from raftdoc.access.caller import Caller, has_kept_rights
 from raftdoc.database.reads.queries import rejected_write_position
 from raftdoc.database.transaction_snapshots import ReadPhase
 from raftdoc.database.transactions.spec import TransactionCheck, TransactionRead, TransactionWrite
@@ -268,10 +268,16 @@ class OpenTransaction:
         if self.failure:
             raise CommandRefused(f"an error has ended the transaction: {self.failure}", NO_SUCH_TRANSACTION)
 
-    def check_same_rights(self, caller: Caller | None) -> None:
-        """Raise a write conflict if the grants have changed, because the commit validates reads with the new ones."""
-        if caller is not self.caller and not has_same_rights(caller, self.caller):
+    def check_same_rights(self, request: Request) -> None:
+        """Raise a write conflict if the grants have changed, or a lookup has lost a value. Otherwise give the request
+        the values that the transaction began with, so that all statements and the commit see the same documents.
+        """
+        caller = request.caller
+        if caller is None or caller is self.caller:
+            return
+        if not self.is_sealed and not has_kept_rights(caller, self.caller):
             raise write_conflict_error(Conflict("your grants have changed since the transaction began"))
+        request.caller = caller.with_bindings_of(self.caller)
 
     def check_database(self, name: str) -> None:
         """Reject a command for another database.

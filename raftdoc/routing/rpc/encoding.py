@@ -12,6 +12,7 @@ from typing import Any, Final, Generic, NamedTuple, TypeVar
 import msgpack
 
 from raftdoc.access.caller import Identity
+from raftdoc.access.lookups import Bindings, Lookup
 from raftdoc.errors import RaftdocError
 from raftdoc.ids import GroupId, Index
 from raftdoc.query.context import QueryBudget
@@ -80,8 +81,11 @@ class RpcCall(NamedTuple):
     """The request. Its deadline is not encoded here, because the message carries the remaining time."""
     byte_count: int
     """The encoded size."""
-    sender: tuple[Identity, int] | None = None
-    """The caller's identity, and the latest access change that its node knows. For None, see `Request.caller`."""
+    sender: tuple[Identity, int, Bindings] | None = None
+    """The caller's identity, the latest access change that its node knows, and the results of its lookups.
+
+    For None, see `Request.caller`.
+    """
     is_divided: bool = False
     """True if the database started as one group, and the sender knows its shards."""
     parent: bytes = b""
@@ -106,7 +110,8 @@ def encode_call(
 ) -> bytes:
     """Encode an operation together with its request's requirements: consistency, tokens and idempotency key."""
     caller = request.caller
-    sender = None if caller is None else (caller.identity, caller.number)
+    # Only `Feature.ACCESS_RULES` allows lookups, so no older node gets more than two fields.
+    sender = None if caller is None else (caller.identity, caller.number, *caller.rights.bindings.items())
     pin = None if request.snapshot is None else request.snapshot.pin
     key = request.idempotency
     # Nodes below `Feature.KEY_GENERATIONS` do not accept the last field.
@@ -153,7 +158,8 @@ def _decode_call(data: bytes, kinds: Mapping[str, RpcKind[Any]], deadline_ns: in
         snapshot=None if pin is None else ConsistentSnapshot(SnapshotPin(*pin)),
         cancellation=Cancellation() if kind.is_write else None,
     )
-    sender = None if sender is None else (Identity(*sender[0]), sender[1])
+    if sender is not None:
+        sender = Identity(*sender[0]), sender[1], {Lookup(*lookup): result for lookup, result in sender[2:]}
     parent = memoryview(parent).tobytes()
     return RpcCall(kind, database, arguments, request, len(data), sender, is_divided, parent, is_queued)
 

@@ -63,6 +63,8 @@ class RulesGuard(NamedTuple):
     rules: Sequence[Sequence[WriteRule]] = ()
     """See `Rights.get_write_rules`."""
     readable: bytes | None = None
+    note: str = ""
+    """Appended to the message of a denial."""
 
 
 _NO_RULES: Final = RulesGuard()
@@ -112,13 +114,14 @@ class WriteGuards(NamedTuple):
         else:
             detail = self._explain_denial(collection, document)
         if detail:
-            raise self.build_denial(detail)
+            raise self.build_denial(collection, detail)
         limit = self.document_bytes_max
         if limit and len(document or b"") > max(limit, len(before or b"")) and not collection.endswith(CHUNKS_SUFFIX):
             reason = {"detail": f"the user's issuer limits a document to {limit} bytes", "limit": limit}
             raise CommandRejected(Outcome(TooLarge.code, data=reason, time_ms=self.staged.time_ms))
 
-    def build_denial(self, detail: str = FORBIDDEN_DETAIL) -> CommandRejected:
+    def build_denial(self, collection: str, detail: str = FORBIDDEN_DETAIL) -> CommandRejected:
+        detail += self.rules.get(collection, _NO_RULES).note
         return CommandRejected(Outcome("access_denied", data={"detail": detail}, time_ms=self.staged.time_ms))
 
     def _is_readable(self, collection: str, document: bytes) -> bool:
@@ -193,7 +196,7 @@ class _Write(NamedTuple):
     times_ms: Sequence[int]
 
 
-def encode_rules_guard(lists: Sequence[Sequence[WriteRule]], readable: JsonValue) -> bytes:
+def encode_rules_guard(lists: Sequence[Sequence[WriteRule]], readable: JsonValue, note: str) -> bytes:
     """Encode a `RulesGuard`. A filter that several rules have is stored once."""
     positions: dict[bytes, int] = {}
 
@@ -202,14 +205,14 @@ def encode_rules_guard(lists: Sequence[Sequence[WriteRule]], readable: JsonValue
 
     rules = [[(str(verb), store(before), store(after), *rest) for verb, before, after, *rest in each] for each in lists]
     read = None if readable is None else store(readable)
-    encoded: bytes = msgpack.packb(([*positions], rules, read))
+    encoded: bytes = msgpack.packb(([*positions], rules, read, note))
     return encoded
 
 
 def _decode_rules(encoded: bytes) -> RulesGuard:
-    filters, lists, read = msgpack.unpackb(encoded)
+    filters, lists, read, note = msgpack.unpackb(encoded)
     rules = [[WriteRule(verb, filters[old], filters[new], *rest) for verb, old, new, *rest in each] for each in lists]
-    return RulesGuard(rules, None if read is None else filters[read])
+    return RulesGuard(rules, None if read is None else filters[read], note)
 
 
 def is_collection_guard(name: str) -> bool:

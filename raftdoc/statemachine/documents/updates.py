@@ -167,7 +167,7 @@ class StepApplier:
         if guards is not None and kind != StepKind.INSERT and guards.is_unwritable(self._name, old):
             if creates_document(step):
                 # An upsert may not see the document, but cannot reuse its id either, so deny access.
-                raise guards.build_denial()
+                raise guards.build_denial(self._name)
             if guards.is_hidden(self._name, old):
                 return NOT_FOUND, None
         if kind == StepKind.INSERT:
