@@ -67,6 +67,16 @@ async def test_a_client_that_accepts_json_gets_the_first_state_alone(shop: Api) 
     assert state["errors"]["bad"]["code"] == "invalid_name"
 
 
+async def test_a_result_that_has_its_known_tag_is_not_sent_again(shop: Api) -> None:
+    await shop("PUT", f"{DOCS}/a", {})
+    queries = ALL | {"a": {"collection": "orders", "filter": {"_id": "a"}}, "bad": {"collection": ""}}
+    first = (await shop("POST", LIVE, {"queries": queries}, Accept="application/json", Prefer="tags")).json()
+    await shop("PUT", f"{DOCS}/b", {})
+    second = (await shop("POST", LIVE, {"queries": queries, "tags": first["tags"]}, Accept="application/json")).json()
+    assert second["results"] == {"all": [{"_id": "a"}, {"_id": "b"}], "a": [[0, 1]]}
+    assert {name: tag == first["tags"][name] for name, tag in second["tags"].items()} == {"all": False, "a": True}
+
+
 async def test_a_large_state_is_written_in_pieces(shop: Api, connect: Connect) -> None:
     for number in range(8):
         await shop("PUT", f"{DOCS}/{number}", {"text": "x" * (PIECE_BYTES // 2)})
@@ -81,6 +91,7 @@ async def test_a_large_state_is_written_in_pieces(shop: Api, connect: Connect) -
         (LIVE, {}, 400),
         (LIVE, {"queries": {}}, 400),
         (LIVE, {"queries": [ALL]}, 400),
+        (LIVE, {"queries": ALL, "tags": {"all": 7}}, 400),
         (LIVE, {"queries": ALL, "since": "now"}, 400),
         (LIVE, {"queries": {str(n): ALL["all"] for n in range(LIVE_QUERIES_MAX + 1)}}, 413),
         ("/v1/dbs/missing/live", {"queries": ALL}, 404),

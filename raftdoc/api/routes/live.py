@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import AsyncGenerator, AsyncIterator, Iterable, Iterator
 from contextlib import aclosing
 from itertools import chain
@@ -37,7 +38,7 @@ from raftdoc.api.routes.openapi_schemas import (
     optional_object_of,
     ref,
 )
-from raftdoc.database.live.queries import NamedQueries, parse_live_request
+from raftdoc.database.live.queries import NamedQueries, parse_known_tags, parse_live_request
 from raftdoc.database.live.streams import LiveState
 from raftdoc.errors import Fatal, RaftdocError
 from raftdoc.limits import BODY_DEPTH_MAX, KIB, LIVE_QUERIES_MAX, QUERY_PARSED_AT_ONCE_BYTES_MAX
@@ -47,13 +48,18 @@ PIECE_BYTES: Final = 64 * KIB
 MEDIA_TYPES: Final = EVENT_STREAM, JSON
 KEEP_ALIVE: Final = b":\n\n"
 
+_PREFERS_TAGS: Final = re.compile(r"(?:^|,)[ \t]*+tags[ \t]*+(?:[,;]|$)", re.IGNORECASE)
+
 _OBJECT: Final[Schema] = {"type": "object"}
+_TAGS: Final[Schema] = _OBJECT | {"additionalProperties": STRING_SCHEMA}
 SCHEMAS: Final[dict[str, Schema]] = {
     "LiveRequest": object_of(
         {
             "queries": _OBJECT
-            | {"additionalProperties": ref("LiveQuery"), "minProperties": 1, "maxProperties": LIVE_QUERIES_MAX}
-        }
+            | {"additionalProperties": ref("LiveQuery"), "minProperties": 1, "maxProperties": LIVE_QUERIES_MAX},
+            "tags": _TAGS | {"description": "The tags of the results that the client has, which are not sent again."},
+        },
+        optional=("tags",),
     ),
     "LiveQuery": optional_object_of(
         {
@@ -79,8 +85,9 @@ SCHEMAS: Final[dict[str, Schema]] = {
                 "description": "The results that have changed. `[start, stop]` is a slice of the previous result.",
             },
             "errors": _OBJECT | {"additionalProperties": RESULT_PROBLEM},
+            "tags": _TAGS | {"description": "With `Prefer: tags`, a digest of each result in `results`."},
         },
-        optional=("errors",),
+        optional=("errors", "tags"),
     ),
 }
 
@@ -105,10 +112,11 @@ class LiveRoutes:
     )
     async def follow_queries(self, call: Call) -> Reply:
         database, request = validate_database_name(call.parameters[0]), call.request
-        queries = await self._parser.parse(
+        queries, tags = await self._parser.parse(
             _parse_body, call.body, request.deadline_ns, at_once_bytes=QUERY_PARSED_AT_ONCE_BYTES_MAX
         )
-        states = self._live.follow(request, database, queries)
+        wants_tags = tags or _PREFERS_TAGS.search(call.header(b"prefer"))
+        states = self._live.follow(request, database, queries, tags if wants_tags else None)
         if accepted_media(call.fields, MEDIA_TYPES) == JSON:
             async with aclosing(states):
                 while (only := await anext(states)) is None:
@@ -121,9 +129,10 @@ class LiveRoutes:
         return StreamedResponse(200, EVENT_STREAM_HEADERS, _stream_events(call, first, states))
 
 
-def _parse_body(body: bytes) -> NamedQueries:
+def _parse_body(body: bytes) -> tuple[NamedQueries, dict[str, str]]:
     # A query is two levels deeper here than in a request of its own.
-    return parse_live_request(parse_object(body, depth_max=BODY_DEPTH_MAX + 2))
+    fields = parse_object(body, depth_max=BODY_DEPTH_MAX + 2)
+    return parse_live_request(fields), parse_known_tags(fields)
 
 
 async def _stream_events(
@@ -154,6 +163,8 @@ def _format_state(state: LiveState) -> Iterator[bytes]:
         for position, edit in enumerate(edits):
             yield b"," + edit if position else edit
         yield b"]"
+    if state.tags:
+        yield b'},"tags":' + orjson.dumps(state.tags).removesuffix(b"}")
     problems = {name: describe_error(error) for name, error in state.errors.items()}
     yield b'},"errors":%b}' % orjson.dumps(problems) if problems else b"}}"
 

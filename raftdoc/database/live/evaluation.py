@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
+from hashlib import sha256
 from typing import Any, Final, TypeAlias
 
 from raftdoc.access.caller import Caller, has_same_rights
@@ -60,6 +61,13 @@ class Evaluation:
     is_personal: bool = False
     """True if the outcome may depend on more of the caller than its row filters for the collections in the query."""
     uses_clock: bool = False
+    _tag: str = ""
+
+    @property
+    def tag(self) -> str:
+        """A digest of `documents`, which is the same on every node. It is computed once for all streams."""
+        self._tag = self._tag or sha256(b",".join(self.documents)).hexdigest()[:32]
+        return self._tag
 
 
 def derive_cover(request: Request, database: str, collection: str, body: dict[str, Any]) -> ReadSet:

@@ -43,7 +43,7 @@ def parse_live_request(body: dict[str, Any]) -> NamedQueries:
     Raises:
         InvalidRequest: the body has no queries, or too many.
     """
-    check_known_fields(body, ("queries",))
+    check_known_fields(body, ("queries", "tags"))
     specs = body.get("queries")
     if not isinstance(specs, dict) or not specs:
         raise invalid_field_error("queries", "an object with one query for each name", specs)
@@ -56,6 +56,14 @@ def parse_live_request(body: dict[str, Any]) -> NamedQueries:
         except InvalidRequest as error:
             queries[name] = error.copy()
     return queries
+
+
+def parse_known_tags(body: dict[str, Any]) -> dict[str, str]:
+    """Return the tags of the results that the client has from an earlier stream, by the names of their queries."""
+    tags = body.get("tags", {})
+    if not isinstance(tags, dict) or not all(isinstance(tag, str) for tag in tags.values()):
+        raise invalid_field_error("tags", "an object with a string for each name", tags)
+    return {name: tags[name] for name in body["queries"] if name in tags}
 
 
 def build_stand_in_query(collection: str, body: dict[str, Any]) -> LiveQuery:

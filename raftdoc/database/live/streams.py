@@ -38,6 +38,8 @@ class LiveState(NamedTuple):
     """The queries whose result has changed: see `build_edits`."""
     errors: dict[str, RaftdocError]
     """The queries that have begun to fail, or fail for another reason."""
+    tags: dict[str, str]
+    """The tags of the results in `edits`, if the client wants them."""
 
 
 class LiveQueries:
@@ -56,9 +58,11 @@ class LiveQueries:
         )
 
     async def follow(
-        self, request: Request, database: str, queries: NamedQueries
+        self, request: Request, database: str, queries: NamedQueries, known_tags: dict[str, str] | None = None
     ) -> AsyncGenerator[LiveState | None, None]:
         """Yield the states of a stream, or None as a sign of life while the next one is being computed.
+
+        With `known_tags`, states have tags, and the first state does not repeat a result that has its known tag.
 
         Raises:
             LoginRequired: the caller's credential has expired, or was revoked.
@@ -68,6 +72,7 @@ class LiveQueries:
         memory, caller = self._resources.memory, request.caller
         valid = [query for query in queries.values() if isinstance(query, LiveQuery)]
         byte_count = len(queries) * QUERY_OVERHEAD_BYTES + PARSED_SIZE_FACTOR * sum([len(each.json) for each in valid])
+        byte_count += sum(map(len, (known_tags or {}).values()))
         if self._is_ending:
             raise Draining(STOPPING_MESSAGE)
         memory.take(caller, byte_count)
@@ -78,7 +83,7 @@ class LiveQueries:
         subscriber = Subscriber(request.caller)
         hub.subscribers[subscriber] = None
         try:
-            stream = _Stream(self._resources, hub, subscriber, request, database, queries)
+            stream = _Stream(self._resources, hub, subscriber, request, database, queries, known_tags)
             while True:
                 yield await stream.advance()
         finally:
@@ -106,6 +111,7 @@ class _Stream:
         request: Request,
         database: str,
         queries: NamedQueries,
+        known_tags: dict[str, str] | None,
     ) -> None:
         self._store, self._throttle, self._now_ns = resources.store, resources.throttle, resources.store.now_ns
         self._hub = hub
@@ -113,6 +119,7 @@ class _Stream:
         self._request = request
         self._database = database
         self._queries = queries
+        self._known_tags = known_tags
         self._rejected: dict[str, RaftdocError] = {}
         """The queries that do not run, because they are invalid or the caller lacks a right."""
         self._sent: dict[str, Run] = {}
@@ -144,7 +151,7 @@ class _Stream:
             # A timer can fire up to a millisecond early.
             if left_ns < NS_PER_MS:
                 is_current = self._round_due_ns is None and not self._is_in_round
-                return LiveState(self._hub.snapshot, {}, {}) if is_current else None
+                return LiveState(self._hub.snapshot, {}, {}, {}) if is_current else None
             if self._round_due_ns is not None:
                 left_ns = min(left_ns, self._round_due_ns - self._now_ns())
             timer = asyncio.get_running_loop().call_later(left_ns / NS_PER_S, subscriber.woken.set)
@@ -254,7 +261,13 @@ class _Stream:
         known, self._sent_errors = self._sent_errors, errors
         new_errors = {name: each for name, each in errors.items() if name not in known or known[name].args != each.args}
         self._hub.runs.hold(subscriber, subscriber.runs.values())
-        return LiveState(subscriber.snapshot, edits, new_errors)
+        tags = {}
+        if self._known_tags is not None:
+            tags = {name: self._sent[name].task.result().tag for name in edits}
+            # The first state has whole results. Replace those that the client has by a slice.
+            edits |= {name: [b"[0,%d]" % len(edits[name])] for name, _ in tags.items() & self._known_tags.items()}
+            self._known_tags = {}
+        return LiveState(subscriber.snapshot, edits, new_errors, tags)
 
 
 def _want_lookup(lookup: Lookup) -> WantedQuery:

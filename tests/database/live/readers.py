@@ -33,7 +33,7 @@ class LiveReader:
         self._states = states
         self.results: dict[str, Any] = {}
         """The documents of each query, or its error."""
-        self.state = LiveState((), {}, {})
+        self.state = LiveState((), {}, {}, {})
 
     async def read_state(self) -> LiveState:
         """Read the next state, which may be a heartbeat."""
