@@ -70,8 +70,8 @@ class RequestAudit:
 
     def _should_audit(self, route: Route) -> bool:
         needs = route.needs
-        if needs is Audience.SIGHTED and route.is_change:
-            # Transactions and batches: their bodies say which documents they read and write.
+        if (needs is Audience.SIGHTED and route.is_change) or route.id == "write_sequence":
+            # Transactions, batches and sequences: their bodies say which documents they read and write.
             needs = READ_WRITE
         if not isinstance(needs, tuple):
             return route.is_change

@@ -40,6 +40,7 @@ from raftdoc.api.protocol.exchange import (
     Handler,
     HandlerResult,
     Reply,
+    Responder,
     Response,
     Route,
     StreamedResponse,
@@ -198,11 +199,15 @@ class Dispatcher:
 
     # One call -------------------------------------------------------------------------------------
 
-    def serve(self, message: RequestHead, payload: Payload, channel: Channel) -> None:
-        """Respond to a request on its channel exactly once, either now or later."""
+    def serve(
+        self, message: RequestHead, payload: Payload, channel: Channel, responder: Responder | None = None
+    ) -> None:
+        """Respond to a request exactly once, either now or later: to `responder`, or else on its channel."""
         now_ns = self._now_ns()
         call = Call(message, payload, channel, now_ns, Request(now_ns + self._timeout_ns))
         call.request.deadline_max_ns = now_ns + TIMEOUT_NS_MAX
+        if responder is not None:
+            call.responder = responder
         self._advance(call, None, _return_unchanged)
 
     def reject_malformed(self, message: RequestHead, channel: Channel, error: RaftdocError) -> None:
@@ -254,7 +259,7 @@ class Dispatcher:
             self._audit.record_unknown_outcome(call)
         if call.request.span is not None:
             call.request.span.end("aborted")
-        call.channel.abort()
+        call.responder.abort()
 
     def _get_future_result(self, call: Call, future: asyncio.Future[Any]) -> Any:
         """Return the result of the future that a call was waiting for.
@@ -307,9 +312,9 @@ class Dispatcher:
                 # A feed waits for changes, and an upload for its client. That is no delay.
                 if took_ns >= DELAYED_NS_MIN and not _is_paced_by_client(call.route):
                     account.count_if_delayed(took_ns)
-            call.channel.respond(call, status, fields, content)
+            call.responder.respond(call, status, fields, content)
         else:
-            self._start_stream(call, status, call.channel.stream(call, status, fields, content, length))
+            self._start_stream(call, status, call.responder.stream(call, status, fields, content, length))
 
     def _start_stream(self, call: Call, status: int, stream: Awaitable[None]) -> None:
         task, span = asyncio.ensure_future(stream), call.request.span
@@ -343,15 +348,15 @@ class Dispatcher:
         del self.waiting[task]
         self._admission.finish(call.request)
         if task.cancelled():
-            call.channel.abort()
+            call.responder.abort()
         elif isinstance(error := task.exception(), RaftdocError) and not isinstance(error, Fatal):
             log.warning("answer broke off request_id=%s reason=%s", call.request_id, error)
-            call.channel.abort()
+            call.responder.abort()
         elif error is not None:
             # It is too late to change the status. The client can see that the response is incomplete, because its last
             # line and its last chunk are missing.
             self._build_internal_error_response(call, error)
-            call.channel.abort()
+            call.responder.abort()
 
     # Checks ---------------------------------------------------------------------------------------
 

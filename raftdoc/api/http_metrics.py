@@ -22,7 +22,7 @@ def _classify_operation(operation: Operation) -> RequestKind:
     if operation.collection == FILES:
         # The duration of a file transfer depends on the file's size and on the client's connection.
         return "other"
-    if operation.id == "do_batch":
+    if operation.id in ("do_batch", "write_sequence"):
         # A batch has no plot of its own. Its lines are counted as reads and writes.
         return "batch"
     if operation.access is AccessKind.WRITE:

@@ -67,11 +67,12 @@ class HttpServer:
                 audit=self.audit,
                 registry=metrics,
                 count_read_lines=self._metrics.count_read_lines,
+                serve=lambda *request: self.dispatcher.serve(*request),  # noqa: PLW0108  # it is created below
                 describe_api=describe_api,
             )
         )
         self._feeds = routes.feeds
-        self.dispatcher = Dispatcher(
+        self.dispatcher: Dispatcher = Dispatcher(
             database,
             handlers=routes.handlers,
             settings=settings,

@@ -118,10 +118,12 @@ async def test_document_writes_are_audited_if_configured(
     ):
         answer = await wire.call(method, f"/v1/dbs/shop{path}", body, Content_Type=f"application/{media}")
         assert answer.status in (200, 201), answer.body
+    sequence = b'{"writes":[{"method":"DELETE","path":"/v1/dbs/shop/collections/orders/docs/1"}]}'
+    assert (await wire.call("POST", "/v1/sequence", sequence, Content_Type="application/json")).status == 200
     await wire.close()
     await server.close(drain_s=1)
     noted = [json.loads(line)["operation"] for line in file.read_text(encoding="utf-8").splitlines()]
-    writes = ["put_document", "commit_transaction", "do_batch"]
+    writes = ["put_document", "commit_transaction", "do_batch", "delete_document", "write_sequence"]
     assert noted == ["create_database", *(writes if verbs else [])]
 
 

@@ -114,6 +114,8 @@ REACHED_BY: dict[str, list[object]] = {
     "get_backup": [AsyncClient.backups],
     "put_backup": [AsyncClient.schedule_backup],
     "delete_backup": [AsyncClient.end_backup],
+    # Used by the JavaScript client.
+    "write_sequence": [AsyncClient.call],
     # Used by the admin page and by `raftdoc diagnostics`.
     "find_page": [AsyncClient.call],
     "get_page": [AsyncClient.call],

@@ -65,6 +65,7 @@ BODIES: dict[str, Any] = {
     "write_bulk": [{"insert": {"_id": "b"}}, {"insert": {"_id": "c"}}],
     "do_batch": [INSERT],
     "commit_transaction": {"writes": [INSERT]},
+    "write_sequence": {"writes": [{"method": "DELETE", "path": "/v1/dbs/<db>/collections/sequence/docs/a"}]},
     "create_index": {"fields": {"of": 1}},
     "create_indexes": {"indexes": [{"fields": {"of": 1}}]},
     "change_index": {"hidden": True},

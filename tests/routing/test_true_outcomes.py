@@ -102,9 +102,11 @@ CASES = OF_DATA | {
     "delete_token": Case(HttpCall("DELETE", TOKEN.path), (ADA, TOKEN)),
 }
 NOT_SWEPT = {"cancel_request", "set_slow", "rebalance", "finish_upgrade", "set_order", "cancel_split", "import_file"}
+NOT_SWEPT |= {"write_sequence"}
 """Operations without a case. The first two change only in-memory state. The others write once, as their last step.
 
 That step of an import is "write_bulk unordered". Its child process cannot run in virtual time.
+A sequence only passes on the responses of the operations above.
 """
 ALWAYS = {"note_restore", "add_member", "transfer_leader"}
 """The other cases run with `--long`."""

@@ -51,7 +51,22 @@ HandlerResult: TypeAlias = MaybeAwaitable[Reply]
 Handler: TypeAlias = "Callable[[Call], HandlerResult]"
 
 
-class Channel(Protocol):
+class Responder(Protocol):
+    """Receives the response to a call: its channel, or the sequence that the call is a part of."""
+
+    def respond(self, call: Call, status: int, fields: str, body: bytes) -> None:
+        """Send the response. For each call, exactly one of `respond`, `stream` and `abort` is called, once."""
+
+    async def stream(
+        self, call: Call, status: int, fields: str, pieces: AsyncIterator[bytes], length: int | None
+    ) -> None:
+        """Send the response piece by piece. `length` is the total length, if it is known."""
+
+    def abort(self) -> None:
+        """Close the connection without a response, because no response would be accurate."""
+
+
+class Channel(Responder, Protocol):
     """The connection on which a call arrived."""
 
     @property
@@ -101,22 +116,11 @@ class Channel(Protocol):
     def may_be_abandoned(self, call: Call) -> bool:
         """Return whether the client may have abandoned a call while this process was paused."""
 
-    def respond(self, call: Call, status: int, fields: str, body: bytes) -> None:
-        """Send the response. For each call, exactly one of `respond`, `stream` and `abort` is called, once."""
-
-    async def stream(
-        self, call: Call, status: int, fields: str, pieces: AsyncIterator[bytes], length: int | None
-    ) -> None:
-        """Send the response piece by piece. `length` is the total length, if it is known."""
-
     def flush(self) -> None:
         """Write the buffered responses."""
 
     def write_continue(self) -> None:
         """Send 100 Continue, if the client is waiting for it."""
-
-    def abort(self) -> None:
-        """Close the connection without a response, because no response would be accurate."""
 
     def cancel_on_disconnect(self, work: asyncio.Future[Any] | None) -> None:
         """Cancel `work` if the client disconnects before it finishes. With None, nothing is cancelled."""
@@ -175,6 +179,7 @@ class Call:
         "read_set",
         "request",
         "request_id",
+        "responder",
         "route",
         "snapshot_header",
         "started_ns",
@@ -188,6 +193,7 @@ class Call:
         self.message = message
         self.payload = payload
         self.channel = channel
+        self.responder: Responder = channel
         self.started_ns = started_ns
         self.request = request
         self.request_id = ""

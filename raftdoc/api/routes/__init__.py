@@ -17,6 +17,7 @@ The resources:
     bulk_writes       mixed writes by id, one per line
     imports           a file in any format of `raftdoc import`, which a child process parses
     batch             independent reads and writes, one per line
+    sequences         writes that are applied in order, each as a request of its own
     transactions      checks and writes that commit together
     request_statuses  the outcome of a write, by its idempotency key
     queries           lists, queries and pipelines

@@ -6,11 +6,14 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Any
 
+from raftdoc.api.protocol.exchange import Channel, Responder
 from raftdoc.api.protocol.parsing import CallBodyParser
 from raftdoc.api.routes.generated_ids import IdGenerator
 from raftdoc.api.settings import HttpSettings
 from raftdoc.auth.audit import AuditLog
 from raftdoc.database.database import Database
+from raftdoc.http.bodies import BodyBuffer
+from raftdoc.http.requests import RequestHead
 from raftdoc.telemetry.metrics import Registry
 
 
@@ -24,5 +27,7 @@ class RouteDependencies:
     registry: Registry
     count_read_lines: Callable[[int], None]
     """Counts the reads in a batch."""
+    serve: Callable[[RequestHead, BodyBuffer, Channel, Responder], None]
+    """Passes a write of a sequence to the dispatcher."""
     describe_api: Callable[[], Mapping[str, Any]]
     """Returns the OpenAPI description. It is injected because it is built from all resources, so none can import it."""

@@ -30,6 +30,7 @@ from raftdoc.api.routes import (
     patches,
     queries,
     request_statuses,
+    sequences,
     transactions,
     updates,
 )
@@ -57,6 +58,7 @@ RESOURCES: Final = (
     ResourceDeclaration(bulk_writes.BulkWriteRoutes, bulk_writes.SCHEMAS, bulk_writes.PARAMETERS),
     ResourceDeclaration(imports.ImportRoutes, imports.SCHEMAS, imports.PARAMETERS),
     ResourceDeclaration(batch.BatchRoutes, batch.SCHEMAS),
+    ResourceDeclaration(sequences.SequenceRoutes, sequences.SCHEMAS),
     ResourceDeclaration(transactions.TransactionRoutes, transactions.SCHEMAS),
     ResourceDeclaration(request_statuses.RequestStatusRoutes, request_statuses.SCHEMAS),
     ResourceDeclaration(queries.QueryRoutes, queries.SCHEMAS, queries.PARAMETERS),
