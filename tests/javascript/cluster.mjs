@@ -84,6 +84,25 @@ test("a bulk or transaction that fails writes nothing, and an update that some d
   assert.deepEqual(await stock.distinct("qty"), [2, "many"]);
 });
 
+test("writes of every kind are applied in the order of their calls, in few requests", async () => {
+  let requestCount = 0;
+  const counting = new Client(process.env.URLS.split(" "), { fetch: (...request) => (requestCount++, fetch(...request)) }).database(created[0]);
+  const [drafts, _id, push] = [counting.collection("drafts"), "a/'é' |", (n) => ({ $push: { order: n } })];
+  const results = await Promise.allSettled([
+    drafts.put(_id, { order: [], long: 5n }, { create: true }),
+    drafts.update(_id, push(1)),
+    drafts.updateMany({}, push(2)),
+    drafts.bulk([{ update: { _id, update: push(3) } }, { insert: { _id: 7 } }]),
+    drafts.insert({ _id }),
+    counting.commit({ writes: [{ collection: "drafts", update: { _id, update: push(4) } }] }),
+    drafts.delete(7),
+    drafts.findOneAndUpdate({}, push(5)),
+  ]);
+  assert.deepEqual(results.map(({ reason }) => reason?.code).filter(Boolean), ["duplicate_key"]);
+  assert.deepEqual([results[6].value, results[7].value], [true, { _id, order: [1, 2, 3, 4, 5], long: 5n }]);
+  assert.ok(requestCount < results.length, String(requestCount));
+});
+
 test("every kind of read takes a collation", async () => {
   const [names, filter, options] = [database.collection("names"), { name: "ada" }, { collation: { locale: "en", strength: 1 } }];
   await names.insert({ _id: 1, name: "ADA" });

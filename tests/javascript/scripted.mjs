@@ -8,6 +8,7 @@ import { Client, sleep } from "../../raftdoc/ui/client/raftdoc.js";
 let nowMs = 0;
 const timers = new Set();
 performance.now = () => nowMs;
+Date.now = () => 1_800_000_000_000 + Math.floor(nowMs);
 globalThis.clearTimeout = (timer) => timers.delete(timer);
 globalThis.setTimeout = (callback, ms = 0) => {
   const timer = { callback, atMs: nowMs + ms };
@@ -21,6 +22,7 @@ globalThis.setTimeout = (callback, ms = 0) => {
   return timer;
 };
 
+const RETENTION_MS = 600_000;
 const NODE = { "Raftdoc-Node": "n" };
 const ok = (body = {}, headers = {}) => () => Response.json(body, { headers: { ...NODE, ...headers } });
 const problem = (status, code, fields = {}, headers = {}) => () => Response.json({ code, outcome: "not_applied", retryable: status >= 429, ...fields }, { status, headers: { ...NODE, ...headers } });
@@ -38,8 +40,10 @@ const proxyRedirect = ({ redirect }) => (redirect === "error" ? lost() : ok({ do
 function scripted(responses, options = {}) {
   const requests = [];
   const fetch = async (url, init) => {
-    requests.push({ node: new URL(url).host, atMs: nowMs, ...init });
-    return responses[Math.min(requests.length, responses.length) - 1](init);
+    const { host, pathname } = new URL(url);
+    if (pathname === "/v1/cluster") return ok({ limits: { idempotency_retention_ms: RETENTION_MS } })();
+    requests.push({ node: host, path: pathname, atMs: nowMs, ...init });
+    return responses[Math.min(requests.length, responses.length) - 1](init, pathname);
   };
   const client = new Client(["http://a", "http://b", "http://c"], { fetch, ...options });
   return [client.database("shop").collection("stock"), requests, client];
@@ -71,7 +75,7 @@ test("an error has the outcome of all attempts", async () => {
     [[lost, problem(410, "answer_forgotten", { outcome: "applied" })], "applied"],
   ];
   for (const [responses, outcome] of cases) {
-    const [stock] = scripted(responses);
+    const [stock] = scripted(responses, { retryMs: 30_000 });
     const error = await stock.insert({}).catch((error) => error);
     assert.deepEqual([error.outcome, typeof error.idempotencyKey], [outcome, "string"]);
   }
@@ -92,7 +96,7 @@ test("an attempt that lasts longer than retryMs is still retried", async () => {
 });
 
 test("a call with an unknown outcome is retryable only under the caller's key", async () => {
-  const [stock, , client] = scripted([lost]);
+  const [stock, , client] = scripted([lost], { retryMs: 30_000 });
   await assert.rejects(client.database("shop").upload("a", "text"), { retryable: false });
   await assert.rejects(stock.insert({}), { retryable: false });
   await assert.rejects(stock.insert({}, { idempotencyKey: "k" }), { retryable: true, idempotencyKey: "k" });
@@ -137,7 +141,7 @@ test("concurrent requests share one refresh of the token, and a second rejection
 
 test("a token function that fails does not hide an unknown outcome", async () => {
   const token = ({ rejection }) => (rejection ? Promise.reject(new Error("The provider is down.")) : "t");
-  const [stock] = scripted([lost, problem(401, "login_required")], { token });
+  const [stock] = scripted([lost, problem(401, "login_required")], { token, retryMs: 30_000 });
   await assert.rejects(stock.insert({}), { code: "token_unavailable", message: "The provider is down.", outcome: "unknown" });
 });
 
@@ -252,7 +256,8 @@ test("caughtUp waits until the stream has followed a split, and counts the write
   const seen = [];
   const live = watch(context, stock, {}, seen);
   await live.caughtUp();
-  await Promise.all([stock.insert({}), stock.insert({})]);
+  await stock.insert({});
+  await stock.insert({});
   await live.caughtUp();
   assert.deepEqual(seen, ["", "a", "é"]);
 });
@@ -279,4 +284,214 @@ test("a live query reports that its first connection has failed", async (context
   context.after(live.close);
   await live.caughtUp();
   assert.deepEqual(seen, [false, true]);
+});
+
+// The queue of writes ------------------------------------------------------------------------------
+
+/** A node that applies each key once, and lists what it has applied. `before` and `after` may fail a request, `rejects` a write. */
+function modelNode({ before = () => {}, after = () => {}, rejects = () => false, hasSequences = true } = {}) {
+  const [applied, keys] = [[], new Set()];
+  const write = ({ headers, body }) => {
+    const { n } = JSON.parse(body);
+    if (!keys.has(headers["Idempotency-Key"])) {
+      if (rejects(n, applied)) return { status: 403, headers: {}, body: '{"code":"access_denied"}' };
+      applied.push(n);
+      keys.add(headers["Idempotency-Key"]);
+    }
+    return { status: 201, headers: {}, body: `{"_id":${n}}` };
+  };
+  const respond = async (init, path) => {
+    await before(init);
+    if (path === "/v1/sequence" && !hasSequences) return problem(404, "path_not_found")();
+    const responses = [];
+    for (const each of path === "/v1/sequence" ? JSON.parse(init.body).writes : [init]) {
+      if (responses[responses.push(write(each)) - 1].status >= 400) break;
+    }
+    await after(init);
+    return path === "/v1/sequence" ? ok({ responses })() : new Response(responses[0].body, { status: responses[0].status, headers: NODE });
+  };
+  return [respond, applied];
+}
+
+const range = (count) => Array.from({ length: count }, (_, n) => n);
+const outcomeOf = (writing) => writing.then(() => "applied", (error) => `${error.code} ${error.outcome}`);
+const jwt = (sub, more = {}) => `e30.${btoa(JSON.stringify({ iss: "i", sub, ...more }))}.s`;
+
+test("writes are applied once and in order, whichever requests and responses are lost", async () => {
+  for (let seed = 1; seed <= 40; seed++) {
+    let state = seed * 7919;
+    const chance = (share) => (state = (state * 48271) % 2147483647) / 2147483647 < share;
+    const fail = () => (chance(0.25) ? lost() : chance(0.05) ? frozen() : sleep(10));
+    // A rejection is not remembered, and the next write would lift it.
+    const [respond, applied] = modelNode({ before: fail, after: fail, rejects: (n, done) => n % 7 === 3 && !done.includes(n + 1), hasSequences: seed % 5 > 0 });
+    const [stock] = scripted([respond]);
+    const writes = [];
+    for (const n of range(20)) {
+      writes.push(stock.insert({ n }).then(({ _id }) => _id, (error) => error.code));
+      if (chance(0.3)) await sleep(15);
+    }
+    assert.deepEqual(await Promise.all(writes), range(20).map((n) => (n % 7 === 3 ? "access_denied" : n)), `seed ${seed}`);
+    assert.deepEqual(applied, range(20).filter((n) => n % 7 !== 3), `seed ${seed}`);
+  }
+});
+
+test("writes wait for the network, are counted, and then share requests", async () => {
+  const [onlineAtMs, counts] = [nowMs + 120_000, []];
+  const [respond, applied] = modelNode({ before: () => nowMs < onlineAtMs && lost() });
+  const [stock, requests, client] = scripted([respond], { onPendingWrites: (count) => counts.push(count) });
+  const writes = range(150).map((n) => stock.insert({ n }));
+  await sleep(100_000);
+  assert.equal(client.pendingWrites, 150);
+  await Promise.all(writes);
+  assert.deepEqual([applied, Math.max(...counts), counts.at(-1)], [range(150), 150, 0]);
+  assert.equal(requests.filter(({ atMs }) => atMs >= onlineAtMs).length, 3);
+});
+
+test("a write that has waited for longer than keys are kept is reported, and not sent again", async () => {
+  const [stock, requests] = scripted([lost]);
+  const startMs = nowMs;
+  const writes = [outcomeOf(stock.insert({}, { idempotencyKey: "order-17" }))];
+  await sleep(1);
+  writes.push(outcomeOf(stock.insert({})));
+  assert.deepEqual(await Promise.all(writes), ["key_expired unknown", "key_expired not_applied"]);
+  assert.ok(requests.at(-1).atMs < startMs + RETENTION_MS);
+});
+
+test("a waiting write can be aborted or time out without being sent", async () => {
+  const [onlineAtMs, stop] = [nowMs + 20_000, new AbortController()];
+  const [respond, applied] = modelNode({ before: () => nowMs < onlineAtMs && lost() });
+  const [stock] = scripted([respond]);
+  const writes = [outcomeOf(stock.insert({ n: 0 }))];
+  await sleep(1);
+  writes.push(...[{ signal: stop.signal }, { retryMs: 5000 }, {}].map((options, at) => outcomeOf(stock.insert({ n: at + 1 }, options))));
+  stop.abort();
+  assert.deepEqual([await Promise.all(writes), applied], [["applied", "aborted not_applied", "unreachable not_applied", "applied"], [0, 3]]);
+});
+
+test("an upload delays only the writes of its file, and an unordered write waits for nothing", async () => {
+  const [stock, requests, client] = scripted([(init) => sleep(init.body instanceof Blob || init.body === "{}" ? 1000 : 1).then(ok())]);
+  const [shop, done] = [client.database("shop"), []];
+  const writes = { upload: shop.upload("a", "x"), deleteA: shop.deleteFile("a"), deleteB: shop.deleteFile("b"), insert: stock.insert({}) };
+  await Promise.all(Object.entries({ ...writes, unordered: stock.insert({ n: 1 }, { ordered: false }) }).map(([name, each]) => each.then(() => done.push(name))));
+  assert.deepEqual([done.slice(0, 2).sort(), done.at(-1), requests.length], [["deleteB", "unordered"], "deleteA", 5]);
+});
+
+// Changes of the user ------------------------------------------------------------------------------
+
+test("nothing of the previous user continues after userChanged", async () => {
+  let user = "ada";
+  const page = ok({ documents: [A, B], cursor: "next" });
+  const [stock, requests, client] = scripted([page, frozen], { token: () => jwt(user) });
+  const cursor = stock.find()[Symbol.asyncIterator]();
+  await cursor.next();
+  const calls = [stock.count(), stock.changes().next(), stock.insert({}), stock.insert({}, { ordered: false })].map(outcomeOf);
+  await sleep(1);
+  calls.push(outcomeOf(stock.insert({})));
+  const unread = stock.find();
+  user = "bob";
+  client.userChanged();
+  calls.push(outcomeOf(cursor.next()), outcomeOf(unread.toArray()));
+  const outcomes = ["not_applied", "not_applied", "unknown", "unknown", "not_applied", "not_applied", "not_applied"];
+  assert.deepEqual(await Promise.all(calls), outcomes.map((outcome) => `user_changed ${outcome}`));
+  await sleep(60_000);
+  assert.deepEqual([headerValues(requests, "Authorization"), client.pendingWrites], [Array(5).fill(`Bearer ${jwt("ada")}`), 0]);
+});
+
+test("a late token of the previous user is not used for the new one", async () => {
+  const sources = [() => sleep(1000).then(() => jwt("ada")), () => jwt("bob")];
+  const [stock, requests, client] = scripted([ok()], { token: () => sources.shift()() });
+  const early = outcomeOf(stock.insert({}));
+  client.userChanged();
+  await stock.insert({});
+  await sleep(2000);
+  await stock.insert({});
+  assert.deepEqual([await early, headerValues(requests, "Authorization")], ["user_changed not_applied", Array(2).fill(`Bearer ${jwt("bob")}`)]);
+});
+
+test("a renewal that returns another user's token, or none, changes the user", async () => {
+  for (const [renewed, outcome] of [[jwt("ada", { exp: 2 }), "applied"], [jwt("bob"), "user_changed not_applied"], [null, "user_changed not_applied"]]) {
+    const [stock, requests] = scripted([problem(401, "login_required"), ok()], { token: ({ rejection }) => (rejection ? renewed : jwt("ada")) });
+    assert.deepEqual([await outcomeOf(stock.insert({})), requests.length], [outcome, outcome === "applied" ? 2 : 1]);
+  }
+});
+
+test("a renewal that fails is retried with its rejection, unless its error is final", async (context) => {
+  const open = (error, response) => {
+    const errors = [error];
+    const token = ({ rejection }) => (!rejection ? "old" : errors.length ? Promise.reject(errors.pop()) : "new");
+    return scripted([(init) => (init.headers.Authorization === "Bearer new" ? response : problem(401, "login_required"))(init)], { token })[0];
+  };
+  assert.equal(await outcomeOf(open(new TypeError("offline"), ok()).insert({})), "applied");
+  assert.equal(await outcomeOf(open({ retryable: false }, ok()).insert({})), "token_unavailable not_applied");
+  const seen = [];
+  await watch(context, open(new TypeError("offline"), stream({ results: { 0: [A] } })), {}, seen).caughtUp();
+  assert.deepEqual(seen, ["a"]);
+});
+
+test("a live query is emptied when the user changes, and runs again for the new one", async (context) => {
+  let user = "ada";
+  const [stock, requests, client] = scripted([stream({ results: { 0: [A] }, tags: { 0: "t" } }, { results: { 0: [C] } }), stream({ results: { 0: [B] } })], { token: () => user });
+  const seen = [];
+  const live = watch(context, stock, {}, seen);
+  await live.caughtUp();
+  user = "bob";
+  client.userChanged();
+  assert.deepEqual([seen, live.getSnapshot().documents], [["a", ""], undefined]);
+  await live.caughtUp();
+  assert.deepEqual([seen, requests[1].headers.Authorization, JSON.parse(requests[1].body).tags], [["a", "", "é"], "Bearer bob", undefined]);
+});
+
+// Many live queries --------------------------------------------------------------------------------
+
+/** Give each query of a stream one document, unless `isInvalid` finds fault with the request. */
+const everyQuery = (isInvalid = () => false) => (init) => {
+  const body = JSON.parse(init.body);
+  const results = Object.fromEntries(Object.keys(body.queries).map((name) => [name, [A]]));
+  return isInvalid(body) ? problem(400, "invalid_request")() : stream({ results })(init);
+};
+
+test("a reopened stream sends the tags of its results, unless the node does not know tags", async (context) => {
+  const second = stream({ results: { 0: [[0, 1]], 1: [B] }, tags: { 0: "t", 1: "u" } });
+  const [stock, requests] = scripted([stream({ results: { 0: [A] }, tags: { 0: "t" } }), second, problem(400, "unknown_option"), everyQuery()]);
+  const seen = [];
+  for (const limit of [1, 2, 3]) await watch(context, stock, { limit }, seen).caughtUp();
+  assert.deepEqual(requests.map(({ body }) => JSON.parse(body).tags), [undefined, { 0: "t" }, { 0: "t", 1: "u" }, undefined]);
+  assert.deepEqual(seen, ["a", "é", "a", "a"]);
+});
+
+test("one live query too many fails alone, until another is closed", async (context) => {
+  const [stock] = scripted([everyQuery()]);
+  const seen = range(257).map(() => []);
+  const lives = seen.map((each, skip) => watch(context, stock, { skip }, each));
+  await lives[0].caughtUp();
+  assert.deepEqual(seen, [...Array(256).fill(["a"]), ["too_large"]]);
+  lives[0].close();
+  await sleep(2000);
+  assert.deepEqual(seen[256], ["too_large", "a"]);
+});
+
+test("a live query that makes the node reject the request fails alone", async (context) => {
+  const [stock] = scripted([everyQuery(({ queries }) => Object.values(queries).some(({ skip }) => skip === 1))]);
+  const seen = range(3).map(() => []);
+  await seen.map((each, skip) => watch(context, stock, { skip }, each))[2].caughtUp();
+  assert.deepEqual(seen, [["a"], ["invalid_request"], ["a"]]);
+});
+
+test("a live query without a callback is an external store for React", async () => {
+  const [stock, requests] = scripted([stream({ results: { 0: [A] } }, {}, { results: { 0: [[0, 1], B] } })]);
+  const { subscribe, getSnapshot, caughtUp } = stock.live({});
+  await sleep(10);
+  assert.deepEqual([requests.length, getSnapshot() === getSnapshot()], [0, true]);
+  // Strict mode subscribes twice.
+  subscribe(assert.fail)();
+  const snapshots = [];
+  const unsubscribe = subscribe(() => snapshots.push(getSnapshot()));
+  assert.equal(stock.live({}).subscribe, subscribe);
+  await caughtUp();
+  await sleep(2500);
+  assert.deepEqual(snapshots, [[A], [A, B]].map((documents) => ({ documents, error: null, isCurrent: true })));
+  assert.equal(getSnapshot(), snapshots[1]);
+  unsubscribe();
+  await sleep(10);
+  assert.deepEqual([requests.map(({ signal }) => signal.aborted), getSnapshot().documents], [[true], undefined]);
 });

@@ -17,6 +17,11 @@ const live: Live = tasks.live({ filter: { due }, limit: 20 }, (found) => found[0
 tasks.live<{ count: number }>({ pipeline: [{ $count: "count" }] }, ([total]) => total.count + titles.length);
 await live.caughtUp();
 await tasks.bulk([{ insert: { title: "Read" } }, { delete: { _id } }]).catch((error): Outcome | false => error instanceof RaftdocError && error.outcome);
+const { subscribe, getSnapshot } = tasks.live({ limit: 20 });
+subscribe(() => getSnapshot().documents?.[0].title.length)();
+const client: Client = new Client("/", { writeStore: "board", onPendingWrites: (count) => count + client.pendingWrites, onWriteError: (error, { path }) => path + error.code });
+client.userChanged();
+await tasks.insert({ title: "Soon" }, { ordered: false });
 const url: string = (await database.signUrl("a.png", { expiresIn: "1h" })).url;
 
 // @ts-expect-error: a title is a string

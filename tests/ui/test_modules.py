@@ -396,7 +396,9 @@ def test_delete_confirmation_names_the_database_and_is_cancelled_with_its_page(r
         press("More");
         press("Delete the collection…");
         const counting = asked.findLast(({request}) => request.startsWith("GET"));
-        return [counting.signal === signal, (await question()).split("\\n")[0]];"""
+        const title = (await question()).split("\\n")[0], wasAborted = counting.signal.aborted;
+        leave.abort();
+        return [!wasAborted && counting.signal.aborted, title];"""
     answers = {f"GET {ORDERS}": SIZE, f"POST {ORDERS}/query": NOTHING, f"POST {ORDERS}/count": NOTHING}
     assert run_page_script(run, "pages/data/collection.js", script, answers) == [True, "Delete orders in shop?"]
 

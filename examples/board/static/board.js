@@ -38,7 +38,9 @@ async function provideToken({ rejection }) {
   try {
     if (rejection) await renewToken();
   } catch (cause) {
-    const error = new Error(`Please log in again. ${cause.message}`, { cause });
+    // The client calls this function again if the provider was only unreachable.
+    if (cause instanceof TypeError) throw cause;
+    const error = Object.assign(new Error(`Please log in again. ${cause.message}`, { cause }), { retryable: false });
     showWelcome();
     showError(error);
     throw error;

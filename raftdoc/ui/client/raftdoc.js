@@ -1,8 +1,9 @@
 /**
  * The raftdoc client for browsers and Node.js. It is one module without dependencies, so that a page can import it from a node.
  *
- * From top to bottom: errors, the conversion of values, reading responses, `Transport` (nodes, tokens and retries), `LiveStream`
- * (the connection that the live queries of a database share), and the public classes `Client`, `Database` and `Collection`.
+ * From top to bottom: errors, the conversion of values, reading responses, `Login` (one user's token and calls), `Transport` (nodes
+ * and retries), `WriteQueue` (the order of writes, and their storage), `LiveStream` (the connection that the live queries of a
+ * database share), and the public classes `Client`, `Database` and `Collection`.
  * TypeScript checks the types in the comments, and `npm pack` generates the declarations from them.
  */
 
@@ -22,11 +23,24 @@ const RETRIES_PER_CALL = 0.2;
 /** A node sends a heartbeat at least every 2 seconds for live queries, and every 5 for a change feed. */
 const LIVE_SILENCE_MS = 3_500;
 const FEED_SILENCE_MS = 15_000;
-/** A rejected stream works again only after somebody has changed something, such as the user's rights. */
-const REJECTED_STREAM_BACKOFF_MS = 5_000;
+/** A rejected stream or token works again only after somebody has changed something, such as the user's rights. */
+const REJECTED_BACKOFF_MS = 5_000;
+/** A browser opens six HTTP/1.1 connections to a node, for all its tabs together. This leaves two for requests. */
+const STREAM_SLOTS = 4;
+/** A stream without a slot polls: it hangs up shortly after its first event, and reconnects after a pause. */
+const POLL_READ_MS = 50;
+const POLL_PAUSE_MS = 1_000;
+/** The limits of a node. */
+const LIVE_QUERIES_MAX = 256;
+const SEQUENCE_WRITES_MAX = 100;
+/** A sequence may be cut short and sent again, so it is kept small. */
+const SEQUENCE_LENGTH_MAX = 256 * 1024;
+/** Another tab reports the result of a write immediately after deleting its record, unless that tab has crashed. */
+const REPORT_MS_MAX = 5_000;
 /** `setTimeout` fires immediately if its delay is longer. */
 const TIMER_MS_MAX = 2 ** 31 - 1;
 const PAGE_SIZE = 1_000;
+const EVENT_STREAM = "text/event-stream";
 const NDJSON = "application/x-ndjson";
 
 /** @typedef {Record<string, any>} Fields A document, filter, update, projection or stage of a pipeline. */
@@ -39,13 +53,26 @@ const NDJSON = "application/x-ndjson";
  * @typedef {object} CallOptions The options of any call. The client's options are their defaults.
  * @property {AbortSignal | null} [signal]
  * @property {number} [timeoutMs] the deadline of each attempt; 10 seconds by default
- * @property {number} [retryMs] how long a call is retried after its first failure; 30 seconds by default
+ * @property {number} [retryMs] how long a call is retried after its first failure. By default that is 30 seconds, but a write in
+ *   the queue has no limit.
  * @property {(error: RaftdocError) => void} [onRetry] called before each backoff
  * @property {Record<string, string>} [headers]
  * @property {(url: string, init: RequestInit) => Promise<Response>} [fetch] replaces the global `fetch`
  */
 
-/** @typedef {CallOptions & {idempotencyKey?: string}} WriteOptions */
+/**
+ * @typedef {object} ClientFields
+ * @property {Token | TokenSource} [token] a function is called before the first request, after `userChanged`, and with the
+ *   `rejection` after a node has rejected its token
+ * @property {boolean} [ordered] the default of writes: see `WriteOptions`
+ * @property {(count: number) => void} [onPendingWrites] called when `Client.pendingWrites` changes
+ * @property {string} [writeStore] the name of an IndexedDB database in which waiting writes survive a reload
+ * @property {(error: RaftdocError, write: {method: string, path: string, body?: string}) => void} [onWriteError] called if a stored
+ *   write fails after its page has gone; by default the error is logged
+ */
+/** @typedef {CallOptions & ClientFields} ClientOptions */
+
+/** @typedef {CallOptions & {idempotencyKey?: string, ordered?: boolean}} WriteOptions `ordered: false` bypasses the queue. */
 /** @typedef {WriteOptions & {ifMatch?: string}} ConditionalOptions `ifMatch`: write only if this is the current ETag. */
 /** @typedef {ConditionalOptions & {create?: boolean}} PutOptions `create`: fail instead of replacing. */
 /** @typedef {WriteOptions & {upsert?: boolean, sort?: Sort, arrayFilters?: Fields[], collation?: Fields}} UpdateOptions */
@@ -95,7 +122,17 @@ const NDJSON = "application/x-ndjson";
  */
 
 /**
- * @typedef {object} Live An open live query.
+ * @template T
+ * @typedef {{documents: T[] | undefined, error: RaftdocError | null, isCurrent: boolean}} LiveSnapshot There are no `documents`
+ *   before the first result, and during an `error`.
+ */
+
+/**
+ * @template [T=Fields]
+ * @typedef {object} Live A live query. `subscribe` and `getSnapshot` are the arguments of React's `useSyncExternalStore`.
+ * @property {(listener: () => void) => () => void} subscribe Call `listener` whenever the snapshot changes, until the returned
+ *   function is called.
+ * @property {() => LiveSnapshot<T>} getSnapshot Return the same object until something changes.
  * @property {() => Promise<void>} caughtUp Wait until the callback has had a result with all the writes that this client has
  *   finished. Fails if the query is rejected or closed first.
  * @property {() => void} close
@@ -148,6 +185,11 @@ function connectionError(detail, cause) {
   // Only Node.js reveals that a request was never sent.
   const outcome = cause?.cause?.code === "ECONNREFUSED" ? "not_applied" : "unknown";
   return new RaftdocError(0, { code: "unreachable", detail, outcome }, { cause });
+}
+
+/** Return an error that the client itself raises, and that a retry would not fix. @param {string} code @param {string} detail @param {Outcome} [outcome] */
+function finalError(code, detail, outcome = "not_applied") {
+  return new RaftdocError(0, { code, detail, outcome, retryable: false });
 }
 
 /** Convert a problem document inside a stream. @param {Fields} problem */
@@ -411,23 +453,187 @@ export function etagOf(response) {
   return (response.headers.get("ETag") ?? "").replace(/^W\//, "").replace(/-(gzip|zstd)"$/, '"');
 }
 
+// Users --------------------------------------------------------------------------------------------
+
+/** Return the issuer and subject of a JWT, or null for any other token. The node verifies them. @param {Token} token */
+function userOf(token) {
+  try {
+    const { iss, sub } = JSON.parse(atob(String(token).split(".")[1].replaceAll("-", "+").replaceAll("_", "/")));
+    return JSON.stringify([iss, sub]);
+  } catch {
+    return null;
+  }
+}
+
+/** One user's time with a client. Every call belongs to the login in which it was made, and only ever gets that login's token. */
+class Login {
+  #source;
+  #onOtherUser;
+  /** The cached token, which concurrent requests share. @type {Promise<Token> | null} */
+  #token = null;
+  /** The 401 that invalidated the previous token. @type {RaftdocError | null} */
+  #rejection = null;
+  /** @type {Set<AbortController>} */
+  #calls = new Set();
+  #isOver = false;
+  /** See `userOf`. Null until the first token is known. @type {string | null} */
+  user = null;
+
+  /** @param {Token | TokenSource} source @param {(token: Token) => void} onOtherUser @param {Token} [firstToken] */
+  constructor(source, onOtherUser, firstToken) {
+    this.#source = source;
+    this.#onOtherUser = onOtherUser;
+    if (firstToken) [this.#token, this.user] = [Promise.resolve(firstToken), userOf(firstToken)];
+  }
+
+  get isOver() {
+    return this.#isOver;
+  }
+
+  get canRefresh() {
+    return typeof this.#source === "function";
+  }
+
+  /** @returns {Promise<Token>} */
+  token() {
+    if (!this.#token) {
+      this.#token = this.#fetchToken();
+      // Do not cache a failure, even if every request that waited for it has been aborted.
+      this.#token.catch((error) => {
+        this.#token = null;
+        if (error?.retryable === false) this.#rejection = null;
+      });
+    }
+    return this.#token;
+  }
+
+  async #fetchToken() {
+    const source = this.#source;
+    if (this.#isOver) return null;
+    const token = typeof source === "function" ? await source({ rejection: this.#rejection }) : source;
+    // Safety: a renewal can return the token of someone who has logged in through another tab.
+    if (this.user !== null && userOf(token) !== this.user && !this.#isOver) this.#onOtherUser(token);
+    if (this.#isOver) return null;
+    this.user = userOf(token);
+    return token;
+  }
+
+  /** Stop using a token, unless a concurrent request already has. @param {Promise<Token>} token @param {RaftdocError | null} rejection */
+  discard(token, rejection) {
+    if (token === this.#token) [this.#token, this.#rejection] = [null, rejection];
+  }
+
+  /** Return a signal that also aborts when the login ends, and a function to call when it is no longer needed. @param {AbortSignal | null} [signal] */
+  bind(signal) {
+    const call = new AbortController();
+    this.#calls.add(call);
+    return { signal: signal ? AbortSignal.any([call.signal, signal]) : call.signal, release: () => this.#calls.delete(call) };
+  }
+
+  static endedError() {
+    return finalError("user_changed", "The user has changed since this call was made.");
+  }
+
+  end() {
+    this.#isOver = true;
+    for (const call of this.#calls) call.abort(Login.endedError());
+  }
+}
+
 // Transport ----------------------------------------------------------------------------------------
 
-/** @typedef {{url: string, token: Promise<Token>}} Target The node and the credential of one attempt. */
+/** The names of the slots that this page holds. @type {Set<string>} */
+const HELD_SLOTS = new Set();
 
-/** Sends requests to one node until that fails, then to the next. Holds the token, and makes all decisions about retries. */
+/**
+ * Try to get one of the slots for lasting connections to a node, which the tabs of a browser share.
+ *
+ * @param {string} url
+ * @param {AbortController} connection the slot is held until this is aborted, and losing the slot aborts it
+ * @param {boolean} maySteal whether to take the slot of another tab if none is free
+ * @returns {Promise<boolean>}
+ */
+async function takeSlot(url, connection, maySteal) {
+  if (!("location" in globalThis)) return true;
+  const { signal } = connection;
+  const { document, navigator } = globalThis;
+  if (!navigator?.locks) {
+    // A page without TLS has no locks. Few tabs are visible at a time.
+    document?.addEventListener("visibilitychange", () => connection.abort(), { signal });
+    return !document?.hidden;
+  }
+  const hold = (/** @type {string} */ name, /** @type {LockOptions} */ options) =>
+    new Promise((resolve) => {
+      const onGranted = async (/** @type {Lock | null} */ lock) => {
+        resolve(lock !== null);
+        if (!lock || signal.aborted) return;
+        HELD_SLOTS.add(name);
+        await new Promise((release) => signal.addEventListener("abort", release));
+        HELD_SLOTS.delete(name);
+      };
+      // The request fails if the lock is stolen, or before it is granted if the browser denies locks to this page.
+      navigator.locks.request(name, options, onGranted).catch(() => (HELD_SLOTS.has(name) ? connection.abort() : resolve(true)));
+    });
+  const names = Array.from({ length: STREAM_SLOTS }, (_, slot) => `raftdoc stream ${slot} ${url}`).filter((name) => !HELD_SLOTS.has(name));
+  for (const name of names) if (await hold(name, { ifAvailable: true })) return true;
+  return maySteal && names.length > 0 && hold(names[Math.floor(Math.random() * names.length)], { steal: true });
+}
+
+/** @typedef {{url: string, login: Login, token: Promise<Token>}} Target The node and the credential of one attempt. */
+
+/**
+ * @typedef {object} Call A request, and what its attempts have shown so far.
+ * @property {string} method
+ * @property {string} path
+ * @property {RequestOptions} options
+ * @property {boolean} isWrite
+ * @property {boolean} generatesKey
+ * @property {string | null | undefined} key a generated key is undefined until the first attempt, so that it is fresh when it is used
+ * @property {boolean} wasUnknown whether an attempt may have been applied
+ * @property {boolean} hasRefreshed whether the token was replaced after the last response
+ * @property {number} failures
+ * @property {number} [retryUntil] set by the first failure, because a single attempt of an upload can take longer than `retryMs`
+ */
+
+/** Return the headers that are the same in each attempt of a call. @param {Call} call */
+function headersOf({ options, key, generatesKey }) {
+  return { ...options.headers, ...(key && { "Idempotency-Key": key }), ...(generatesKey && !options.isFile && { "Idempotency-Scope": "request" }) };
+}
+
+/** Return the error with which a call ends. @param {Call} call @param {any} cause */
+function errorOf({ isWrite, options, key }, cause) {
+  const isAborted = isWrite && options.signal?.aborted && !(cause instanceof RaftdocError);
+  const error = isAborted ? new RaftdocError(0, { code: "aborted", detail: "The write was aborted." }, { cause }) : cause;
+  if (error instanceof RaftdocError) {
+    error.idempotencyKey = key ?? undefined;
+    if (!isWrite) error.outcome = "not_applied";
+    // A new call would have a new key, so it could apply the write twice.
+    if (error.outcome !== "not_applied" && !options.idempotencyKey) error.retryable = false;
+  }
+  return error;
+}
+
+/** Return whether a node has rejected a token that can be replaced. @param {Target} target @param {RaftdocError} error */
+function canRefresh({ login }, error) {
+  return error.status === 401 && !["", "token_unavailable"].includes(error.code) && login.canRefresh;
+}
+
+/** A token function usually fails because the network is down, so that is retried unless its error says otherwise. @param {any} cause @returns {never} */
+function throwTokenError(cause) {
+  throw new RaftdocError(401, { code: "token_unavailable", detail: cause?.message ?? String(cause), retryable: cause?.retryable !== false }, { cause });
+}
+
+/** Sends requests to one node until that fails, then to the next. Makes all decisions about retries. */
 class Transport {
   #urls;
   #node = 0;
   #defaults;
   #tokenSource;
-  /** The cached token, which concurrent requests share. @type {Promise<Token> | null} */
-  #token = null;
-  /** The 401 that invalidated the previous token. @type {RaftdocError | null} */
-  #rejection = null;
   #retryBudget = RETRY_BUDGET_MAX;
   /** Whether nodes accept the timestamps in this machine's idempotency keys. A visitor's clock can be far off. */
   #isClockRight = true;
+  /** Called after `login` was replaced. @type {(() => void)[]} */
+  onUserChange = [];
 
   /** @param {string[]} urls @param {CallOptions & {token?: Token | TokenSource}} options */
   constructor(urls, { token, ...defaults }) {
@@ -436,6 +642,20 @@ class Transport {
     this.#urls = urls.map((url) => url.replace(/\/+$/, ""));
     this.#tokenSource = token;
     this.#defaults = defaults;
+    this.login = this.#newLogin();
+  }
+
+  /** @param {Token} [token] the new user's token, if it is known */
+  changeUser(token) {
+    const previous = this.login;
+    this.login = this.#newLogin(token);
+    previous.end();
+    for (const listener of this.onUserChange) listener();
+  }
+
+  /** @param {Token} [token] @returns {Login} */
+  #newLogin(token) {
+    return new Login(this.#tokenSource, (other) => this.changeUser(other), token);
   }
 
   /** The URL of the node in use. */
@@ -452,91 +672,133 @@ class Transport {
    * @returns {Promise<T>}
    */
   async request(method, path, given, read) {
+    const [login, call] = [this.login, this.newCall(method, path, given)];
+    const { signal, release } = login.bind(call.options.signal);
+    const options = (call.options = { ...call.options, signal });
+    try {
+      for (;;) {
+        const target = this.target(login);
+        this.assignKey(call);
+        try {
+          const result = await read(await this.send(target, method, path, { ...options, headers: headersOf(call) }), options);
+          if (login.isOver) signal.throwIfAborted();
+          return result;
+        } catch (error) {
+          const backoffMs = this.backoffOrThrow(call, target, error);
+          if (backoffMs) await sleep(backoffMs, signal);
+        }
+      }
+    } catch (cause) {
+      if (cause instanceof RaftdocError && cause.code === "user_changed") cause.outcome = "unknown";
+      throw errorOf(call, cause);
+    } finally {
+      release();
+    }
+  }
+
+  /** @param {string} method @param {string} path @param {RequestOptions} given @returns {Call} */
+  newCall(method, path, given) {
     // Safety: the path is appended to a node's URL. Any other beginning could change the host, which gets the token.
     if (!/^\/\w/.test(path)) throw new TypeError(`expected a path such as /v1/me, not ${JSON.stringify(path)}`);
     const options = this.#withDefaults(given);
     const isWrite = options.isWrite ?? !["GET", "HEAD"].includes(method);
-    const generatesKey = isWrite && options.idempotencyKey === undefined;
-    // Only set by the first failure, because a single attempt of an upload can take longer than `retryMs`.
-    let retryUntil;
-    let key = generatesKey ? this.#newKey(options) : options.idempotencyKey;
-    let [wasUnknown, hasRefreshed, failures] = [false, false, 0];
+    const key = options.idempotencyKey;
     options.signal?.throwIfAborted();
     this.#retryBudget = Math.min(RETRY_BUDGET_MAX, this.#retryBudget + RETRIES_PER_CALL);
-    try {
-      for (;;) {
-        const target = this.#target();
-        const headers = { ...options.headers, ...(key && { "Idempotency-Key": key }), ...(generatesKey && !options.isFile && { "Idempotency-Scope": "request" }) };
-        try {
-          return await read(await this.#send(target, method, path, { ...options, headers }), options);
-        } catch (error) {
-          if (!(error instanceof RaftdocError)) throw error;
-          this.#onFailure(target, error);
-          // A generated key is reused only if an attempt was applied before another user logged in.
-          wasUnknown ||= isWrite && (error.outcome !== "not_applied" || (generatesKey && error.code === "key_reused"));
-          if (!isWrite) error.outcome = "not_applied";
-          else if (wasUnknown && error.outcome !== "applied" && !coversEarlierAttempts(error, options)) error.outcome = "unknown";
+    return { method, path, options, isWrite, generatesKey: isWrite && key === undefined, key, wasUnknown: false, hasRefreshed: false, failures: 0 };
+  }
 
-          if (this.#canRefresh(error) && !hasRefreshed) hasRefreshed = true;
-          else if (error.code === "key_ahead" && generatesKey && !wasUnknown) key = this.#newKey(options);
-          else {
-            retryUntil ??= performance.now() + (options.retryMs ?? RETRY_MS);
-            const backoffMs = this.#backoffMs(error, failures++);
-            const mayRetry = error.retryable && (key || !wasUnknown) && performance.now() + backoffMs < retryUntil;
-            if (!mayRetry || !this.#takeRetry(error)) throw error;
-            options.onRetry?.(error);
-            await sleep(backoffMs, options.signal);
-          }
-        }
-      }
-    } catch (cause) {
-      const isAborted = isWrite && options.signal?.aborted && !(cause instanceof RaftdocError);
-      const error = isAborted ? new RaftdocError(0, { code: "aborted", detail: "The write was aborted." }, { cause }) : cause;
-      if (error instanceof RaftdocError) {
-        error.idempotencyKey = key ?? undefined;
-        // A new call would have a new key, so it could apply the write twice.
-        if (error.outcome !== "not_applied" && !options.idempotencyKey) error.retryable = false;
-      }
-      throw error;
+  /**
+   * Handle the failure of an attempt. Return how long to wait before the next one, or throw the error if the call has failed.
+   *
+   * @param {Call} call
+   * @param {Target} target
+   * @param {unknown} error
+   * @param {boolean} [isQueued] only the first write of a queue is retried, so it needs neither a time limit nor the budget
+   */
+  backoffOrThrow(call, target, error, isQueued = false) {
+    if (!(error instanceof RaftdocError)) throw error;
+    const { isWrite, generatesKey, options } = call;
+    this.#onFailure(target, error);
+    // A generated key is reused only if an attempt was applied before another user logged in.
+    call.wasUnknown ||= isWrite && (error.outcome !== "not_applied" || (generatesKey && error.code === "key_reused"));
+    if (!isWrite) error.outcome = "not_applied";
+    else if (call.wasUnknown && error.outcome !== "applied" && !coversEarlierAttempts(error, options)) error.outcome = "unknown";
+
+    // A call that waits for long can outlast several tokens.
+    if (error.status !== 401) call.hasRefreshed = false;
+    if (canRefresh(target, error) && !call.hasRefreshed) call.hasRefreshed = true;
+    else if (error.code === "key_ahead" && generatesKey && !call.wasUnknown) call.key = undefined;
+    else {
+      call.retryUntil ??= performance.now() + (options.retryMs ?? (isQueued ? Infinity : RETRY_MS));
+      const backoffMs = this.#backoffMs(error, call.failures++);
+      const mayRetry = error.retryable && (call.key || !call.wasUnknown) && performance.now() + backoffMs < call.retryUntil;
+      if (!mayRetry || !(isQueued || this.#takeRetry(error))) throw error;
+      options.onRetry?.(error);
+      return backoffMs;
     }
+    return 0;
   }
 
   /**
    * Yield the events of an endless stream, and reconnect whenever it ends. Yield the error before each reconnection: it is
-   * `retryable` unless the stream was rejected.
+   * `retryable` unless the stream was rejected. Throw if the user changes.
    *
    * @param {string} method
-   * @param {() => string} path called for each connection
+   * @param {() => {path: string, body?: string}} describe called for each connection
    * @param {RequestOptions} given
    * @param {number} silenceMs
    * @returns {AsyncGenerator<any>}
    */
-  async *stream(method, path, given, silenceMs) {
-    const options = this.#withDefaults({ ...given, headers: { ...given.headers, Accept: "text/event-stream" } });
-    for (let failures = 0, hasRefreshed = false; ; failures++) {
-      const target = this.#target();
-      let firstEventAt = Infinity;
-      // If every node seems silent, then the network or the first result is slow. Wait longer in each round.
-      const timeoutMs = silenceMs * Math.min(1 + Math.floor(failures / this.#urls.length), 4);
-      try {
-        const response = await this.#send(target, method, path(), { ...options, timeoutMs: undefined }, timeoutMs);
-        const reading = { ...options, timeoutMs };
-        for await (const event of readEvents(response, reading)) {
-          hasRefreshed = false;
-          reading.timeoutMs = silenceMs;
-          firstEventAt = Math.min(firstEventAt, performance.now());
-          yield event;
+  async *stream(method, describe, given, silenceMs) {
+    const options = this.#withDefaults({ ...given, headers: { ...given.headers, Accept: EVENT_STREAM } });
+    const login = this.login;
+    const { signal, release } = login.bind(options.signal);
+    try {
+      for (let failures = 0, hasRefreshed = false, hadFocus = false; ; failures++) {
+        const [target, connection] = [this.target(login), new AbortController()];
+        let firstEventAt = Infinity;
+        // If every node seems silent, then the network or the first result is slow. Wait longer in each round.
+        const timeoutMs = silenceMs * Math.min(1 + Math.floor(failures / this.#urls.length), 4);
+        const reading = { ...options, timeoutMs, signal: AbortSignal.any([signal, connection.signal]) };
+        try {
+          // Steal only once for each time that the user comes to this tab, so that two tabs cannot keep stealing from each other.
+          const hasFocus = globalThis.document?.hasFocus() ?? false;
+          const hasSlot = await takeSlot(target.url, connection, hasFocus && !hadFocus);
+          hadFocus = hasFocus;
+          const { path, body } = describe();
+          const response = await this.send(target, method, path, { ...reading, body, timeoutMs: undefined }, timeoutMs);
+          for await (const event of readEvents(response, reading)) {
+            signal.throwIfAborted();
+            if (!hasSlot && firstEventAt === Infinity) setTimeout(() => connection.abort(), POLL_READ_MS);
+            hasRefreshed = false;
+            reading.timeoutMs = silenceMs;
+            firstEventAt = Math.min(firstEventAt, performance.now());
+            yield event;
+          }
+          throw connectionError("The node ended the stream.");
+        } catch (error) {
+          signal.throwIfAborted();
+          if (connection.signal.aborted) {
+            failures = -1;
+            await sleep(POLL_PAUSE_MS, signal);
+            continue;
+          }
+          connection.abort();
+          if (!(error instanceof RaftdocError)) throw error;
+          // A stream that fails immediately after its first event must not reset the backoff.
+          if (performance.now() - firstEventAt > BACKOFF_MS_MAX) failures = 0;
+          this.#onFailure(target, error);
+          if (error.status !== 401) hasRefreshed = false;
+          if (canRefresh(target, error) && !hasRefreshed) error.retryable = hasRefreshed = true;
+          yield error;
+          await sleep(error.retryable ? this.#backoffMs(error, failures) : REJECTED_BACKOFF_MS * (1 + Math.random()), signal);
+        } finally {
+          connection.abort();
         }
-        throw connectionError("The node ended the stream.");
-      } catch (error) {
-        if (!(error instanceof RaftdocError)) throw error;
-        // A stream that fails immediately after its first event must not reset the backoff.
-        if (performance.now() - firstEventAt > BACKOFF_MS_MAX) failures = 0;
-        this.#onFailure(target, error);
-        if (this.#canRefresh(error) && !hasRefreshed) error.retryable = hasRefreshed = true;
-        yield error;
-        await sleep(error.retryable ? this.#backoffMs(error, failures) : REJECTED_STREAM_BACKOFF_MS * (1 + Math.random()), options.signal);
       }
+    } finally {
+      release();
     }
   }
 
@@ -546,26 +808,15 @@ class Transport {
     return { ...this.#defaults, ...defined(options), headers: { Prefer: "types=exact", ...this.#defaults.headers, ...options.headers } };
   }
 
-  /** @param {RequestOptions} options */
-  #newKey({ isFile }) {
+  /** @param {Call} call */
+  assignKey(call) {
     // A long upload could outlast a UUIDv7 key, which a busy database evicts early.
-    return this.#isClockRight && !isFile ? uuid7() : randomHex(16);
+    if (call.generatesKey) call.key ??= this.#isClockRight && !call.options.isFile ? uuid7() : randomHex(16);
   }
 
-  /** @returns {Target} */
-  #target() {
-    return { url: this.url, token: (this.#token ??= this.#fetchToken()) };
-  }
-
-  async #fetchToken() {
-    const source = this.#tokenSource;
-    try {
-      return typeof source === "function" ? await source({ rejection: this.#rejection }) : source;
-    } catch (/** @type {any} */ cause) {
-      // Do not cache the failure, even if every request that waited for it has been aborted.
-      this.#token = this.#rejection = null;
-      throw new RaftdocError(401, { code: "token_unavailable", detail: cause?.message ?? String(cause) }, { cause });
-    }
+  /** @param {Login} login @returns {Target} */
+  target(login) {
+    return { url: this.url, login, token: login.token() };
   }
 
   /**
@@ -577,9 +828,10 @@ class Transport {
    * @param {RequestOptions} options
    * @param {number} [waitMs] how long to wait for the headers
    */
-  async #send(target, method, path, options, waitMs = (options.timeoutMs ?? TIMEOUT_MS) + TIMEOUT_MARGIN_MS) {
+  async send(target, method, path, options, waitMs = (options.timeoutMs ?? TIMEOUT_MS) + TIMEOUT_MARGIN_MS) {
     const { body, signal, timeoutMs = Infinity } = options;
-    const token = await unlessAborted(target.token, signal);
+    const token = await unlessAborted(target.token.catch(throwTokenError), signal);
+    if (target.login.isOver) throw Login.endedError();
     const headers = {
       ...(token && { Authorization: `Bearer ${token}` }),
       ...(typeof body === "string" && { "Content-Type": "application/json" }),
@@ -591,7 +843,9 @@ class Transport {
     const timeout = new AbortController();
     const abort = waitMs === Infinity ? signal : AbortSignal.any([timeout.signal, ...(signal ? [signal] : [])]);
     // Safety: `fetch` follows a proxy's redirect of a POST with a GET, which would succeed without writing.
-    const init = /** @type {const} */ ({ method, headers, body, signal: abort, redirect: "error" });
+    const init = /** @type {RequestInit} */ ({ method, headers, body, signal: abort, redirect: "error" });
+    // A browser's cache makes the requests for one URL wait for each other, also those of other tabs.
+    if (options.headers?.Accept === EVENT_STREAM) init.cache = "no-store";
     const uploadMs = (body instanceof Blob ? body.size : (body?.length ?? 0)) / UPLOAD_BYTES_PER_MS;
     let response;
     try {
@@ -613,18 +867,11 @@ class Transport {
 
   /** Stop using the node, token or clock that caused an error, unless a concurrent request already has. @param {Target} target @param {RaftdocError} error */
   #onFailure(target, error) {
+    if (error.code === "token_unavailable") return;
     // A rate quota is the same on every node.
     if (error.retryable && error.status !== 429 && target.url === this.url) this.#node = (this.#node + 1) % this.#urls.length;
-    if (error.status === 401 && target.token === this.#token) {
-      this.#token = null;
-      this.#rejection = this.#canRefresh(error) ? error : null;
-    }
+    if (error.status === 401) target.login.discard(target.token, canRefresh(target, error) ? error : null);
     if (error.code === "key_ahead" || error.code === "key_expired") this.#isClockRight = false;
-  }
-
-  /** Return whether a node has rejected a token that can be replaced. @param {RaftdocError} error */
-  #canRefresh(error) {
-    return error.status === 401 && !["", "token_unavailable"].includes(error.code) && typeof this.#tokenSource === "function";
   }
 
   /** Return a backoff with jitter, so that clients that failed together do not retry together. @param {RaftdocError} error @param {number} failures */
@@ -638,11 +885,379 @@ class Transport {
   /** Take a retry from the budget, which keeps retries from multiplying the load of a struggling cluster. @param {RaftdocError} error */
   #takeRetry(error) {
     // A dead node has no load, and a quota paces its retries with Retry-After.
-    if (error.code === "unreachable" || error.status === 429) return true;
+    if (["unreachable", "token_unavailable"].includes(error.code) || error.status === 429) return true;
     if (this.#retryBudget < 1) return false;
     this.#retryBudget--;
     return true;
   }
+}
+
+// The queue of writes ------------------------------------------------------------------------------
+
+/** @typedef {{status: number, headers: Record<string, string>, body: string}} PlainResponse */
+/** @typedef {Omit<Call, "isWrite" | "failures" | "hasRefreshed"> & {id: string, createdMs: number, user: string, isAlone: boolean}} StoredWrite */
+
+/**
+ * @typedef {object} WriteFields
+ * @property {string} id
+ * @property {number} createdMs
+ * @property {(result: PlainResponse | Error) => void} [settle] absent if another page has made the write
+ * @property {boolean} isAlone whether the write must be sent as a request of its own
+ * @property {boolean} [isInFlight]
+ * @property {boolean} [isStored]
+ * @property {any} [timer] runs while the write waits for the report of another tab
+ */
+/** @typedef {Call & WriteFields} Write */
+
+/** @param {PlainResponse} response */
+function toResponse({ status, headers, body }) {
+  return new Response(body || null, { status, headers });
+}
+
+/** The writes that wait in IndexedDB, for all users and tabs of an origin, in the order of their calls. */
+class WriteStore {
+  /** @type {Promise<IDBDatabase> | null} */
+  #database = null;
+
+  /** @param {string} name */
+  constructor(name) {
+    if (!globalThis.navigator?.locks || !globalThis.indexedDB) throw new TypeError("writeStore needs a browser, and a page on https or localhost");
+    this.name = `raftdoc writes ${name}`;
+  }
+
+  /** @returns {Promise<IDBDatabase>} */
+  #open() {
+    return new Promise((resolve, reject) => {
+      const opening = indexedDB.open(this.name);
+      opening.onupgradeneeded = () => {
+        const writes = opening.result.createObjectStore("writes", { autoIncrement: true });
+        writes.createIndex("id", "id");
+        writes.createIndex("user", "user");
+      };
+      opening.onsuccess = () => {
+        const database = opening.result;
+        // The browser may close the database, and the page may delete it. Then open it again.
+        database.onclose = database.onversionchange = () => {
+          database.close();
+          this.#database = null;
+        };
+        resolve(database);
+      };
+      opening.onerror = () => reject(opening.error);
+    });
+  }
+
+  /** @param {Write} write @param {string} user */
+  add({ id, createdMs, method, path, generatesKey, key, wasUnknown, isAlone, options: { body, headers, timeoutMs } }, user) {
+    const options = defined({ body, headers, timeoutMs });
+    return this.#transact((writes) => writes.add({ id, createdMs, user, method, path, generatesKey, key, wasUnknown, isAlone, options }));
+  }
+
+  /** @param {string} user @returns {Promise<StoredWrite[]>} */
+  async list(user) {
+    return (await this.#transact((writes) => writes.index("user").getAll(user))).result;
+  }
+
+  /** Change fields of the writes that are still stored, or delete those whose fields are null. @param {[string, Fields | null][]} changes */
+  update(changes) {
+    return this.#transact((writes) => {
+      for (const [id, fields] of changes) {
+        const finding = writes.index("id").openCursor(id);
+        finding.onsuccess = () => (fields ? finding.result?.update({ ...finding.result.value, ...fields }) : finding.result?.delete());
+      }
+    });
+  }
+
+  /** Transactions run in the order of these calls. @template T @param {(writes: IDBObjectStore) => T} act @returns {Promise<T>} */
+  async #transact(act) {
+    // Safety: a write whose key was lost in a power failure would get a new one, and be applied again.
+    const transaction = (await (this.#database ??= this.#open())).transaction("writes", "readwrite", { durability: "strict" });
+    const result = act(transaction.objectStore("writes"));
+    return new Promise((resolve, reject) => {
+      transaction.oncomplete = () => resolve(result);
+      transaction.onabort = () => reject(transaction.error);
+    });
+  }
+}
+
+/**
+ * Applies the writes of one login in the order of their calls. One request is in flight at a time, with the first write and those
+ * that have queued up after it. The node applies them in order, and stops at the first that fails.
+ *
+ * With a store, the tabs of a user have one queue. Any tab may make the next attempt: it takes the user's lock, sends the first
+ * stored writes, whichever tab has made them, and reports their results to the other tabs. Keys are stored before they are sent.
+ */
+class WriteQueue {
+  #transport;
+  #login;
+  #options;
+  #store;
+  #tabs;
+  /** The unfinished writes, by id. @type {Map<string, Write>} */
+  #writes = new Map();
+  /** @type {Set<Write>} */
+  #unstored = new Set();
+  #isDraining = false;
+  #hasWork = false;
+
+  /** @param {Transport} transport @param {{onChange: () => void, store?: WriteStore} & Pick<ClientFields, "onWriteError">} options */
+  constructor(transport, options) {
+    this.#transport = transport;
+    this.#login = transport.login;
+    this.#options = options;
+    this.#store = options.store;
+    if (!this.#store) return;
+    const tabs = (this.#tabs = new BroadcastChannel(this.#store.name));
+    tabs.onmessage = ({ data }) => this.#onReport(data);
+    // The token function may use variables that are set after the client.
+    queueMicrotask(() => this.#drain());
+  }
+
+  get size() {
+    return this.#writes.size;
+  }
+
+  /** @param {Call} call @param {boolean} isAlone @returns {Promise<Response>} */
+  async add(call, isAlone) {
+    // Throw the TypeError of an invalid header before the write is stored.
+    new Headers(headersOf(call));
+    const { signal, release } = this.#login.bind(call.options.signal);
+    /** @type {Write} */
+    const write = { ...call, options: { ...call.options, signal }, id: randomHex(16), createdMs: Date.now(), isAlone };
+    const settled = new Promise((resolve) => (write.settle = resolve));
+    const abort = () => this.#abandon(write, errorOf(write, signal.reason));
+    signal.addEventListener("abort", abort);
+    // This lock shows other tabs that a caller is waiting for the result.
+    if (this.#store) navigator.locks.request(write.id, () => settled);
+    this.#writes.set(write.id, write);
+    if (this.#store) this.#unstored.add(write);
+    this.#storeNewWrites();
+    this.#options.onChange();
+    this.#drain();
+    const result = await settled;
+    signal.removeEventListener("abort", abort);
+    release();
+    if (result instanceof Error) throw errorOf(write, result);
+    return toResponse(result);
+  }
+
+  /** A write is stored under its user, so that waits for the first token. */
+  #storeNewWrites() {
+    const { user } = this.#login;
+    if (user === null) return;
+    for (const write of this.#unstored) {
+      write.isStored = true;
+      this.#store?.add(write, user).catch((cause) => this.#finish(write, finalError("storage_failed", `The write cannot be stored: ${cause}`)));
+    }
+    this.#unstored.clear();
+  }
+
+  /** End a write that has no response. If its user has left, a stored write waits for that user. @param {Write} write @param {RaftdocError} error */
+  async #abandon(write, error) {
+    error.outcome = write.wasUnknown || write.isInFlight || write.isStored ? "unknown" : "not_applied";
+    const deleting = write.isStored && !this.#login.isOver && this.#store?.update([[write.id, null]]);
+    this.#finish(write, error);
+    await deleting;
+  }
+
+  /** @param {Write} write @param {PlainResponse | Error | null} result null if nobody needs it */
+  #finish(write, result) {
+    if (!this.#writes.delete(write.id)) return;
+    this.#unstored.delete(write);
+    clearTimeout(write.timer);
+    if (result) write.settle?.(result);
+    this.#options.onChange();
+  }
+
+  /** Stop listening to other tabs, after the login has ended. */
+  close() {
+    this.#tabs?.close();
+    this.#tabs = undefined;
+  }
+
+  async #drain() {
+    this.#hasWork = true;
+    if (this.#isDraining) return;
+    this.#isDraining = true;
+    while (this.#hasWork && !this.#login.isOver) {
+      const backoffMs = await this.#attempt().catch((cause) => {
+        const error = () => finalError("storage_failed", `The stored writes are unavailable: ${cause}`, "unknown");
+        for (const write of this.#writes.values()) this.#finish(write, error());
+        this.#hasWork = false;
+      });
+      if (backoffMs) await sleep(backoffMs);
+    }
+    this.#isDraining = false;
+  }
+
+  /** Make one attempt, and return the backoff before the next. Only the store can make this fail. @returns {Promise<number>} */
+  async #attempt() {
+    this.#hasWork = false;
+    if (!this.size && !this.#store) return 0;
+    const target = this.#transport.target(this.#login);
+    // Wait outside the lock, because a renewal can wait for the user. `send` reports a failure.
+    const hasToken = await target.token.then(() => true, () => false);
+    const [store, { user }] = [this.#store, this.#login];
+    if (store && user !== null) {
+      this.#storeNewWrites();
+      return navigator.locks.request(`${store.name} ${user}`, async () => this.#send(await this.#load(store, user), target));
+    }
+    if (!store || hasToken || this.size) return this.#send([...this.#writes.values()], target);
+    // Whose stored writes to send is not known yet.
+    this.#hasWork = true;
+    return BACKOFF_MS_MAX;
+  }
+
+  /** Return the user's stored writes, with what other tabs have learned about them. @param {WriteStore} store @param {string} user */
+  async #load(store, user) {
+    const known = new Map(this.#writes);
+    const records = await store.list(user);
+    if (this.#login.isOver) return [];
+    const writes = records.flatMap((record) => {
+      const write = known.get(record.id) ?? this.#adopt(record);
+      known.delete(record.id);
+      // A write may have been aborted during `list`.
+      return this.#writes.has(record.id) ? [Object.assign(write, { key: record.key, wasUnknown: record.wasUnknown })] : [];
+    });
+    for (const write of known.values()) {
+      const giveUp = () => this.#finish(write, finalError("storage_failed", "The write has left the store without a result.", "unknown"));
+      if (write.settle) write.timer ??= setTimeout(giveUp, REPORT_MS_MAX);
+      else this.#finish(write, null);
+    }
+    this.#options.onChange();
+    return writes;
+  }
+
+  /** Take over a write of another page. The limits of this client's calls do not apply to it. @param {StoredWrite} record */
+  #adopt(record) {
+    const { options } = this.#transport.newCall(record.method, record.path, { ...record.options, signal: null, retryMs: Infinity });
+    /** @type {Write} */
+    const write = { ...record, options, isWrite: true, hasRefreshed: false, failures: 0, isStored: true };
+    this.#writes.set(write.id, write);
+    return write;
+  }
+
+  /** Send the first writes, record what became of them, and return the backoff. @param {Write[]} writes @param {Target} target */
+  async #send(writes, target) {
+    if (!writes.length || this.#login.isOver) return 0;
+    this.#hasWork = true;
+    const batch = takeBatch(writes);
+    const isStored = batch[0].isStored;
+    for (const write of batch) this.#transport.assignKey(write);
+    if (isStored) await this.#store?.update(batch.map(({ id, key }) => [id, { key, wasUnknown: true }]));
+    const { responses, failure } = await this.#exchange(batch, target);
+    /** @type {Map<Write, PlainResponse | Error>} */
+    const results = new Map(responses.map((response, at) => [batch[at], response]));
+    const failed = batch[responses.length];
+    let backoffMs = 0;
+    // The caller of an aborted write has its error. If the user has changed instead, a stored write must stay.
+    if (failure && this.#writes.has(failed.id) && !this.#login.isOver) {
+      try {
+        // A stored write waits for a token that works, because it may be the only copy of what the user has entered.
+        if (isStored && failure.status === 401 && !failure.retryable) Object.assign(failure, { retryable: true, retryAfterMs: REJECTED_BACKOFF_MS });
+        backoffMs = this.#transport.backoffOrThrow(failed, target, failure, true);
+        this.#expireFollowers(writes.slice(responses.length + 1), failure);
+      } catch (/** @type {any} */ error) {
+        results.set(failed, error);
+      }
+    } else if (failure) failed.wasUnknown = true;
+    if (isStored) await this.#store?.update(batch.map((write) => [write.id, results.has(write) ? null : { key: write.key, wasUnknown: write.wasUnknown }]));
+    for (const [write, result] of results) {
+      if (isStored) this.#report(write, result);
+      this.#finish(write, result);
+    }
+    // Wake the other tabs, so that they go on if this one is closed.
+    if (backoffMs) this.#tabs?.postMessage({});
+    return backoffMs;
+  }
+
+  /**
+   * Return the responses of the writes that were applied, and the error of the next one if it has failed.
+   *
+   * @param {Write[]} batch
+   * @param {Target} target
+   * @returns {Promise<{responses: PlainResponse[], failure?: any}>}
+   */
+  async #exchange(batch, target) {
+    const [first] = batch;
+    const { options } = first;
+    /** @type {PlainResponse[]} */
+    let responses;
+    try {
+      await this.#checkAge(first, target);
+      if (!batch.every(({ id }) => this.#writes.has(id))) return { responses: [] };
+      for (const write of batch) write.isInFlight = true;
+      if (batch.length === 1) {
+        const response = await this.#transport.send(target, first.method, first.path, { ...options, headers: headersOf(first) });
+        return { responses: [{ status: response.status, headers: Object.fromEntries(response.headers), body: await readText(response, options) }] };
+      }
+      const shared = this.#transport.newCall("POST", "/v1/sequence", { body: JSON.stringify({ writes: batch.map(toSequenceEntry) }), signal: null });
+      responses = JSON.parse(await readText(await this.#transport.send(target, shared.method, shared.path, shared.options), shared.options)).responses;
+    } catch (/** @type {any} */ failure) {
+      if (batch.length === 1 || !first.isInFlight) return { responses: [], failure };
+      // The error of a sequence says nothing about its first write: the node may be older, or a proxy may have a size limit.
+      for (const write of batch) write.wasUnknown ||= failure.outcome !== "not_applied" || failure.code === "cancelled";
+      first.isAlone = true;
+      return { responses: [], failure: failure.retryable ? failure : undefined };
+    } finally {
+      for (const write of batch) write.isInFlight = false;
+    }
+    const last = responses[responses.length - 1];
+    return last.status < 300 ? { responses } : { responses: responses.slice(0, -1), failure: await readError(toResponse(last), {}) };
+  }
+
+  /** Throw if the cluster may have forgotten a write's key, so that it could apply the write again. @param {Write} write @param {Target} target */
+  async #checkAge({ createdMs }, target) {
+    if (Date.now() - createdMs < RETRY_MS) return;
+    const { method, path, options } = this.#transport.newCall("GET", "/v1/cluster", { signal: null });
+    const cluster = await this.#transport.send(target, method, path, options).then((response) => readJson(response, options)).catch((error) => {
+      throw Object.assign(error, { outcome: "not_applied" });
+    });
+    // Leave time for this attempt to arrive.
+    if (Date.now() - createdMs < cluster.limits.idempotency_retention_ms - RETRY_MS) return;
+    throw finalError("key_expired", "The write has waited for longer than the cluster keeps idempotency keys.");
+  }
+
+  /** End the writes whose own `retryMs` has passed while an earlier write was retried. @param {Write[]} writes @param {RaftdocError} error */
+  #expireFollowers(writes, error) {
+    for (const write of writes) {
+      write.retryUntil ??= performance.now() + (write.options.retryMs ?? Infinity);
+      if (write.retryUntil <= performance.now()) this.#abandon(write, new RaftdocError(error.status, { ...error.problem, detail: error.message }));
+    }
+  }
+
+  /** Pass the result of a stored write to the tab that has made it. Report a failure here if no caller waits. @param {Write} write @param {PlainResponse | Error} result */
+  async #report(write, result) {
+    const { id, key, method, path, options } = write;
+    if (!(result instanceof Error)) return this.#tabs?.postMessage({ id, response: result });
+    const error = result instanceof RaftdocError ? errorOf(write, result) : finalError("aborted", String(result), "unknown");
+    const { status, message: detail, outcome, retryable } = error;
+    const isAwaited = write.settle || (await navigator.locks.request(id, { ifAvailable: true }, (lock) => lock === null));
+    this.#tabs?.postMessage({ id, key, status, problem: { ...error.problem, detail, outcome, retryable } });
+    if (!isAwaited && !this.#login.isOver) notify(() => (this.#options.onWriteError ?? console.error)(error, { method, path, body: /** @type {string} */ (options.body) }));
+  }
+
+  /** @param {{id?: string, key?: string, response?: PlainResponse, status: number, problem: Fields}} report */
+  #onReport({ id, key, response, status, problem }) {
+    const write = id && this.#writes.get(id);
+    if (write) this.#finish(Object.assign(write, { key }), response ?? new RaftdocError(status, problem));
+    else if (!id) this.#drain();
+  }
+}
+
+/** Return the writes of the next request. After a failure that is only the first, until the node responds again. @param {Write[]} writes */
+function takeBatch(writes) {
+  const candidates = writes.slice(0, writes[0].failures ? 1 : SEQUENCE_WRITES_MAX);
+  let length = 0;
+  const stop = candidates.findIndex(({ isAlone, options }) => isAlone || (length += String(options.body).length) > SEQUENCE_LENGTH_MAX);
+  return stop < 0 ? candidates : candidates.slice(0, Math.max(stop, 1));
+}
+
+/** Describe a write exactly as it would be sent alone, so that a retry in either form is the same request. @param {Write} write */
+function toSequenceEntry(write) {
+  const { method, path, options } = write;
+  const headers = Object.entries({ ...(options.body !== undefined && { "Content-Type": "application/json" }), ...headersOf(write) });
+  return { method, path, body: options.body, headers: Object.fromEntries(headers.filter(([name]) => /^(Content-Type|Idempotency-|If-)/.test(name))) };
 }
 
 // Live queries -------------------------------------------------------------------------------------
@@ -650,12 +1265,18 @@ class Transport {
 /**
  * @typedef {object} Subscription
  * @property {string} query as JSON
- * @property {(documents: any[]) => void} onResult
+ * @property {((documents: any[]) => void) | undefined} onResult
  * @property {LiveOptions} options
+ * @property {Live<any>} live
+ * @property {Set<{listener: () => void}>} listeners
+ * @property {LiveSnapshot<any>} snapshot
  * @property {any[] | RaftdocError | null} latest what the callbacks got last
  * @property {boolean | null} isCurrent null until the first connection has succeeded or failed
  * @property {{writeCount: number, resolve: () => void, reject: (error: Error) => void}[]} waiters the calls of `caughtUp`
  */
+
+/** @type {LiveSnapshot<any>} */
+const NO_SNAPSHOT = Object.freeze({ documents: undefined, error: null, isCurrent: false });
 
 /** Parse a `Raftdoc-Index` into the log index of each Raft group. @param {string} text */
 function parseIndex(text) {
@@ -675,7 +1296,8 @@ function notify(callback) {
 
 /**
  * Runs all live queries of a database in one stream, so that they move from one consistent state to the next together, and use
- * only one of a page's six connections. The stream is reopened when the set of queries changes.
+ * only one connection. The stream is reopened when the set of queries changes, with the tags of the results that the client has,
+ * which the node then does not send again.
  */
 class LiveStream {
   #transport;
@@ -684,6 +1306,10 @@ class LiveStream {
   #subscriptions = new Set();
   #connection = new AbortController();
   #isReopening = false;
+  /** The latest result of each query that a node has accepted. @type {Map<string, {result: any[] | RaftdocError, tag?: string}>} */
+  #results = new Map();
+  /** The queries that fail without being sent, because they would make the node reject the whole stream. @type {Map<string, RaftdocError>} */
+  #excluded = new Map();
   #writeCount = 0;
   /** The client's writes that no state has included yet, oldest first. @type {{number: number, index: Map<number, number>}[]} */
   #unseenWrites = [];
@@ -694,25 +1320,68 @@ class LiveStream {
   constructor(transport, path) {
     this.#transport = transport;
     this.#path = path;
+    transport.onUserChange.push(() => this.#onUserChange());
   }
 
-  /** @param {string} query @param {(documents: any[]) => void} onResult @param {LiveOptions} options @returns {Live} */
+  /**
+   * Without `onResult`, the query is open only while it has listeners.
+   *
+   * @param {string} query
+   * @param {Subscription["onResult"]} onResult
+   * @param {LiveOptions} [options]
+   * @returns {Live<any>}
+   */
   subscribe(query, onResult, options) {
-    /** @type {Subscription} */
-    const subscription = { query, onResult, options, latest: null, isCurrent: null, waiters: [] };
-    this.#subscriptions.add(subscription);
-    this.#reopenSoon();
+    // A component may call this whenever it renders. A new object would make it subscribe anew, and so render again.
+    const isShared = (/** @type {Subscription} */ each) => each.query === query && !each.onResult && !Object.keys(each.options).length;
+    const shared = !onResult && !options && [...this.#subscriptions].find(isShared);
+    if (shared) return shared.live;
+    const open = () => {
+      Object.assign(subscription, { latest: null, isCurrent: null });
+      this.#subscriptions.add(subscription);
+      this.#reopenSoon();
+    };
+    const close = () => {
+      if (this.#subscriptions.delete(subscription)) this.#reopenSoon();
+      subscription.latest = finalError("closed", "The live query is closed.");
+      publish(subscription, NO_SNAPSHOT);
+      this.#settleWaiters(subscription);
+    };
+    const subscribe = (/** @type {() => void} */ listener) => {
+      const entry = { listener };
+      subscription.listeners.add(entry);
+      if (!onResult && !this.#subscriptions.has(subscription)) open();
+      return () => {
+        if (subscription.listeners.delete(entry) && !subscription.listeners.size && !onResult) close();
+      };
+    };
     const caughtUp = () =>
       new Promise((/** @type {(value: void) => void} */ resolve, reject) => {
         subscription.waiters.push({ writeCount: this.#writeCount, resolve, reject });
         this.#settleWaiters(subscription);
       });
-    const close = () => {
-      if (this.#subscriptions.delete(subscription)) this.#reopenSoon();
-      subscription.latest = new RaftdocError(0, { code: "closed", detail: "The live query is closed.", outcome: "not_applied", retryable: false });
-      this.#settleWaiters(subscription);
-    };
-    return { caughtUp, close };
+    const live = { subscribe, getSnapshot: () => subscription.snapshot, caughtUp, close };
+    /** @type {Subscription} */
+    const subscription = { query, onResult, options: options ?? {}, live, listeners: new Set(), snapshot: NO_SNAPSHOT, latest: null, isCurrent: null, waiters: [] };
+    if (onResult) open();
+    else close();
+    return live;
+  }
+
+  /** Take the previous user's documents off the page immediately, even if no node can be reached, and run the queries again. */
+  #onUserChange() {
+    this.#connection.abort();
+    this.#results.clear();
+    this.#unseenWrites = [];
+    for (const subscription of [...this.#subscriptions]) {
+      const { latest, isCurrent, onResult, options } = subscription;
+      subscription.latest = null;
+      subscription.isCurrent &&= false;
+      if (Array.isArray(latest) && latest.length) notify(() => onResult?.([]));
+      if (isCurrent) notify(() => options.onStatus?.(false));
+      publish(subscription, NO_SNAPSHOT);
+    }
+    this.#reopenSoon();
   }
 
   /** @param {Response} response the response to a write */
@@ -723,8 +1392,8 @@ class LiveStream {
     if (!this.#isInState(index)) this.#unseenWrites.push({ number: ++this.#writeCount, index });
   }
 
-  /** Reopen the stream once for all the changes of the current task. */
-  #reopenSoon() {
+  /** Reopen the stream once for all the changes of the current task. @param {number} [newCountMax] how many new queries to add at a time */
+  #reopenSoon(newCountMax = Infinity) {
     if (this.#isReopening) return;
     this.#isReopening = true;
     setTimeout(() => {
@@ -732,39 +1401,64 @@ class LiveStream {
       this.#connection.abort();
       this.#connection = new AbortController();
       const { signal } = this.#connection;
-      if (!this.#subscriptions.size) return;
-      this.#run([...this.#subscriptions], signal).catch((error) => {
+      this.#run([...this.#subscriptions], newCountMax, signal).catch((error) => {
         if (!signal.aborted) throw error;
       });
     });
   }
 
-  /** @param {Subscription[]} subscriptions @param {AbortSignal} signal */
-  async #run(subscriptions, signal) {
+  /** @param {Subscription[]} subscriptions @param {number} newCountMax @param {AbortSignal} signal */
+  async #run(subscriptions, newCountMax, signal) {
+    const results = this.#results;
     // Equal queries are sent once. A query's name is its position.
-    const queries = [...new Set(subscriptions.map(({ query }) => query))];
-    const body = `{"queries":{${queries.map((query, name) => `"${name}":${query}`).join(",")}}}`;
-    /** @type {Map<string, any[] | RaftdocError>} */
-    const results = new Map();
+    const wanted = new Set(subscriptions.map(({ query }) => query));
+    for (const known of [results, this.#excluded]) for (const query of known.keys()) if (!wanted.has(query)) known.delete(query);
+    const allNew = [...wanted].filter((query) => !results.has(query) && !this.#excluded.has(query));
+    const excess = new Set(allNew.splice(LIVE_QUERIES_MAX - results.size));
+    const newQueries = allNew.slice(0, newCountMax);
+    const queries = [...results.keys(), ...newQueries];
+    const tooMany = streamError({ status: 413, code: "too_large", detail: `A database can have ${LIVE_QUERIES_MAX} different live queries in one client.` });
+    const errorOfQuery = (/** @type {string} */ query) => (excess.has(query) ? tooMany : this.#excluded.get(query));
+    for (const subscription of subscriptions) if (errorOfQuery(subscription.query)) this.#deliver(subscription, errorOfQuery(subscription.query), false);
+    if (!queries.length) return;
+
     let writeCountAtOpen = 0;
-    const onOpen = () => {
+    let hasTags = false;
+    const describe = () => {
       writeCountAtOpen = this.#writeCount;
-      return this.#path;
+      const tags = defined(Object.fromEntries(queries.map((query, name) => [name, results.get(query)?.tag])));
+      hasTags = Object.keys(tags).length > 0;
+      const body = `{"queries":{${queries.map((query, name) => `"${name}":${query}`).join(",")}}${hasTags ? `,"tags":${JSON.stringify(tags)}` : ""}}`;
+      return { path: this.#path, body };
     };
-    for await (const event of this.#transport.stream("POST", onOpen, { body, signal }, LIVE_SILENCE_MS)) {
+    for await (const event of this.#transport.stream("POST", describe, { headers: { Prefer: "types=exact, tags" }, signal }, LIVE_SILENCE_MS)) {
       signal.throwIfAborted();
       const isState = !(event instanceof RaftdocError);
+      const suspects = newQueries.filter((query) => !results.has(query));
       if (isState) {
-        for (const [name, edits] of Object.entries(event.results)) results.set(queries[+name], applyEdits(results.get(queries[+name]), edits));
-        for (const [name, problem] of Object.entries(event.errors ?? {})) results.set(queries[+name], streamError(problem));
+        for (const [name, edits] of Object.entries(event.results)) {
+          results.set(queries[+name], { result: applyEdits(results.get(queries[+name])?.result, edits), tag: event.tags?.[name] });
+        }
+        for (const [name, problem] of Object.entries(event.errors ?? {})) results.set(queries[+name], { result: streamError(problem) });
         this.#stateIndex = parseIndex(event.index);
         // The first state of a stream is linearizable, so it includes the writes that had finished when the stream was opened.
         this.#unseenWrites = this.#unseenWrites.filter(({ number, index }) => number > writeCountAtOpen && !this.#isInState(index));
-      } else if (!event.retryable) {
-        for (const query of queries) results.set(query, event);
+        if (newQueries.length < allNew.length) this.#reopenSoon();
+      } else if (event.code === "unknown_option" && hasTags) {
+        // A node of release 0.5 does not know tags.
+        for (const known of results.values()) known.tag = undefined;
+        return this.#reopenSoon();
+      } else if ([400, 413].includes(event.status) && suspects.length) {
+        // The node cannot parse the request. Find the query that causes this by adding the new ones one at a time.
+        if (suspects.length === 1) this.#excluded.set(suspects[0], event);
+        return this.#reopenSoon(suspects.length === 1 ? Infinity : 1);
       }
       // No `await` in this loop: a page is never painted between the callbacks of one state.
-      for (const subscription of subscriptions) this.#deliver(subscription, results.get(subscription.query), isState);
+      for (const subscription of subscriptions) {
+        const result = isState ? results.get(subscription.query)?.result : event.retryable ? undefined : event;
+        // A callback may have changed the user.
+        if (!signal.aborted && !errorOfQuery(subscription.query) && (result || !isState)) this.#deliver(subscription, result, isState);
+      }
     }
   }
 
@@ -778,12 +1472,15 @@ class LiveStream {
   /** @param {Subscription} subscription @param {any[] | RaftdocError | undefined} result @param {boolean} isCurrent */
   #deliver(subscription, result, isCurrent) {
     if (!this.#subscriptions.has(subscription)) return;
-    const { latest, onResult, options: { onError = console.error, onStatus } } = subscription;
-    subscription.latest = result ?? latest;
-    // The callback gets a copy, because the next edits refer to positions in this array.
-    if (result && !isSameResult(result, latest)) notify(() => (result instanceof RaftdocError ? onError(result) : onResult([...result])));
-    if (subscription.isCurrent !== isCurrent) notify(() => onStatus?.(isCurrent));
-    subscription.isCurrent = isCurrent;
+    const { latest, snapshot, isCurrent: wasCurrent, onResult, options: { onError = onResult && console.error, onStatus } } = subscription;
+    const isNew = result && !isSameResult(result, latest);
+    Object.assign(subscription, { latest: result ?? latest, isCurrent });
+    // The page gets copies, because the next edits refer to positions in this array.
+    const shown = !isNew ? snapshot : result instanceof RaftdocError ? { documents: undefined, error: result } : { documents: [...result], error: null };
+    if (isNew || snapshot.isCurrent !== isCurrent) publish(subscription, { ...shown, isCurrent });
+    // A listener may have closed the query, or changed the user.
+    if (isNew && subscription.latest === result) notify(() => (result instanceof RaftdocError ? onError?.(result) : onResult?.([...result])));
+    if (wasCurrent !== isCurrent && subscription.isCurrent === isCurrent) notify(() => onStatus?.(isCurrent));
     this.#settleWaiters(subscription);
   }
 
@@ -794,6 +1491,12 @@ class LiveStream {
     if (latest instanceof RaftdocError) for (const waiter of waiters.splice(0)) waiter.reject(latest);
     else while (latest && waiters.length && waiters[0].writeCount < firstUnseen) waiters.shift()?.resolve();
   }
+}
+
+/** @param {Subscription} subscription @param {LiveSnapshot<any>} snapshot */
+function publish(subscription, snapshot) {
+  subscription.snapshot = snapshot;
+  for (const { listener } of [...subscription.listeners]) notify(listener);
 }
 
 /** Build a new result. An edit is a document, or a half-open slice of the previous result. @param {any} previous @param {any[]} edits */
@@ -810,11 +1513,67 @@ function isSameResult(one, other) {
 
 // The public classes -------------------------------------------------------------------------------
 
+/** Passes a client's writes to the queues of its current user. Each file has its own queue, so that an upload delays no other write. */
+class Writer {
+  #transport;
+  #options;
+  #store;
+  /** The queues by the path of their file. The queue of documents has the empty path. @type {Map<string, WriteQueue>} */
+  #queues = new Map();
+  count = 0;
+
+  /** @param {Transport} transport @param {Omit<ClientFields, "token">} options */
+  constructor(transport, options) {
+    this.#transport = transport;
+    this.#options = options;
+    this.#store = options.writeStore === undefined ? undefined : new WriteStore(options.writeStore);
+    transport.onUserChange.push(() => this.#startLogin());
+    this.#startLogin();
+  }
+
+  #startLogin() {
+    for (const queue of this.#queues.values()) queue.close();
+    this.#queues.clear();
+    this.#queues.set("", new WriteQueue(this.#transport, { onChange: () => this.#recount(), store: this.#store, onWriteError: this.#options.onWriteError }));
+    this.#recount();
+  }
+
+  #recount() {
+    let count = 0;
+    for (const [path, queue] of this.#queues) {
+      count += queue.size;
+      if (path && !queue.size) this.#queues.delete(path);
+    }
+    if (count === this.count) return;
+    this.count = count;
+    // Not from within a queue, because the callback may write.
+    queueMicrotask(() => this.#options.onPendingWrites?.(count));
+  }
+
+  /**
+   * @param {string} method
+   * @param {string} path
+   * @param {RequestOptions & {ordered?: boolean}} options
+   * @param {boolean} isAlone whether the call has options that the other writes of a sequence cannot share
+   * @param {(response: Response, options: CallOptions) => Promise<any>} read
+   */
+  async write(method, path, { ordered = this.#options.ordered, ...options }, isAlone, read) {
+    if (ordered === false) return this.#transport.request(method, path, options, read);
+    // Safety: a write without a key could not be sent again.
+    const call = this.#transport.newCall(method, path, { ...options, idempotencyKey: options.idempotencyKey || undefined });
+    const name = options.isFile ? path : "";
+    const queue = this.#queues.get(name) ?? new WriteQueue(this.#transport, { onChange: () => this.#recount() });
+    this.#queues.set(name, queue);
+    return read(await queue.add(call, isAlone || name !== ""), {});
+  }
+}
+
 /** Sends the requests of one database, and reports its writes to its live queries. */
 class Session {
-  /** @param {Transport} transport @param {string} name */
-  constructor(transport, name) {
+  /** @param {Transport} transport @param {Writer} writer @param {string} name */
+  constructor(transport, writer, name) {
     this.transport = transport;
+    this.writer = writer;
     this.path = `/v1/dbs/${segment(name)}`;
     this.live = new LiveStream(transport, `${this.path}/live`);
   }
@@ -835,7 +1594,8 @@ class Session {
   write(method, path, body, { ifMatch, create, contentType, ...options }, read = readJson) {
     const conditions = { ...(ifMatch !== undefined && { "If-Match": ifMatch }), ...(create && { "If-None-Match": "*" }) };
     const headers = { ...conditions, ...(contentType && { "Content-Type": contentType }), ...options.headers };
-    return this.transport.request(method, this.path + path, { ...options, body, headers }, (response, attempt) => {
+    const isAlone = [options.headers, options.timeoutMs, options.fetch].some((option) => option !== undefined);
+    return this.writer.write(method, this.path + path, { ...options, body, headers }, isAlone, (response, attempt) => {
       this.live.onWrite(response);
       return read(response, attempt);
     });
@@ -850,9 +1610,15 @@ class Session {
 export class Cursor {
   #fetchPage;
   #limit;
+  #login;
 
-  /** @param {(cursor: string | undefined, size: number) => Promise<{documents: T[], cursor: string | null}>} fetchPage @param {number} [limit] */
-  constructor(fetchPage, limit = Infinity) {
+  /**
+   * @param {{isOver: boolean}} login
+   * @param {(cursor: string | undefined, size: number) => Promise<{documents: T[], cursor: string | null}>} fetchPage
+   * @param {number} [limit]
+   */
+  constructor(login, fetchPage, limit = Infinity) {
+    this.#login = login;
     this.#fetchPage = fetchPage;
     this.#limit = limit;
   }
@@ -862,8 +1628,12 @@ export class Cursor {
     /** @type {string | null | undefined} */
     let cursor;
     for (let left = this.#limit; cursor !== null && left !== 0; ) {
+      if (this.#login.isOver) throw Login.endedError();
       const page = await this.#fetchPage(cursor, Math.min(left, PAGE_SIZE));
-      yield* page.documents;
+      for (const document of page.documents) {
+        if (this.#login.isOver) throw Login.endedError();
+        yield document;
+      }
       left -= page.documents.length;
       cursor = page.cursor;
     }
@@ -876,30 +1646,45 @@ export class Cursor {
   }
 }
 
-/** A cluster. Create one client for each user, and share it. */
+/** A cluster. Create one client, and share it. It acts for one user at a time. */
 export class Client {
   #transport;
+  #writer;
   /** @type {Map<string, Database>} */
   #databases = new Map();
 
   /**
    * @param {string | string[]} urls the nodes, in order of preference
-   * @param {CallOptions & {token?: Token | TokenSource}} [options] a `token` function is called before the first request, and
-   *   again with the `rejection` after a node has rejected its token
+   * @param {ClientOptions} [options]
    */
-  constructor(urls, options = {}) {
+  constructor(urls, { ordered, onPendingWrites, writeStore, onWriteError, ...options } = {}) {
     this.#transport = new Transport([urls].flat(), options);
+    this.#writer = new Writer(this.#transport, { ordered, onPendingWrites, writeStore, onWriteError });
+  }
+
+  /** The number of writes that wait or are being sent, including the user's stored writes that this tab has found. */
+  get pendingWrites() {
+    return this.#writer.count;
+  }
+
+  /**
+   * Report a login or a logout, as soon as the `token` function returns the new user's token. Unfinished calls fail with
+   * `user_changed`. Live queries are emptied, and run again for the new user.
+   */
+  userChanged() {
+    this.#transport.changeUser();
   }
 
   /** @param {string} name */
   database(name) {
-    const database = this.#databases.get(name) ?? new Database(new Session(this.#transport, name));
+    const database = this.#databases.get(name) ?? new Database(new Session(this.#transport, this.#writer, name));
     this.#databases.set(name, database);
     return database;
   }
 
   /**
-   * Send any request of the HTTP API, with failover, retries and an idempotency key. Return the parsed response.
+   * Send any request of the HTTP API, with failover, retries and an idempotency key, but outside the queue of writes. Return the
+   * parsed response.
    *
    * @template [T=any]
    * @param {string} method
@@ -991,7 +1776,7 @@ export class Database {
   /** List the files whose names begin with a prefix. @param {string} [prefix] @param {CallOptions} [options] @returns {Cursor<FileInfo>} */
   files(prefix = "", options = {}) {
     const { transport, path } = this.#session;
-    return new Cursor(async (cursor, size) => {
+    return new Cursor(transport.login, async (cursor, size) => {
       const parameters = new URLSearchParams({ limit: String(size), ...(prefix && { prefix }), ...(cursor && { cursor }) });
       const page = await transport.request("GET", `${path}/files?${parameters}`, options, readJson);
       return { documents: page.files, cursor: page.cursor };
@@ -1062,7 +1847,7 @@ export class Collection {
 
   /** @param {Fields} [filter] @param {FindOptions} [options] @returns {Cursor<T>} */
   find(filter = {}, options = {}) {
-    return new Cursor((cursor, limit) => this.findPage(filter, { ...options, cursor, limit }), options.limit);
+    return new Cursor(this.#session.transport.login, (cursor, limit) => this.findPage(filter, { ...options, cursor, limit }), options.limit);
   }
 
   /**
@@ -1103,7 +1888,9 @@ export class Collection {
   aggregate(pipeline, { collation, ...options } = {}) {
     // A read is retried without an idempotency key.
     if (pipeline.some((stage) => "$out" in stage || "$merge" in stage)) throw new TypeError("$out and $merge write: send them with client.request");
-    return new Cursor(async (cursor, limit) => (await this.#query("aggregate", { pipeline, collation, limit, cursor }, options)) ?? { documents: [], cursor: null });
+    return new Cursor(this.#session.transport.login, async (cursor, limit) => {
+      return (await this.#query("aggregate", { pipeline, collation, limit, cursor }, options)) ?? { documents: [], cursor: null };
+    });
   }
 
   /** @param {Fields} filter @param {Fields | Fields[]} update @param {UpdateOptions} [options] @returns {Promise<UpdateResult>} */
@@ -1145,15 +1932,15 @@ export class Collection {
 
   /**
    * Call `onResult` with the result of a query, and again whenever it changes. Unchanged documents are shared between results, so
-   * do not modify them.
+   * do not modify them. Without `onResult`, the query is open while it has subscribers.
    *
    * @template [R=T]
    * @param {LiveQuery} query
-   * @param {(documents: R[]) => void} onResult
+   * @param {(documents: R[]) => void} [onResult]
    * @param {LiveOptions} [options]
-   * @returns {Live}
+   * @returns {Live<R>}
    */
-  live(query, onResult, options = {}) {
+  live(query, onResult, options) {
     return this.#session.live.subscribe(stringify({ ...defined(query), collection: this.#name }), onResult, options);
   }
 
@@ -1167,7 +1954,7 @@ export class Collection {
   async *changes({ since, snapshot, filter, ...options } = {}) {
     const start = () => (since ? `since=${encodeURIComponent(since)}` : snapshot ? "snapshot=true" : "since=now");
     const path = () => `${this.#session.path}${this.#path}/changes?${start()}${filter ? `&filter=${encodeURIComponent(stringify(filter))}` : ""}`;
-    for await (const event of this.#session.transport.stream("GET", path, options, FEED_SILENCE_MS)) {
+    for await (const event of this.#session.transport.stream("GET", () => ({ path: path() }), options, FEED_SILENCE_MS)) {
       if (!(event instanceof RaftdocError)) {
         since = event.token;
         yield event;
