@@ -62,6 +62,7 @@ def build_rpc_handlers(the: DatabaseComponents) -> dict[RpcKind[Any], RpcHandler
         # On one shard, or on the only group of a database
         rpcs.SHARD_QUERY: RpcHandlers(the.sharded_queries.run_whole_here),
         rpcs.QUERY_SHARES: RpcHandlers(the.sharded_queries.run_shares_here),
+        rpcs.LOOK_UP_BINDINGS: RpcHandlers(the.reads.look_up_bindings_here),
         rpcs.ARE_READS_OUTDATED: RpcHandlers(the.precommit_checks.is_any_outdated_here),
         rpcs.UNIQUE_KEY_HOLDERS: RpcHandlers(the.precommit_checks.find_key_holders_here),
         rpcs.DOCUMENT_SIZES: RpcHandlers(the.document_sizes.measure_here),

@@ -60,6 +60,7 @@ from raftdoc.routing.rpc.encoding import (
     tuples_to_lists,
 )
 from raftdoc.statemachine import commands
+from raftdoc.statemachine.commands.bindings import Route
 from raftdoc.statemachine.indexes.records import IndexInfo
 from raftdoc.statemachine.outcome import ChangesInfo, CollectionInfo, Outcome, StoredDocument
 from raftdoc.statemachine.shards.service import Distribution
@@ -172,6 +173,10 @@ GET: Final[RpcKind[StoredDocument | None]] = RpcKind(
     lambda value: None if value is None else StoredDocument(*value),
     encode_arguments=lambda arguments: (arguments[0], id_to_json_value(arguments[1])),
     decode_arguments=lambda arguments: (arguments[0], id_from_stored_value(tuples_to_lists(arguments[1]))),
+    has_routes=True,
+)
+LOOK_UP_BINDINGS: Final[RpcKind[tuple[Route, str | None]]] = RpcKind(
+    "bindings", passthrough, lambda value: (Route(*value[0]), value[1])
 )
 QUERY: Final[RpcKind[Any]] = RpcKind(
     "query",

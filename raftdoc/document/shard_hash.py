@@ -6,6 +6,8 @@ By default, the near part is the whole id. In a collection with the option `{"ne
 first `/`. So `ada/17`, `ada/18` and the document `ada` of any other collection have hashes that begin with the same 4
 bytes. The bounds of a shard's hash range end in 4 zero bytes, so these documents are always in the same shard.
 
+In a collection with a shard key, only the document's *place* counts: the first 4 bytes of the xxh3 of the key's value.
+
 The hash determines the on-disk placement, so this function must never change.
 """
 
@@ -47,6 +49,16 @@ def hash_of(id_key: bytes, near: str | None = None) -> int:
 def shard_of(id_hash: int, shard_count: int) -> int:
     """Return the position of the shard that owns a hash, in a database with this number of shards."""
     return (id_hash >> _NEAR_PREFIX_BITS) * shard_count >> _NEAR_PREFIX_BITS
+
+
+def place_of(value_key: bytes) -> int:
+    """Return the place of the documents whose shard key has this encoded value."""
+    place: int = xxh3_64_intdigest(value_key) >> _NEAR_PREFIX_BITS
+    return place
+
+
+def hash_of_place(place: int) -> int:
+    return place << _NEAR_PREFIX_BITS
 
 
 def shard_hash_ranges(shard_count: int) -> tuple[HashRange, ...]:

@@ -50,17 +50,22 @@ class NotHosted(Unavailable):
 class Moved(Unavailable):
     """Another shard has the document. Nodes follow this redirect themselves.
 
-    `near` and `is_whole` are the collection's options that determine the shard. `is_missing`: the collection does not
-    exist, and the primary shard has to create it.
+    `near`, `is_whole` and `shard_key` are the collection's options that determine the shard. `is_missing`: the
+    collection does not exist, and the primary shard has to create it.
     """
 
     code = "moved"
     title = "Another group of the database has the document"
+    shard_key: str | None = None
+    """The default applies to an error from a node of release 0.5.0."""
 
-    def __init__(self, near: str | None = None, *, is_whole: bool = False, is_missing: bool = False) -> None:
+    def __init__(
+        self, near: str | None = None, *, is_whole: bool = False, shard_key: str | None = None, is_missing: bool = False
+    ) -> None:
         super().__init__("another group of the database has the document", retry_after_ms=100)
         self.near = near
         self.is_whole = is_whole
+        self.shard_key = shard_key
         self.is_missing = is_missing
 
 

@@ -7,6 +7,7 @@
     retries        starts an operation again after a routing error
     router         sends a command to the leader of its group; read barriers
     claims         obtains the permits that a write needs for unique indexes across shards
+    bindings       binds ids in their home shards, in a collection with a shard key
     key_search     looks an idempotency key up in all groups, after a collection was recreated with another distribution
     dispatcher     runs an operation on a node that has the group: this one, or a peer
     rpc            the RPCs between nodes: encoding, client and server

@@ -52,6 +52,8 @@ class WantedUniqueKey(NamedTuple):
     is_shared: bool = False
     step: int = 0
     """The position of the write in its PREPARE."""
+    owner_hash: int | None = None
+    """See `ClaimUpdate.owner_hash`."""
 
 
 class ClaimShardAccess(NamedTuple):
@@ -72,8 +74,9 @@ class ClaimRetryNeeded(Exception):
 
 def unclaimed_keys(group: GroupId, refusal: Outcome) -> list[WantedUniqueKey]:
     """Return the keys for which a command was rejected as `unclaimed`."""
+    owner_hashes = refusal.data.get("owner_hashes", {})
     return [
-        WantedUniqueKey(group, table, key, owner, is_shared, step)
+        WantedUniqueKey(group, table, key, owner, is_shared, step, owner_hashes.get(table.collection))
         for fields, is_shared, step, holdings in refusal.data["needs"]
         for table in [ClaimTableRef(*fields)]
         for key, owner in unpack_holdings(holdings)
@@ -128,7 +131,9 @@ class UniqueKeyClaimer:
         seen: dict[bytes, WantedUniqueKey] = {}
         firsts = [want for want in wants if seen.setdefault(want.key, want) is want]
         try:
-            await self._take_claims({want: ClaimUpdate(want.key, want.owner) for want in firsts})
+            await self._take_claims(
+                {want: ClaimUpdate(want.key, want.owner, (), (), want.owner_hash) for want in firsts}
+            )
         except ClaimRetryNeeded:
             # Ignore this: the shard of the write knows its indexes better than this node does.
             return
@@ -155,7 +160,9 @@ class UniqueKeyClaimer:
                 # Fix the time. Otherwise a key computed from the current time would differ on each attempt.
                 self._now_ms = self._now_ms or refusal.time_ms
         self._was_refused = True
-        own = {want: ClaimUpdate(want.key, want.owner) async for want in iter_cooperatively(wants)}
+        own = {
+            want: ClaimUpdate(want.key, want.owner, (), (), want.owner_hash) async for want in iter_cooperatively(wants)
+        }
         blocked = await self._take_claims(own)
         entries = [(want.table, want.key, entry) for want, in_the_way in blocked.items() for entry in in_the_way]
         tenures = await revoke_tickets(self._shards, entries)
@@ -199,7 +206,7 @@ class UniqueKeyClaimer:
             else:
                 self.record_duplicate(want.group, want.key, RemoteDuplicate(listed.owner, want.step))
                 return None
-        return ClaimUpdate(want.key, want.owner, cleared, beside)
+        return ClaimUpdate(want.key, want.owner, cleared, beside, want.owner_hash)
 
     async def _take_claims(
         self, takes: Mapping[WantedUniqueKey, ClaimUpdate]
@@ -221,7 +228,7 @@ class UniqueKeyClaimer:
                 else:
                     self._granted.setdefault(want.group, []).append((want.key, want.owner))
 
-        await _run_in_chunks(by_shard, claim_chunk)
+        await run_in_chunks(by_shard, claim_chunk)
         return blocked
 
 
@@ -247,11 +254,11 @@ async def revoke_tickets(
             )
             left = [each for each in left if tenures[each] == KeyPossession.NOT_ASKED]
 
-    await _run_in_chunks(by_shard, revoke_chunk)
+    await run_in_chunks(by_shard, revoke_chunk)
     return tenures
 
 
-async def _run_in_chunks(items: Mapping[S, Sequence[T]], act: Callable[[S, Sequence[T]], Awaitable[None]]) -> None:
+async def run_in_chunks(items: Mapping[S, Sequence[T]], act: Callable[[S, Sequence[T]], Awaitable[None]]) -> None:
     """Process all items in chunks of one command each, running a few commands concurrently."""
     chunks = [*_interleave_chunks(items)]
     for start in range(0, len(chunks), CONCURRENT_COMMANDS_MAX):

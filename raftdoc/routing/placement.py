@@ -5,6 +5,8 @@ All reads, queries and writes locate documents through this module.
 An unsharded database is one group. In a sharded database, a document's hash (`document.shard_hash`) determines its
 group, and the hash depends on the options of its collection. This node learns those options when a group rejects a
 document that it does not own (`Moved`). Until then, it assumes the default distribution.
+
+In a collection with a shard key, an id leads only to its home here. `database.writes.locator` finds its document.
 """
 
 from __future__ import annotations
@@ -109,17 +111,18 @@ class PlacementResolver:
     def local_replica(self, request: Request, database: str, collection: str, id: DocumentId) -> Replica | None:
         """Return this node's replica of the group that has a document, in a sharded database.
 
-        Return None if the replica is elsewhere, this node does not know the database, or the request is bound to
-        another database.
+        Return None if the replica is elsewhere, this node does not know the database, the request is bound to another
+        database, or the collection has a shard key.
         """
         if request.shard is not None:
             return self._directory.group_replica(request.shard)
         record = self._directory.database_record(database)
         if record is None or not record.parts or (request.bound_to or record).group != record.group:
             return None
-        return self._directory.group_replica(
-            self._choose_group(record, self._cached_distribution(record, collection), id)
-        )
+        distribution = self._cached_distribution(record, collection)
+        if distribution.shard_key is not None:
+            return None
+        return self._directory.group_replica(self._choose_group(record, distribution, id))
 
     def shard_placements(self, database: str, collection: str) -> tuple[Placement, ...]:
         """Return the placements of all shards of a collection, in a database that this node has already looked up.
@@ -150,6 +153,10 @@ class PlacementResolver:
         """Return how a collection is distributed over shards, as this node knows it."""
         record = self._directory.database_record(database)
         return DEFAULT_DISTRIBUTION if record is None else self._cached_distribution(record, collection)
+
+    def shard_key(self, database: str, collection: str) -> str | None:
+        """Return the field that places the documents of a collection in a sharded database, as this node knows it."""
+        return self.distribution(database, collection).shard_key if self._distributions else None
 
     def group_placement(self, group: GroupId) -> Placement:
         """Return the placement of a group."""
@@ -246,4 +253,4 @@ class PlacementResolver:
 def to_query_shards(placements: Sized, distribution: Distribution) -> CollectionShards:
     """Describe the shards of a collection in the form that the query engine uses."""
     count = len(placements)
-    return CollectionShards(count, partial(distribution.shard_of, shard_count=count))
+    return CollectionShards(count, partial(distribution.shard_of, shard_count=count), distribution.shard_key)

@@ -18,6 +18,7 @@ from raftdoc.query.context import QueryBudget
 from raftdoc.query.joined_reads import JoinedReads
 from raftdoc.routing.cancellation import Cancellation
 from raftdoc.statemachine.catalog.machine import DatabaseRecord
+from raftdoc.statemachine.commands.bindings import Route
 from raftdoc.statemachine.operation_time import operation_time
 from raftdoc.statemachine.outcome import Idempotency, Outcome
 from raftdoc.statemachine.shards.service import Distribution
@@ -207,6 +208,8 @@ class Request(ResponseMetadata):
     """If set, the writes to this collection are the node's own bookkeeping, and need no right of the caller."""
     required_collection: str | None = None
     """If set, commands fail while this collection is missing, instead of creating it."""
+    routes: tuple[Route, ...] = ()
+    """How the shards of the request's commands were chosen, for each of its collections that has a shard key."""
     snapshot: ConsistentSnapshot | None = None
     """The consistent snapshot to read from, or None to read the current state."""
     asks_once: bool = False

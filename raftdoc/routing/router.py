@@ -3,7 +3,7 @@
 This is the retry loop for commands; `dispatcher` has the one for RPCs, and `retries` those for routing errors. It
 retries a command that certainly had no effect (no leader, not the leader, draining, locked). It retries after an
 unknown outcome only if an idempotency key makes that safe. A command that lacks permits for a unique index across
-shards obtains them here (`claims_view`).
+shards obtains them here (`claims`), and so does one that lacks the bindings of its ids (`bindings`).
 
 A command with an idempotency key that targets a retired shard can only get a stored outcome or a rejection. If the
 primary shard has archived that shard's records, it gives the same result, so the command is sent there.
@@ -40,6 +40,7 @@ from raftdoc.node.replica import Replica
 from raftdoc.node.round_trips import window_factor
 from raftdoc.node.waiters import ProposalWaiter, TracedWaiter
 from raftdoc.primitives.backoff import exponential_backoff
+from raftdoc.routing.bindings import attach_routes, bind_ids
 from raftdoc.routing.callers import CallerResolver
 from raftdoc.routing.claims import ClaimRetryNeeded, ClaimShardAccess, UniqueKeyClaimer, WantedUniqueKey, unclaimed_keys
 from raftdoc.routing.directory import ClusterDirectory
@@ -48,6 +49,7 @@ from raftdoc.routing.key_search import search_for_key
 from raftdoc.routing.leaders import LeaderTracker
 from raftdoc.routing.outcomes import DETAIL_TEMPLATES, check_conclusive, mark_errors_not_applied
 from raftdoc.routing.requests import Request
+from raftdoc.statemachine.catalog.records import DatabaseRecord
 from raftdoc.statemachine.claims.keys import iter_whole_documents
 from raftdoc.statemachine.claims.ledger import UNCLAIMED
 from raftdoc.statemachine.commands import (
@@ -59,9 +61,11 @@ from raftdoc.statemachine.commands import (
     wrap_with_lease,
     writes_documents,
 )
+from raftdoc.statemachine.commands.bindings import Route, wrap_with_routes
 from raftdoc.statemachine.commands.ops import OP_OFFSET, Op, decode
 from raftdoc.statemachine.documents.written import count_written_documents
 from raftdoc.statemachine.outcome import Idempotency, Outcome
+from raftdoc.statemachine.shards.bindings import UNBOUND
 from raftdoc.statemachine.shards.redistribution import UNSEARCHED
 from raftdoc.telemetry.tracing import child_span
 
@@ -88,6 +92,8 @@ def can_retry_write(error: RaftdocError, *, has_key: bool) -> bool:
 
 def _add_fences(request: Request, group: GroupId, command: bytes) -> bytes:
     """Wrap a command in the conditions that apply checks for its request: see `statemachine.fencing`."""
+    if request.routes:
+        command = attach_routes(command, request.routes)
     if request.attempt is not None and group != CATALOG_GROUP:
         command = wrap_with_fence(command, request.attempt)
     elif request.lease is not None:
@@ -163,7 +169,7 @@ class FirstAttemptWaiter:
         self._deliver(result)
 
     def _deliver(self, result: Outcome) -> None:
-        if result.code in (UNCLAIMED, UNSEARCHED):
+        if result.code in (UNCLAIMED, UNSEARCHED, UNBOUND):
             self.retry_on_slow_path(result)
             return
         if self._request is not None and self._request.written is not None:
@@ -324,6 +330,7 @@ class Router:
         after = self._keys_to_preclaim(group, command) if after is None and waits else after
         last, lack = (after, None) if isinstance(after, RaftdocError) else (None, after)
         claimer: UniqueKeyClaimer | None = None
+        routes: list[Route] = []
         if database is None and request is not None:
             database = self._directory.database_name_of(group)
         while True:
@@ -339,12 +346,12 @@ class Router:
                 )
                 if lack:
                     claimer, wanted, lack = claimer or self.create_claimer(group, deadline_ns), lack, None
-                    await self._supply(claimer, group, wanted, deadline_ns)
+                    routes += await self._supply(claimer, group, wanted, deadline_ns)
                 waiter: asyncio.Future[Outcome] = self._loop.create_future()
                 sent = command if claimer is None else claimer.attach_permits(group, command)
-                self._attempt(group, sent, deadline_ns, waiter, request)
+                self._attempt(group, wrap_with_routes(sent, routes) if routes else sent, deadline_ns, waiter, request)
                 outcome = await waiter
-                if outcome.code == UNSEARCHED or (outcome.code == UNCLAIMED and waits):
+                if outcome.code in (UNSEARCHED, UNBOUND) or (outcome.code == UNCLAIMED and waits):
                     last, lack = None, outcome
                     continue
                 if request is not None:
@@ -370,14 +377,30 @@ class Router:
 
     async def _supply(
         self, claimer: UniqueKeyClaimer, group: GroupId, lack: Outcome | list[WantedUniqueKey], deadline_ns: int
-    ) -> None:
-        """Provide what a command lacks: the search for its idempotency key, or its permits."""
-        if isinstance(lack, list) or lack.code != UNSEARCHED:
+    ) -> list[Route]:
+        """Provide what a command lacks: its permits, the search for its idempotency key, or the returned bindings."""
+        if isinstance(lack, list) or lack.code == UNCLAIMED:
             await _claim_unique_keys(claimer, group, lack)
+        elif lack.code == UNBOUND:
+            return [await self._bind_for_shard(group, lack, deadline_ns)]
         elif (record := self._directory.owning_database(group)) is not None:
             await search_for_key(self.claim_shard_access(group, deadline_ns).ask, record, group, lack)
         else:
             raise self._directory.not_found_error(group)
+        return []
+
+    async def _bind_for_shard(self, group: GroupId, unbound: Outcome, deadline_ns: int) -> Route:
+        record = self._directory.owning_database(group)
+        if record is None:
+            raise self._directory.not_found_error(group)
+        if group not in record.parts:
+            raise Resharded
+        return await bind_ids(self.shard_access(record, deadline_ns), *unbound.data)
+
+    def shard_access(self, record: DatabaseRecord, deadline_ns: int) -> ClaimShardAccess:
+        """Like `claim_shard_access`, for the shards of one layout, even if a split replaces them."""
+        ask = self.claim_shard_access(record.group, deadline_ns).ask
+        return ClaimShardAccess(lambda id_hash: record.parts[shard_of(id_hash, len(record.parts))], ask)
 
     def _destination_group(self, group: GroupId, command: bytes) -> GroupId:
         """Return the group to whose leader `_attempt` sends a command."""
@@ -398,7 +421,9 @@ class Router:
             return []
         claims = view.claims_for_new_documents(iter_whole_documents(decode(command)))
         return [
-            WantedUniqueKey(group, table, key, owner) for table, holdings in claims.items() for key, owner in holdings
+            WantedUniqueKey(group, table, key, owner, owner_hash=view.owner_hash(table.collection))
+            for table, holdings in claims.items()
+            for key, owner in holdings
         ]
 
     def create_claimer(self, group: GroupId, deadline_ns: int) -> UniqueKeyClaimer:

@@ -2,7 +2,7 @@
 
 descriptor    msgpack [id, created ms, options], and with indexes [..., next index id, [record of each index]],
               followed by its watch and its `redistributed_ms` if they are set
-totals        documents, bytes, digest; those of its order, if it keeps one; then those of each index
+totals        documents, bytes, digest; those of its order or its bindings, if any; then those of each index
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ from __future__ import annotations
 import struct
 from dataclasses import dataclass, field
 from operator import attrgetter, itemgetter
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import msgpack
 import orjson
@@ -22,10 +22,12 @@ from raftdoc.query.indexes.definition import ID_INDEX_NAME
 from raftdoc.query.search_indexes.columns import ColumnChangeTracker
 from raftdoc.query.validation.rules import CollectionRules
 from raftdoc.statemachine.capped.order import ORDER_INDEX_ID, ORDER_TOTALS, OrderIndex
+from raftdoc.statemachine.claims.table import CLAIMS_BIT
 from raftdoc.statemachine.documents.validation import validation_rules_of
 from raftdoc.statemachine.indexes.records import FIRST_INDEX_ID, CollectionIndex, decode_index, load_totals
 from raftdoc.statemachine.indexes.search_changes import SearchIndexTracker
 from raftdoc.statemachine.outcome import CollectionInfo, StoredDocument
+from raftdoc.statemachine.shards.service import distribution_of
 from raftdoc.statemachine.staging import DIGEST_BYTES, DIGEST_MASK, digest_of
 from raftdoc.storage.engine import Engine, EngineSnapshot
 from raftdoc.storage.keyspace import GroupKeys, KeyKind
@@ -40,6 +42,18 @@ DOCUMENT_FORMAT: Final = 1
 """The body is normalised JSON."""
 
 _TOTALS = struct.Struct(f">QQ{DIGEST_BYTES}s")
+_BINDING_TOTALS = struct.Struct(f">Q{DIGEST_BYTES}s")
+
+
+BINDINGS_ID: Final = CLAIMS_BIT
+"""Takes the place of an index id in the keys of a collection's bindings."""
+
+
+class BindingTotals(NamedTuple):
+    """The number and the digest of the bindings that a shard stores for a collection: see `shards.bindings`."""
+
+    binding_count: int = 0
+    digest: int = 0
 
 
 @dataclass(slots=True)
@@ -75,6 +89,8 @@ class Collection:
     """When a collection with this name and another distribution last ended, or 0. See `shards.redistribution`."""
     shard_key: str | None = None
     """The field whose value never changes, whether or not the documents are placed by it yet."""
+    bindings: BindingTotals | None = None
+    """Set if shards place the documents by the shard key."""
     is_described_anew: bool = False
     """Whether this slice has changed the descriptor."""
     version: object = field(default_factory=object, compare=False)
@@ -126,7 +142,9 @@ class Collection:
             self.order.bytes_max, self.order.documents_max = parsed["cap_bytes"], parsed.get("cap_documents")
 
     def load_shard_key(self) -> None:
-        self.shard_key = orjson.loads(self.options).get("shard_key") if b'"shard_key":' in self.options else None
+        if b'"shard_key":' in self.options or self.shard_key:
+            self.shard_key = orjson.loads(self.options).get("shard_key")
+            self.bindings = (self.bindings or BindingTotals()) if distribution_of(self.options).shard_key else None
 
     def find_index(self, name: str) -> CollectionIndex | None:
         """Return the index with this name, or None."""
@@ -167,6 +185,8 @@ class Collection:
         totals = _TOTALS.pack(self.document_count, self.document_bytes, self.digest.to_bytes(DIGEST_BYTES, "big"))
         if self.order is not None:
             totals += self.order.encode_totals()
+        if self.bindings is not None:
+            totals += _BINDING_TOTALS.pack(self.bindings.binding_count, self.bindings.digest.to_bytes(DIGEST_BYTES))
         if self.indexes:
             totals += b"".join([index.encode_totals() for index in self.indexes])
         return totals
@@ -174,6 +194,7 @@ class Collection:
     def stored_bytes(self) -> int:
         """Estimate the disk space of the documents, their indexes and claims, and this node's search indexes."""
         entry_count = sum([index.entry_count + (index.claims.count if index.claims else 0) for index in self.indexes])
+        entry_count += self.bindings.binding_count if self.bindings else 0
         searches = {} if self.derived is None else self.derived.index_infos(self.document_count)
         search_bytes = sum([info.byte_count for info in searches.values()])
         return self.document_bytes + (self.document_count + entry_count) * TYPICAL_ENTRY_BYTES + search_bytes
@@ -305,11 +326,14 @@ def load_collections(engine: Engine, keys: GroupKeys) -> dict[str, Collection]:
     for collection in collections:
         stored = engine.get(keys.digest_key(collection.id))
         size = _TOTALS.size + (0 if collection.order is None else ORDER_TOTALS.size)
-        if stored is None or len(stored) < size:
+        if stored is None or len(stored) < size + (_BINDING_TOTALS.size if collection.bindings else 0):
             raise StateCorrupt(f"the totals of collection {collection.name!r} are missing or damaged")
         collection.document_count, collection.document_bytes, digest = _TOTALS.unpack_from(stored)
         collection.digest = int.from_bytes(digest, "big")
         if collection.order is not None:
             collection.order.load_totals(stored[_TOTALS.size : size])
+        if collection.bindings is not None:
+            count, digest = _BINDING_TOTALS.unpack_from(stored, size)
+            collection.bindings, size = BindingTotals(count, int.from_bytes(digest)), size + _BINDING_TOTALS.size
         load_totals(collection.name, collection.indexes, stored[size:])
     return {collection.name: collection for collection in collections}

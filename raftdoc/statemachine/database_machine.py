@@ -31,13 +31,14 @@ from raftdoc.statemachine.changes.retention import ChangeLog, ChangeLogLimits, n
 from raftdoc.statemachine.claims.view import ClaimsView
 from raftdoc.statemachine.collection import Collection, decode_stored_document
 from raftdoc.statemachine.command_costs import estimate_bulk_effort, estimate_weight
+from raftdoc.statemachine.commands.bindings import Route
 from raftdoc.statemachine.database_slice import RECREATED_META_NAME
 from raftdoc.statemachine.database_state import DatabaseState, should_evict_records
 from raftdoc.statemachine.disk_reads import find_uncached_documents, list_keys_read_by
 from raftdoc.statemachine.documents.depth import raise_recursion_limit
 from raftdoc.statemachine.draft import Draft, DraftSource, definition_of
 from raftdoc.statemachine.effort import UNLIMITED_EFFORT
-from raftdoc.statemachine.idempotency.records import DEFAULT_LIMITS, IdempotencyLimits
+from raftdoc.statemachine.idempotency.records import DEFAULT_LIMITS, IdempotencyLimits, look_up_outcome
 from raftdoc.statemachine.indexes.estimate import EstimateCache
 from raftdoc.statemachine.indexes.records import IndexInfo
 from raftdoc.statemachine.indexes.unique_lookup import (
@@ -54,6 +55,7 @@ from raftdoc.statemachine.reader import DatabaseReader
 from raftdoc.statemachine.resharding.reads import SplitReads
 from raftdoc.statemachine.resharding.state import NOT_IN_SPLIT, SplitParticipation, SplitStage
 from raftdoc.statemachine.shards.alignment import AlignmentReads
+from raftdoc.statemachine.shards.bindings import is_route_current, is_surely_absent, read_binding
 from raftdoc.statemachine.shards.service import DEFAULT_DISTRIBUTION, Distribution, ShardRole, distribution_of
 from raftdoc.statemachine.size_limit import SizeLimit, count_bytes
 from raftdoc.statemachine.staging import state_format
@@ -201,8 +203,8 @@ class DatabaseMachine:
     def estimate_apply_us(self, command: bytes) -> int:
         return estimate_bulk_effort(self._state, command)
 
-    def get(self, collection: str, id_key: bytes) -> StoredDocument | None:
-        """Return a document, or None if the collection has no document with this id.
+    def get(self, collection: str, id_key: bytes, routes: Sequence[Route] = ()) -> StoredDocument | None:
+        """Return a document, or None if the collection has no document with this id. For `routes`, see `Request`.
 
         Raises:
             NotFound: the collection does not exist, or the database is closed.
@@ -217,10 +219,35 @@ class DatabaseMachine:
         if value is not None:
             return self._decode_document(value)
         if state.service is not None:
-            self._check_serves_document(state.service, found, id_key)
+            self._check_serves_document(state.service, found, id_key, routes)
         if state.collection(collection).is_view:
             raise IsView.for_name(collection)
         return None
+
+    def distribution(self, collection: str) -> Distribution:
+        found = self._state.collections.get(collection)
+        return DEFAULT_DISTRIBUTION if found is None or self._state.service is None else distribution_of(found.options)
+
+    def check_route(self, route: Route) -> Collection:
+        """Return the collection of a route. Raise Moved unless this shard has it, as the route describes it."""
+        service, found = self._state.service, self._state.collections.get(route.collection)
+        if service is None or found is None or not is_route_current(route, service, found):
+            raise self.distribution(route.collection).to_moved()
+        service.check_readable(found.name, found.options)
+        return found
+
+    def read_bindings(self, route: Route) -> Route:
+        """Return a route with the bindings of its ids, whose home this shard is. Raises like `check_route`."""
+        engine, keys, id_ = self._state.engine, self._state.keys, self.check_route(route).id
+        bindings = {id_key: read_binding(engine, keys, id_, id_key) for id_key in route.bindings}
+        return route._replace(bindings=bindings, collection_id=id_)
+
+    def look_up_outcome(self, key: str, fingerprint: bytes) -> Outcome | None:
+        """Return what a command with this idempotency key would get without running, or None if it would run."""
+        state = self._state
+        return look_up_outcome(
+            state.keys, state.engine.get, key, fingerprint, self.log_time_ms, self.request_horizon_ms
+        )
 
     @property
     def is_serving(self) -> bool:
@@ -426,6 +453,8 @@ class DatabaseMachine:
         collection = self._state.collections.get(name)
         if collection is None or collection.rules is not None or collection.is_view or collection.is_capped:
             return None
+        if collection.shard_key is not None:
+            return None
         definitions = [index.definition for index in collection.indexes]
         if any(index.partial is not None or not index.kind.keys_are_values for index in definitions):
             return None
@@ -462,9 +491,9 @@ class DatabaseMachine:
     def claims(self) -> ClaimsView | None:
         """The claims that this shard stores, or None if no collection has claims or the database is closed."""
         state = self._state
-        if not state.summary.claiming or self.is_closed:
+        if not (names := state.summary.claiming) or self.is_closed or not state.service or not state.service.span:
             return None
-        return ClaimsView(state.engine, state.collections, state.summary.claiming, state.summary.failed_claiming)
+        return ClaimsView(state.engine, state.collections, names, state.summary.failed_claiming, state.service.span.lo)
 
     @property
     def has_locks(self) -> bool:
@@ -514,7 +543,17 @@ class DatabaseMachine:
             raise Resharded
         return collection.prefix
 
-    def _check_serves_document(self, service: ShardRole, collection: Collection | None, id_key: bytes) -> None:
+    def _check_serves_document(
+        self, service: ShardRole, collection: Collection | None, id_key: bytes, routes: Sequence[Route]
+    ) -> None:
         distribution = DEFAULT_DISTRIBUTION if collection is None else distribution_of(collection.options)
-        if not service.serves_document(id_key, distribution):
+        if collection is not None and distribution.shard_key is not None:
+            route = next((each for each in routes if each.collection == collection.name), None)
+            if route is not None:
+                self.check_route(route)
+            stored = read_binding(self._state.engine, self._state.keys, collection.id, id_key)
+            is_served = is_surely_absent(service, id_key, stored, route)
+        else:
+            is_served = service.serves_document(id_key, distribution)
+        if not is_served:
             raise distribution.to_moved()

@@ -34,7 +34,8 @@ from raftdoc.statemachine.changes.retention import (
     trim_expired,
 )
 from raftdoc.statemachine.claims.ledger import NO_PERMITS, ClaimLedger, Permits
-from raftdoc.statemachine.collection import Collection, new_collection
+from raftdoc.statemachine.collection import BINDINGS_ID, Collection, new_collection
+from raftdoc.statemachine.commands.bindings import Route
 from raftdoc.statemachine.commands.collections import encode_collection_options
 from raftdoc.statemachine.commands.ops import ONE_DOCUMENT_OPS, Command
 from raftdoc.statemachine.dispatch import Handler
@@ -142,6 +143,8 @@ class DatabaseSlice:
     permits: Permits = NO_PERMITS
     ledger: ClaimLedger | None = None
     """The current command's ledger, if the command writes to a collection with claims."""
+    routes: Mapping[str, Route] = field(default_factory=dict)
+    """How the current command has reached this shard, for each of its collections that has a shard key."""
     _collection_count: int = field(init=False)
 
     def __post_init__(self) -> None:
@@ -266,6 +269,8 @@ class DatabaseSlice:
             self.set_dropped(dropped_documents_name(collection.id), b"")
             if collection.order is not None:
                 self.set_dropped(dropped_entries_name(collection.id, ORDER_INDEX_ID), b"")
+        if collection.bindings is not None and collection.bindings.binding_count:
+            self.set_dropped(dropped_entries_name(collection.id, BINDINGS_ID), b"")
         for index in collection.indexes:
             self.drop_index_entries(collection, index)
             self.drop_claims(collection, index)

@@ -7,6 +7,7 @@ computes it from the stored data. A digest has these named parts, so a mismatch 
     <collection>           the documents, with their count and size
     <collection>#<index>   the entries of an index, with their count
     <collection>#<index>$  the claims that a shard stores for a unique index, with their count
+    <collection>#_id_$     the bindings that a shard stores for a collection with a shard key, with their count
     <collection>#          all indexes of the collection combined, in a database with very many (`fold_index_digests`)
     $requests              idempotency records, their responses, their eviction order, and archives
     $changes               the change log, while it is enabled
@@ -27,9 +28,16 @@ from xxhash import xxh3_128_intdigest
 from raftdoc.document.names import truncate_name
 from raftdoc.levels import Feature
 from raftdoc.limits import NAME_LENGTH_MAX, SCAN_SLICE_BYTES
+from raftdoc.query.indexes.definition import ID_INDEX_NAME
 from raftdoc.statemachine.capped.order import ENTRIES_PER_DOCUMENT, ORDER_INDEX_ID, ORDER_NAME
 from raftdoc.statemachine.changes.retention import CHANGES_META_NAME, ChangeLog, parse_log
-from raftdoc.statemachine.collection import DOCUMENT_HEADER, Collection, format_documents_digest, parse_descriptor
+from raftdoc.statemachine.collection import (
+    BINDINGS_ID,
+    DOCUMENT_HEADER,
+    Collection,
+    format_documents_digest,
+    parse_descriptor,
+)
 from raftdoc.statemachine.database_slice import (
     DROPPED_PREFIX,
     REPLACED_MARK,
@@ -79,6 +87,8 @@ def collection_digest(collection: Collection) -> dict[str, str]:
     if collection.order is not None:
         entry_count = ENTRIES_PER_DOCUMENT * collection.document_count
         digest[index_digest_name(name, ORDER_NAME)] = format_entries_digest(collection.order.digest, entry_count)
+    if (bindings := collection.bindings) is not None:
+        digest[claims_digest_name(name, ID_INDEX_NAME)] = format_entries_digest(bindings.digest, bindings.binding_count)
     for index in collection.indexes:
         if index.definition.state != "failed":
             digest[index_digest_name(name, index.definition.name)] = index.format_digest()
@@ -288,6 +298,8 @@ class DigestBuilder:
         self._names[collection.id] = digest_name(collection.name)
         if collection.order is not None:
             self._index_names[collection.id, ORDER_INDEX_ID] = index_digest_name(collection.name, ORDER_NAME)
+        if collection.bindings is not None:
+            self._index_names[collection.id, BINDINGS_ID] = claims_digest_name(collection.name, ID_INDEX_NAME)
         for index in collection.indexes:
             if index.definition.state != "failed":
                 name = index_digest_name(collection.name, index.definition.name)

@@ -36,6 +36,7 @@ from raftdoc.statemachine.outcome import OK, Outcome
 from raftdoc.statemachine.resharding import filling, retiring, shaping
 from raftdoc.statemachine.resharding.state import SplitStage
 from raftdoc.statemachine.shards import handlers as shards
+from raftdoc.statemachine.shards import routes
 from raftdoc.statemachine.shards.service import ShardRole
 from raftdoc.statemachine.transactions import decide, group_commits, locks, prepare
 from raftdoc.statemachine.transactions import handlers as transactions
@@ -183,6 +184,9 @@ DATABASE_HANDLERS: Final[Mapping[Op, OpHandlers]] = {
     Op.TAKE_CLAIMS: OpHandlers(claims.take_claims),
     Op.REVOKE: OpHandlers(claims.revoke_claims),
     Op.FAIL_INDEX: OpHandlers(shards.reject_moved, on_primary=shards.wrap_mark_unsettled(claims.fail_index)),
+    # Shard keys
+    Op.BIND: OpHandlers(routes.bind),
+    Op.ROUTED: OpHandlers(routes.apply_routed),
     # Splits
     Op.FILL: OpHandlers(_with_handler_refresh(filling.begin_filling)),
     Op.SHAPE: OpHandlers(shaping.set_shard_schema),

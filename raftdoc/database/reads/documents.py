@@ -47,6 +47,7 @@ from raftdoc.routing.placement import PlacementResolver
 from raftdoc.routing.requests import UNKNOWN_AGE_MS, Request
 from raftdoc.routing.router import Router
 from raftdoc.statemachine.catalog.records import DatabaseRecord
+from raftdoc.statemachine.commands.bindings import Route
 from raftdoc.statemachine.database_machine import DatabaseMachine
 from raftdoc.statemachine.draft import Draft
 from raftdoc.statemachine.idempotency.records import has_expired, is_superseded
@@ -142,7 +143,7 @@ class DocumentReads:
         if may_prefetch and (uncached := machine.find_uncached_documents(collection, (key,))):
             return self._get_after_prefetch(uncached, request, database, collection, id)
         try:
-            document = machine.get(collection, key)
+            document = machine.get(collection, key, request.routes)
         except (NotFound, Moved, IsView, Resharded):
             # A negative result also has to be confirmed as current, which the slow path does.
             return self.get_later(request, database, collection, id)
@@ -237,7 +238,7 @@ class DocumentReads:
             self._directory.check_not_renamed(replica.group, database)
             machine = database_machine(replica)
             if not machine.has_locks or not machine.transactions.find_pending_writer(collection, key):
-                document = machine.get(collection, key)
+                document = machine.get(collection, key, request.routes)
                 self._record_read(request, replica)
                 self._count_documents(replica.group, request.caller, document is not None)
                 return document
@@ -253,12 +254,20 @@ class DocumentReads:
             await self.prefetch(uncached)
         # Wait only for the open transactions that change this document.
         replica = await self.read_barrier(request, database, lambda left: left.find_pending_writer(collection, key))
-        document = database_machine(replica).get(collection, key)
+        document = database_machine(replica).get(collection, key, request.routes)
         self._count_documents(replica.group, request.caller, document is not None)
         row_filter = None if request.caller is None else await self.find_row_filter(request, database, collection, id)
         if document is None or row_filter is None or await self.matches_row_filter(row_filter, document):
             return document
         return None
+
+    async def look_up_bindings_here(
+        self, request: Request, database: str, fields: Sequence[Any], key: Sequence[Any] | None
+    ) -> tuple[Route, str | None]:
+        """Return the bindings of a route's ids, and the code that a command with this idempotency key would replay."""
+        machine = database_machine(await self._wait_for_consistency(request, database))
+        known = None if key is None else machine.look_up_outcome(*key)
+        return machine.read_bindings(Route(*fields)), known and known.code
 
     async def find_row_filter(self, request: Request, database: str, collection: str, id: DocumentId) -> Filter | None:
         """Return the caller's row filter for one document, or None if the caller may read all documents."""

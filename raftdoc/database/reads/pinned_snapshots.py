@@ -16,6 +16,7 @@ from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
 from typing import Final
 
 from raftdoc.database.reads.documents import DocumentReads
+from raftdoc.document.shard_hash import hash_of_place, shard_of
 from raftdoc.errors import TRANSIENT_ERRORS, Compacted, IsView, Moved, NotFound, Resharded
 from raftdoc.ids import CATALOG_GROUP, GroupId, Index
 from raftdoc.limits import NS_PER_S
@@ -29,6 +30,7 @@ from raftdoc.statemachine.collection import decode_stored_document
 from raftdoc.statemachine.commands import finish
 from raftdoc.statemachine.draft import Draft
 from raftdoc.statemachine.reader import DatabaseReader
+from raftdoc.statemachine.shards.bindings import read_binding
 from raftdoc.statemachine.shards.service import distribution_of
 from raftdoc.statemachine.staging import TransactionLocks
 from raftdoc.statemachine.transactions.locks import read_lock
@@ -88,6 +90,9 @@ class PinnedState:
             return 0, None
         document = decode_stored_document(value)
         return document.revision, document.body
+
+    def get_binding(self, collection_id: int, key: bytes) -> int | None:
+        return read_binding(self._snapshot, self._machine.transactions.keys, collection_id, key)
 
     def list_unfinished_commits(self) -> list[bytes]:
         """Return the commands that a draft must apply before it is read."""
@@ -169,7 +174,9 @@ class PinnedSnapshot(tuple[tuple[GroupId, Index], ...]):
             raise IsView.for_name(collection)
         if found is None or len(self.after) == 1 or (distribution := distribution_of(found.options)).is_whole:
             return 0
-        return 1 + distribution.shard_of(key, len(self.after) - 1)
+        home = 1 + distribution.shard_of(key, len(self.after) - 1)
+        place = None if distribution.shard_key is None else self.after[home].get_binding(found.id, key)
+        return home if place is None else 1 + shard_of(hash_of_place(place), len(self.after) - 1)
 
     def is_outdated(self, collection: str, key: bytes) -> bool:
         """Return whether the local replica has changed a document since the snapshot, or is about to."""

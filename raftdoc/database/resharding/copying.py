@@ -33,6 +33,7 @@ from raftdoc.statemachine.resharding.filling import SCHEMA_MISMATCH
 from raftdoc.statemachine.resharding.schema import SchemaUpdate, SplitSchemaTracker
 from raftdoc.statemachine.resharding.state import ALL_SCANNED, OUTDATED, CopyCursor, SplitStage
 from raftdoc.statemachine.resharding.survey import INCOMPLETE, GroupSurvey
+from raftdoc.statemachine.shards.service import distribution_of
 
 STEP_TIMEOUT_MS: Final = 20_000
 """The timeout of one command or RPC. A step may contain a document of the maximum size."""
@@ -160,6 +161,9 @@ class SplitCopier:
         survey = await self._dispatcher.dispatch_to_group(group, SURVEY, request, self.record.name, is_primary, since)
         if is_primary:
             self._schema.apply_survey(survey)
+            for name, described in survey.collections:
+                if distribution_of(described[2]).shard_key is not None:
+                    raise SplitCannotSucceed(f"{name} has a shard key, and such a collection cannot be split yet")
         if not is_primary or group in self.sources:
             holdings = {holding.name: holding for holding in survey.holdings}
             names = self.comparison.collection_names(group) if survey.scope is None else survey.scope

@@ -140,7 +140,7 @@ class SplitAwareBulks:
         if earlier is None:
             return await self._sharded.write(request, bulk.select(lines)), None
         data = earlier.status.outcome.data
-        if earlier.is_on_primary and bulk.mode != BulkMode.UNORDERED and is_commit_decision(data):
+        if earlier.is_on_primary and is_commit_decision(data):
             # The items ran as transactions, which the primary shard decides in every layout.
             write = self._replay_decision if bulk.mode == BulkMode.ATOMIC else self._joined.write
             return await bulk.select(lines).run_as_operations(write, request), None

@@ -1,6 +1,7 @@
 """Bulk writes to a sharded database. Each group receives its own documents, and the groups work concurrently.
 
-An atomic or ordered bulk that spans several groups is executed by `transactions` instead.
+An atomic or ordered bulk that spans several groups is executed by `transactions` instead. So is any bulk that does more
+than insert into a collection with a shard key: an id that is bound between two attempts changes its shard.
 
 Each group executes its share in the same way as an unsharded database executes a whole bulk, and records it under the
 request's idempotency key. The primary shard records the request's total number of documents, so that `requests/{key}`
@@ -31,17 +32,20 @@ from raftdoc.errors import Moved, RaftdocError
 from raftdoc.ids import GroupId
 from raftdoc.routing.directory import ClusterDirectory
 from raftdoc.routing.outcomes import mark_errors_not_applied
+from raftdoc.routing.pacing import iter_cooperatively
 from raftdoc.routing.requests import Request
 from raftdoc.routing.router import PRECLAIM_BYTES_MAX
-from raftdoc.statemachine.documents.update_steps import BulkMode
+from raftdoc.statemachine.commands.bindings import Route
+from raftdoc.statemachine.documents.update_steps import BulkMode, WriteStep
 from raftdoc.statemachine.outcome import MultiCommandRequest
+from raftdoc.statemachine.shards.bindings import IdUse, list_id_uses
 from raftdoc.statemachine.shards.service import DEFAULT_DISTRIBUTION, Distribution
 
 T = TypeVar("T")
 
 
-class _SpansSeveralGroups(Exception):
-    """The documents of an atomic or ordered bulk are in several groups."""
+class _NeedsTransactions(Exception):
+    """An atomic or ordered bulk spans several groups, or a retry of the bulk might be divided differently."""
 
 
 class ShardedBulks:
@@ -67,7 +71,7 @@ class ShardedBulks:
         await self._primary.prepare_bulk(request, bulk.database, bulk.collection, ids, creates=creates)
         try:
             answers = await self._write_shares(request, bulk, ids, bodies)
-        except _SpansSeveralGroups:
+        except _NeedsTransactions:
             return await bulk.run_as_operations(self._joined.write, request)
         done = [answer for _, answer in answers if isinstance(answer, BulkResult)]
         if len(answers) == 1:
@@ -91,8 +95,7 @@ class ShardedBulks:
         """Write each group's share. For each group, return the positions of its documents and its result or error.
 
         Raises:
-            _SpansSeveralGroups: the bulk is atomic or ordered, and its documents are in several groups. Nothing was
-                written.
+            _NeedsTransactions: nothing was written.
             RaftdocError: every group failed.
         """
         database, collection, mode = bulk.database, bulk.collection, bulk.mode
@@ -132,10 +135,10 @@ class ShardedBulks:
 
         async def write_to_groups() -> list[tuple[Sequence[int], BulkResult[R] | RaftdocError]]:
             distribution = self._placements.distribution(database, collection)
-            pieces = await self._placements.partition_ids(database, collection, ids)
+            pieces, routes = await self._divide(request, bulk, ids, distribution.shard_key)
             if mode != BulkMode.UNORDERED and len(pieces) > 1:
                 # This can change between attempts, because the collection may have been recreated.
-                raise _SpansSeveralGroups
+                raise _NeedsTransactions
             whole = MultiCommandRequest(len(pieces), len(ids), is_ordered=False) if len(pieces) > 1 else None
             registering = request
             if len(ids) > 1 and mode != BulkMode.ATOMIC and not distribution.is_whole:
@@ -147,6 +150,8 @@ class ShardedBulks:
             ):
                 request.idempotency = record.key_for_shares
             subrequests = {group: request.for_shard(group) for group in pieces}
+            for subrequest in subrequests.values():
+                subrequest.routes = routes
             answers: dict[GroupId, BulkResult[R] | BaseException] = {}
             for concurrent in _plan_shard_rounds(self._directory, collection, pieces, ids, bodies):
                 acts = [write_traced_share(subrequests[group], pieces[group]) for group in concurrent]
@@ -156,6 +161,30 @@ class ShardedBulks:
             return list(zip(pieces.values(), _raise_if_all_failed([answers[group] for group in pieces]), strict=True))
 
         return await self._primary.run_following_redirects(request, database, collection, write_to_groups, ids=ids)
+
+    async def _divide(
+        self, request: Request, bulk: Bulk[Any, R], ids: Sequence[DocumentId], shard_key: str | None
+    ) -> tuple[dict[GroupId, list[int]], tuple[Route, ...]]:
+        """Return the positions of each group's items, and the routes that their commands need."""
+        if shard_key is None:
+            return await self._placements.partition_ids(bulk.database, bulk.collection, ids), ()
+        uses = await list_bulk_id_uses(bulk, shard_key)
+        if not all(use.is_insert_only for use in uses.values()):
+            raise _NeedsTransactions
+        located = await self._primary.locator.locate_writes(request, bulk.database, bulk.collection, shard_key, uses)
+        pieces: dict[GroupId, list[int]] = {}
+        async for position, id in iter_cooperatively(enumerate(ids)):
+            pieces.setdefault(located.group_of(id), []).append(position)
+        return pieces, (located.route,)
+
+
+async def list_bulk_id_uses(bulk: Bulk[Any, R], shard_key: str) -> dict[bytes, IdUse]:
+    """Like `list_id_uses`, but yield to the event loop, because each document is parsed."""
+    steps: dict[bytes, list[WriteStep]] = {}
+    async for item in iter_cooperatively(bulk.items):
+        step = bulk.step_of(item)
+        steps.setdefault(step[1], []).append(step)
+    return {key: list_id_uses(shard_key, own)[key] async for key, own in iter_cooperatively(steps.items())}
 
 
 def _raise_if_all_failed(answers: Sequence[T | BaseException]) -> list[T | RaftdocError]:

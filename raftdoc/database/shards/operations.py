@@ -20,6 +20,7 @@ from raftdoc.database.descriptions import (
     has_succeeded,
 )
 from raftdoc.database.request_status import combine_shard_statuses, combine_split_statuses, progress_of_change
+from raftdoc.database.updates.keyed import find_filter_place, find_id_use, is_keyed_change
 from raftdoc.database.updates.plan import UpdateSpec
 from raftdoc.database.updates.progress import ResumeState, decode_progress, encode_progress, operation_id
 from raftdoc.database.updates.results import (
@@ -30,12 +31,14 @@ from raftdoc.database.updates.results import (
 )
 from raftdoc.database.updates.rpcs import CHANGE_BY_FILTER
 from raftdoc.database.writes.bulk import choose_reported_error
+from raftdoc.database.writes.locator import run_routed
 from raftdoc.database.writes.predecessors import build_layout_lookups, remainder_key
 from raftdoc.database.writes.primary_shard import PrimaryShard
 from raftdoc.document import DocumentId, id_key
 from raftdoc.errors import (
     Conflict,
     InvalidQuery,
+    InvalidRequest,
     KeyExpired,
     Moved,
     NotFound,
@@ -53,6 +56,8 @@ from raftdoc.routing.outcomes import error_from_code
 from raftdoc.routing.placement import to_query_shards
 from raftdoc.routing.requests import Request
 from raftdoc.statemachine.catalog.records import DatabaseRecord
+from raftdoc.statemachine.commands.bindings import Route
+from raftdoc.statemachine.documents.shard_keys import SHARD_KEY_NOT_FOUND, UPSERT_WITHOUT_VALUE_DETAIL
 from raftdoc.statemachine.documents.update_steps import error_to_reason
 from raftdoc.statemachine.outcome import (
     Idempotency,
@@ -75,7 +80,14 @@ class ShardedOperations:
     # Documents ------------------------------------------------------------------------------------
 
     async def get(self, request: Request, database: str, collection: str, id: DocumentId) -> StoredDocument | None:
+        def get_in(group: GroupId, step: Request) -> Awaitable[StoredDocument | None]:
+            return self._dispatcher.dispatch_to_group(group, rpcs.GET, step, database, collection, id)
+
         async def get_from_owner() -> StoredDocument | None:
+            if (shard_key := self._placements.shard_key(database, collection)) is not None:
+                found = await self._primary.locator.locate_reads(request, database, collection, shard_key, [id_key(id)])
+                is_bound = None not in found.places.values()
+                return await run_routed(request, found.group_of(id), found.route, get_in) if is_bound else None
             owner = await self._placements.find(database, collection, id, deadline_ns=request.deadline_ns)
             return await self._dispatcher.dispatch_to_group(owner.group, rpcs.GET, request, database, collection, id)
 
@@ -93,8 +105,16 @@ class ShardedOperations:
             return self._dispatcher.dispatch_to_group(group, CHANGE_BY_FILTER, request, database, collection, spec)
 
         id = spec.single_target_id
+        send_keyed = partial(self._change_keyed, request, database, collection, spec)
         if id is not None:
-            return await self._primary.write(request, database, collection, [id], send)
+            return await self._primary.write(request, database, collection, [id], send, send_keyed)
+        if self._is_keyed_change(database, collection, spec):
+            try:
+                return await self._primary.write(request, database, collection, (), send, send_keyed)
+            except OnePartOnly:
+                # The collection has been recreated with another distribution.
+                if not spec.multi or self._is_keyed_change(database, collection, spec):
+                    raise
         if spec.multi and not spec.atomic:
             return await self._primary.run_following_redirects(
                 request,
@@ -103,6 +123,35 @@ class ShardedOperations:
                 lambda: self._change_many(request, database, collection, spec),
             )
         return await self._change_on_primary(request, database, collection, spec)
+
+    def _is_keyed_change(self, database: str, collection: str, spec: UpdateSpec) -> bool:
+        return is_keyed_change(spec, self._placements.shard_key(database, collection))
+
+    async def _change_keyed(
+        self, request: Request, database: str, collection: str, spec: UpdateSpec, shard_key: str
+    ) -> FilterUpdateResult:
+        """Run a change in the shard of its value or else of its id, as if that were an unsharded database."""
+        # The following statements may be for other shards.
+        alone, id, locator = replace(spec, following=()), spec.single_target_id, self._primary.locator
+
+        def send(group: GroupId, step: Request) -> Awaitable[FilterUpdateResult]:
+            return self._dispatcher.dispatch_to_group(group, CHANGE_BY_FILTER, step, database, collection, alone)
+
+        if (place := find_filter_place(spec, shard_key)) is not None:
+            if spec.multi and id is None and request.is_key_fresh:
+                # Safety: register even a fresh key. In a recreated collection, a retry might go to all shards.
+                await self._primary.register_key(replace(request, is_key_fresh=False), database, collection)
+            return await locator.run_by_value(request, database, Route(collection, shard_key, {}, place=place), send)
+        if id is not None and (use := find_id_use(spec, shard_key)) is not None:
+            return await locator.run_by_id(request, database, collection, shard_key, id, use, send)
+        if not spec.upsert:
+            raise OnePartOnly(f"the filter does not name one value of the shard key {shard_key}")
+        await self._primary.refresh_collection(request, database, collection, creates=False)
+        if (actual := self._placements.distribution(database, collection)).shard_key != shard_key:
+            raise actual.to_moved()
+        error = InvalidRequest(UPSERT_WITHOUT_VALUE_DETAIL.format(shard_key), pointer="/filter")
+        error.mongo_code = SHARD_KEY_NOT_FOUND
+        raise error
 
     async def _change_many(
         self, request: Request, database: str, collection: str, spec: UpdateSpec
@@ -115,6 +164,8 @@ class ShardedOperations:
         Raises:
             Conflict: the request has a key, and its collection was replaced before any document was changed.
         """
+        if self._is_keyed_change(database, collection, spec):
+            return await self.change(request, database, collection, spec)
         deadline_ns = request.deadline_ns
         groups = self._groups_of(database, collection)
         if len(groups) == 1:
@@ -136,7 +187,7 @@ class ShardedOperations:
             database,
             collection,
             MultiCommandRequest(len(asked), int(spec.upsert), is_ordered=False),
-            None if asked == groups else distribution,
+            distribution,
             must_exist=True,
         )
         # Safety: look the record up before the change. Afterwards the name may be gone, and that error would wrongly
@@ -152,14 +203,11 @@ class ShardedOperations:
                 if key_record is None
                 else key_record.collection_id
             )
-            if (
-                key_record is None
-                and asked != groups
-                and self._placements.distribution(database, collection) != distribution
-            ):
+            if key_record is None and self._placements.distribution(database, collection) != distribution:
                 return await self._change_many(request, database, collection, spec)
         share = replace(spec, is_share=True, upsert=False, collection_id=collection_id)
         request.now_ms = request.now_ms or self._wall_ms()
+        request.routes = () if distribution.shard_key is None else (Route(collection, distribution.shard_key, {}),)
 
         async def change_in_group(group: GroupId) -> FilterUpdateResult:
             act = partial(
@@ -233,6 +281,8 @@ class ShardedOperations:
             )
         except Moved as moved:
             self._placements.update_distribution(database, collection, moved)
+            if spec.multi and self._is_keyed_change(database, collection, spec):
+                return await self.change(request, database, collection, spec)
             advice = "leave out atomic, use a transaction, or " if spec.atomic else ""
             raise OnePartOnly(
                 f"the documents of {collection} are in several groups, and this does not work over several yet: "

@@ -2,19 +2,27 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from typing import Any, Final, NamedTuple, TypeVar
 
 from raftdoc.database.reads.queries import QueryRunner, rejected_write_position
-from raftdoc.document import DocumentId
+from raftdoc.database.writes.locator import DocumentLocator, expose_replacement
+from raftdoc.document import DocumentId, check_id, format_id
 from raftdoc.document.key import decode_key
 from raftdoc.document.value import id_from_stored_value
-from raftdoc.errors import RaftdocError
+from raftdoc.errors import DuplicateKey, RaftdocError
 from raftdoc.ids import GroupId
+from raftdoc.query.reads.requests import GetManyQuery
 from raftdoc.routing.fan_out import fan_out
+from raftdoc.routing.outcomes import error_for_item
 from raftdoc.routing.placement import PlacementResolver
+from raftdoc.routing.requests import Request
+from raftdoc.statemachine.commands.bindings import Places
 from raftdoc.statemachine.commands.ops import Command, decode, reencode_transaction
+from raftdoc.statemachine.documents.shard_keys import RESERVED_ID_DETAIL
 from raftdoc.statemachine.documents.update_steps import ChangeKind, EncodedChange, StepKind
+from raftdoc.statemachine.outcome import Outcome
+from raftdoc.statemachine.shards.bindings import IdUse, list_id_uses
 
 S = TypeVar("S")
 T = TypeVar("T")
@@ -40,15 +48,23 @@ class ShardedPendingWrites:
         self._all = fields
         self.collections: Sequence[str] = fields.collections
         numbers: dict[GroupId, list[int]] = {}
+        self._groups: dict[tuple[str, bytes], GroupId] = {}
         for number, (collection, step) in enumerate(fields.writes):
-            id = id_from_stored_value(decode_key(step[1])[0])
-            numbers.setdefault(locators[collection](id), []).append(number)
+            group = locators[collection](id_from_stored_value(decode_key(step[1])[0]))
+            self._groups[fields.collections[collection], step[1]] = group
+            numbers.setdefault(group, []).append(number)
         self._shares = {group: self._build_share(its_own) for group, its_own in numbers.items()}
         self._nothing = self._build_share([])
 
     def for_group(self, group: GroupId) -> GroupPendingWrites:
         """Return a group's share, which may be empty."""
         return self._shares.get(group, self._nothing)
+
+    def find_sole_group(self, collection: str, query: object) -> GroupId | None:
+        """Return the group of a query by ids, if the writes have all of these ids and they are in one group."""
+        keys = query.keys if isinstance(query, GetManyQuery) else ()
+        groups = {self._groups.get((collection, key)) for key in keys}
+        return groups.pop() if len(groups) == 1 else None
 
     def _build_share(self, numbers: Sequence[int]) -> GroupPendingWrites:
         fields = self._all
@@ -60,12 +76,43 @@ class ShardedPendingWrites:
 
 
 async def divide_pending_writes(
-    placements: PlacementResolver, queries: QueryRunner, database: str, pending: bytes
+    placements: PlacementResolver,
+    locator: DocumentLocator,
+    queries: QueryRunner,
+    request: Request,
+    database: str,
+    pending: bytes,
 ) -> ShardedPendingWrites:
-    """Divide the pending writes of a read, using this node's knowledge of where the collections are stored."""
+    """Divide the pending writes of a read, using this node's knowledge of where the collections are stored.
+
+    Raises:
+        DuplicateKey: an id is reserved for another value of a shard key.
+    """
     fields = await queries.run_in_thread_if_large(len(pending), decode, pending)
     locators = [placements.build_locator(database, name) for name in fields.collections]
+    for number, name in enumerate(fields.collections):
+        if (shard_key := placements.shard_key(database, name)) is not None:
+            steps = [
+                expose_replacement(step, fields.changes[step[3]] if step[0] == StepKind.UPDATE else None)
+                for collection, step in fields.writes
+                if collection == number
+            ]
+            uses = await queries.run_in_thread_if_large(len(pending), list_id_uses, shard_key, steps)
+            located = await locator.locate_pending(request, database, name, shard_key, uses)
+            _reject_reserved_ids(fields, number, uses, located.places)
+            locators[number] = located.group_of
     return await queries.run_in_thread_if_large(len(pending), ShardedPendingWrites, fields, locators)
+
+
+def _reject_reserved_ids(fields: Command, collection: int, uses: Mapping[bytes, IdUse], places: Places) -> None:
+    """Reject the first insert whose id is bound to another place. The shard of the insert cannot always tell."""
+    for position, (number, (kind, key, *_)) in enumerate(fields.writes):
+        if number == collection and kind == StepKind.INSERT and uses[key].place not in (None, places[key]):
+            names = {"collection": fields.collections[number], "document": format_id(check_id(decode_key(key)[0]))}
+            outcome = Outcome(DuplicateKey.code, data={"detail": RESERVED_ID_DETAIL})
+            error = error_for_item(outcome, "pending write", position, names)
+            error.pointer = f"/pending/{position}"
+            raise error
 
 
 async def request_all_shares(ask: Callable[[S], Awaitable[T]], shares: Iterable[S]) -> list[T]:

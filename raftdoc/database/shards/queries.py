@@ -79,6 +79,7 @@ from raftdoc.routing.directory import database_machine
 from raftdoc.routing.fan_out import fan_out
 from raftdoc.routing.placement import Placement, to_query_shards
 from raftdoc.routing.requests import ConsistentSnapshot, Request, ResponseMetadata, ShardRoute
+from raftdoc.statemachine import commands
 from raftdoc.statemachine.catalog.records import DatabaseRecord
 from raftdoc.statemachine.claims.view import ValueClaim
 from raftdoc.statemachine.database_machine import DatabaseMachine
@@ -184,13 +185,15 @@ class ShardedQueries:
     ) -> Any:
         attempt = 0
         while True:
-            writes = await divide_pending_writes(self._placements, self._queries, database, pending)
             try:
-                return await run(writes)
+                locator = self._primary.locator
+                return await run(
+                    await divide_pending_writes(self._placements, locator, self._queries, request, database, pending)
+                )
             except Moved as moved:
                 # The error does not say which collection is distributed differently than expected, so refresh all of
                 # them.
-                for name in {collection, *writes.collections}:
+                for name in {collection, *commands.bulk_size(pending)[0]}:
                     await self._primary.refresh_collection(request, database, name, creates=False)
                 if attempt:
                     await self._router.back_off(attempt, request.deadline_ns, moved)
@@ -220,6 +223,11 @@ class ShardedQueries:
                 in_shard = partial(self._run_in_shard, request, database, collection, work, pending)
                 if (group := find_sole_shard(record, distribution, work)) is not None:
                     return await in_shard(group, ShardRoute(distribution))
+                if pending is not None and (group := pending.find_sole_group(collection, work.query)):
+                    # A trial run of writes to a collection with a shard key: their ids have just been located.
+                    answer = await in_shard(group, ShardRoute(distribution))
+                    self._record_unqueried_groups(request, database, group, [collection])
+                    return answer
                 filter = find_claimable_filter(request, work)
                 claim = self._search.find_local_claim(collection, filter, record.parts) if filter else None
                 if claim and (group := await self._locate_value(request, record, collection, claim, filter)):

@@ -1,9 +1,10 @@
-"""Atomic and ordered bulks across several shards.
+"""Bulks that run as transactions: mainly atomic and ordered ones across several shards.
 
 An ordered bulk is executed in chunks, each of which is a transaction. If an item is rejected, nothing in its chunk is
 applied. The items before it are then committed as one transaction, and the next transaction starts with the rejected
 item. A rejection is final only for the first item of a transaction. Each transaction records its results under an
-idempotency key, so a retry gets the same results.
+idempotency key, so a retry gets the same results. An unordered bulk, which gets here only in a collection with a shard
+key, continues after a rejected item.
 """
 
 from __future__ import annotations
@@ -98,13 +99,16 @@ class CrossShardBulks:
                 except RaftdocError as error:
                     if not results:
                         raise
-                    return BulkResult(results + bulk.build_failed_results(error, len(left)), False, time_ms)
+                    failed = bulk.build_failed_results(
+                        error, len(left) if mode.is_ordered else len(items) - len(results)
+                    )
+                    return BulkResult(results + failed, False, time_ms)
                 request.merge_metadata(subrequest)
                 step_results = decode_results(outcome.data["results"])
                 done = count_steps_before_deferral(step_results)
                 results += step_results[:done]
                 is_replayed, time_ms = is_replayed and outcome.replayed, earliest_time_ms(time_ms, outcome.time_ms)
-                if not mode.should_continue(results[-1].code):
+                if mode.is_ordered and not mode.should_continue(results[-1].code):
                     return BulkResult(results, is_replayed, time_ms)
                 number += 1
                 key, left = follow_up_key(request.idempotency, position, number), [] if done is None else left[done:]
@@ -130,7 +134,7 @@ class CrossShardBulks:
         # Safety: another attempt may compute a different count, so the key's record stores how many items were applied.
         count = await self._count_fitting_items(request, database, collection, chunk)
         writes = [TransactionWrite(collection, item) for item in chunk[: count + 1]]
-        refused: StepResult | None = DEFERRED if count < len(chunk) else None
+        skipped = [DEFERRED] if count < len(chunk) else []
         moved_count = 0
         while True:
             outcome = await self._transactions.commit(
@@ -141,8 +145,8 @@ class CrossShardBulks:
                 bytes_max=bulk.bytes_max,
                 answer=None,
                 undecided=REJECTION_CODES,
-                last_refused=refused,
-                skips_missing=bulk.mode == BulkMode.ORDERED_PAST_MISSING,
+                skipped=skipped,
+                skips_missing=bulk.mode != BulkMode.ORDERED,
             )
             outcome = redact_outcome(request, database, collection, outcome)
             if outcome.is_ok:
@@ -165,8 +169,10 @@ class CrossShardBulks:
             position = reason.pop("position")
             # Safety: the locks have been released, so the preceding items may have a different effect when they are
             # committed. So defer the rejected item.
-            refused = DEFERRED if position else StepResult(outcome.code, 0, 0, reason or None)
-            del writes[position + 1 :]
+            skipped = [DEFERRED if position else StepResult(outcome.code, 0, 0, reason or None)]
+            if not position and not bulk.mode.is_ordered and len(chunk) > 1:
+                skipped.append(DEFERRED)
+            del writes[position + len(skipped) :]
 
     async def _count_fitting_items(
         self, request: Request, database: str, collection: str, chunk: Sequence[BulkItem]

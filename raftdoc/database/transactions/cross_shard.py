@@ -11,6 +11,9 @@ are still in the same places. So a shard that holds all of the transaction's doc
 part in every attempt, and knows the key: either it made the decision, or it was told that the primary shard decides. A
 transaction that needs a missing collection searches all groups for an earlier attempt before it is rejected, and before
 it creates the collection.
+
+With a shard key, an id changes its shard once: when it is bound. So the primary shard decides a transaction that names
+an unbound id, and the id's home is told first. An attempt that finds the id bound learns that from its lookup.
 """
 
 from __future__ import annotations
@@ -42,6 +45,7 @@ from raftdoc.database.transactions.permits import keys_to_claim_in_advance
 from raftdoc.database.transactions.spec import ON_LOOP_STEPS_MAX, TransactionCheck, TransactionWrite
 from raftdoc.database.transactions.turns import TransactionTurns, Turn, list_changed_documents
 from raftdoc.database.writes.bulk_writes import encode_items
+from raftdoc.database.writes.locator import LocatedIds, expose_replacement
 from raftdoc.database.writes.primary_shard import PrimaryShard
 from raftdoc.document import DocumentId
 from raftdoc.document.shard_hash import hash_of, shard_of
@@ -63,6 +67,7 @@ from raftdoc.statemachine.commands import ParticipantShare
 from raftdoc.statemachine.commands.inspection import DocumentWrite
 from raftdoc.statemachine.documents.update_steps import StepResult, creates_document, encode_results, error_to_reason
 from raftdoc.statemachine.outcome import Outcome
+from raftdoc.statemachine.shards.bindings import list_id_uses
 from raftdoc.statemachine.shards.service import RESHARDED, Distribution, is_key_registration
 from raftdoc.statemachine.transactions.checks import Check, CheckKind, has_read_set, with_near_option
 from raftdoc.statemachine.transactions.decide import is_commit_decision
@@ -111,7 +116,7 @@ class CrossShardTransactions:
         bytes_max: int,
         answer: bytes | None,
         undecided: Collection[str] = (),
-        last_refused: StepResult | None = None,
+        skipped: Sequence[StepResult] = (),
         skips_missing: bool = False,
         session: bytes = b"",
         turn: Turn | None = None,
@@ -121,8 +126,8 @@ class CrossShardTransactions:
         `undecided` lists the rejection codes that are not recorded, because the documents were found by a filter. The
         key then remains unused for another search.
 
-        `last_refused` is the result of the last write, if that write was already rejected. The write is skipped, and
-        this result is recorded under the key together with the others. For the other options, see `ParticipantShare`.
+        `skipped` has the results of the last writes, if those were already rejected or deferred. They are not sent, and
+        their results are recorded under the key with the others. For the other options, see `ParticipantShare`.
 
         With a `turn`, a two-phase commit queues for documents that others have locked. The caller has to release it.
 
@@ -135,8 +140,8 @@ class CrossShardTransactions:
         attempt = 0
         while True:
             record = await self._placements.fetch_record(database, deadline_ns=request.deadline_ns)
-            participants = await self._divide_by_group(
-                database, checks, writes if last_refused is None else writes[:-1]
+            participants, located = await self._divide_by_group(
+                request, database, checks, writes[: -len(skipped)] if skipped else writes
             )
             if request.key_scope == "all_groups":
                 await self._fence_shards(request, record)
@@ -148,11 +153,20 @@ class CrossShardTransactions:
                     for group, participant in participants.items()
                 }
             results: list[Any] = [None] * len(writes)
-            if last_refused is not None:
-                results[-1] = encode_results([last_refused])[0]
+            if skipped:
+                results[-len(skipped) :] = encode_results(skipped)
             async with self._admit_writes(request, database, collections, writes) as permitted:
                 outcome, answers = await self._commit_two_phase(
-                    permitted, database, record.group, participants, results, bytes_max, answer, undecided, turn
+                    permitted,
+                    database,
+                    record.group,
+                    participants,
+                    located,
+                    results,
+                    bytes_max,
+                    answer,
+                    undecided,
+                    turn,
                 )
             if outcome.code != Moved.code:
                 for group, vote in answers.items():
@@ -231,10 +245,12 @@ class CrossShardTransactions:
         reject_replayed_registration(outcome)
         return outcome
 
-    async def record_answer(self, request: Request, database: str, answer: bytes) -> Outcome:
+    async def record_answer(self, request: Request, database: str, collection: str, answer: bytes) -> Outcome:
         """Record an answer under the request's key in the primary shard, unless the key has an outcome."""
         primary = (await self._placements.fetch_record(database, deadline_ns=request.deadline_ns)).group
-        command = commands.transaction([], [], answer=answer, idempotency=request.idempotency)
+        # If an earlier collection of this name had a shard key, one of the shards may have executed the request.
+        named = [collection] if self._directory.cluster_version >= Feature.SHARD_KEYS else []
+        command = commands.transaction([], [], answer=answer, other_collections=named, idempotency=request.idempotency)
         outcome = await self._send_command(request, database, primary, command, request.deadline_ns)
         request.merge_outcome_index(primary, outcome)
         reject_replayed_registration(outcome)
@@ -288,19 +304,24 @@ class CrossShardTransactions:
         database: str,
         primary: GroupId,
         participants: dict[GroupId, ParticipantShare],
+        located: Sequence[LocatedIds],
         results: Sequence[Any],
         bytes_max: int,
         answer: bytes | None,
         undecided: Collection[str],
         turn: Turn | None,
     ) -> TwoPhaseDecision:
+        homes = sorted({home for each in located for home in each.list_undecided_homes()}) if located else []
+        request = replace(request, routes=tuple([each.route for each in located])) if located else request
+        if homes and not undecided and (earlier := await self._register_in_homes(homes, request, database)):
+            return earlier
         # Only the deciding entry determines a transaction's time, so do not record the entries of the votes.
         voting = request if request.written is None else replace(request, written=None)
         claimer = self._router.create_claimer(primary, request.deadline_ns)
         key, ask = request.idempotency, partial(self._send_command, voting, database, claimer=claimer)
         is_alone = len(participants) == 1 and primary not in participants and not any(results)
         registering = take_turn = None
-        if is_alone and (key is None or (request.is_key_fresh and not undecided)):
+        if is_alone and (key is None or (request.is_key_fresh and not undecided and not homes)):
             decided = await self._commit_in_shard(request, database, participants, bytes_max, answer)
             if not is_key_registration(decided.outcome.data):
                 return decided
@@ -363,6 +384,16 @@ class CrossShardTransactions:
         group, outcome = next(iter(registering.result().items()))
         return TwoPhaseDecision(outcome, {group: outcome})
 
+    async def _register_in_homes(
+        self, homes: Sequence[GroupId], request: Request, database: str
+    ) -> TwoPhaseDecision | None:
+        """Tell the homes of ids that the primary shard decides. Return the outcome if one of them has decided already.
+
+        Safety: this must precede the votes, or a home could vote on an unbound id that a later lookup finds bound.
+        """
+        known = {} if request.idempotency is None else await self._primary.register_in_shards(homes, request, database)
+        return next((TwoPhaseDecision(outcome, {home: outcome}) for home, outcome in known.items()), None)
+
     async def _commit_in_shard(
         self,
         request: Request,
@@ -394,9 +425,9 @@ class CrossShardTransactions:
         return TwoPhaseDecision(outcome, {group: outcome})
 
     async def _divide_by_group(
-        self, database: str, checks: Sequence[TransactionCheck], writes: Sequence[TransactionWrite]
-    ) -> dict[GroupId, ParticipantShare]:
-        """Return the checks and writes of each group."""
+        self, request: Request, database: str, checks: Sequence[TransactionCheck], writes: Sequence[TransactionWrite]
+    ) -> tuple[dict[GroupId, ParticipantShare], list[LocatedIds]]:
+        """Return the checks and writes of each group, and how the ids of collections with a shard key were located."""
         # Safety: there is no `await` before this point, so all checks and writes use the same placement.
         placements = self._placements
         layouts = {
@@ -407,11 +438,45 @@ class CrossShardTransactions:
             )
             for name in {each.collection for each in checks} | {each.collection for each in writes}
         }
+        located = []
+        if keyed := [name for name, layout in layouts.items() if layout.distribution.shard_key]:
+            found = await fan_out(self._locate(request, database, name, checks, writes) for name in sorted(keyed))
+            if None in found:
+                # This node has just learned that a collection is distributed in another way.
+                return await self._divide_by_group(request, database, checks, writes)
+            located = [each for each in found if each is not None]
+        for each in located:
+            layouts[each.route.collection] = layouts[each.route.collection]._replace(group_of=each.group_of)
         byte_count = sum([len(check[1] or b"") for _, id, check in checks if id is None])
         is_brief = len(checks) + len(writes) <= ON_LOOP_STEPS_MAX
-        return await self._queries.run_in_thread_if_large(
+        participants = await self._queries.run_in_thread_if_large(
             byte_count, _divide_among_groups, layouts, checks, writes, is_brief=is_brief
         )
+        return participants, located
+
+    async def _locate(
+        self,
+        request: Request,
+        database: str,
+        collection: str,
+        checks: Sequence[TransactionCheck],
+        writes: Sequence[TransactionWrite],
+    ) -> LocatedIds | None:
+        """Locate a transaction's ids in one collection. Return None if that turns out to have no shard key."""
+        items = [item for name, item in writes if name == collection]
+        checked = [check[1] for name, id, check in checks if name == collection and id is not None]
+        byte_count, steps = (
+            sum([item.byte_count for item in items]),
+            [expose_replacement(item.step, item.change) for item in items],
+        )
+
+        async def locate() -> LocatedIds | None:
+            if (shard_key := self._placements.shard_key(database, collection)) is None:
+                return None
+            uses = await self._queries.run_in_thread_if_large(byte_count, list_id_uses, shard_key, steps, checked)
+            return await self._primary.locator.locate_writes(request, database, collection, shard_key, uses)
+
+        return await self._primary.run_following_redirects(request, database, collection, locate)
 
     async def _refresh_distributions(
         self,

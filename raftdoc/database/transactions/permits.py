@@ -39,8 +39,10 @@ def keys_to_claim_in_advance(
         if view is not None and writes:
             positions = {(name, step[1]): at for (name, step), at in zip(share.writes, share.numbers[1], strict=True)}
             for table, holdings in view.claims_for_new_documents(iter_inserted_documents(share.writes)).items():
+                owner_hash = view.owner_hash(table.collection)
                 wants += [
-                    (positions[table.collection, each[1]], WantedUniqueKey(group, table, *each)) for each in holdings
+                    (positions[table.collection, each[1]], WantedUniqueKey(group, table, *each, owner_hash=owner_hash))
+                    for each in holdings
                 ]
     return [want for _, want in sorted(wants)]
 

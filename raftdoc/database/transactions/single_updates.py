@@ -28,6 +28,7 @@ from raftdoc.database.request_status import INTERNAL_RESULT_PREFIX
 from raftdoc.database.transactions.cross_shard import CrossShardTransactions
 from raftdoc.database.transactions.spec import TransactionCheck, TransactionWrite
 from raftdoc.database.updates.contention import ContentionQueues, add_contention_cause
+from raftdoc.database.updates.keyed import is_keyed_change
 from raftdoc.database.updates.plan import MatchedDocument, UpdatePlan, UpdateSpec
 from raftdoc.database.updates.reservation import DocumentReservation
 from raftdoc.database.updates.results import (
@@ -55,9 +56,11 @@ from raftdoc.errors import (
     NotFound,
     OnePartOnly,
     PreconditionFailed,
+    RaftdocError,
     Unavailable,
     suppress_missing,
 )
+from raftdoc.levels import Feature
 from raftdoc.limits import TRANSACTION_ANSWER_BYTES_MAX
 from raftdoc.query.plans.inline_cost import LARGE_DOCUMENT_BYTES
 from raftdoc.query.sharded.targets import target_shards
@@ -116,6 +119,7 @@ class ShardedSingleUpdates:
     ) -> None:
         """`change_elsewhere` handles all other kinds of change. `status_elsewhere` looks up the status of one key."""
         self._dispatcher = services.dispatcher
+        self._directory = services.directory
         self._router = services.router
         self._placements = services.placements
         self._primary = primary
@@ -138,8 +142,8 @@ class ShardedSingleUpdates:
             AnswerForgotten: an earlier attempt applied the change, but its document was too large to be recorded.
         """
         if spec.multi and spec.upsert and not spec.atomic and spec.single_target_id is None:
-            info = await self._primary.refresh_collection(request, database, collection, creates=False)
-            if info is None or not info.options.get("whole"):
+            await self._primary.refresh_collection(request, database, collection, creates=False)
+            if self._spans_shards(database, collection, spec):
                 return await self._change_many_or_insert(request, database, collection, spec)
         if spec.multi or spec.single_target_id is not None:
             return await self._change_elsewhere(request, database, collection, spec)
@@ -150,12 +154,12 @@ class ShardedSingleUpdates:
         self, request: Request, database: str, collection: str, spec: UpdateSpec, *, may_target: bool
     ) -> FilterUpdateResult:
         while True:
-            if not self._spans_shards(database, collection):
+            if not self._spans_shards(database, collection, spec):
                 try:
                     return await self._change_elsewhere(request, database, collection, spec)
                 except OnePartOnly:
                     # The collection may have been recreated, and this node has just learned its new distribution.
-                    if not self._spans_shards(database, collection):
+                    if not self._spans_shards(database, collection, spec):
                         raise
             plan = await self._updates.build_plan(request, database, collection, spec)
             attempts = _Attempts(self._updates.create_reservation(request, database, collection))
@@ -169,8 +173,9 @@ class ShardedSingleUpdates:
                     check_outcome(redacted, {"collection": collection})
                     return await build_single_result(self._queries, redacted, plan)
 
-    def _spans_shards(self, database: str, collection: str) -> bool:
-        return len(self._placements.shard_placements(database, collection)) > 1
+    def _spans_shards(self, database: str, collection: str, spec: UpdateSpec) -> bool:
+        is_sharded = len(self._placements.shard_placements(database, collection)) > 1
+        return is_sharded and not is_keyed_change(spec, self._placements.shard_key(database, collection))
 
     async def _attempt_until_decided(
         self, request: Request, database: str, collection: str, plan: UpdatePlan, attempts: _Attempts
@@ -179,7 +184,7 @@ class ShardedSingleUpdates:
         take_turn = partial(self._contention.take_turn, database, collection, request.deadline_ns)
         has_turn = False
         async with AsyncExitStack() as turn:
-            while self._spans_shards(database, collection):
+            while self._spans_shards(database, collection, plan.spec):
                 # A sorted write would probably want the same document as the writers in the queue.
                 is_late = plan.has_sort and self._contention.is_busy((database, collection, b""))
                 if not has_turn and (attempts.failed_count or is_late):
@@ -192,6 +197,8 @@ class ShardedSingleUpdates:
                         # Safety: nothing has validated the document that rejects the change.
                         attempts.is_match_reused, attempts.failed_count = False, 1
                         continue
+                    if await self._has_learned_of_key(request, database, collection, plan.spec, error):
+                        break
                     # An earlier attempt may have succeeded on another document, or before the collection was dropped.
                     outcome = await self._transactions.record_rejection(request, database, error)
                 except DeadlineExceeded as error:
@@ -206,6 +213,24 @@ class ShardedSingleUpdates:
                 await self._sleep_backoff(request, attempts.failed_count)
                 attempts.failed_count += 1
         return None
+
+    async def _has_learned_of_key(
+        self, request: Request, database: str, collection: str, spec: UpdateSpec, rejection: RaftdocError
+    ) -> bool:
+        """Return whether a rejected change belongs to one value of a shard key, whose shard may have executed it.
+
+        Raises:
+            KeyExpired: the collection is gone, and a shard has executed the change.
+        """
+        if request.idempotency is None or self._directory.cluster_version < Feature.SHARD_KEYS:
+            return False
+        if isinstance(rejection, NotFound):
+            if rejection.what == "collection" and request.is_key_fresh:
+                primary = (await self._placements.fetch_record(database, deadline_ns=request.deadline_ns)).group
+                await self._primary.reject_if_applied_elsewhere(request, database, primary)
+            return False
+        await self._primary.refresh_collection(request, database, collection, creates=False)
+        return is_keyed_change(spec, self._placements.shard_key(database, collection))
 
     async def _change_many_or_insert(
         self, request: Request, database: str, collection: str, spec: UpdateSpec
@@ -282,7 +307,7 @@ class ShardedSingleUpdates:
         plan.spec.check_not_rejected()
         shared = None if attempts.failed_count else attempts.shared
         if shared is not None and (id := await self._shared.find_target(shared, request.deadline_ns)) is not None:
-            return await self._record_target(request, database, id)
+            return await self._record_target(request, database, collection, id)
         match = await self._search_shards(request, database, collection, plan, attempts)
         if match is None:
             return Outcome(PreconditionFailed.code)
@@ -326,7 +351,7 @@ class ShardedSingleUpdates:
         if found is not None:
             self._share_result(attempts, target_id)
             if target_id is not None:
-                return await self._record_target(request, database, id)
+                return await self._record_target(request, database, collection, id)
         # A later attempt may have a reservation, for which the open transaction's commit would wait.
         writer = self._open_documents.writers.get(database, {}).get((collection, step[1]))
         if writer is not None and not attempts.failed_count and not request.lost_targets:
@@ -337,7 +362,7 @@ class ShardedSingleUpdates:
         answer, remembered = await self._queries.run_in_thread_if_large(
             max(size, len(after)), _build_responses, plan, found, id, after, is_brief=plan.is_entirely_cheap
         )
-        if not self._spans_shards(database, collection):
+        if not self._spans_shards(database, collection, plan.spec):
             # Safety: this node has just learned that the collection is in a single group, so start over. In a
             # transaction, the primary shard would record a rejection under the key if another write changed the
             # document or took a unique value first.
@@ -372,33 +397,30 @@ class ShardedSingleUpdates:
         elif attempts.shared is not None:
             self._shared.finish(attempts.shared)
 
-    async def _record_target(self, request: Request, database: str, id: DocumentId) -> Outcome:
+    async def _record_target(self, request: Request, database: str, collection: str, id: DocumentId) -> Outcome:
         """Record under the request's key that the update continues by this id (`updates.targets`)."""
         answer = encode_target(id)
         if request.idempotency is None:
             return Outcome(OK, data={"results": (), "answer": answer})
-        return await self._transactions.record_answer(request, database, answer)
+        return await self._transactions.record_answer(request, database, collection, answer)
 
     async def _search_shards(
         self, request: Request, database: str, collection: str, plan: UpdatePlan, attempts: _Attempts
     ) -> ShardedMatch | None:
         """Search, and reserve what the earlier attempts have lost a race for. Return None to start over."""
         shards = self._placements.shard_placements(database, collection)
-        groups, distribution = [shard.group for shard in shards], None
+        groups, distribution = [shard.group for shard in shards], self._placements.distribution(database, collection)
         if not plan.spec.upsert and plan.spec.collation is None:
-            known = self._placements.distribution(database, collection)
-            named = target_shards(plan.filter, to_query_shards(shards, known))
-            if len(named) < len(groups):
-                groups, distribution = [groups[number] for number in named], known
+            groups = [groups[number] for number in target_shards(plan.filter, to_query_shards(shards, distribution))]
         attempts.ticket = attempts.ticket or self._router.new_idempotency_key(groups[0]).key
         search = partial(
             self._search.find_first, request, database, collection, plan, groups, attempts.ticket, distribution
         )
-        if distribution is None and not attempts.failed_count:
-            find = self._search.find_by_claim
-            if (match := await find(request, database, collection, plan, groups, attempts.ticket)) is not None:
-                return match
         try:
+            if len(groups) == len(shards) and not attempts.failed_count:
+                find = self._search.find_by_claim
+                if match := await find(request, database, collection, plan, groups, attempts.ticket, distribution):
+                    return match
             match = await search(may_reuse=not attempts.failed_count)
             attempts.is_match_reused = match is not None and match.is_reused
             if match is None or not attempts.failed_count:

@@ -6,6 +6,7 @@
     first_match       the search for one document in one snapshot, and its read set; no I/O
     shard_search      that search in all shards of a collection
     targets           turns an update by filter in a sharded collection into an update by id
+    keyed             the value of a shard key to which an update is confined; no I/O
     shared_searches   lets concurrent updates with the same filter share their search
     one_document      changes the first match, and searches again after a lost race
     many_documents    changes all matches, in chunks or atomically

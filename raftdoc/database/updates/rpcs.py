@@ -96,6 +96,7 @@ CHANGE_BY_FILTER: Final[RpcKind[FilterUpdateResult]] = RpcKind(
     _decode_update_result,
     is_write=True,
     is_queued=True,
+    has_routes=True,
     encode_arguments=_encode_spec,
     decode_arguments=_decode_spec,
 )

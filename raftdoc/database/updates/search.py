@@ -324,7 +324,7 @@ class UpdateTargetSearch:
         also still have the conflicting value, because it may have matched while it had that value.
         """
         machine = database_machine(await self._reads.read_barrier(self._request, self._database))
-        stored = machine.get(self._collection, key)
+        stored = machine.get(self._collection, key, self._request.routes)
         definition = next((each for each in machine.indexes(self._collection) if each.name == index), None)
         return stored is not None and await self._queries.run_in_thread(self._blocks_upsert, stored, definition)
 
@@ -401,9 +401,17 @@ class UpdateTargetSearch:
         Raises:
             Moved: the routing node was wrong about the collection's distribution, so nothing would ever match here.
         """
+        routes = self._request.routes
+        if self.routing_key is None and not routes:
+            return
+        machine = database_machine(await self._reads.read_barrier(self._request, self._database))
+        for route in routes:
+            machine.check_route(route)
         if self.routing_key is not None:
-            replica = await self._reads.read_barrier(self._request, self._database)
-            database_machine(replica).get(self._collection, self.routing_key)
+            machine.get(self._collection, self.routing_key, routes)
+            if not routes and (distribution := machine.distribution(self._collection)).shard_key:
+                # A node that knows of the key may send another attempt to the shard of a value in the filter.
+                raise distribution.to_moved()
 
     def _build_steps(self, found: Sequence[MatchedDocument], bytes_max: int) -> list[WriteStep | RaftdocError]:
         steps: list[WriteStep | RaftdocError] = []

@@ -32,12 +32,13 @@ from raftdoc.document.shard_hash import hash_of, shard_of
 from raftdoc.errors import NotFound, Resharded
 from raftdoc.ids import CATALOG_GROUP, GroupId
 from raftdoc.limits import KIB, NS_PER_S
+from raftdoc.node.replica import Replica
 from raftdoc.routing.directory import database_machine
 from raftdoc.routing.requests import Request
 from raftdoc.statemachine.claims.view import ValueClaim
 from raftdoc.statemachine.collection import format_documents_digest
 from raftdoc.statemachine.documents.searches import SearchReadSet
-from raftdoc.statemachine.shards.service import Distribution, distribution_from_dict
+from raftdoc.statemachine.shards.service import Distribution
 
 RETAINED_SEARCHES_MAX: Final = 1024
 """The number of long searches that a node retains for a repetition. Beyond that, the oldest is evicted."""
@@ -84,7 +85,14 @@ class ShardedSearch:
         """The first shard, the collection id and the table id of the unique indexes that are ready in all shards."""
 
     async def find_by_claim(
-        self, request: Request, database: str, collection: str, plan: UpdatePlan, groups: Sequence[GroupId], ticket: str
+        self,
+        request: Request,
+        database: str,
+        collection: str,
+        plan: UpdatePlan,
+        groups: Sequence[GroupId],
+        ticket: str,
+        distribution: Distribution,
     ) -> ShardedMatch | None:
         """Fast path of `find_first` for a filter with a unique value. Return None if all shards have to be searched."""
         filter = plan.spec.filter if plan.spec.own_filter is None else plan.spec.own_filter
@@ -96,16 +104,23 @@ class ShardedSearch:
         if (claim := await self.locate_claim(own, database, collection, local, filter, groups)) is None:
             return None
         if not claim.owners:
+            replica = self._find_local_replica(groups)
+            if replica is None or database_machine(replica).distribution(collection) != distribution:
+                # No shard would be searched, so none would report that the change may belong to one of them.
+                return None
             request.merge_metadata(own)
             return ShardedMatch(None, {}, is_unique=True, is_unclaimed=True)
-        match = await self.find_first(request, database, collection, plan, claim.owners[-1:], ticket, None)
+        match = await self.find_first(request, database, collection, plan, claim.owners[-1:], ticket, distribution)
         return match if match is not None and match.found is not None else None
 
     def find_local_claim(self, collection: str, filter: JsonValue, groups: Sequence[GroupId]) -> ValueClaim | None:
         """Return the claim of a valid filter's unique value according to a local shard, or None if there is none."""
-        replica = next((each for each in map(self._directory.group_replica, groups) if each is not None), None)
+        replica = self._find_local_replica(groups)
         view = None if replica is None else database_machine(replica).claims
         return view.find_claim(collection, filter) if view is not None and isinstance(filter, dict) else None
+
+    def _find_local_replica(self, groups: Sequence[GroupId]) -> Replica | None:
+        return next(filter(None, map(self._directory.group_replica, groups)), None)
 
     async def locate_claim(
         self,
@@ -143,14 +158,14 @@ class ShardedSearch:
         plan: UpdatePlan,
         groups: Sequence[GroupId],
         ticket: str,
-        distribution: Distribution | None,
+        distribution: Distribution,
         *,
         may_reuse: bool = False,
     ) -> ShardedMatch | None:
         """Search the shards. Return None if they do not all have the same collection, as during a rename.
 
-        `ticket` is unique to the request, and the same in all its attempts. If `groups` are only the shards of the ids
-        in the filter, `distribution` is the one by which they were chosen.
+        `ticket` is unique to the request, and the same in all its attempts. `distribution` is the one by which the
+        caller has chosen `groups`.
 
         With `may_reuse`, a shard that appears unchanged since an equal sorted search is not searched again. The result
         may then be outdated, which only the checks of its write can reveal.
@@ -170,14 +185,7 @@ class ShardedSearch:
         searched = [group for group in groups if group not in known]
         try:
             results = await self._dispatcher.dispatch_to_groups(
-                searched,
-                SEARCH_SHARD,
-                reading,
-                database,
-                collection,
-                search,
-                ticket,
-                distribution and distribution.encode(),
+                searched, SEARCH_SHARD, reading, database, collection, search, ticket, distribution.encode()
             )
         finally:
             # Merge the indexes, because an earlier attempt may have changed a document in any of these shards.
@@ -251,8 +259,7 @@ class ShardedSearch:
                 takes_default=spec.uses_default_collation,
             )
             if distribution is not None:
-                machine = database_machine(await self._reads.find_replica(request, database))
-                actual = distribution_from_dict(machine.collection(collection).options)
+                actual = database_machine(await self._reads.find_replica(request, database)).distribution(collection)
                 if actual != Distribution(*distribution):
                     raise actual.to_moved()
         except NotFound as error:

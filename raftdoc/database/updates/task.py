@@ -32,6 +32,7 @@ from raftdoc.routing.outcomes import error_from_code
 from raftdoc.routing.requests import Request
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.documents.searches import SearchCheck, SearchReadSet
+from raftdoc.statemachine.documents.shard_keys import RESERVED_ID_DETAIL
 from raftdoc.statemachine.documents.update_steps import WriteStep
 from raftdoc.statemachine.outcome import Outcome
 
@@ -154,6 +155,8 @@ class UpdateTask:
         """
         if isinstance(error, DuplicateKey) and error.index is not None:
             return error.holder is not None and not await self.search.exists_without_matching(error.holder, error.index)
+        if RESERVED_ID_DETAIL in error.detail:
+            return False
         await self.check_upsert_retryable(id_)
         return True
 

@@ -4,6 +4,7 @@
     open_documents   makes a plain write wait for the open transaction that has written its document
     collections      commands that affect a whole collection
     primary_shard    what the primary shard decides: collections, and which request owns an idempotency key
+    locator          finds the shard of an id in a collection with a shard key
     predecessors     looks up an idempotency key in the groups from before a split
     bulk             the sizes and idempotency keys of the chunks of a bulk
     bulk_writes      the two kinds of bulk: inserts, and mixed operations

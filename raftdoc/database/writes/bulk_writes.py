@@ -92,6 +92,9 @@ class Bulk(ABC, Generic[ItemT, R]):
         """Return whether any item may create a document, and each item's document (empty unless it is an insert)."""
 
     @abstractmethod
+    def step_of(self, item: ItemT) -> WriteStep: ...
+
+    @abstractmethod
     def send_chunk(
         self,
         writes: CommandWriter,
@@ -126,6 +129,9 @@ class InsertBulk(Bulk[tuple[DocumentId, bytes], Outcome]):
 
     def describe_inserts(self) -> tuple[bool, list[bytes]]:
         return True, [document for _, document in self.items]
+
+    def step_of(self, item: tuple[DocumentId, bytes]) -> WriteStep:
+        return insert_step(*item)
 
     def send_chunk(
         self,
@@ -183,6 +189,9 @@ class OperationBulk(Bulk[BulkItem, StepResult]):
     def describe_inserts(self) -> tuple[bool, list[bytes]]:
         creates = any(creates_document(item.step) for item in self.items)
         return creates, [item.step[2] if item.step[0] == StepKind.INSERT else b"" for item in self.items]
+
+    def step_of(self, item: BulkItem) -> WriteStep:
+        return item.step
 
     def send_chunk(
         self,

@@ -24,6 +24,7 @@ from raftdoc.database.rpcs import (
     UNPROPAGATED_COLLECTIONS,
     UnpropagatedCollections,
 )
+from raftdoc.database.writes.locator import DocumentLocator
 from raftdoc.document import DocumentId
 from raftdoc.errors import (
     TRANSIENT_ERRORS,
@@ -90,6 +91,7 @@ class PrimaryShard:
         self._placements = services.placements
         self._retries = services.retries
         self._dispatcher = services.dispatcher
+        self.locator = DocumentLocator(services)
         self._locks: WeakValueDictionary[GroupId, asyncio.Lock] = WeakValueDictionary()
 
     def run_following_redirects(
@@ -121,17 +123,21 @@ class PrimaryShard:
         collection: str,
         ids: Sequence[DocumentId],
         send: Callable[[GroupId], Awaitable[T]],
+        send_keyed: Callable[[str], Awaitable[T]],
         refusal: Moved | NotFound | None = None,
     ) -> T:
         """Have `send` run a single-document write in the group that has the document, or that has its outcome.
 
-        `refusal` is the rejection of an attempt made before this call.
+        If the collection has a shard key, `send_keyed` is called with that, and chooses the shard itself. `refusal` is
+        the rejection of an attempt made before this call.
 
         Raises:
             KeyExpired: the key was used for an earlier collection of this name, and no group has an outcome for it.
         """
 
         async def send_to_owner() -> T:
+            if (shard_key := self._placements.shard_key(database, collection)) is not None:
+                return await send_keyed(shard_key)
             placement = await self._placements.find(database, collection, *ids, deadline_ns=request.deadline_ns)
             return await send(placement.group)
 

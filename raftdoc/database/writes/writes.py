@@ -15,7 +15,7 @@ from raftdoc.database.chunk_access import ChunkAccess, limits_writes
 from raftdoc.database.writes.open_documents import DocumentWriter, OpenDocuments
 from raftdoc.database.writes.predecessors import PreSplitAttempt, PreSplitKeyLookup
 from raftdoc.database.writes.primary_shard import PrimaryShard
-from raftdoc.document import DocumentId, format_id
+from raftdoc.document import DocumentId, format_id, id_key
 from raftdoc.errors import Moved, NotFound, RaftdocError
 from raftdoc.ids import REVISION_ORDINAL_BITS, GroupId, Index
 from raftdoc.routing.directory import ClusterDirectory
@@ -32,8 +32,10 @@ from raftdoc.routing.retries import ROUTING_ERRORS, RoutingRetries
 from raftdoc.routing.router import Reroute, Router
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.catalog.records import DatabaseRecord
-from raftdoc.statemachine.commands.inspection import list_writes
+from raftdoc.statemachine.commands.inspection import list_named_steps, list_writes, unwrap_guard
+from raftdoc.statemachine.commands.ops import decode
 from raftdoc.statemachine.outcome import Idempotency, Outcome
+from raftdoc.statemachine.shards.bindings import IdUse, list_id_uses
 
 ErrorBuilder: TypeAlias = Callable[[Outcome], RaftdocError]
 """Builds the error for a failed outcome."""
@@ -268,11 +270,25 @@ class CommandWriter:
         def send(group: GroupId) -> Awaitable[Outcome]:
             return self._send(request, group, command, names)
 
+        def send_keyed(shard_key: str) -> Awaitable[Outcome]:
+            assert document is not None, collection
+            steps = [step for _, step in list_named_steps(decode(unwrap_guard(command)))]
+            use = list_id_uses(shard_key, steps).get(id_key(document), IdUse())
+            return self._primary.locator.run_by_id(
+                request,
+                database,
+                collection,
+                shard_key,
+                document,
+                use,
+                lambda group, step: self._send(step, group, command, names),
+            )
+
         def write(earlier: PreSplitAttempt | None) -> Awaitable[Outcome]:
             if earlier is not None:
                 return send(earlier.group)
             return self._primary.write(
-                request, database, collection, () if document is None else (document,), send, moved
+                request, database, collection, () if document is None else (document,), send, send_keyed, moved
             )
 
         return await self._predecessors.run_write(request, database, write)

@@ -37,10 +37,11 @@ EXHAUSTED_ID_KEY: Final = b"\x00"
 
 
 def split_get_many(query: GetManyQuery, shards: CollectionShards) -> ShardedQuery[FindResult]:
-    """Return the sharded query for documents by id. Each shard receives only its own ids."""
+    """Return the sharded query for documents by id. Without a shard key, each shard receives only its own ids."""
     positions = defaultdict[int, list[int]](list)
     for position, key in enumerate(query.keys):
-        positions[shards.shard_of(key)].append(position)
+        for shard in [shards.shard_of(key)] if shards.shard_key is None else range(shards.count):
+            positions[shard].append(position)
     # Even without ids, query one shard to find out whether the collection exists.
     return ShardedQuery({shard: (own,) for shard, own in positions.items()} or {0: ([],)}, _merge_get_many)
 

@@ -15,8 +15,8 @@ IDS_PER_CHUNK = 128
 
 
 def target_shards(filter: Filter, shards: CollectionShards) -> list[int]:
-    """Return the shards to query: those of the ids that the filter names, or else all. The list is never empty, so that
-    some shard can report errors.
+    """Return the shards to query: those of the ids or shard key values that the filter names, or else all. The list is
+    never empty, so that some shard can report errors.
     """
     return next(candidate_shard_sets(filter, shards))
 
@@ -25,7 +25,7 @@ def candidate_shard_sets(filter: Filter, shards: CollectionShards) -> Iterator[l
     """Yield the shards for each condition that names ids, and finally all shards. Each choice covers every matching
     document.
     """
-    for node in _find_id_conditions(filter.root):
+    for node in _find_id_conditions(filter.root, ID_PATH if shards.shard_key is None else (shards.shard_key,)):
         found: set[int] = set()
         for piece in _split_long_in_list(node):
             (condition,) = conjunction_of(piece).conditions
@@ -45,8 +45,8 @@ def _split_long_in_list(node: FilterNode) -> Iterator[FilterNode]:
         yield node
 
 
-def _find_id_conditions(node: FilterNode) -> Iterator[FilterNode]:
-    """Yield the conditions that must hold and that name ids.
+def _find_id_conditions(node: FilterNode, placing: tuple[str, ...]) -> Iterator[FilterNode]:
+    """Yield the conditions that must hold and that name ids, or values of the shard key at the path `placing`.
 
     A transaction's commit check must find the same shards that its query read. So `extract_portable_conditions` keeps
     each of these conditions, and the result does not depend on how many conditions a grant adds in front.
@@ -54,10 +54,10 @@ def _find_id_conditions(node: FilterNode) -> Iterator[FilterNode]:
     match node:
         case And() | All():
             for child in node.children:
-                yield from _find_id_conditions(child)
+                yield from _find_id_conditions(child, placing)
         case In() if len(node.values) > FILTER_VALUES_MAX:
             # This list is too long for a commit check, which then goes to every shard. So the query must read every
             # shard too.
             pass
-        case In(path) | Compare(path, "$eq") if path == ID_PATH:
+        case In(path) | Compare(path, "$eq") if path == placing:
             yield node

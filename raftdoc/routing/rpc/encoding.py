@@ -20,6 +20,7 @@ from raftdoc.query.joined_reads import JoinedReads
 from raftdoc.routing.cancellation import Cancellation
 from raftdoc.routing.requests import ConsistentSnapshot, LatestWriteTime, Request, SnapshotPin
 from raftdoc.routing.rpc.errors import decode_error, encode_error
+from raftdoc.statemachine.commands.bindings import Route
 from raftdoc.statemachine.outcome import Idempotency
 
 Result = TypeVar("Result")
@@ -55,6 +56,8 @@ class RpcKind(Generic[Result]):
     """True for a long poll, which may wait for an event."""
     is_queued: bool = False
     """True if the RPC can be the beginning of a client's request: see `RpcCall.is_queued`."""
+    has_routes: bool = False
+    """True if the handler needs `Request.routes`."""
 
 
 def tuples_to_lists(value: MsgpackValue) -> MsgpackValue:
@@ -66,8 +69,8 @@ def tuples_to_lists(value: MsgpackValue) -> MsgpackValue:
     return value
 
 
-_OMITTED_TERMS: Final[tuple[Any, ...]] = (False, b"", None, False)
-"""The values of the last four terms of a call, if its sender has omitted them."""
+_OMITTED_TERMS: Final[tuple[Any, ...]] = (False, b"", None, False, ())
+"""The values of the last five terms of a call, if its sender has omitted them."""
 
 
 class RpcCall(NamedTuple):
@@ -119,8 +122,9 @@ def encode_call(
     terms = request.consistency, request.max_staleness_ms, request.min_index, fields, sender, pin
     asks = request.joined_reads is not None, not request.validates, request.written is not None, request.at
     later = *asks, is_divided, parent, request.required_collection, is_queued
+    routes = (request.routes,) if request.routes and kind.has_routes else ()
     arguments = kind.encode_arguments(arguments)
-    return _pack((kind.name, database, arguments, (*terms, request.attempt, request.now_ms, *later)))
+    return _pack((kind.name, database, arguments, (*terms, request.attempt, request.now_ms, *later, *routes)))
 
 
 def decode_call(data: bytes, kinds: Mapping[str, RpcKind[Any]], deadline_ns: int) -> RpcCall:
@@ -139,7 +143,7 @@ def _decode_call(data: bytes, kinds: Mapping[str, RpcKind[Any]], deadline_ns: in
     name, database, arguments, terms = msgpack.unpackb(data, strict_map_key=False)
     consistency, max_staleness_ms, min_index, idempotency, sender, pin, attempt, now_ms, *later = terms
     notes_joins, is_unvalidated, notes_time, at, *rest = later or (False, False, False, ())
-    is_divided, parent, required_collection, is_queued = tuple(rest) + _OMITTED_TERMS[len(rest) :]
+    is_divided, parent, required_collection, is_queued, routes = tuple(rest) + _OMITTED_TERMS[len(rest) :]
     kind = kinds[name]
     request = Request(
         deadline_ns,
@@ -150,6 +154,7 @@ def _decode_call(data: bytes, kinds: Mapping[str, RpcKind[Any]], deadline_ns: in
         is_forwarded=True,
         attempt=attempt,
         required_collection=required_collection,
+        routes=tuple(map(Route._make, routes)) if routes else (),
         now_ms=now_ms,
         joined_reads=JoinedReads() if notes_joins else None,
         validates=not is_unvalidated,

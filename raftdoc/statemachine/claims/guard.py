@@ -54,6 +54,9 @@ def run_with_claim_ledger(
     ledger = target.ledger = ClaimLedger(
         staged, target.permits, names, is_eager=is_eager, counts_steps=command.op == Op.PREPARE
     )
+    for collection in collections:
+        if collection.bindings is not None and target.service is not None and target.service.span is not None:
+            ledger.owner_hashes[collection.name] = target.service.span.lo
     savepoint = None if is_eager else target.savepoint()
     try:
         try:

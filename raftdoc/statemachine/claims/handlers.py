@@ -5,12 +5,11 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final
 
-from raftdoc.document.shard_hash import hash_of
 from raftdoc.limits import ENTRY_WORK_BYTES_MAX
 from raftdoc.statemachine.claims.keys import compute_value_keys
 from raftdoc.statemachine.claims.table import NO_TICKET, ClaimEntry, ClaimTable
 from raftdoc.statemachine.collection import DOCUMENT_HEADER, Collection
-from raftdoc.statemachine.commands.claims import ClaimTableRef, ClaimUpdate, KeyHolding, KeyPossession
+from raftdoc.statemachine.commands.claims import ClaimTableRef, ClaimUpdate, KeyHolding, KeyPossession, ListedClaim
 from raftdoc.statemachine.commands.ops import Command
 from raftdoc.statemachine.database_slice import DatabaseSlice
 from raftdoc.statemachine.effort import DOCUMENT_EFFORT, INDEX_ENTRY_EFFORT, PARSED_BYTES_PER_US, estimate_element_count
@@ -35,13 +34,16 @@ def take_claims(target: DatabaseSlice, command: Command) -> Outcome:
     )
     if service is None or not all(service.serves_document(take[0], DEFAULT_DISTRIBUTION) for take in command.takes):
         raise _build_moved_error(staged)
+    if collection.bindings is not None and any(take[1] is not None and not take[4:] for take in command.takes):
+        # The proposer's replica has the collection as it was before a split.
+        raise _build_moved_error(staged)
     staged.charge_effort(INDEX_ENTRY_EFFORT * len(command.takes))
     near, refused = distribution_of(collection.options).near, []
     for position, take in enumerate(command.takes):
         if in_the_way := _apply_claim_update(
             staged, table, command.ticket, ClaimUpdate(*take), is_shared=command.is_shared
         ):
-            refused.append((position, tuple([(*entry, hash_of(entry[0], near)) for entry in in_the_way])))
+            refused.append((position, tuple([ListedClaim.from_entry(entry, near)[:] for entry in in_the_way])))
     return Outcome(OK, data=tuple(refused), time_ms=staged.time_ms)
 
 
@@ -64,16 +66,17 @@ def _apply_claim_update(
     old = table.get(staged, take.key)
     staged.charge_effort(len(old))
     cleared = frozenset(take.cleared)
-    new = [entry for entry in old if entry not in cleared]
-    if take.owner is not None and (take.owner, ticket) not in new:
+    new = [entry for entry in old if entry[:2] not in cleared]
+    own = (take.owner, ticket) if take.owner_hash is None else (take.owner, ticket, take.owner_hash)
+    if take.owner is not None and own not in new:
         if not is_shared:
             # Entries with the same ticket do not conflict: the proposer is responsible for them.
-            in_the_way = [entry for entry in new if entry[1] != ticket and entry not in take.beside]
+            in_the_way = [entry for entry in new if entry[1] != ticket and entry[:2] not in take.beside]
             if in_the_way:
                 return in_the_way
         elif len(new) >= DOCUMENTS_PER_KEY_MAX and ticket != NO_TICKET:
             return new
-        new.append((take.owner, ticket))
+        new.append(own)
     table.put(staged, take.key, old, new)
     return []
 
@@ -84,7 +87,9 @@ def revoke_claims(target: DatabaseSlice, command: Command) -> Outcome:
         target, ClaimTableRef(command.collection, command.collection_id, command.table_id)
     )
     distribution = distribution_of(collection.options)
-    if service is None or not all(service.serves_document(owner, distribution) for _, owner, _ in command.entries):
+    # With a shard key, the entries name their shard themselves.
+    owners = [] if distribution.shard_key else [owner for _, owner, _ in command.entries]
+    if service is None or not all(service.serves_document(owner, distribution) for owner in owners):
         raise _build_moved_error(staged)
     known: dict[bytes, tuple[set[bytes], set[bytes]]] = {}
     tenures = bytearray()

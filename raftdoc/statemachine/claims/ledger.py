@@ -17,7 +17,8 @@ from raftdoc.statemachine.staging import StagedWrites
 
 UNCLAIMED: Final = "unclaimed"
 """The outcome code for a command that lacks permits. The outcome is not final. Its data has the fields `needs`, a list
-of [table, is shared, step, holdings], and `is_over`, which says whether the ticket has ended.
+of [table, is shared, step, holdings], and `is_over`, which says whether the ticket has ended. If a collection has a
+shard key, `owner_hashes` maps its name to the `ClaimUpdate.owner_hash` of this shard.
 """
 KEY_CHANGES: Final = "key_changes"
 """The field of a PREPARE's vote or rejection that lists how its writes change unique keys: [[step, `KeyChange`,
@@ -66,6 +67,7 @@ class ClaimLedger:
         "_staged",
         "_step",
         "met",
+        "owner_hashes",
     )
 
     def __init__(
@@ -90,6 +92,7 @@ class ClaimLedger:
         self._changes: list[tuple[int, int, PackedHoldings]] = []
         self.met: list[tuple[str, bytes]] = []
         """The documents in this shard whose keys conflicted with a write."""
+        self.owner_hashes: dict[str, int] = {}
 
     def begin_step(self) -> None:
         if self._counts_steps:
@@ -151,5 +154,7 @@ class ClaimLedger:
             ((self._names[collection_id], collection_id, table_id), is_shared, step, pack_holdings(holdings))
             for (collection_id, table_id, is_shared, step), holdings in lacking.items()
         ]
-        data = {"needs": tuple(needs), "is_over": self._permits.is_over}
+        data: dict[str, object] = {"needs": tuple(needs), "is_over": self._permits.is_over}
+        if self.owner_hashes:
+            data["owner_hashes"] = self.owner_hashes
         raise RetryableConflict(self.attach_key_changes(Outcome(UNCLAIMED, data=data, time_ms=self._staged.time_ms)))

@@ -1,7 +1,7 @@
 """The claims that one shard stores for one index.
 
     INDEX key                                           value
-    collection id | index id + 2^31 | claim key         msgpack [[id key, ticket]]
+    collection id | index id + 2^31 | claim key         msgpack [[id key, ticket]]; with a shard key [[..., hash]]
 
 A claim key is a hash of the index key, so it is short whatever the indexed values are. The hash is cryptographic
 because users choose the values, and two values with the same hash would count as duplicates. Claims are not documents,
@@ -14,7 +14,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from hashlib import blake2b
 from struct import Struct
-from typing import Final, TypeAlias
+from typing import Any, Final, TypeAlias
 
 import msgpack
 
@@ -26,8 +26,8 @@ CLAIMS_BIT: Final = 1 << 31
 NO_TICKET: Final = bytes(16)
 """The ticket of an entry whose document already has the key. It always counts as expired."""
 
-ClaimEntry: TypeAlias = tuple[bytes, bytes]
-"""The id key of a document, and a ticket."""
+ClaimEntry: TypeAlias = tuple[Any, ...]
+"""The id key of a document, and a ticket. With a shard key, a hash in the document's shard follows."""
 
 _CLAIM_SCOPE: Final = Struct(">II")
 

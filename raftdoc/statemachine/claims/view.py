@@ -7,7 +7,6 @@ from collections.abc import Iterable, Mapping, Sequence
 from itertools import islice
 from typing import NamedTuple
 
-from raftdoc.document.shard_hash import hash_of
 from raftdoc.document.value import JsonValue
 from raftdoc.statemachine.claims.keys import compute_claims
 from raftdoc.statemachine.claims.table import decode_entries
@@ -43,6 +42,12 @@ class ClaimsView(NamedTuple):
     """The collections that have claims."""
     failed_names: Many[str]
     """The collections with a failed index that has claims."""
+    first_hash: int
+    """The start of this shard's hash range."""
+
+    def owner_hash(self, name: str) -> int | None:
+        """Return the `ClaimUpdate.owner_hash` of this shard's documents in a collection."""
+        return self.first_hash if self.collections[name].bindings else None
 
     def tables(self) -> list[ClaimTableInfo]:
         return self._tables_in(self.names)
@@ -82,7 +87,7 @@ class ClaimsView(NamedTuple):
             return None
         table, key = found
         stored, near = self.engine.get(table.prefix + key), distribution_of(collection.options).near
-        owners = [hash_of(owner, near) for owner, _ in decode_entries(stored)] if stored else []
+        owners = [ListedClaim.from_entry(entry, near).owner_hash for entry in decode_entries(stored)] if stored else []
         return ValueClaim(table.collection_id, table.id, key, owners)
 
     def list_claims_after(self, ref: ClaimTableRef, key: bytes, count_max: int) -> dict[bytes, list[ListedClaim]]:
@@ -92,9 +97,7 @@ class ClaimsView(NamedTuple):
             return {}
         near = distribution_of(collection.options).near
         return {
-            stored[len(table.prefix) :]: [
-                ListedClaim(*entry, hash_of(entry[0], near)) for entry in decode_entries(value)
-            ]
+            stored[len(table.prefix) :]: [ListedClaim.from_entry(entry, near) for entry in decode_entries(value)]
             for table in [index.claims for index in collection.indexes]
             if table is not None and table.id == ref.table_id
             for stored, value in islice(

@@ -27,6 +27,7 @@ apply stops at an unknown op. So a node never proposes a command that needs a hi
     databases      a group's change log, restores, epochs and closing
     shards         keeps the groups of a sharded database in sync
     claims         unique indexes across shards
+    bindings       collections with a shard key
     reclaiming     which commands are accepted when the disk is full
     resharding     the steps of a split
     fencing        fences for restores, and leases for `$out`

@@ -8,6 +8,8 @@ from typing import NamedTuple, TypeAlias
 
 import msgpack
 
+from raftdoc.document.shard_hash import hash_of
+from raftdoc.levels import Feature
 from raftdoc.statemachine.claims.table import CLAIM_KEY_BYTES, ClaimEntry
 from raftdoc.statemachine.commands.envelope import encode
 from raftdoc.statemachine.commands.inspection import request_of
@@ -37,6 +39,8 @@ class ClaimUpdate(NamedTuple):
     """Entries to remove, because their tickets have ended and their documents lack the key."""
     beside: Sequence[ClaimEntry] = ()
     """Existing entries that do not count as conflicts."""
+    owner_hash: int | None = None
+    """In a collection with a shard key, a hash in the owner's shard."""
 
 
 class ListedClaim(NamedTuple):
@@ -46,6 +50,10 @@ class ListedClaim(NamedTuple):
     ticket: bytes
     owner_hash: int
     """The hash that determines the document's shard."""
+
+    @classmethod
+    def from_entry(cls, entry: ClaimEntry, near: str | None) -> ListedClaim:
+        return cls(entry[0], entry[1], entry[2] if entry[2:] else hash_of(entry[0], near))
 
 
 class RemoteDuplicate(NamedTuple):
@@ -114,7 +122,9 @@ def take_claims(table: ClaimTableRef, ticket: bytes, takes: Sequence[ClaimUpdate
 
     Outcome: ok, data = [[position of a take, [each conflicting `ListedClaim`]]]; moved.
     """
-    return encode(Op.TAKE_CLAIMS, None, *table, ticket, takes, is_shared)
+    if takes and takes[0].owner_hash is not None:
+        return encode(Op.TAKE_CLAIMS, None, *table, ticket, takes, is_shared, needs=Feature.SHARD_KEYS)
+    return encode(Op.TAKE_CLAIMS, None, *table, ticket, [take[:4] for take in takes], is_shared)
 
 
 def revoke_claims(table: ClaimTableRef, entries: Sequence[tuple[bytes, bytes, bytes]]) -> bytes:

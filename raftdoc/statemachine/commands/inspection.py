@@ -61,7 +61,7 @@ def check_proposable(command: bytes, level: int) -> None:
 
 
 def _is_transaction_command(command: bytes) -> bool:
-    if command[OP_OFFSET] == Op.PERMITTED:
+    if command[OP_OFFSET] in (Op.PERMITTED, Op.ROUTED):
         command = unwrap_fence(command)
     return unwrap_guard(command)[OP_OFFSET] in TRANSACTION_OPS
 
@@ -128,15 +128,18 @@ class DocumentWrite(NamedTuple):
 
 def list_writes(command: bytes) -> list[DocumentWrite]:
     """Return the writes of an unwrapped command that writes documents, each as a step. Conditions may be omitted."""
-    op, fields = command[OP_OFFSET], decode(command)
-    if op in TRANSACTION_OPS:
-        named = [(fields.collections[position], step) for position, step in fields.writes]
-    else:
-        named = [(fields.collection, step) for step in _list_steps(op, fields)]
+    fields = decode(command)
     return [
         DocumentWrite(name, step, None if (at := change_position_of(step)) is None else fields.changes[at][1])
-        for name, step in named
+        for name, step in list_named_steps(fields)
     ]
+
+
+def list_named_steps(fields: Command) -> list[tuple[str, WriteStep]]:
+    """Like `list_writes`, for a decoded command. Return the collection and the step of each write."""
+    if fields.op in TRANSACTION_OPS:
+        return [(fields.collections[position], step) for position, step in fields.writes]
+    return [(fields.collection, step) for step in _list_steps(fields.op, fields)]
 
 
 def _list_steps(op: int, fields: Command) -> Sequence[WriteStep]:

@@ -75,8 +75,8 @@ class OpTrait(Flag):
     OWN_ENTRY = auto()
     """The op may be slow to apply, so it normally gets its own log entry (`command_costs.estimate_weight`)."""
     CLAIMS = auto()
-    """The op changes claims or tickets, but no documents. It bypasses holds, because a prepared transaction may be
-    waiting for it.
+    """The op changes claims, tickets or bindings, but no documents. It bypasses holds, because a prepared transaction
+    may be waiting for it.
     """
     CATALOG = auto()
     """The op is applied by the catalog, not by a database group."""
@@ -218,6 +218,8 @@ class Op(IntEnum):
     """
     PERMITTED = OpSpec(18, "permits inner", OpTrait.WRITES)
     """`permits` is [ticket, granted keys, taken keys, time or 0], and `inner` is an encoded command: see `claims`."""
+    ROUTED = OpSpec(25, "routes inner", OpTrait.WRITES)
+    """`routes` is [`bindings.Route`], and `inner` is an encoded command: see `shards.bindings`."""
     FOLLOWING = OpSpec(23, "previous_key previous_count mode inner", OpTrait.WRITES)
     """`inner` is an encoded chunk of a bulk: see `documents.chained_chunks`."""
 
@@ -311,6 +313,8 @@ class Op(IntEnum):
     """Each element of `takes` is a `claims.ClaimUpdate`."""
     REVOKE = OpSpec(107, "collection collection_id table_id entries", OpTrait.CLAIMS)
     """`entries` is [[claim key, id key, ticket]]."""
+    BIND = OpSpec(109, "collection shard_key places", OpTrait.CLAIMS)
+    """`places` is {id key: place or nil}."""
     FAIL_INDEX = OpSpec(108, "collection collection_id table_id failure", OpTrait.DEFINES)
 
     INITIALISE = OpSpec(64, "cluster_id cursor_key", OpTrait.CATALOG, secret="cursor_key")
@@ -396,7 +400,7 @@ TRANSACTION_OPS: Final = _ops_with(OpTrait.TRANSACTION)
 TRANSACTION_ENDING_OPS: Final = _ops_with(OpTrait.ENDS_TRANSACTION)
 SCHEMA_CHANGE_OPS: Final = _ops_with(OpTrait.DEFINES)
 CLAIMING_OPS: Final = _ops_with(OpTrait.CLAIMS)
-WRAPPING_OPS: Final = frozenset([Op.FENCED.number, Op.PERMITTED.number, Op.FOLLOWING.number])
+WRAPPING_OPS: Final = frozenset([Op.FENCED.number, Op.PERMITTED.number, Op.FOLLOWING.number, Op.ROUTED.number])
 """Ops that wrap an encoded command in their `inner` field, and repeat that command's `request` field."""
 OWN_ENTRY_OPS: Final = _ops_with(OpTrait.OWN_ENTRY)
 

@@ -53,6 +53,7 @@ def transaction(
     answer: bytes | None = None,
     skips_missing: bool = False,
     session: bytes = b"",
+    other_collections: Sequence[str] = (),
     idempotency: Idempotency | None = None,
 ) -> bytes:
     """Apply all writes if all checks pass, and otherwise none.
@@ -65,7 +66,7 @@ def transaction(
     Raises:
         TooLarge: more writes or checks than one command may have.
     """
-    share = ParticipantShare(checks, writes, changes, skips_missing=skips_missing, session=session)
+    share = ParticipantShare(checks, writes, changes, ((), ()), skips_missing, session, other_collections)
     fields = _transaction_fields(share, bytes_max, answer)
     return encode(Op.TRANSACTION, idempotency, *fields)
 

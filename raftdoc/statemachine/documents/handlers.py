@@ -13,7 +13,13 @@ from raftdoc.statemachine.documents.batches import try_create_batch
 from raftdoc.statemachine.documents.guards import is_collection_guard, parse_guards
 from raftdoc.statemachine.documents.results import ItemResult
 from raftdoc.statemachine.documents.validation import build_view_write_error
-from raftdoc.statemachine.documents.writes import check_work_budget, create_fast_path, delete_document, write_document
+from raftdoc.statemachine.documents.writes import (
+    DUPLICATE_ID,
+    check_work_budget,
+    create_fast_path,
+    delete_document,
+    write_document,
+)
 from raftdoc.statemachine.indexes.room import check_index_budget, has_insert_budget
 from raftdoc.statemachine.outcome import OK, Outcome
 from raftdoc.statemachine.refusal import CommandRejected
@@ -150,6 +156,8 @@ def _create_one(target: DatabaseSlice, collection: Collection, id_key: bytes, do
         return OK, write_document(target, collection, id_key, document, None)
     except CommandRejected as refusal:
         data = refusal.outcome.data
+        if refusal.outcome.code == DUPLICATE_ID[0] and "index" not in data:
+            return DUPLICATE_ID
         return refusal.outcome.code, 0, data.get("index", data["detail"])
 
 

@@ -1,21 +1,30 @@
-"""Enforces the rules of a shard key on each written document: its value is valid, and never changes."""
+"""Enforces the rules of a shard key on each written document: its value is valid, and never changes.
+
+In a shard, a new document must also be at the place to which its id is bound (`shards.bindings`).
+"""
 
 from __future__ import annotations
 
 from collections.abc import Iterable
 from typing import Any, Final
 
+from raftdoc.document.shard_hash import place_of
 from raftdoc.document.shard_keys import read_shard_value
-from raftdoc.errors import InvalidDocument, UpdateRefused
+from raftdoc.errors import DuplicateKey, InvalidDocument, InvalidRequest, UpdateRefused
 from raftdoc.limits import DOCUMENT_ID_BYTES_MAX
 from raftdoc.statemachine.collection import DOCUMENT_HEADER, Collection
 from raftdoc.statemachine.database_slice import DatabaseSlice
 from raftdoc.statemachine.effort import PARSED_BYTES_PER_US
 from raftdoc.statemachine.outcome import Outcome
 from raftdoc.statemachine.refusal import CommandRejected
+from raftdoc.statemachine.shards.bindings import read_binding
+from raftdoc.statemachine.shards.service import ShardRole
 
 IMMUTABLE_FIELD: Final = 66
-"""MongoDB's error code."""
+SHARD_KEY_NOT_FOUND: Final = 61
+"""MongoDB's error codes."""
+RESERVED_ID_DETAIL: Final = "the _id is reserved for another value of the shard key"
+UPSERT_WITHOUT_VALUE_DETAIL: Final = "the filter of an upsert must name one value of the shard key {}"
 
 
 def check_shard_key(
@@ -24,7 +33,7 @@ def check_shard_key(
     """Check a document that is about to replace the stored value `old`, in a collection with a shard key.
 
     Raises:
-        CommandRejected: the value is invalid, or would change.
+        CommandRejected: the value is invalid or would change, or the id is reserved for another value.
     """
     field = collection.shard_key
     assert field is not None, collection.name
@@ -33,14 +42,30 @@ def check_shard_key(
     # A document from before the collection had its key may have an invalid value, which has to be replaced.
     before = None if old is None else read_shard_value(old[DOCUMENT_HEADER.size :], field)
     if value is not None and before not in (None, value):
-        detail = f"the shard key {field} cannot be changed: insert the document under a new _id"
-        raise _build_rejection(target, UpdateRefused.code, detail, mongo_code=IMMUTABLE_FIELD)
+        raise _build_change_rejection(target, field)
     if value is None:
         detail = (
             f"the shard key {field} must be valid as an _id: no array or regular expression, and at most "
             f"{DOCUMENT_ID_BYTES_MAX} bytes"
         )
         raise _build_rejection(target, InvalidDocument.code, detail)
+    if old is None and collection.bindings is not None and target.service is not None:
+        _check_place(target, target.service, collection, id_key, place_of(value))
+
+
+def _check_place(target: DatabaseSlice, service: ShardRole, collection: Collection, id_key: bytes, place: int) -> None:
+    route, field = target.routes.get(collection.name), collection.shard_key
+    if route is not None and route.place not in (None, place):
+        # An upsert has replaced the value that its filter names.
+        raise _build_change_rejection(target, field)
+    bound = None if route is None else route.bindings.get(id_key)
+    if bound is None:
+        bound = read_binding(target.staged, target.staged.keys, collection.id, id_key)
+    if bound is None and not target.is_draft:
+        detail = UPSERT_WITHOUT_VALUE_DETAIL.format(field)
+        raise _build_rejection(target, InvalidRequest.code, detail, mongo_code=SHARD_KEY_NOT_FOUND)
+    if bound not in (None, place) or not service.serves_place(place):
+        raise _build_rejection(target, DuplicateKey.code, RESERVED_ID_DETAIL)
 
 
 def has_valid_shard_keys(
@@ -53,6 +78,11 @@ def has_valid_shard_keys(
     except CommandRejected:
         return False
     return True
+
+
+def _build_change_rejection(target: DatabaseSlice, field: str | None) -> CommandRejected:
+    detail = f"the shard key {field} cannot be changed: insert the document under a new _id"
+    return _build_rejection(target, UpdateRefused.code, detail, mongo_code=IMMUTABLE_FIELD)
 
 
 def _build_rejection(target: DatabaseSlice, code: str, detail: str, **more: Any) -> CommandRejected:

@@ -3,10 +3,12 @@
     service         the stored record of a group's role; its docstring describes the protocol
     alignment       what the primary shard still has to send to the shards
     redistribution  protects retries after a collection's name has got another distribution
+    bindings        how an id finds its document in a collection with a shard key; its docstring has the rules
+    routes          BIND and ROUTED, and the check that a command on such a collection is in the right shard
     handlers        ALIGN, SETTLE and REGISTER_KEY, and the wrappers for other handlers in a sharded database
 
 Where to find the logic for:
 
-- whether a group serves a document: `ShardRole.serves_document`
+- whether a group serves a document: `ShardRole.serves_document`; with a shard key, `routes.check_bindings`
 - whether a shard builds a failed index again: `handlers._align_indexes`
 """

@@ -28,6 +28,7 @@ from raftdoc.statemachine.indexes.records import CollectionIndex
 from raftdoc.statemachine.outcome import OK, Outcome
 from raftdoc.statemachine.refusal import LOCKED, RetryableConflict
 from raftdoc.statemachine.shards.redistribution import require_key_search
+from raftdoc.statemachine.shards.routes import check_bindings
 from raftdoc.statemachine.shards.service import (
     ALL_COLLECTIONS,
     COLLECTIONS_LOST_MAX,
@@ -74,23 +75,29 @@ def _require_own_documents(
     """Wrap a handler to reject documents that this group does not serve, and unique keys without a claim."""
 
     def handle(target: DatabaseSlice, command: Command) -> Outcome:
-        service, indexed = target.service, {}
+        service, indexed, keyed = target.service, {}, {}
         assert service is not None, command.op
         redistributed_ms = 0
-        # A DECIDE also names the collections that its transaction uses only in other groups.
-        for name in command.collections if command.op == Op.DECIDE else ():
+        # A DECIDE also names the collections that its transaction uses only in other groups. So does a
+        # TRANSACTION that only records an answer.
+        names_others = command.op == Op.DECIDE or (command.op == Op.TRANSACTION and not command.writes)
+        for name in command.collections if names_others else ():
             if (collection := target.collection(name)) is not None:
                 redistributed_ms = max(redistributed_ms, collection.redistributed_ms)
         for name, id_key in documents_of(command):
             collection = target.collection(name)
             distribution = DEFAULT_DISTRIBUTION if collection is None else distribution_of(collection.options)
-            if not service.serves_document(id_key, distribution):
+            if distribution.shard_key is not None and collection is not None and service.span is not None:
+                keyed[name] = collection
+            elif not service.serves_document(id_key, distribution):
                 raise RetryableConflict(Outcome(MOVED, data=distribution.encode(), time_ms=target.staged.time_ms))
             _check_open(target, collection, command)
             if collection is not None and collection.indexes:
                 indexed[name] = collection
             if collection is not None and collection.redistributed_ms > redistributed_ms:
                 redistributed_ms = collection.redistributed_ms
+        if keyed:
+            check_bindings(target, command, keyed.values())
         if redistributed_ms:
             require_key_search(target.staged, redistributed_ms)
         if indexed and target.needs_permits and any(each.has_claims for each in indexed.values()):
@@ -154,7 +161,7 @@ def _mark_unsettled(target: DatabaseSlice, name: str, *, is_closed: bool = False
 
 
 def wrap_close_until_settled(create: Handler[DatabaseSlice]) -> Handler[DatabaseSlice]:
-    """Wrap a create handler so that a new `near` or `whole` collection stays closed until it is settled."""
+    """Wrap a create handler so that a collection with a special distribution stays closed until it is settled."""
 
     def handle(target: DatabaseSlice, command: Command) -> Outcome:
         outcome, service = create(target, command), target.service

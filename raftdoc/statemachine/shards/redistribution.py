@@ -50,7 +50,10 @@ def record_vacated_name(staged: StagedWrites, collection: Collection) -> None:
 def mark_if_redistributed(staged: StagedWrites, collection: Collection) -> None:
     """Set `redistributed_ms` in a collection that has just got its name."""
     distribution, ended_ms, collection.redistributed_ms = _load_vacated(staged).get(collection.name, (None, 0, 0))
-    if distribution not in (None, distribution_of(collection.options).encode()):
+    # With a shard key, an id alone leads to another group once its binding is gone.
+    if distribution is not None and (
+        collection.bindings or distribution != distribution_of(collection.options).encode()
+    ):
         collection.redistributed_ms = ended_ms
 
 

@@ -14,9 +14,9 @@ A collection is dropped in two steps. The first DROP_COLLECTION only closes it: 
 rejected. Once all shards have closed it, the next DROP_COLLECTION drops it. Otherwise a lagging shard would accept
 documents, and lose them when it catches up. Any other change to the collection in the primary shard reopens it.
 
-A `near` or `whole` collection is also created in two steps: it is closed until every shard has it (`arriving`). A shard
-that lacks the collection assumes the default distribution, and would report to reads and checks that documents stored
-in other groups do not exist.
+A collection with a special `Distribution` is also created in two steps: it is closed until every shard has it
+(`arriving`). A shard that lacks the collection assumes the default distribution, and would report to reads and checks
+that documents stored in other groups do not exist.
 
 A rename combines both procedures: the collection and the one that it replaces are closed first, and the new name is
 then `arriving`. Shards identify the collection by its id. So a write never reaches a shard that still uses the old
@@ -38,7 +38,8 @@ from typing import Any, Final, NamedTuple
 import msgpack
 import orjson
 
-from raftdoc.document.shard_hash import HashRange, hash_of, shard_of
+from raftdoc.document.shard_hash import HashRange, hash_of, hash_of_place, place_of, shard_of
+from raftdoc.document.shard_keys import read_shard_value
 from raftdoc.errors import Moved
 from raftdoc.ids import Index
 from raftdoc.limits import KIB
@@ -76,6 +77,7 @@ MOVED: Final = "moved"
 
 RESHARDED: Final = "resharded"
 """The data of a MOVED outcome whose sender routed by a shard layout that the database no longer has."""
+KEY_RULE_PREFIX: Final = "key:"
 NONE_UNSETTLED: Final[Mapping[str, Index]] = MappingProxyType({})
 
 
@@ -84,33 +86,40 @@ class Distribution(NamedTuple):
 
     near: str | None = None
     is_whole: bool = False
+    shard_key: str | None = None
+    """The field that places the documents. An id alone then leads only to its home shard: see `bindings`."""
 
     @classmethod
     def from_moved(cls, moved: Moved) -> Distribution:
-        return cls(moved.near, moved.is_whole)
+        return cls(moved.near, moved.is_whole, moved.shard_key)
 
     @classmethod
     def from_rule(cls, rule: str | None) -> Distribution:
+        if rule and rule.startswith(KEY_RULE_PREFIX):
+            return cls(shard_key=rule.removeprefix(KEY_RULE_PREFIX))
         return cls(rule or None)
 
     @property
     def rule(self) -> str | None:
         """The distribution of a collection that is not `whole` as one value, for commands and records."""
-        return self.near
+        return self.near if self.shard_key is None else KEY_RULE_PREFIX + self.shard_key
 
     def encode(self) -> tuple[Any, ...]:
-        """Return the fields for an outcome, a record or an RPC."""
-        return tuple(self)
+        """Return the fields for an outcome, a record or an RPC. Below cluster version 6, they must be two."""
+        return self[:2] if self.shard_key is None else self[:]
 
     def to_moved(self) -> Moved:
         """Return the error that tells a node with another assumption about this distribution."""
-        return Moved(self.near, is_whole=self.is_whole)
+        return Moved(self.near, is_whole=self.is_whole, shard_key=self.shard_key)
 
-    def hash_of(self, id_key: bytes) -> int:
-        """Return the hash that determines the shard of a document."""
+    def hash_of(self, id_key: bytes, document: bytes | None) -> int:
+        """Return the hash that determines the shard of a document. Without a valid value, that is its home."""
+        if self.shard_key is not None and document and (value := read_shard_value(document, self.shard_key)):
+            return hash_of_place(place_of(value))
         return hash_of(id_key, self.near)
 
     def shard_of(self, id_key: bytes, shard_count: int) -> int:
+        """Return the shard of an id. With a shard key, that is the id's home, or the shard of an encoded value."""
         return shard_of(hash_of(id_key, self.near), shard_count)
 
 
@@ -157,10 +166,13 @@ class ShardRole(NamedTuple):
         return name in self.closed and not self.unsettled.keys() & {name, ALL_COLLECTIONS}
 
     def serves_document(self, id_key: bytes, distribution: Distribution) -> bool:
-        """Return whether the group serves a document of a collection."""
+        """Return whether the group serves a document of a collection. With a shard key: whether it is its home."""
         if distribution.is_whole or self.span is None:
             return distribution.is_whole and self.span is None
         return self.span.lo <= hash_of(id_key, distribution.near) < self.span.hi
+
+    def serves_place(self, place: int) -> bool:
+        return self.span is not None and self.span.lo <= hash_of_place(place) < self.span.hi
 
     def encode(self) -> bytes:
         span = None if self.span is None else (self.span.lo, self.span.hi - 1)
@@ -181,7 +193,8 @@ def distribution_of(options: bytes) -> Distribution:
 
 
 def distribution_from_dict(options: Mapping[str, Any]) -> Distribution:
-    return Distribution(options.get("near"), options.get("whole", False))
+    shard_key = None if "awaits_split" in options else options.get("shard_key")
+    return Distribution(options.get("near"), options.get("whole", False), shard_key)
 
 
 def load_shard_role(engine: Engine, keys: GroupKeys) -> ShardRole | None:

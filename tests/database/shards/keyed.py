@@ -2,21 +2,68 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import replace
+from itertools import count
 from typing import Any
 
 import orjson
 
 from raftdoc.database.store import find_first_page, get_document_or_none
+from raftdoc.database.transactions.spec import TransactionCheck, TransactionWrite
 from raftdoc.database.updates.plan import UpdateSpec
 from raftdoc.database.updates.results import FilterUpdateResult
+from raftdoc.database.writes.bulk_writes import BulkItem
+from raftdoc.document import id_key
+from raftdoc.errors import Moved
+from raftdoc.ids import CATALOG_GROUP
+from raftdoc.limits import DOCUMENT_BYTES_MAX
 from raftdoc.routing.requests import Request
+from raftdoc.statemachine.documents.update_steps import (
+    BulkMode,
+    ChangeKind,
+    delete_step,
+    encode_change,
+    insert_step,
+    update_step,
+)
+from raftdoc.statemachine.shards.service import DEFAULT_DISTRIBUTION
+from raftdoc.statemachine.transactions.checks import revision_check
 from tests.database.world import InProcessCluster
 
 KEYED: dict[str, object] = {"shard_key": "tenant"}
+INCREMENT: Any = {"$inc": {"n": 1}}
 
 
 def ticket(id: Any, tenant: Any, **fields: Any) -> bytes:
     return orjson.dumps({"_id": id, "tenant": tenant, **fields})
+
+
+def insert_item(id: Any, tenant: Any, **fields: Any) -> BulkItem:
+    return BulkItem(id, insert_step(id, ticket(id, tenant, **fields)), None, 100)
+
+
+def increment_item(id: Any) -> BulkItem:
+    return BulkItem(id, update_step(id_key(id)), encode_change(ChangeKind.UPDATE, INCREMENT), 100)
+
+
+def delete_item(id: Any) -> BulkItem:
+    return BulkItem(id, delete_step(id_key(id)), None, 100)
+
+
+def absence_check(id: Any) -> TransactionCheck:
+    return TransactionCheck("tickets", id, revision_check(id_key(id), 0))
+
+
+def find_values(shard_count: int, shard: int) -> Iterator[str]:
+    """Yield strings whose home is this shard if they are ids, and whose place is if they are values of the key."""
+    return (text for n in count() if DEFAULT_DISTRIBUTION.shard_of(id_key(text := f"v{n}"), shard_count) == shard)
+
+
+def with_fresh_key(world: InProcessCluster) -> Callable[[], Request]:
+    """Return a function that builds each attempt of one request with a generated idempotency key."""
+    key = world.router(next(iter(world.processes))).new_idempotency_key(CATALOG_GROUP)
+    return lambda: replace(world.request(timeout_ms=30_000), idempotency=key, is_key_fresh=True)
 
 
 class Desk:
@@ -52,12 +99,26 @@ class Desk:
         wanted = UpdateSpec(filter=filter, update=update, is_delete=update is None, **spec)
         return await self.store.change_documents(*self.target, wanted)
 
+    async def commit(self, *writes: BulkItem, checks: Sequence[TransactionCheck] = ()) -> list[str]:
+        request, database, collection = self.target
+        named = [TransactionWrite(collection, item) for item in writes]
+        done = await self.store.commit_transaction(request, database, checks, named, bytes_max=DOCUMENT_BYTES_MAX)
+        return [each.code for each in done.results]
+
+    async def bulk(self, *writes: BulkItem, mode: BulkMode = BulkMode.UNORDERED) -> list[str]:
+        done = await self.store.write_bulk(*self.target, writes, mode=mode, bytes_max=DOCUMENT_BYTES_MAX)
+        return [each.code for each in done.results]
+
     async def get(self, id: Any) -> dict[str, Any] | None:
         stored = await get_document_or_none(self.store, *self.target, id)
         return None if stored is None else dict(orjson.loads(stored.body))
 
     async def find(self, filter: Any, **body: Any) -> list[dict[str, Any]]:
         return (await find_first_page(self.store, *self.target, {"filter": filter, "limit": 1000, **body}))[0]
+
+    def forget_key(self) -> None:
+        """Make the node assume that the collection is placed by id, as it does after a restart."""
+        self.store.components.placements.update_distribution("desk", "tickets", Moved())
 
     async def options(self) -> dict[str, Any]:
         return (await self.store.collection_info(*self.target)).options

@@ -615,6 +615,29 @@ def test_a_copy_spreads_new_collections_as_its_database_does(
 
 
 @pytest.mark.extended
+def test_a_copy_keeps_shard_keys_and_binds_the_ids(cluster: LocalCluster, client: Client) -> None:
+    shop = client.create_database("keyed", {"parts": 2})
+    lines = shop.create_collection("lines", {"shard_key": "of"})
+    lines.insert_many([{"_id": number, "of": number % 7} for number in range(150)])
+    shop["notes"].insert_one({"_id": 1, "of": 1})
+    shop["notes"].set_options({"shard_key": "of"})
+
+    def change() -> None:
+        lines.delete_many({"of": 3})
+        lines.update_many({}, {"$set": {"is_changed": True}})
+
+    _run(
+        cluster,
+        lambda own: copy_database.copy_and_publish(
+            own, "keyed", Filled(own, "rekeyed", 1, change), Progress("records")
+        ),
+    )
+    assert _options(client["rekeyed"]) == _options(shop)
+    assert _contents(client["rekeyed"]) == _contents(shop)
+    assert [client["rekeyed"]["lines"].get(id) for id in range(7)] == [lines.get(id) for id in range(7)]
+
+
+@pytest.mark.extended
 def test_a_copy_spreads_a_new_collection_that_has_another_name_by_now(
     cluster: LocalCluster, client: Client, capsys: pytest.CaptureFixture[str]
 ) -> None:

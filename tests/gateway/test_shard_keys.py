@@ -1,0 +1,103 @@
+"""Drivers and the Python client on a collection with a shard key."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from typing import Any
+
+import pytest
+import pytest_asyncio
+from pymongo import DeleteOne, InsertOne, ReplaceOne, UpdateOne
+from pymongo.errors import BulkWriteError, OperationFailure
+
+from raftdoc.api.server import HttpServer
+from raftdoc.api.settings import HttpSettings
+from raftdoc.client.client import AsyncClient
+from raftdoc.telemetry.metrics import Registry
+from tests.database.world import InProcessCluster
+
+TENANTS = "abcdef"
+
+
+@pytest_asyncio.fixture
+async def own(world: InProcessCluster) -> AsyncIterator[AsyncClient]:
+    server = HttpServer(world.database("n1"), HttpSettings(), Registry(), world.members["n1"].fatal.append)
+    await server.start("127.0.0.1", 0)
+    async with AsyncClient([f"http://127.0.0.1:{server.port}"]) as own:
+        yield own
+    await server.close(drain_s=5)
+
+
+@pytest_asyncio.fixture(params=[1, 4], ids=["unsharded", "sharded"])
+async def tickets(request: pytest.FixtureRequest, own: AsyncClient, client: Any) -> Any:
+    desk = await own.create_database("desk", {"parts": request.param})
+    await desk.create_collection("tickets", {"shard_key": "tenant"})
+    await client.desk.tickets.insert_many([{"_id": id, "tenant": each, "n": 0} for id, each in enumerate(TENANTS)])
+    return client.desk.tickets
+
+
+async def test_driver_writes_reach_the_documents(tickets: Any) -> None:
+    writes = [UpdateOne({"tenant": each}, {"$inc": {"n": 1}}) for each in TENANTS]
+    writes += [UpdateOne({"_id": id}, {"$inc": {"n": 1}}) for id in range(8)]
+    for ordered in (True, False):
+        assert (await tickets.bulk_write(writes, ordered=ordered)).modified_count == 12
+    more = [ReplaceOne({"_id": id}, {"tenant": "g"}, upsert=True) for id in (10, 11)]
+    more += [UpdateOne({"_id": id, "tenant": "h"}, {"$set": {"n": 1}}, upsert=True) for id in (12, 13)]
+    with pytest.raises(BulkWriteError) as error:
+        await tickets.bulk_write([InsertOne({"_id": 0, "tenant": "b"}), DeleteOne({"_id": 1}), *more], ordered=False)
+    assert [each["code"] for each in error.value.details["writeErrors"]] == [11000]
+    assert await tickets.distinct("_id", {"n": 4}) == [0, 2, 3, 4, 5]
+    assert [await tickets.count_documents({"tenant": each}) for each in "bgh"] == [0, 2, 2]
+    assert await tickets.find_one({"_id": 12}) == {"_id": 12, "tenant": "h", "n": 1}
+    await tickets.aggregate([{"$set": {"n": 9}}, {"$merge": "tickets"}])
+    assert await tickets.count_documents({"n": 9}) == 9
+
+
+async def test_transaction_sees_its_writes_and_commits_them(tickets: Any, client: Any) -> None:
+    async def work(session: Any) -> None:
+        for id, tenant in enumerate(TENANTS[:3]):
+            await tickets.update_one({"tenant": tenant}, {"$inc": {"n": 1}}, session=session)
+            await tickets.update_one({"_id": id}, {"$inc": {"n": 1}}, session=session)
+            assert await tickets.find_one({"_id": id + 10}, session=session) is None
+            await tickets.insert_one({"_id": id + 10, "tenant": tenant, "n": 2}, session=session)
+            assert await tickets.count_documents({"tenant": tenant, "n": 2}, session=session) == 2
+        await tickets.delete_one({"_id": 11}, session=session)
+
+    async with client.start_session() as session:
+        await session.with_transaction(work)
+    assert await tickets.distinct("_id", {"n": 2}) == [0, 1, 2, 10, 12]
+
+
+async def test_transaction_gets_each_error_at_its_statement(tickets: Any, client: Any, own: AsyncClient) -> None:
+    statements = [(66, "update_one", {"_id": 0}, {"$set": {"tenant": "b"}}), (2, "insert_one", {"tenant": []})]
+    statements += [(11000, "insert_one", {"_id": 0, "tenant": tenant}) for tenant in TENANTS]
+    if (await own.database("desk").info())["options"].get("parts", 1) > 1:
+        await tickets.delete_one({"_id": 1})
+        statements += [(11000, "insert_one", {"_id": 1, "tenant": tenant}) for tenant in "acdefghijk"]
+    for code, method, *arguments in statements:
+        async with client.start_session() as session:
+            await session.start_transaction()
+            with pytest.raises(OperationFailure) as error:
+                await getattr(tickets, method)(*arguments, session=session)
+            assert error.value.code == code
+
+
+async def test_out_does_not_replace_a_keyed_collection(tickets: Any) -> None:
+    with pytest.raises(OperationFailure) as error:
+        await tickets.aggregate([{"$out": "tickets"}])
+    assert error.value.code == 72
+
+
+@pytest.mark.usefixtures("tickets")
+async def test_python_client_reads_and_writes_by_id(own: AsyncClient) -> None:
+    desk = own.database("desk")
+
+    async def work(transaction: Any) -> None:
+        await transaction["tickets"].update_many({"tenant": "a"}, {"$inc": {"n": 1}})
+        transaction["tickets"].insert_one({"_id": 10, "tenant": "b", "n": 1})
+        assert len([each async for each in transaction["tickets"].find({"n": 1})]) == 2
+
+    await desk.transaction(work)
+    assert await desk["tickets"].get(10) == {"_id": 10, "tenant": "b", "n": 1}
+    assert await desk["tickets"].get(11) is None
+    assert [each["_id"] for each in await desk["tickets"].get_many([10, 0, 11])] == [10, 0]
