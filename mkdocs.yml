@@ -24,6 +24,7 @@ nav:
       - guide/concepts.md
       - guide/folders.md
       - guide/python.md
+      - guide/migrations.md
       - guide/queries.md
       - guide/tables.md
       - guide/from-mongodb.md

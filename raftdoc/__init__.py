@@ -26,6 +26,7 @@ if TYPE_CHECKING:
         InvalidUse,
         LoginRequired,
         Lost,
+        MigrationFailed,
         NotFound,
         OutcomeUnknown,
         PreconditionFailed,
@@ -40,6 +41,7 @@ if TYPE_CHECKING:
         WrongCluster,
     )
     from raftdoc.client.live import LiveState
+    from raftdoc.client.migrations.runner import list_migrations, migrate, migrate_async
     from raftdoc.client.opening import open as open  # noqa: A004
     from raftdoc.client.opening import open_async
     from raftdoc.client.operations import DeleteMany, DeleteOne, InsertOne, ReplaceOne, UpdateMany, UpdateOne
@@ -78,6 +80,7 @@ __all__ = [
     "LoginRequired",
     "Long",
     "Lost",
+    "MigrationFailed",
     "NotFound",
     "OutcomeUnknown",
     "PreconditionFailed",
@@ -97,6 +100,9 @@ __all__ = [
     "WrongCluster",
     "__version__",
     "freeze_support",
+    "list_migrations",
+    "migrate",
+    "migrate_async",
     "open_async",
 ]
 """`open` is left out because `from raftdoc import *` would shadow Python's built-in function."""
@@ -124,6 +130,7 @@ _EXPORT_MODULES: Final = {
     "UpdateMany": _OPERATIONS_MODULE,
     "UpdateOne": _OPERATIONS_MODULE,
     "freeze_support": "raftdoc.platform.child_processes",
+    **dict.fromkeys(("list_migrations", "migrate", "migrate_async"), "raftdoc.client.migrations.runner"),
     "open": "raftdoc.client.opening",
     "open_async": "raftdoc.client.opening",
 }

@@ -53,6 +53,7 @@ COMMANDS: Final = {
     "watch": "watch",
     "import": "import_documents",
     "export": "export_documents",
+    "migrate": "migrate",
     "files": "stored_files",
     "backup": "backup",
     "copy": "copy_database",

@@ -17,6 +17,7 @@ Public API:
     live             live queries
     reconnection     when a stream that has ended is opened again
     files            uploads and downloads
+    migrations       runs the files of a folder once for each database
     blocking         blocking versions of these classes, for code without asyncio
     opening          `open` and `open_async`; `folders` has their clients; `lease` starts or joins a folder's node
     options          `ClientOptions`, `CallOptions`, `Session`

@@ -60,8 +60,9 @@ Inner_co = TypeVar("Inner_co", covariant=True)
 class Portal:
     """Runs awaitables on a background event loop thread. A forked process gets its own thread."""
 
-    def __init__(self) -> None:
-        self._threads: dict[int, LoopThread] = {}
+    def __init__(self, loop: asyncio.AbstractEventLoop | None = None) -> None:
+        """`loop` is the running loop, if the portal is to use that instead of a thread of its own."""
+        self._threads: dict[int, LoopThread] = {} if loop is None else {os.getpid(): LoopThread(loop)}
         """Keyed by process id. After a fork, the parent's entry is left untouched: the parent owns that loop and its
         sockets.
         """
@@ -133,13 +134,14 @@ class CopiedPortal(Portal):
 class LoopThread:
     """An event loop in a background thread, which is started lazily by the first call."""
 
-    def __init__(self) -> None:
+    def __init__(self, borrowed: asyncio.AbstractEventLoop | None = None) -> None:
         self._lock = threading.RLock()
         """Reentrant, because the garbage collector may close an abandoned stream in the middle of `begin`, which calls
         `begin` again.
         """
-        self._loop: asyncio.AbstractEventLoop | None = None
-        self._thread: threading.Thread | None = None
+        self._loop: asyncio.AbstractEventLoop | None = borrowed
+        self._thread = None if borrowed is None else threading.current_thread()
+        self._is_borrowed = borrowed is not None
         self._has_ended = False
 
     @property
@@ -170,7 +172,7 @@ class LoopThread:
         with self._lock:
             self._has_ended = True
             loop, thread, self._loop = self._loop, self._thread, None
-        if loop is not None and thread is not None:
+        if loop is not None and thread is not None and not self._is_borrowed:
             loop.call_soon_threadsafe(loop.stop)
             if wait and not self.is_current:
                 thread.join()

@@ -11,6 +11,7 @@
     ├── OutcomeUnknown                  the write may or may not have happened: look up `idempotency_key`
     ├── DeadlineExceeded                the call's deadline passed; a write did not happen, unless `outcome` says so
     ├── BulkWriteError                  some operations of a bulk failed: `results` has one entry for each
+    ├── MigrationFailed                 a migration has raised an exception, or its files are wrong: `file`, `line`
     ├── IndexNotReady                   an index was created, but is not usable: `index` says why
     └── Refused                         a node responded with an error
         ├── InvalidRequest              400, 405, 406, 413, 415, 422, ...
@@ -34,6 +35,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from functools import cache
+from pathlib import Path
 from typing import Any, ClassVar, Final
 
 from raftdoc import errors as node_errors
@@ -167,6 +169,14 @@ class IndexNotReady(RaftdocError):
     code = "index_not_ready"
     outcome = "applied"
     index: Mapping[str, Any] = {}
+
+
+class MigrationFailed(RaftdocError):
+    """A migration has raised the exception in `__cause__`, or the files do not fit what has run."""
+
+    code = "migration_failed"
+    file: Path
+    line: int | None = None
 
 
 class Refused(RaftdocError):

@@ -173,7 +173,8 @@ def test_pickle_eval_and_exec_are_not_used() -> None:
         f"{source.name}:{line} {name}"
         for source in product_sources()
         for name, line in calls(source)
-        if name in {"eval", "exec"}
+        # A migration is the user's own program.
+        if name in {"eval", "exec"} and source.name != "raftdoc/client/migrations/files.py"
     ]
     assert found == []
 

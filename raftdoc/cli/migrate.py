@@ -1,0 +1,62 @@
+"""`raftdoc migrate`: runs the migrations of a folder that a database still lacks."""
+
+from __future__ import annotations
+
+import argparse
+from datetime import UTC, datetime
+
+from raftdoc.cli.commands import Subparsers, add_command, parse_database_argument, parse_path_argument
+from raftdoc.cli.connection import add_connection_options, create_client
+from raftdoc.tools.console import CommandFailed, format_table
+from raftdoc.tools.progress import Progress, clear_line
+
+DESCRIPTION = """\
+Runs the function up(db) of each file such as 0001_name.py, in the order of the numbers, unless the database has
+recorded it as done. Several commands can start at once: one runs the files, and the others wait. If a run stops for
+any reason, the next one resumes it, and applies no write twice.
+"""
+
+
+def add_parser(commands: Subparsers) -> None:
+    parser = add_command(commands, "migrate", run, summary="run a database's migrations", description=DESCRIPTION)
+    add_connection_options(parser)
+    parser.add_argument("database", type=parse_database_argument, metavar="DATABASE")
+    parser.add_argument("folder", type=parse_path_argument, metavar="FOLDER", help="the folder with the migrations")
+    only = parser.add_mutually_exclusive_group()
+    only.add_argument("--status", action="store_true", help="show the state of each migration, and run none")
+    only.add_argument("--dry-run", action="store_true", help="name the migrations that are due, and run none")
+
+
+def run(arguments: argparse.Namespace) -> int:
+    from raftdoc.client.errors import MigrationFailed
+    from raftdoc.client.migrations.runner import list_due, list_migrations, migrate
+
+    with create_client(arguments) as client, Progress("") as progress:
+        database, folder = client[arguments.database], arguments.folder
+        try:
+            if arguments.status:
+                rows = [
+                    (each.name, each.state, _format_time(each.finished_ms))
+                    for each in list_migrations(database, folder)
+                ]
+                print(format_table(("MIGRATION", "STATE", "FINISHED"), rows))
+            elif arguments.dry_run:
+                print("\n".join(list_due(database, folder)) or "no migration is due")
+            elif not migrate(database, folder, report=lambda text: _report(progress, text)):
+                _report(progress, "no migration is due")
+        except MigrationFailed as error:
+            clear_line()
+            raise CommandFailed(error.detail) from None
+    return 0
+
+
+def _report(progress: Progress, text: str) -> None:
+    if text.endswith((": done", " is due")):
+        clear_line()
+        print(text, flush=True)
+    else:
+        progress.show_status(text)
+
+
+def _format_time(time_ms: int | None) -> str:
+    return "" if time_ms is None else datetime.fromtimestamp(time_ms / 1000, UTC).strftime("%Y-%m-%d %H:%M:%SZ")

@@ -1,0 +1,151 @@
+"""Runs the migrations that are due, and records them in the collection `_migrations`."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+import traceback
+from collections.abc import Callable
+from inspect import isawaitable, iscoroutinefunction, isgenerator
+from os import PathLike
+from pathlib import Path
+from typing import Final, TypeAlias
+from uuid import uuid4
+
+from raftdoc.client.blocking import Database, Portal
+from raftdoc.client.database import AsyncDatabase
+from raftdoc.client.errors import InvalidUse, MigrationFailed, missing_is_answer
+from raftdoc.client.migrations.files import MigrationFile, MigrationStatus, compare, read_folder, select_due
+from raftdoc.client.migrations.journal import Journal, select_steps
+from raftdoc.client.migrations.lease import STEPS_COLLECTION, Lease, LeaseLost
+from raftdoc.client.migrations.steps import MigrationDatabase, RepeatableKeys, StepSender
+from raftdoc.client.options import CallOptions
+from raftdoc.client.transaction import AsyncTransaction
+from raftdoc.client.values import Document
+
+log = logging.getLogger("raftdoc.migrations")
+Folder: TypeAlias = str | PathLike[str]
+Report: TypeAlias = Callable[[str], None]
+
+RECORDS_COLLECTION: Final = "_migrations"
+LEASE_S: Final = 10.0
+TIMEOUT_S: Final = 120.0
+"""Of each request and transaction. It outlasts a failover, and the search of a backfill for its next documents."""
+
+
+def migrate(database: Database, folder: Folder, *, report: Report = log.info, lease_s: float = LEASE_S) -> list[str]:
+    """Run the migrations of a folder that are due, and return their names; see `migrate_async`."""
+    return database._portal.run(migrate_async(database._inner, folder, report=report, lease_s=lease_s))
+
+
+async def migrate_async(
+    database: AsyncDatabase, folder: Folder, *, report: Report = log.info, lease_s: float = LEASE_S
+) -> list[str]:
+    """Run the migrations of a folder that are due, and return their names.
+
+    If another runner is at work, wait for it, or take over when it has been silent for `lease_s`. `report` gets lines
+    about the progress.
+
+    Raises:
+        MigrationFailed: a migration has raised an exception, or the files do not fit what has run.
+    """
+    files, internal, finished = read_folder(Path(folder)), _with_plain_json(database), list[str]()
+    while select_due(files, records := await _read_records(internal)):
+        lease = Lease(internal, lease_s)
+        try:
+            async with lease.hold(report):
+                for file in select_due(files, await _read_records(internal)):
+                    await _run_file(file, database, lease, report)
+                    finished.append(file.name)
+                    await _delete_steps(internal, file.name)
+        except LeaseLost as error:
+            report(error.detail)
+    # The records of reads have copies of documents, which a crash after the last step must not leave behind.
+    for name, record in records.items():
+        if "finished_ms" in record and name not in finished:
+            await _delete_steps(internal, name)
+    return finished
+
+
+def list_migrations(database: Database, folder: Folder) -> list[MigrationStatus]:
+    """Return the state of each migration that the folder or the database has, in order."""
+    return compare(read_folder(Path(folder)), database._portal.run(_read_records(_with_plain_json(database._inner))))
+
+
+def list_due(database: Database, folder: Folder) -> list[str]:
+    """Return the names of the migrations that `migrate` would run, or raise what it would raise before the first."""
+    records = database._portal.run(_read_records(_with_plain_json(database._inner)))
+    return [file.name for file in select_due(read_folder(Path(folder)), records)]
+
+
+def _with_plain_json(database: AsyncDatabase) -> AsyncDatabase:
+    return AsyncDatabase(database._caller, database.name, CallOptions(timeout_s=TIMEOUT_S, exact=True))
+
+
+async def _read_records(database: AsyncDatabase) -> dict[str, Document]:
+    with missing_is_answer("collection_not_found"):
+        return {record["_id"]: record async for record in database[RECORDS_COLLECTION].find()}
+    return {}
+
+
+async def _delete_steps(database: AsyncDatabase, migration: str) -> None:
+    steps = database[STEPS_COLLECTION].with_options(missing_is_empty=True)
+    if await steps.find_one(select_steps(migration), {"_id": 1}):
+        await steps.delete_many(select_steps(migration))
+
+
+async def _run_file(file: MigrationFile, database: AsyncDatabase, lease: Lease, report: Report) -> None:
+    async def start(transaction: AsyncTransaction) -> Document:
+        if (record := await transaction[RECORDS_COLLECTION].get(file.name)) is None:
+            record = {"_id": file.name, "number": file.number, "started_ms": _now_ms(), "seed": uuid4().hex}
+            transaction[RECORDS_COLLECTION].insert_one(record)
+        return record
+
+    async def finish(transaction: AsyncTransaction) -> None:
+        transaction[RECORDS_COLLECTION].put(record | {"finished_ms": _now_ms(), "checksum": file.checksum})
+
+    report(f"{file.name}: running")
+    record, journal = await lease.commit(start), Journal(lease, file.name)
+    await journal.open()
+    keys = RepeatableKeys(record["started_ms"], record["seed"])
+    sender = StepSender(database._caller, journal, keys, lambda text: report(f"{file.name}: {text}"))
+    # The options of the caller's handle would make a file mean different things to a program and to the command.
+    handle = MigrationDatabase(sender, database.name, CallOptions(timeout_s=TIMEOUT_S, missing_is_empty=True))
+    try:
+        await _call_up(file.load(), handle)
+        with sender.guard_step():
+            journal.check_all_replayed()
+    except Exception as error:  # a migration can raise anything
+        if isinstance(sender.failure, LeaseLost):
+            raise sender.failure from None
+        raise _build_failure(file, error) from error
+    await lease.commit(finish)
+    report(f"{file.name}: done")
+
+
+async def _call_up(up: Callable[[object], object], handle: AsyncDatabase) -> None:
+    if iscoroutinefunction(up):
+        await up(handle)
+        return
+    portal = Portal(asyncio.get_running_loop())
+    try:
+        result = await asyncio.to_thread(up, Database(portal, handle))
+    finally:
+        # After a cancellation, this stops the thread at its next call.
+        portal.close()
+    if isawaitable(result) or isgenerator(result):
+        raise InvalidUse(
+            f"up returned a {type(result).__name__}, whose code has not run: it must be a def or async def"
+        )
+
+
+def _build_failure(file: MigrationFile, error: Exception) -> MigrationFailed:
+    lines = [frame.lineno for frame in traceback.extract_tb(error.__traceback__) if frame.filename == str(file.path)]
+    line = lines[-1] if lines else error.lineno if isinstance(error, SyntaxError) else None
+    place = f"{file.path}, line {line}" if line else file.path
+    return MigrationFailed(f"{place}: {type(error).__name__}: {error}", file=file.path, line=line, outcome="unknown")
+
+
+def _now_ms() -> int:
+    return time.time_ns() // 1_000_000
