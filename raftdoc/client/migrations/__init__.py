@@ -1,4 +1,4 @@
-"""Migrations: the files `0001_name.py` of a folder, whose functions `up(db)` run once for each database.
+"""Migrations: the numbered files of a folder, whose functions `up(db)` run once for each database.
 
 `up` gets an ordinary database handle. Each request of that handle is a numbered *step*, whose result is recorded in the
 database. A write commits in one transaction with its record. After a crash `up` runs again from its first line, and
