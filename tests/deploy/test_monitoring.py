@@ -203,3 +203,9 @@ def test_the_alerts_watch_the_metrics_file_of_backup_keep(tmp_path: Path) -> Non
         f"raftdoc_backup_verified_until_seconds{labels}": "-200000x20",
     }
     check_values(tmp_path, series, "count(ALERTS)", {20: 2})
+
+
+def test_alerts_have_distinct_names():
+    (rules,) = load_yaml_documents("prometheus/rules.yaml")
+    names = [rule["alert"] for group in rules["groups"] for rule in group["rules"]]
+    assert len(names) == len(set(names))

@@ -43,7 +43,7 @@ groups:
           summary: The disk of {{ $labels.instance }} hangs, and the node stores nothing new
           description: Look at its volume, and at the log of its kernel.
 
-      - alert: RaftdocOverloaded
+      - alert: RaftdocLoopLag
         expr: histogram_quantile(0.999, sum by (job, instance, le) (rate(raftdoc_loop_lag_seconds_bucket[5m]))) > 0.05
         for: 10m
         labels: {severity: warning}
