@@ -101,12 +101,15 @@ class RowSkipper:
                 self.left, self.last_id_key = self.left - count, chunk[count - 1].id_key
             yield chunk[count:]
 
-    def skip_scanned(self, fetched: Iterator[_Fetched]) -> Iterator[_Fetched]:
-        """Consume the skipped documents of a scan by id, and yield placeholders for them."""
-        for key, body in fetched:
+    def skip_scanned(self, fetched: Iterator[_Fetched]) -> Iterator[None]:
+        """Consume the skipped documents of a scan by id, and yield pauses."""
+        byte_count = 0
+        for count, (key, body) in enumerate(fetched, 1):
             if body is not None:
-                self.left, self.last_id_key = self.left - 1, key
-            yield from _PAUSE_PLACEHOLDERS[: 1 + len(body or b"") * ROWS_PER_PAUSE // SCAN_SLICE_BYTES]
+                self.left, self.last_id_key, byte_count = self.left - 1, key, byte_count + len(body)
+            if not count % ROWS_PER_PAUSE or byte_count >= SCAN_SLICE_BYTES:
+                byte_count = 0
+                yield None
             if not self.left:
                 return
 
@@ -158,9 +161,8 @@ def run_plan(
     counters.begin_plan(plan)
     predicate = predicate if plan.needs_predicate else None
     fetched = _read_by_id(plan, after, reader, predicate, counters)
-    if predicate is None and skip is not None and skip.left:
-        fetched = chain(skip.skip_scanned(fetched), fetched)
-    return _match_documents(fetched, plan, reader, predicate, counters, sink)
+    rows = _match_documents(fetched, plan, reader, predicate, counters, sink)
+    return chain(skip.skip_scanned(fetched), rows) if predicate is None and skip is not None and skip.left else rows
 
 
 def _can_skip_by_keys(plan: Plan) -> bool:

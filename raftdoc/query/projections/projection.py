@@ -16,7 +16,7 @@ from typing import Final, NamedTuple
 import orjson
 
 from raftdoc.document.bulky_fields import WIDE_DOCUMENT_BYTES, decode_around_bulky_fields
-from raftdoc.document.json_writer import encode_each
+from raftdoc.document.json_writer import encode_json_trimmed
 from raftdoc.document.member_search import decode_named_fields
 from raftdoc.document.members import decode_fields
 from raftdoc.document.path import MISSING, Path, ValueOrMissing
@@ -45,6 +45,7 @@ from raftdoc.query.values.literals import invalid_query_error
 
 Document = dict[str, JsonValue]
 _ValueSelector = Callable[[JsonValue], ValueOrMissing]
+_CONTAINER_TYPES: Final = (dict, list)
 
 
 def parse_projection(
@@ -92,7 +93,8 @@ class Projection:
             ]
         self._select = _compile_object_selector(root, mode)
         self._is_flat = all(isinstance(member, IncludeLeaf | ExcludeLeaf) for member in root.members.values())
-        self._fields_read = None if mode == "exclude" or self.may_raise else _listed_fields(root, mode)
+        kept = (name for name, member in root.members.items() if not isinstance(member, ExcludeLeaf))
+        self._fields_read = None if mode == "exclude" or self.may_raise else frozenset(kept)
         """The top-level fields that `apply` needs, or None if it may need any."""
 
     @property
@@ -169,7 +171,7 @@ class Projection:
         names = self._fields_read
         documents = map(orjson.loads, bodies) if names is None else decode_fields(bodies, names)
         selected = map(self._select, documents)
-        return encode_each(map(self._move_to_end, selected) if self._last else selected)
+        return [*map(encode_json_trimmed, map(self._move_to_end, selected) if self._last else selected)]
 
     def included_fields(self) -> frozenset[str] | None:
         """Return the top-level fields of `included_paths`."""
@@ -229,36 +231,40 @@ class Projection:
         return invalid_query_error(f"positional projection: {detail}", self._pointer, mongo_code)
 
 
-def _listed_fields(branch: ProjectionBranch, mode: ProjectionMode) -> frozenset[str]:
-    """Return the fields of an object that an inclusion keeps, or that an exclusion drops."""
-    dropped = {name for name, member in branch.members.items() if isinstance(member, ExcludeLeaf | ComputedLeaf)}
-    return frozenset(branch.members.keys() - dropped if mode == "include" else dropped)
-
-
 def _compile_object_selector(branch: ProjectionBranch, mode: ProjectionMode) -> Callable[[Document], Document]:
     """Return a function that copies the stored parts of an object that a branch keeps. It computes no fields."""
-    names, includes = _listed_fields(branch, mode), mode == "include"
-    inner: dict[str, _ValueSelector] = {}
+    # None stands for the whole value, which an inclusion keeps and an exclusion drops.
+    selectors: dict[str, _ValueSelector | None] = {}
     for name, member in branch.members.items():
         if isinstance(member, ProjectionBranch):
-            inner[name] = _compile_value_selector(member, mode)
+            selectors[name] = _compile_value_selector(member, mode)
         elif isinstance(member, SliceLeaf):
-            inner[name] = partial(_apply_slice, member)
+            selectors[name] = partial(_apply_slice, member)
         elif isinstance(member, ElemMatchLeaf):
-            inner[name] = partial(_apply_elem_match, member.condition)
+            selectors[name] = partial(_apply_elem_match, member.condition)
+        elif isinstance(member, IncludeLeaf | PositionalLeaf) == (mode == "include"):
+            selectors[name] = None
 
-    def select(document: Document) -> Document:
+    def include(document: Document) -> Document:
         selected = {}
-        # This is faster than a comprehension, which is another call.
         for name in document:
-            if (name in names) is includes:
-                if name not in inner:
-                    selected[name] = document[name]
-                elif (value := inner[name](document[name])) is not MISSING:
+            if name in selectors:
+                select = selectors[name]
+                if (value := document[name] if select is None else select(document[name])) is not MISSING:
                     selected[name] = value
         return selected
 
-    return select
+    def exclude(document: Document) -> Document:
+        selected = document.copy()
+        for name in selectors if len(selectors) < len(document) else document:
+            if name in document and name in selectors:
+                if (select := selectors[name]) is None or (value := select(document[name])) is MISSING:
+                    del selected[name]
+                else:
+                    selected[name] = value
+        return selected
+
+    return include if mode == "include" else exclude
 
 
 def _compile_value_selector(branch: ProjectionBranch, mode: ProjectionMode) -> _ValueSelector:
@@ -270,9 +276,12 @@ def _compile_value_selector(branch: ProjectionBranch, mode: ProjectionMode) -> _
         if type(value) is dict and (len(value) != 1 or tag_of(value) is None):
             return select_object(value)
         if type(value) is list:
-            # Drop scalars early: they contribute nothing, and there may be very many.
-            elements = [each for each in value if type(each) in (dict, list)] if drops_scalars else value
-            return [each for each in map(select, elements) if each is not MISSING]
+            # Skip scalars without a call: they contribute nothing, and there may be very many.
+            return [
+                selected
+                for each in value
+                if (not drops_scalars or type(each) in _CONTAINER_TYPES) and (selected := select(each)) is not MISSING
+            ]
         # If a field is computed within a value that is not an object, an object replaces the value.
         return value if keeps_scalars else MISSING if drops_scalars else {}
 

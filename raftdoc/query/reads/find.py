@@ -16,7 +16,7 @@ from raftdoc.document.bulky_fields import WIDE_DOCUMENT_BYTES
 from raftdoc.document.path import Path
 from raftdoc.errors import InvalidCursor, InvalidQuery, PositionLost
 from raftdoc.errors.mongo_codes import BAD_VALUE
-from raftdoc.limits import LIST_BYTES_MAX
+from raftdoc.limits import KIB, LIST_BYTES_MAX
 from raftdoc.query.context import EvaluationContext
 from raftdoc.query.plans.counters import QueryCounters
 from raftdoc.query.plans.execute import DocumentSink, MatchedRow, Rows, RowSkipper
@@ -34,8 +34,8 @@ from raftdoc.query.values.extent import encode_result
 
 LOOK_AHEAD_STEPS: Final = 4
 """The number of steps to look ahead after a page is full, to find out whether it is the last page."""
-PROJECTED_BATCH_ROWS: Final = 64
-"""Projecting this many documents takes about 0.3 ms, and less than half as long for each as projecting one."""
+PROJECTED_BATCH_BYTES: Final = 48 * KIB
+"""Projecting this much takes about 0.3 ms. A batch needs only some of its fields decoded: see `decode_fields`."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -167,7 +167,7 @@ def execute_find(
             page.byte_count += len(body)
         elif page.add(row):
             yield None
-        if len(documents) >= query.limit or (page.byte_count >= query.bytes_max and page.is_full()):
+        if len(documents) >= query.limit or page.byte_count >= query.bytes_max:
             # Documents that are examined from here on do not count for the query.
             counters.documents_max = None
             has_more = not (query.is_last_page and len(documents) >= query.limit) and may_have_more_rows(rows)
@@ -183,17 +183,17 @@ class _PageBuilder:
     As a `DocumentSink`, it never takes the document that ends the page, because that needs a position.
     """
 
-    __slots__ = ("_context", "_is_batched", "_projected_count", "_query", "byte_count", "documents")
+    __slots__ = ("_context", "_is_batched", "_projected_bytes", "_projected_count", "_query", "byte_count", "documents")
 
     def __init__(self, query: FindQuery, context: EvaluationContext) -> None:
         self._query = query
         self._context = context
         self._is_batched = query.projection is not None and not query.projection.may_raise
         self.documents: list[bytes] = []
-        self._projected_count = 0
+        self._projected_count = self._projected_bytes = 0
         """If the projection is batched, the documents after these are still as they are stored."""
         self.byte_count = 0
-        """The size of `documents`, which a pending projection can only reduce."""
+        """The size of `documents`. A pending projection can only reduce it, and none is pending in a full page."""
 
     @property
     def capacity(self) -> int:
@@ -202,15 +202,11 @@ class _PageBuilder:
     def add(self, row: MatchedRow) -> bool:
         """Add a row, and return whether a pause is due."""
         body = row.body
-        if self._is_batched and body is not None and row.document is None and len(body) <= WIDE_DOCUMENT_BYTES:
-            self.documents.append(body)
-            self.byte_count += len(body)
-            if len(self.documents) - self._projected_count >= PROJECTED_BATCH_ROWS:
-                self.finish()
+        if self._is_batched and body is not None and row.document is None and self.try_add_batch([body]):
             return False
         self.finish().append(document := project_row(row, self._query, self._context))
-        self._projected_count += 1
         self.byte_count += len(document)
+        self._projected_count, self._projected_bytes = len(self.documents), self.byte_count
         return self._query.projection is not None and self._context.budget.start_next_document()
 
     def try_add_batch(self, bodies: list[bytes]) -> bool:
@@ -220,20 +216,16 @@ class _PageBuilder:
             return False
         self.documents += bodies
         self.byte_count += sum(sizes)
-        if len(self.documents) - self._projected_count >= PROJECTED_BATCH_ROWS:
+        if self._is_batched and self.byte_count - self._projected_bytes >= PROJECTED_BATCH_BYTES:
             self.finish()
         return True
-
-    def is_full(self) -> bool:
-        self.finish()
-        return self.byte_count >= self._query.bytes_max
 
     def finish(self) -> list[bytes]:
         """Apply the pending projections, and return the documents."""
         projection, documents = self._query.projection, self.documents
         if self._is_batched and projection is not None and (stored := documents[self._projected_count :]):
             documents[self._projected_count :] = projected = projection.apply_to_each(stored)
-            self.byte_count += sum(map(len, projected)) - sum(map(len, stored))
+            self.byte_count = self._projected_bytes = self._projected_bytes + sum(map(len, projected))
             self._projected_count = len(documents)
         return documents
 
