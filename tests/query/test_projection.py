@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 
+from raftdoc.document import encode_json
 from raftdoc.errors import InvalidQuery
 from raftdoc.query.context import EvaluationContext
 from raftdoc.query.filters.filter import parse_filter
@@ -177,6 +178,20 @@ def test_slice_combined_with_elem_match_keeps_every_other_field() -> None:
     projection = {"parts": {"$elemMatch": {"n": 3}}, "tags": {"$slice": 1}}
     assert project(projection) == DOCUMENT | {"tags": ["a"], "parts": [{"n": 3}]}
     assert project(projection | {"_id": 1}) == {"_id": 1, "tags": ["a"], "parts": [{"n": 3}]}
+
+
+@pytest.mark.parametrize(
+    "spec",
+    [
+        {"made": 1, "name": 1},
+        {"_id": 0, "parts.n": 1, "absent": 1},
+        {"size.w": 0, "made.x": 0, "tags": {"$slice": -1}},
+        {"parts": {"$elemMatch": {"n": 3}}, "made": 1},
+    ],
+)
+def test_stored_documents_are_projected_together_as_they_are_alone(spec: Any) -> None:
+    stored = encode_json(DOCUMENT)
+    assert parse_projection(spec, "").apply_to_each([stored] * 2) == [encode_json(project(spec))] * 2
 
 
 def test_elem_match_fields_come_after_included_fields_like_computed_ones() -> None:

@@ -241,10 +241,10 @@ def _binary_to_bson(value: dict[str, Any]) -> bytes:
 def _decimal_to_bson(value: dict[str, Any]) -> Decimal128:
     if type(text := value[DECIMAL_TAG]) is str:
         if plain := _PLAIN_DECIMAL.fullmatch(text):
-            # Five times as fast as the constructor. Source: IEEE 754-2008, the binary encoding of decimal128.
+            # Several times as fast as the constructor. Source: IEEE 754-2008, the binary encoding of decimal128.
             sign, whole, fraction = plain.groups("")
             bits = len(sign) << 127 | (-DECIMAL_EXPONENT_MIN - len(fraction)) << 113 | int(whole + fraction)
-            return Decimal128((bits >> 64, bits & (1 << 64) - 1))
+            return Decimal128.from_bid(bits.to_bytes(16, "little"))
         with suppress(ArithmeticError, ValueError):
             return Decimal128(text)
     # `decimal_of` raises the proper error. It comes last, because its check is slower than the conversion.

@@ -16,7 +16,7 @@ from typing import Final, NamedTuple
 import orjson
 
 from raftdoc.document.bulky_fields import WIDE_DOCUMENT_BYTES, decode_around_bulky_fields
-from raftdoc.document.json_writer import encode_json_trimmed
+from raftdoc.document.json_writer import encode_json
 from raftdoc.document.member_search import decode_named_fields
 from raftdoc.document.members import decode_fields
 from raftdoc.document.path import MISSING, Path, ValueOrMissing
@@ -171,7 +171,9 @@ class Projection:
         names = self._fields_read
         documents = map(orjson.loads, bodies) if names is None else decode_fields(bodies, names)
         selected = map(self._select, documents)
-        return [*map(encode_json_trimmed, map(self._move_to_end, selected) if self._last else selected)]
+        texts = map(encode_json, map(self._move_to_end, selected) if self._last else selected)
+        # Copy each text, because orjson overallocates its buffer by kilobytes.
+        return [b"%b" % text for text in texts]
 
     def included_fields(self) -> frozenset[str] | None:
         """Return the top-level fields of `included_paths`."""
