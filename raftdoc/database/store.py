@@ -331,7 +331,6 @@ class DocumentStore:
         It skips the lookup of a node, a view and a collation, and runs the query's first slice without a task. Return
         None if the fast path does not apply.
         """
-        # A brief query has no join, so it cannot run into a view or another shard later.
         if work.value.pending is not None or not work.can_run_inline:
             return None
         machine = self._reads.try_get_leader_machine(request, database, collection, work)

@@ -32,6 +32,12 @@ class NodeMetrics:
         self.query_slices = registry.counter(
             "raftdoc_query_slices_beside_total", "Slices of queries, of up to 20 ms each, that ran in a thread."
         )
+        self.plans_reused = registry.counter(
+            "raftdoc_query_plans_reused_total", "Reads, joins and searches of writes that ran a prepared plan."
+        )
+        self.plans_chosen = registry.counter(
+            "raftdoc_query_plans_chosen_total", "Reads, joins and searches of writes that had to be planned."
+        )
         self.prefetched_keys = registry.counter(
             "raftdoc_prefetched_keys_total", "Keys that a thread read in advance, because they were on a slow disk."
         )

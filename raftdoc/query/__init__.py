@@ -25,6 +25,7 @@ Modules, from the highest layer to the lowest. Each module imports only those li
     geometry        points, lines and polygons, on the sphere and in the plane
     expressions     the operators that compute values
     accumulators    the per-group state of `$group` and similar stages
+    prepared_cache  the cache of parsed statements and their plans
     spec_size       the size limits of a specification
     context         the time, the variables and the budget of a request
     metadata        per-document search metadata, such as the score

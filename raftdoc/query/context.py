@@ -25,7 +25,8 @@ DOCUMENT_STEPS_MAX: Final = 200_000
 """The maximum number of loop steps for one document, about 40 ms. Nothing else can run during that time."""
 STEPS_PER_PAUSE: Final = 2000
 """After this many steps, about 0.5 ms, there is a pause before the next document."""
-
+JOINED_BYTES_MAX: Final = 64 * 1024
+"""A request that has joined more leaves the event loop, because all of it may end up in one document."""
 
 _UINT64_MASK: Final = (1 << 64) - 1
 _SPLITMIX_GAMMA: Final = 0x9E3779B97F4A7C15
@@ -115,6 +116,8 @@ class QueryBudget:
 
     joined_count: int = 0
     """The number of documents read for joins. A document is counted each time it is read."""
+    joined_bytes: int = 0
+    """The size of those that a plan has found."""
 
     joined_by: set[tuple[int, str]] = field(default_factory=set)
     """The indexes used by joins, as pairs of the collection's epoch (see `DocumentReader`) and the index name."""

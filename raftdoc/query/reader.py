@@ -173,6 +173,12 @@ class DocumentReader(PlannerStatistics, Protocol):
         """Return the first `count` entries of `scan_index`. It is faster."""
         ...
 
+    def read_ranges(
+        self, index: IndexDefinition, ranges: Sequence[tuple[bytes, bytes | None]], count: int, are_keys: bool
+    ) -> list[IndexEntry]:
+        """Return the first `count` entries of several ranges. With `are_keys`, each is one key of a unique index."""
+        ...
+
     def read_first_entries(
         self, index: IndexDefinition, bounds: tuple[bytes, bytes | None], field_count: int, count: int
     ) -> list[IndexEntry]:

@@ -395,6 +395,11 @@ class CollectionReader:
     ) -> list[IndexEntry]:
         return IndexView(self._usable[index.id]).read(self._snapshot, bounds, count, after, reverse)
 
+    def read_ranges(
+        self, index: IndexDefinition, ranges: Sequence[tuple[bytes, bytes | None]], count: int, are_keys: bool
+    ) -> list[IndexEntry]:
+        return IndexView(self._usable[index.id]).read_ranges(self._snapshot, ranges, count, are_keys)
+
     def read_first_entries(
         self, index: IndexDefinition, bounds: tuple[bytes, bytes | None], field_count: int, count: int
     ) -> list[IndexEntry]:

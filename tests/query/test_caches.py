@@ -11,16 +11,18 @@ import orjson
 import pytest
 
 from raftdoc.errors import InvalidQuery
+from raftdoc.locales.collators import collation_tables_version
 from raftdoc.query.aggregate import parse_pipeline
 from raftdoc.query.context import EvaluationContext
 from raftdoc.query.filters.filter import parse_filter
 from raftdoc.query.filters.shapes import try_parse_by_shape
 from raftdoc.query.plans import cache, planner
 from raftdoc.query.plans.cache import PlanCache, PlanReuse
-from raftdoc.query.reads.parse_cache import try_parse_pipeline
+from raftdoc.query.prepared_cache import ENTRIES_MAX, get_slot
 from raftdoc.query.reads.prepared import READ_KINDS, prepare_read
 from raftdoc.query.reads.requests import parse_aggregate, parse_find
 from raftdoc.query.stages.plain import Match
+from raftdoc.telemetry import metrics
 from tests.conformance.database import NOW, InProcessDatabase, run_to_completion
 from tests.long import scale_example_count
 from tests.statemachine.drawn import VALUES, ArrayQueryGenerator, RandomQueryGenerator
@@ -28,6 +30,7 @@ from tests.statemachine.drawn import VALUES, ArrayQueryGenerator, RandomQueryGen
 from .test_rewrite import populate
 
 Body = dict[str, Any]
+CASELESS = {"locale": "en", "strength": 2}
 OTHER_VALUES = [*VALUES, True, -1, "", [], [1], {"x": 1}, {"$minKey": 1}, {"$numberDouble": "NaN"}, {"$oid": "a" * 24}]
 
 
@@ -54,14 +57,26 @@ def list_reads(filter: Body, sort: Body | None) -> list[tuple[str, Body]]:
     ]
 
 
-def run_read(database: InProcessDatabase, kind: str, body: Body, plans: PlanCache | None) -> Any:
+def new_plan_cache() -> PlanCache:
+    return PlanCache(metrics.Counter(), metrics.Counter())
+
+
+def run_read(
+    database: InProcessDatabase,
+    kind: str,
+    body: Body,
+    plans: PlanCache | None,
+    row_filter: Body | None = None,
+    allows_trials: bool = True,
+) -> Any:
     """Return the result of a read, with the plan cache or without one."""
     context, reader = EvaluationContext(now=NOW), database.machine.open_reader()
     try:
-        start = partial(prepare_read((kind, body, None, None)), reader.collection("c"), replace(context, reader=reader))
+        documents = reader.collection("c", None if row_filter is None else parse_filter(row_filter))
+        start = partial(prepare_read((kind, body, None, None)), documents, replace(context, reader=reader))
         if plans is None:
             return run_to_completion(start())
-        reuse = context.budget.plans = PlanReuse(plans, allows_trials=True)
+        reuse = context.budget.plans = PlanReuse(plans, allows_trials=allows_trials)
         return run_to_completion(reuse.replan_if_misjudged(start, context.budget))
     finally:
         reader.close()
@@ -71,19 +86,21 @@ def run_read(database: InProcessDatabase, kind: str, body: Body, plans: PlanCach
 def events(monkeypatch: pytest.MonkeyPatch) -> Counter[str]:
     """Counts how often queries are planned, and how often a template gives a plan."""
     counts: Counter[str] = Counter()
-    generate, find = planner._generate_plans, PlanReuse.find_plan
+    generate, find = planner._generate_plans, PlanReuse.find_plans
 
     def count_planning(*arguments: Any) -> Any:
         counts["planned"] += 1
         return generate(*arguments)
 
-    def count_reuse(reuse: PlanReuse, shape: Any) -> Any:
-        plan = find(reuse, shape)
-        counts.update([] if plan is None else ["union" if plan.branches else "scan" if plan.index is None else "index"])
-        return plan
+    def count_reuse(*arguments: Any) -> Any:
+        planned_count = counts["planned"]
+        plan, *others = find(*arguments)
+        if counts["planned"] == planned_count:
+            counts["union" if plan.branches else "scan" if plan.index is None else "index"] += 1
+        return [plan, *others]
 
     monkeypatch.setattr(planner, "_generate_plans", count_planning)
-    monkeypatch.setattr(PlanReuse, "find_plan", count_reuse)
+    monkeypatch.setattr(PlanReuse, "find_plans", count_reuse)
     return counts
 
 
@@ -94,15 +111,17 @@ def test_a_cached_plan_returns_what_a_new_plan_returns(
     for seed in range(max(3, scale_example_count(12))):
         # Without slack, many trials fail and start again.
         monkeypatch.setattr(cache, "TRIAL_WORK_SLACK", seed % 2 * 400)
-        generator, plans = generator_class(seed), {}
+        generator, plans = generator_class(seed), new_plan_cache()
         indexes = generator.indexes()
         database = populate(InProcessDatabase(), generator.documents(60), indexes)
         for _ in range(10):
-            shape, sort = generator.filter(), generator.sort(indexes)
+            shape, sort, granted = generator.filter(), generator.sort(indexes), {"b": {"$gte": 0}}
+            allows_trials, is_restricted = (generator.random.random() < share for share in (0.7, 0.3))
             for filter in [shape, *[with_other_values(shape, generator) for _ in range(4)]]:
+                row_filter = with_other_values(granted, generator) if is_restricted else None
                 for kind, body in list_reads(filter, sort):
-                    cached, fresh = (run_read(database, kind, body, each)[0] for each in (plans, None))
-                    assert repr(cached) == repr(fresh), (seed, kind, body)
+                    cached = run_read(database, kind, body, plans, row_filter, allows_trials)[0]
+                    assert repr(cached) == repr(run_read(database, kind, body, None, row_filter)[0]), (seed, kind, body)
     assert min(events["index"], events["scan"]) > 20, events
 
 
@@ -119,7 +138,7 @@ def orders(**index_options: Any) -> InProcessDatabase:
     ids=["exact", "costed", "union"],
 )
 def test_a_shape_is_planned_once(events: Counter[str], filter_of: Any) -> None:
-    database, plans = orders(), {}
+    database, plans = orders(), new_plan_cache()
     for user in range(1, 20):
         found = run_read(database, "find", {"filter": filter_of(user)}, plans)
         assert orjson.loads(found.documents[-1])["_id"] == 1950 + user
@@ -127,7 +146,7 @@ def test_a_shape_is_planned_once(events: Counter[str], filter_of: Any) -> None:
 
 
 def test_a_plan_that_does_much_more_work_for_other_values_is_replaced_during_the_query(events: Counter[str]) -> None:
-    database, plans = orders(), {}
+    database, plans = orders(), new_plan_cache()
     assert run_read(database, "find", {"filter": {"user": 7, "state": "closed"}}, plans).stats.index_name == "user_1"
     for trial_count in 1, 1:
         found = run_read(database, "find", {"filter": {"user": 0, "state": "open"}}, plans)
@@ -135,7 +154,7 @@ def test_a_plan_that_does_much_more_work_for_other_values_is_replaced_during_the
 
 
 def test_a_cached_plan_is_not_used_after_the_indexes_have_changed() -> None:
-    database, plans, body = orders(), {}, {"filter": {"user": {"$gt": 60, "$lt": 70}}}
+    database, plans, body = orders(), new_plan_cache(), {"filter": {"user": {"$gt": 60, "$lt": 70}}}
     assert run_read(database, "find", body, plans).documents == []
     # Different elements meet the two conditions, so the ranges may no longer be intersected.
     database.insert("c", [{"_id": "both", "user": [55, 80]}])
@@ -143,18 +162,49 @@ def test_a_cached_plan_is_not_used_after_the_indexes_have_changed() -> None:
 
 
 def test_a_partial_index_is_not_reused_for_values_that_it_lacks() -> None:
-    database, plans = orders(partial={"user": {"$gte": 10}}), {}
+    database, plans = orders(partial={"user": {"$gte": 10}}), new_plan_cache()
     for user, index_name in (20, "user_1"), (5, None):
         found = run_read(database, "find", {"filter": {"user": user}}, plans)
         assert (len(found.documents), found.stats.index_name) == (1, index_name)
 
 
-def test_the_plan_cache_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(cache, "CACHED_SHAPES_MAX", 4)
-    database, plans = orders(), {}
-    for count in range(1, 12):
-        run_read(database, "find", {"filter": {"_id": {"$in": [*range(count)]}}}, plans)
-        assert 1 <= len(plans) <= 4
+def test_a_plan_without_a_trial_is_reused_only_for_values_with_few_entries() -> None:
+    database, plans = orders(), new_plan_cache()
+    for user, state, index_name in (7, "closed", "user_1"), (8, "closed", "user_1"), (0, "open", "state_1"):
+        body = {"filter": {"user": user, "state": state}}
+        assert run_read(database, "find", body, plans, allows_trials=False).stats.index_name == index_name
+    assert (plans.hits.value, plans.misses.value) == (1, 2)
+
+
+@pytest.mark.parametrize(
+    ("index", "body_of"),
+    [
+        ({"fields": {"user": 1}, "partial": {"user": {"$gte": 1}}}, lambda n: {"filter": {"user": n}}),
+        ({"fields": {"user": "hashed"}}, lambda n: {"filter": {"user": n}}),
+        ({"fields": {"user": 1, "n": 1, "name": 1}}, lambda n: {"filter": {"user": n, "name": {"$gt": "a"}}}),
+        (
+            {"fields": {"name": 1}, "collation": CASELESS, "tables": collation_tables_version()},
+            lambda n: {"filter": {"name": f"USER {n}"}, "collation": CASELESS},
+        ),
+    ],
+    ids=["partial", "hashed", "key filter", "collated"],
+)
+def test_every_kind_of_index_is_chosen_once(index: Body, body_of: Any) -> None:
+    documents = [{"_id": n, "user": n, "name": f"user {n}"} for n in range(50)]
+    database, plans = populate(InProcessDatabase(), documents, [index]), new_plan_cache()
+    for user in range(1, 6):
+        found = run_read(database, "find", body_of(user), plans)
+        assert ([*map(orjson.loads, found.documents)], found.stats.documents_examined) == ([documents[user]], 1)
+    assert (plans.hits.value, plans.misses.value) == (4, 1)
+
+
+def test_shapes_that_never_repeat_do_not_evict_one_that_does() -> None:
+    database, plans = orders(), new_plan_cache()
+    for number in range(ENTRIES_MAX + 1):
+        parse_find({"filter": {f"field{number}": 1}})
+        if not number % 512:
+            run_read(database, "find", {"filter": {"user": number + 1}}, plans)
+    assert (get_slot.cache_info().currsize, plans.misses.value) == (ENTRIES_MAX, 1)
 
 
 def test_a_filter_parsed_by_its_shape_equals_the_fully_parsed_one() -> None:
@@ -208,4 +258,5 @@ def test_pipelines_that_differ_only_in_their_filters_share_their_other_stages() 
 
 @pytest.mark.parametrize("value", [{"$range": [0, 10_000]}, {"$regexMatch": {"input": "$a", "regex": "x+"}}])
 def test_a_stage_whose_parsed_form_may_be_large_is_not_cached(value: Body) -> None:
-    assert try_parse_pipeline([{"$set": {"b": value}}]) is None
+    first, second = [parse_aggregate({"pipeline": [{"$set": {"b": value}}]}).query.pipeline.stages for _ in range(2)]
+    assert first[0] is not second[0]

@@ -276,6 +276,10 @@ SCHEMAS: Final[dict[str, Schema]] = {
             "returned": COUNT_SCHEMA,
         },
         {
+            "prepared": {
+                "type": "boolean",
+                "description": "Whether the node has a plan for this shape of query, so that it need not plan it.",
+            },
             "advice": {
                 "type": ["object", "null"],
                 "description": "The index that would help, with the number of documents that would be examined; null: "

@@ -39,6 +39,7 @@ from raftdoc.query.filters.filter import Filter
 from raftdoc.query.plans.inline_cost import LARGE_DOCUMENT_BYTES
 from raftdoc.query.reads.answers import FindResult
 from raftdoc.query.reads.prepared import PreparedRead
+from raftdoc.query.reads.requests import AggregateQuery
 from raftdoc.query.sharded.share import ShardResponse
 from raftdoc.routing.directory import ClusterDirectory, database_machine
 from raftdoc.routing.dispatcher import RpcDispatcher
@@ -207,7 +208,7 @@ class DocumentReads:
     def try_get_leader_machine(
         self, request: Request, database: str, collection: str, read: PreparedRead[Any]
     ) -> DatabaseMachine | None:
-        """Fast path of `pin_view` for a query on one collection. Return None if it does not apply.
+        """Fast path of `pin_view` for a brief query. Return None if it does not apply.
 
         The caller must take its snapshot before its next `await`.
         """
@@ -223,6 +224,14 @@ class DocumentReads:
         if replica is None:
             return None
         machine = database_machine(replica)
+        for name in read.query.joined if type(read.query) is AggregateQuery else ():
+            # A join must not run into a view, another shard or a lookup of files.
+            if (
+                distribution is not None
+                or not machine.allows_query_fast_path(name)
+                or follows_files(request, Verb.READ, database, name)
+            ):
+                return None
         is_allowed = machine.allows_query_fast_path(collection, distribution)
         return machine if is_allowed and self._confirm_lease_read(request, replica) else None
 

@@ -101,7 +101,7 @@ class QueryRunner:
         self._overrun_ns = 0
         """The time by which the first slices of this event loop iteration have exceeded a slice."""
         self._beside = services.node.executors
-        self._plan_cache: PlanCache = {}
+        self._plan_cache = PlanCache(services.node.metrics.plans_reused, services.node.metrics.plans_chosen)
         self._fail = services.node.fail
         self._slices_beside = services.node.metrics.query_slices
 
@@ -226,19 +226,25 @@ class QueryRunner:
     def _start_work(
         self, work: ReadWork[ResultT], documents: DocumentReader, context: EvaluationContext
     ) -> ReadSteps[ResultT]:
-        if not isinstance(work, PreparedRead):
-            self.lend_caches(context.budget)
-            return work(documents, context)
-        (kind, body), context.budget.columns = work.value[:2], self.columns.columns
-        # An explain describes a fresh plan, and a limit on the examined documents must not depend on the cache.
-        if kind == "explain" or "max_docs_examined" in body:
-            return work(documents, context)
-        reuse = context.budget.plans = PlanReuse(self._plan_cache, allows_trials=True)
-        return reuse.replan_if_misjudged(partial(work.work, documents, context), context.budget)
+        if isinstance(work, PreparedRead):
+            start = partial(work.work, documents, context)
+            return self.start_read(start, work.value.body, context.budget, explains=work.value.kind == "explain")
+        # Other work, such as the search of a write, cannot start again.
+        context.budget.columns = self.columns.columns
+        context.budget.plans = PlanReuse(self._plan_cache, allows_trials=False)
+        return work(documents, context)
 
-    def lend_caches(self, budget: QueryBudget) -> None:
-        """Let a query use the node's columns, and those cached plans that need no trial."""
-        budget.columns, budget.plans = self.columns.columns, PlanReuse(self._plan_cache, allows_trials=False)
+    def start_read(
+        self, start: Callable[[], ReadSteps[ResultT]], body: Mapping[str, Any], budget: QueryBudget, explains: bool
+    ) -> ReadSteps[ResultT]:
+        """Start a read with the node's columns and cached plans. `start` is called again if a plan fails its trial."""
+        budget.columns = self.columns.columns
+        if "max_docs_examined" in body:
+            # Whether a read exceeds this limit must not depend on the cache.
+            return start()
+        # An explain describes a fresh plan.
+        reuse = budget.plans = PlanReuse(self._plan_cache, allows_trials=True, only_looks=explains)
+        return reuse.replan_if_misjudged(start, budget)
 
     def record_share(
         self, request: Request, group: GroupId, documents: DocumentReader, budget: QueryBudget, share: object

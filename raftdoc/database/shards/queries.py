@@ -668,14 +668,14 @@ class ShardedQueries:
                 context = EvaluationContext(
                     budget=_build_budget(shared, spill, is_on_loop=is_on_loop), gathered=gathered
                 )
-                self._queries.lend_caches(context.budget)
                 documents = _open_collection(request, reader, collection, row_filter, distribution)
                 if documents.has_collation and needs_default_collation(*shared.value[:2]):
                     raise DefaultCollation.for_name(collection)
                 # Run one shard at a time. Concurrently they would be no faster, and other requests would wait for a
                 # slice of each.
                 async with lock:
-                    with closing(shared.work_for_shard(shard, terms)(documents, context)) as steps:
+                    start = partial(shared.work_for_shard(shard, terms), documents, context)
+                    with closing(self._queries.start_read(start, body, context.budget, shared.value.explains)) as steps:
                         share = await self._queries.run_steps(
                             steps, context.budget, request.deadline_ns, group, request.cancellation
                         )

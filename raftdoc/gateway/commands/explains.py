@@ -132,7 +132,7 @@ class ExplainCommands:
         keys = await self._get_index_key_patterns(inner, collection)
         plans = explained["plan"], *explained["rejected"]
         winner, *rejected = (build_stage_tree(plan, keys, name, inner.body) for plan in plans)
-        planner |= {"winningPlan": winner, "rejectedPlans": rejected}
+        planner |= {"winningPlan": {"isCached": explained.get("prepared", False), **winner}, "rejectedPlans": rejected}
         if "columns" in explained:
             planner["columns"] = explained["columns"]
         return planner, _build_execution_stats(name, winner, returned, costs, took_ms)

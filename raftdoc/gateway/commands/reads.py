@@ -62,6 +62,7 @@ from raftdoc.gateway.request.command import (
     CommandSpec,
     MongoCommand,
     format_bson_for_message,
+    parse_integer,
     validate_namespace,
 )
 from raftdoc.gateway.request.databases import write_creating_database
@@ -73,7 +74,8 @@ from raftdoc.gateway.writes.outputs import OutputStageRunner
 from raftdoc.limits import LIST_LIMIT_MAX, QUERY_PARSED_AT_ONCE_BYTES_MAX
 from raftdoc.node.parser import InputParser
 from raftdoc.query.filters.named import extract_filter_id
-from raftdoc.query.plans.inline_cost import bson_vector_bytes, can_run_inline
+from raftdoc.query.filters.normal import normalize_filter
+from raftdoc.query.plans.inline_cost import INLINE_STAGE_OPERATORS, bson_vector_bytes, can_run_inline
 from raftdoc.query.reads import answers, requests
 from raftdoc.query.reads.answers import FindResult, ReadWork, ValuesResult
 from raftdoc.query.reads.find import FindQuery
@@ -170,7 +172,7 @@ class ReadCommands:
                 variables.substitute_in_filter(filter_),
                 variables.substitute_in_projection(projection),
             )
-        limit = command.get_integer("limit", 0)
+        limit = parse_integer(command.body, "limit", 0)
         if not filter_ and limit == 1 and projection == {"_id": 1} and _is_check_for_chunks(command, collection):
             return self._find_any_chunk(command, collection)
         if not isinstance(filter_, dict) or not _has_only_filter(command.body) or command.reads_snapshot:
@@ -180,7 +182,8 @@ class ReadCommands:
             if id is None:
                 return self._find_by_unique_in_transaction(transaction, command, collection, filter_, limit)
             return self._find_by_id_in_transaction(transaction, command, collection, filter_, limit, id)
-        found = self._database.find_by_key(command.request, command.database, collection, filter_)
+        normal = normalize_filter(filter_) if command.size <= QUERY_PARSED_AT_ONCE_BYTES_MAX else filter_
+        found = self._database.find_by_key(command.request, command.database, collection, normal)
         if found is None:
             return self._start_find(command, collection, filter_, projection, limit)
         if isinstance(found, list) and (not found or len(found[0].body) <= INLINE_CONVERSION_BYTES_MAX):
@@ -474,7 +477,7 @@ class ReadCommands:
     def _start_pipeline(self, command: MongoCommand, collection: str, pipeline: list[Any]) -> CommandResult | None:
         """Fast path of `_aggregate`, like `_start_find`. Return None if it does not apply."""
         # A brief pipeline has none of the stages that the gateway runs itself.
-        if not (_can_start_inline(command) and can_run_inline(pipeline)) or _extract_count_filter(pipeline) is not None:
+        if not (_can_start_inline(command) and can_run_inline(pipeline, INLINE_STAGE_OPERATORS)):
             return None
         size = _parse_batch_size(command.cursor_options())
         request = requests.parse_aggregate({"pipeline": pipeline})
@@ -523,6 +526,7 @@ class ReadCommands:
         if pipeline and LIST_STAGE in pipeline[0]:
             found = await list_search_indexes(self._database, command, collection, pipeline[0][LIST_STAGE])
             return await run_on_documents(self._database, command, found, pipeline[1:])
+        # Shards count index keys for a count, but would send a partial group of documents for this pipeline.
         counted = _extract_count_filter(pipeline)
         if counted is not None and "hint" not in command.body:
             count = await self._count(command, collection, {"filter": counted})

@@ -77,8 +77,10 @@ class Not:
     child: FilterNode
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True, unsafe_hash=True)
 class Compare:
+    """Never modified. Each request creates its own, which would take twice as long if it were declared frozen."""
+
     path: Path
     op: CompareOp
     value: JsonValue

@@ -2,19 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Sequence
 
 from raftdoc.query.expressions.fields_read import find_fields_read, is_infallible
 from raftdoc.query.filters.ast import Always, And, DocumentNode, ExprMatch, FilterNode, Nor, Not, Or
 
 
-def iter_conjuncts(node: FilterNode) -> Iterator[FilterNode]:
-    """Yield the nodes that all have to match."""
-    if isinstance(node, And):
-        for child in node.children:
-            yield from iter_conjuncts(child)
-    elif not isinstance(node, Always) or not node.result:
-        yield node
+def iter_conjuncts(node: FilterNode) -> Sequence[FilterNode]:
+    """Return the nodes that all have to match."""
+    if type(node) is not And:
+        return () if type(node) is Always and node.result else (node,)
+    if {And, Always}.isdisjoint(map(type, node.children)):
+        return node.children
+    return [each for child in node.children for each in iter_conjuncts(child)]
 
 
 def may_fail(node: FilterNode) -> bool:

@@ -35,6 +35,7 @@ from raftdoc.query.filters.ast import (
     TextCondition,
     find_geo_node,
     find_text_node,
+    find_vector_search_node,
 )
 from raftdoc.query.filters.collated import apply_collation
 from raftdoc.query.filters.fields import fields_of_filter, iter_conjuncts
@@ -90,8 +91,10 @@ class Filter:
         "_is_at_apply",
         "_position_root",
         "condition_count",
+        "has_vector_search",
         "root",
         "spatial",
+        "spec",
         "text",
         "uses_expressions",
     )
@@ -106,6 +109,8 @@ class Filter:
     ) -> None:
         """`position_root` is the part of the filter that determines the positional `$`. It defaults to `root`."""
         self.root = root
+        self.spec: JsonValue = None
+        """The specification in normal form, if the filter comes from `shapes`."""
         self._position_root = position_root or root
         self._fault = fault
         self._fields: tuple[frozenset[str] | None] | None = None
@@ -114,6 +119,7 @@ class Filter:
         self.uses_expressions = _uses_expressions(root)
         self.text = find_text_node(root)
         self.spatial = find_geo_node(root)
+        self.has_vector_search = find_vector_search_node(root) is not None
         self._idle: list[tuple[Predicate, MatchBudget]] = []
         """A pool of compiled predicates that are not in use. Each has an allowance, which serves one document at a
         time.
@@ -216,13 +222,14 @@ class Filter:
         """Return the filter with a node in the place of its `$text`."""
         return Filter(_replace_text_node(self.root, node), position_root=self._position_root)
 
-    def with_values(self, root: FilterNode) -> Filter:
+    def with_values(self, root: FilterNode, spec: JsonValue = None) -> Filter:
         """Return a copy with a new root that differs only in its values or vector. The root is not analyzed again."""
         other = Filter.__new__(Filter)
         other.root = other._position_root = root
-        other._fault, other._is_at_apply, other._idle = self._fault, self._is_at_apply, []
+        other._fault, other._is_at_apply, other._idle, other.spec = self._fault, self._is_at_apply, [], spec
         other.condition_count, other.uses_expressions = self.condition_count, self.uses_expressions
-        other.text, other.spatial, other._fields = self.text, self.spatial, (self.fields,)
+        other.text, other.spatial, other.has_vector_search = self.text, self.spatial, self.has_vector_search
+        other._fields = self._fields or (self.fields,)
         return other
 
     def fixed_value(self, path: Path) -> ValueOrMissing:

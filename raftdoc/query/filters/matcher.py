@@ -50,7 +50,9 @@ from raftdoc.query.filters.ast import (
     TypeIs,
     VectorSearchMatch,
 )
+from raftdoc.query.filters.normal import SCALAR_TYPES
 from raftdoc.query.filters.predicates import (
+    COMPARATORS,
     ValueTest,
     is_present,
     make_bits_test,
@@ -129,14 +131,15 @@ def _array_passes_test(array: list[JsonValue], test: ValueTest, allowance: Match
 def compile_node(node: FilterNode, context: EvaluationContext | None, allowance: MatchBudget) -> Predicate:
     """Return the predicate of a node. `$expr` uses the context besides the document."""
     match node:
+        case Compare() if type(node.value) in SCALAR_TYPES and len(node.path) == 1:
+            return _compile_scalar_comparison(node, allowance)
         case Always(result):
             return lambda _subject: result
         case And(children) | All(_, children):
             return _all_of([compile_node(child, context, allowance) for child in children])
-        case Or():
-            return _compile_any_branch(node, context, allowance)
-        case Nor():
-            return _negate(_compile_any_branch(node, context, allowance))
+        case Or() | Nor():
+            matches_any = _compile_any_branch(node, context, allowance)
+            return matches_any if isinstance(node, Or) else _negate(matches_any)
         case Not(child):
             return _negate(compile_node(child, context, allowance))
         case ExprMatch(expression):
@@ -304,6 +307,21 @@ def make_element_finder(
         return None
 
     return find
+
+
+def _compile_scalar_comparison(node: Compare, allowance: MatchBudget) -> Predicate:
+    """Compare a top-level field of the same type directly. The test for all other types is compiled on demand."""
+    (name,), value, compare = node.path, node.value, COMPARATORS[node.op]
+    kind = type(value)
+    general: Predicate | None = None
+
+    def predicate(subject: JsonValue) -> bool:
+        nonlocal general
+        if type(found := subject.get(name)) is kind:  # type: ignore[union-attr]
+            return compare(found, value)
+        return found is not None and (general := general or _compile_leaf(node, None, allowance))(subject)
+
+    return predicate
 
 
 def _compile_leaf(node: LeafNode, context: EvaluationContext | None, allowance: MatchBudget) -> Predicate:

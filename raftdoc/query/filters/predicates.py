@@ -55,7 +55,7 @@ from raftdoc.query.values.type_names import NUMBER_TYPES, type_name
 
 ValueTest: TypeAlias = Callable[[ValueOrMissing], bool]
 
-_COMPARATORS: Final[dict[CompareOp, Callable[[Any, Any], bool]]] = {
+COMPARATORS: Final[dict[CompareOp, Callable[[Any, Any], bool]]] = {
     "$eq": operator.eq,
     "$gt": operator.gt,
     "$gte": operator.ge,
@@ -66,7 +66,7 @@ _COMPARATORS: Final[dict[CompareOp, Callable[[Any, Any], bool]]] = {
 
 def make_compare_test(node: Compare, allowance: MatchBudget) -> ValueTest:
     """Return the test for `$eq $gt $gte $lt $lte` with one value."""
-    value, compare = node.value, _COMPARATORS[node.op]
+    value, compare = node.value, COMPARATORS[node.op]
     if value is None:
         is_wanted = node.op in ("$eq", "$gte", "$lte")
         return lambda reached: is_wanted and (reached is None or reached is MISSING)
@@ -96,12 +96,12 @@ def _is_nan(value: ValueOrMissing) -> bool:
 def _make_string_test(op: CompareOp, value: str) -> ValueTest:
     if op == "$eq":
         return lambda reached: reached == value
-    compare = _COMPARATORS[op]
+    compare = COMPARATORS[op]
     return lambda reached: type(reached) is str and compare(reached, value)
 
 
 def _make_number_test(op: CompareOp, value: float | Decimal, allowance: MatchBudget) -> ValueTest:
-    compare = _COMPARATORS[op]
+    compare = COMPARATORS[op]
 
     def test(reached: ValueOrMissing) -> bool:
         kind = type(reached)
@@ -135,7 +135,7 @@ def _make_tagged_value_test(
 
 def _make_large_value_test(wanted: tuple[Any, ...], op: CompareOp, allowance: MatchBudget) -> ValueTest:
     """Return the test for an array, an object or a binary."""
-    rank, compare, key = wanted[0], _COMPARATORS[op], allowance.cached_sort_key
+    rank, compare, key = wanted[0], COMPARATORS[op], allowance.cached_sort_key
     # If arrays or objects are equal, their lengths are equal as well.
     length = len(wanted[1]) if op == "$eq" and rank != RANK_BINARY else None
     tag = BINARY_TAG if rank == RANK_BINARY else None

@@ -1,44 +1,49 @@
-"""Parses a filter once per *shape*, which is the filter without the values that it compares with.
+"""Prepares the filter of a request: it is parsed once per *shape*, which is the filter without its values.
 
     {"room": "r1", "at": {"$lt": 5}}    has the shape    {"room": 0, "at": {"$lt": 0}}    and the values "r1" and 5
 
-The ordinary parser parses the shape, and each request puts its own values into a copy of the tree. This covers only
-comparisons with ordinary scalars, which the parser accepts and treats alike whatever they are.
+The ordinary parser parses the shape, and each request binds its own values into a copy of the tree. Only ordinary
+scalars are values, because the parser accepts them and treats them alike whatever they are. A filter with another
+operand, such as a regex, is parsed whole. So is an invalid one, which therefore always gets the same error.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator
-from functools import lru_cache
 from typing import Any, Final
 
 import orjson
 
 from raftdoc.document.json_writer import encode_json_trimmed
-from raftdoc.document.tagged import date_ms_of, object_id_of
 from raftdoc.document.value import JsonValue
-from raftdoc.errors import InvalidDocument, InvalidQuery
-from raftdoc.primitives.type_tags import DATE_TAG, OBJECT_ID_TAG
+from raftdoc.errors import InvalidQuery
 from raftdoc.query.expressions.scope import SpecParseState
-from raftdoc.query.filters.ast import And, Compare, FilterNode, In, Nor, Not, Or
+from raftdoc.query.filters.ast import And, Compare, ElemMatch, FilterNode, In, Nor, Not, Or
+from raftdoc.query.filters.collated import apply_collation
 from raftdoc.query.filters.filter import Filter, parse_filter
-from raftdoc.query.filters.normal import normalize_filter
+from raftdoc.query.filters.normal import (
+    COMPARISONS,
+    LOGICAL_OPERATORS,
+    SCALAR_TYPES,
+    is_ordinary_scalar,
+    normalize_filter,
+)
+from raftdoc.query.filters.operators import is_value_elem_match
+from raftdoc.query.prepared_cache import SHAPE_BYTES_MAX, get_slot
 from raftdoc.query.values.collation import Collation
 
-CACHED_SHAPES_MAX: Final = 512
-SHAPE_BYTES_MAX: Final = 1024
 MEMBERS_MAX: Final = 64
-"""The most fields, branches or listed values in one place. It keeps a cached filter far below the size limits."""
-VALUES_MAX: Final = 64
-DEPTH_MAX: Final = 3
+"""The most fields, branches or listed values in one place."""
+VALUES_MAX: Final = 256
+DEPTH_MAX: Final = 4
+"""With these bounds, a filter with a shape is far below the size limits, and a larger one is recognized early."""
 
-_SCALAR_TYPES: Final = frozenset({str, int, float, bool})
-_LOGICAL_OPERATORS: Final = frozenset({"$and", "$or", "$nor"})
-_COMPARISONS: Final = frozenset({"$eq", "$ne", "$gt", "$gte", "$lt", "$lte"})
+_CONSTANT_OPERATORS: Final = frozenset({"$exists", "$type", "$size"})
+"""The operand of these is part of the shape."""
 
 
-class _NotCacheable(Exception):
-    """The filter has something other than simple comparisons, or is too large."""
+class _NoShape(Exception):
+    """The filter has an operand that is neither a value nor part of a shape, or is too large."""
 
 
 def prepare_filter(spec: JsonValue, collation: Collation | None = None, pointer: str = "/filter") -> Filter:
@@ -48,101 +53,89 @@ def prepare_filter(spec: JsonValue, collation: Collation | None = None, pointer:
         InvalidQuery: it is not valid. The pointer refers to `spec` as it is written.
     """
     normal = normalize_filter(spec)
-    if collation is None and (known := try_parse_by_shape(normal)) is not None:
-        return known
-    try:
-        return parse_filter(normal, pointer, reading=SpecParseState(collation), may_search=True).validate_for_request()
-    except InvalidQuery:
-        if normal is spec:
+    if (filter := try_parse_by_shape(normal, collation)) is None:
+        try:
+            filter = _parse_whole(normal, collation, pointer)
+        except InvalidQuery:
+            if normal is not spec:
+                _parse_whole(spec, collation, pointer)
             raise
+        filter.spec = normal
+    return filter
+
+
+def _parse_whole(spec: JsonValue, collation: Collation | None, pointer: str) -> Filter:
     return parse_filter(spec, pointer, reading=SpecParseState(collation), may_search=True).validate_for_request()
 
 
-def try_parse_by_shape(spec: JsonValue) -> Filter | None:
-    """Return what `parse_filter` returns without a collation, or None if the filter needs that parser."""
+def try_parse_by_shape(spec: JsonValue, collation: Collation | None = None) -> Filter | None:
+    """Return what `parse_filter` returns, or None if the filter has no shape. A filter with one is portable."""
     values: list[Any] = []
     try:
-        text = encode_json_trimmed(_extract_values(spec, values, DEPTH_MAX))
-    except (_NotCacheable, InvalidDocument, orjson.JSONEncodeError):
+        text = encode_json_trimmed(shape := _extract_values(spec, values, DEPTH_MAX))
+        if len(text) > SHAPE_BYTES_MAX:
+            return None
+        slot = get_slot("filter", text)
+        if (template := slot.entry) is None:
+            template = slot.entry = parse_filter(shape).validate_for_request()
+    except (_NoShape, InvalidQuery, orjson.JSONEncodeError):
         return None
-    template = _parse_shape(text) if len(text) <= SHAPE_BYTES_MAX else None
-    return None if template is None else template.with_values(_insert_values(template.root, iter(values)))
-
-
-@lru_cache(CACHED_SHAPES_MAX)
-def _parse_shape(text: bytes) -> Filter | None:
-    try:
-        return parse_filter(orjson.loads(text)).validate_for_request()
-    except InvalidQuery:
-        # Leave the error to the full parse, which knows its pointer.
-        return None
+    root = _bind_values(template.root, iter(values))
+    bound: Filter = template.with_values(root if collation is None else apply_collation(root, collation), spec)
+    return bound
 
 
 def _extract_values(spec: Any, values: list[Any], depth_left: int) -> dict[str, Any]:
     """Return the shape of a filter, and append its values in the order in which the parser visits them."""
-    if type(spec) is not dict or len(spec) > MEMBERS_MAX or len(values) > VALUES_MAX:
-        raise _NotCacheable
+    if type(spec) is not dict or len(spec) > MEMBERS_MAX or len(values) > VALUES_MAX or not depth_left:
+        raise _NoShape
     shape: dict[str, Any] = {}
     for name, operand in spec.items():
         if name[:1] == "$":
-            if (
-                name not in _LOGICAL_OPERATORS
-                or type(operand) is not list
-                or len(operand) > MEMBERS_MAX
-                or not depth_left
-            ):
-                raise _NotCacheable
+            if name not in LOGICAL_OPERATORS or type(operand) is not list or len(operand) > MEMBERS_MAX:
+                raise _NoShape
             shape[name] = [_extract_values(branch, values, depth_left - 1) for branch in operand]
-        elif type(operand) in _SCALAR_TYPES or _is_date_or_object_id(operand):
+        elif type(operand) in SCALAR_TYPES or is_ordinary_scalar(operand):
             values.append(operand)
             shape[name] = 0
         else:
-            shape[name] = None if operand is None else _extract_operator_values(operand, values)
+            shape[name] = None if operand is None else _extract_operator_values(operand, values, depth_left)
     return shape
 
 
-def _extract_operator_values(operators: Any, values: list[Any]) -> dict[str, Any]:
-    if type(operators) is not dict or not operators:
-        raise _NotCacheable
+def _extract_operator_values(operators: Any, values: list[Any], depth_left: int) -> dict[str, Any]:
+    if type(operators) is not dict or not operators or not depth_left:
+        raise _NoShape
     shape: dict[str, Any] = {}
     for name, operand in operators.items():
-        if (name in _COMPARISONS and operand is None) or (name == "$exists" and type(operand) is bool):
-            shape[name] = operand
-        elif name == "$type" and type(operand) is list and len(operand) <= MEMBERS_MAX:
-            if {*map(type, operand)} != {str}:
-                raise _NotCacheable
-            shape[name] = operand
-        elif name in _COMPARISONS and (type(operand) in _SCALAR_TYPES or _is_date_or_object_id(operand)):
+        if name in COMPARISONS and (type(operand) in SCALAR_TYPES or is_ordinary_scalar(operand)):
             values.append(operand)
             shape[name] = 0
         elif name in ("$in", "$nin") and type(operand) is list and len(operand) <= MEMBERS_MAX:
-            if not _SCALAR_TYPES.issuperset(map(type, operand)) and not all(map(_is_date_or_object_id, operand)):
-                raise _NotCacheable
+            if not SCALAR_TYPES.issuperset(map(type, operand)) and not all(
+                each is None or is_ordinary_scalar(each) for each in operand
+            ):
+                raise _NoShape
             values.append(tuple(operand))
             shape[name] = []
+        elif name == "$elemMatch" and type(operand) is dict and not is_value_elem_match(operand):
+            shape[name] = _extract_values(operand, values, depth_left - 1)
+        elif name in ("$not", "$elemMatch"):
+            shape[name] = _extract_operator_values(operand, values, depth_left - 1)
+        elif name in _CONSTANT_OPERATORS or (name in COMPARISONS and operand is None):
+            shape[name] = operand
         else:
-            raise _NotCacheable
+            raise _NoShape
     return shape
 
 
-def _is_date_or_object_id(value: Any) -> bool:
-    """Raises InvalidDocument if the value has such a tag, but is not valid."""
-    if type(value) is not dict or len(value) != 1:
-        return False
-    if OBJECT_ID_TAG in value:
-        object_id_of(value)
-    elif DATE_TAG in value:
-        date_ms_of(value)
-    else:
-        return False
-    return True
-
-
-def _insert_values(node: FilterNode, values: Iterator[Any]) -> FilterNode:
+def _bind_values(node: FilterNode, values: Iterator[Any]) -> FilterNode:
     if type(node) is Compare:
         return node if node.value is None else Compare(node.path, node.op, next(values))
     if type(node) is And or type(node) is Or or type(node) is Nor:
-        return type(node)(tuple([_insert_values(child, values) for child in node.children]))
+        return type(node)(tuple([_bind_values(child, values) for child in node.children]))
     if type(node) is In:
         return In(node.path, next(values))
-    return Not(_insert_values(node.child, values)) if type(node) is Not else node
+    if type(node) is ElemMatch:
+        return ElemMatch(node.path, _bind_values(node.child, values), node.is_value)
+    return Not(_bind_values(node.child, values)) if type(node) is Not else node

@@ -129,6 +129,14 @@ def negation_of(node: FilterNode) -> Conjunction:
     return Conjunction((negated,), True)
 
 
+def plain_intervals(node: Compare | In) -> Intervals:
+    """Return the intervals of a comparison with ordinary scalars: see `normal.is_ordinary_scalar`."""
+    if isinstance(node, In) or node.op == "$eq":
+        return PointIntervals(node.index_keys if isinstance(node, In) else [ascending_key(node.value)])
+    make = interval_above if node.op in ("$gt", "$gte") else interval_below
+    return (make(node.value, is_inclusive=node.op in ("$gte", "$lte")),)
+
+
 def selectivity_sort_key(condition: PathCondition) -> tuple[bool, bool, int]:
     """Return a key that sorts the conditions first that probably match few values."""
     intervals = condition.intervals
@@ -247,9 +255,7 @@ def _comparison_intervals(node: Compare, *, is_element: bool) -> Intervals:
     if isinstance(value, list):
         # The condition compares a whole array, but the index only has its elements.
         return (FULL_INTERVAL,)
-    if op in ("$gt", "$gte"):
-        return (interval_above(value, is_inclusive=op == "$gte"),)
-    return (interval_below(value, is_inclusive=op == "$lte"),)
+    return plain_intervals(node)
 
 
 def _is_min_or_max_key(value: JsonValue) -> bool:

@@ -1,38 +1,49 @@
 """Caches the chosen plan by the shape of a query, so that the same query with other values need not be planned again.
 
-The *shape* is everything that `access` looks at except the keys of the intervals: the structure of the conjuncts, the
-flags of their conditions, the sort and the needed paths. A *template* is a plan without its ranges. It records which
-conditions bounded each field, and computes the ranges from the corresponding conditions of a later query. So the plan
-that it gives is one that the planner would have considered too, and returns the same rows.
+The *shape* is everything that `access` looks at except the keys of the intervals: the structure of the conditions,
+including those of a row filter, the sort and the needed paths. A *template* is a plan without its ranges. It records
+which conditions bounded each field, and computes the ranges from the corresponding conditions of a later query. If more
+than the ranges depends on the values, as with a partial or a collated index, only the choice of the index is cached,
+and `access` builds its plan again. Either way, the planner would have considered that plan too.
 
-Whether it is also a good plan is certain only if it reads nothing but the result. Any other template is used *on
-trial*: if the query does much more work than the one that was planned, `replan_if_misjudged` runs it again from the
-start with a new plan, and the shape is not cached any more.
+Whether it is also a good plan is certain only if it reads nothing but the result. Any other plan is used *on trial*: if
+the query does much more work than the one that was planned, `replan_if_misjudged` runs it again from the start with a
+new plan, and the shape is not cached any more. A write or a join cannot start again, so it first checks
+that the ranges of the plan have few entries.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Generator, Hashable, Sequence
-from contextlib import closing
-from dataclasses import fields
+from collections.abc import Callable, Generator, Sequence
+from dataclasses import dataclass, fields
 from functools import reduce
 from operator import attrgetter
-from typing import Any, Final, NamedTuple, TypeAlias, TypeVar
+from typing import Any, Final, NamedTuple, Protocol, TypeAlias, TypeVar
 
+from raftdoc.document.key import BYTE_INVERSION_TABLE, ascending_key
 from raftdoc.query.context import QueryBudget
+from raftdoc.query.filters.ast import CollatedComparison, Compare, Exists, FilterNode, In, Not, TypeIs
+from raftdoc.query.filters.fields import iter_conjuncts
+from raftdoc.query.filters.normal import SCALAR_TYPES, is_ordinary_scalar
 from raftdoc.query.indexes.definition import IndexDefinition
 from raftdoc.query.indexes.searches import KeyRange
-from raftdoc.query.plans.bounds import PathCondition
-from raftdoc.query.plans.conjuncts import Conjuncts
-from raftdoc.query.plans.intervals import append_field_ranges, are_points, intersection, intervals_to_ranges
+from raftdoc.query.plans.access import AccessPaths
+from raftdoc.query.plans.bounds import PathCondition, plain_intervals
+from raftdoc.query.plans.conjuncts import Conjuncts, analyze_conjunct
+from raftdoc.query.plans.intervals import (
+    append_field_ranges,
+    are_points,
+    intersection,
+    intervals_to_ranges,
+    prefix_successor,
+)
 from raftdoc.query.plans.plan import Plan
 from raftdoc.query.plans.requirements import PlanRequirements
+from raftdoc.query.prepared_cache import SHAPE_BYTES_MAX, get_slot
 from raftdoc.query.reader import DocumentReader
 
 T = TypeVar("T")
 
-CACHED_SHAPES_MAX: Final = 1024
-"""Programs have tens of shapes, and a template takes about 2 KiB."""
 CONDITIONS_MAX: Final = 32
 INTERVALS_MAX: Final = 64
 """With more conditions, or more intervals in one, shapes rarely repeat and planning is a small part of the work."""
@@ -41,8 +52,9 @@ TRIAL_WORK_MAX: Final = 4000
 TRIAL_WORK_FACTOR: Final = 4
 TRIAL_WORK_SLACK: Final = 400
 """A trial may examine TRIAL_WORK_FACTOR times what the planned query did, plus this. It is the cost of planning."""
-
-KEY_CHARS_MAX: Final = 8192
+UNTRIED_KEYS_MAX: Final = 128
+"""Without a trial, a plan may have this many entries in its ranges. No other plan could save more than it costs."""
+KEY_CHARS_MAX: Final = 4 * SHAPE_BYTES_MAX
 
 _PLAN_FIELDS: Final = [field.name for field in fields(Plan)]
 _FIELDS_AFTER_RANGES: Final = attrgetter(
@@ -50,12 +62,72 @@ _FIELDS_AFTER_RANGES: Final = attrgetter(
 )
 """Returns the fields of a plan between `ranges` and `branches`. Only the estimates among them depend on the values."""
 
+PlanChooser: TypeAlias = Callable[[PlanRequirements, Conjuncts, DocumentReader], tuple[list[Plan], bool]]
+"""Returns plans, the best first, and whether that one is the best for any values."""
+
+
+class Tally(Protocol):
+    value: int | float
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class PlanCache:
+    """Identifies the plans of one node in `prepared_cache`, and counts how often a query has found one there."""
+
+    hits: Tally
+    misses: Tally
+
+
+class QueryShape:
+    """The conjuncts of a query's filter, which are analyzed only as far as necessary."""
+
+    __slots__ = ("_analyses", "_granted_count", "nodes", "wanted")
+
+    def __init__(self, wanted: PlanRequirements) -> None:
+        self.wanted = wanted
+        root, own = wanted.filter.root, wanted.filter.unrestricted_root
+        self.nodes = iter_conjuncts(root)
+        self._granted_count = 0 if own is root else len(self.nodes) - len(iter_conjuncts(own))
+        self._analyses: dict[int, Conjuncts] = {}
+
+    def describe(self) -> tuple[object, ...] | None:
+        """Return the structure of the filter, or None if it is too large to cache."""
+        if len(self.nodes) > CONDITIONS_MAX:
+            return None
+        parts: list[object] = [self._granted_count]
+        for position, whole in enumerate(self.nodes):
+            node: Any = whole.child if type(whole) is Not else whole
+            if (form := _describe_plain(node)) is not None:
+                parts += node is whole, node.path, form
+            elif type(node) is Exists or type(node) is TypeIs or (type(node) is Compare and node.value is None):
+                parts += node is whole, node.path, (getattr(node, "op", None), getattr(node, "aliases", None))
+            elif (structure := _describe_conjuncts(self._analyze(position), [])) is not None:
+                parts.append(structure)
+            else:
+                return None
+        return tuple(parts)
+
+    def list_conjuncts(self) -> Conjuncts:
+        return [conjunct for position in range(len(self.nodes)) for conjunct in self._analyze(position)]
+
+    def list_conditions(self, position: int) -> list[PathCondition]:
+        """Return the conditions of one node, including those in branches, in an order that the shape determines."""
+        return _list_conditions(self._analyze(position))
+
+    def _analyze(self, position: int) -> Conjuncts:
+        if position not in self._analyses:
+            is_granted = position < self._granted_count
+            self._analyses[position] = analyze_conjunct(self.nodes[position], self.wanted.context, is_granted)
+        return self._analyses[position]
+
 
 class _FieldTemplate(NamedTuple):
     """How to compute the ranges of one field of an index."""
 
-    positions: tuple[int, ...]
-    """The positions of the bounding conditions among all conditions of the filter."""
+    sources: tuple[tuple[int, int | None], ...]
+    """For each bounding condition, the position of its node, and its position among the conditions of that node. The
+    latter is None for a plain comparison or list.
+    """
     is_descending: bool
     interval_count: int
     are_points: bool
@@ -65,84 +137,117 @@ class _FieldTemplate(NamedTuple):
 class _PlanTemplate(NamedTuple):
     definition: IndexDefinition | None
     """The index of the plan."""
+    equalities: tuple[tuple[int, bool], ...]
+    """For each leading field that a plain equality fixes, the position of that node, and whether the field descends."""
     fields: tuple[_FieldTemplate, ...]
+    """The bounded fields after these."""
     unbounded_ranges: Sequence[KeyRange]
     """The ranges if no field is bounded."""
     attributes: tuple[Any, ...]
     branches: tuple[_PlanTemplate, ...]
 
+    def bind(self, shape: QueryShape) -> Plan | None:
+        """Return the plan for the conditions of a query, or None if their intervals are of another form."""
+        nodes: Sequence[Any] = shape.nodes
+        prefix = b""
+        for position, is_descending in self.equalities:
+            key = ascending_key(nodes[position].value)
+            prefix += key.translate(BYTE_INVERSION_TABLE) if is_descending else key
+        ranges: Sequence[Any] = [(prefix, prefix_successor(prefix))] if prefix else self.unbounded_ranges
+        for count, (sources, is_descending, interval_count, were_points) in enumerate(self.fields, len(prefix)):
+            intervals = None
+            for position, number in sources:
+                own = plain_intervals(nodes[position]) if number is None else shape.list_conditions(position)[number][1]
+                intervals = own if intervals is None else intersection(intervals, own)
+            if intervals is None or len(intervals) != interval_count or are_points(intervals) != were_points:
+                return None
+            field_ranges = intervals_to_ranges(intervals, is_descending=is_descending)
+            ranges = append_field_ranges(ranges, field_ranges) if count else field_ranges
+        branches = []
+        for branch in self.branches:
+            if (plan := branch.bind(shape)) is None:
+                return None
+            branches.append(plan)
+        return Plan(self.definition, ranges, *self.attributes, tuple(branches))  # type: ignore[call-arg]  # see the getter
+
+
+class _IndexChoice(NamedTuple):
+    """The index of a plan that has no template, and what distinguishes that plan from the others of the index."""
+
+    definition: IndexDefinition
+    variant: tuple[object, ...]
+
+    def bind(self, shape: QueryShape) -> Plan | None:
+        """Return the corresponding plan for a query, or None if the index cannot serve its values in the same way."""
+        plans = AccessPaths(shape.wanted, shape.list_conjuncts()).plan_by_index(self.definition)
+        return next((plan for plan in plans if _variant_of(plan) == self.variant), None)
+
+
+_variant_of: Final = attrgetter("is_bounded", "bounded_count", "is_exact", "are_points", "order", "searched_paths")
+
 
 class _CacheEntry(NamedTuple):
+    key: tuple[object, ...]
     indexes: tuple[IndexDefinition, ...]
     """The indexes among which the plan was chosen. A definition changes when a field gets its first array."""
-    template: _PlanTemplate | None
+    template: _PlanTemplate | _IndexChoice | None = None
     """None if the shape cannot be cached, or if its template has failed a trial."""
     work_max: int | None = None
     """How many keys and documents a trial may examine, or None if the template needs no trial."""
 
 
-PlanCache: TypeAlias = dict[Hashable, _CacheEntry]
-"""The entries of a node by shape. Threads share it without a lock: a race only costs an extra planning."""
-
-
-class QueryShape(NamedTuple):
-    key: Hashable
-    conditions: list[PathCondition]
-    """All conditions of the filter, including those in branches, in an order that the key determines."""
-    indexes: tuple[IndexDefinition, ...]
-    allows_trial: bool
-
-
 class PlanReuse:
     """One request's use of the cache."""
 
-    __slots__ = ("_allows_trials", "_cache", "_candidate", "_trial")
+    __slots__ = ("_allows_trials", "_cache", "_candidate", "_only_looks", "_trial", "is_prepared")
 
-    def __init__(self, cache: PlanCache, *, allows_trials: bool) -> None:
-        """Trials are only for requests that run in `replan_if_misjudged`."""
+    def __init__(self, cache: PlanCache, *, allows_trials: bool, only_looks: bool = False) -> None:
+        """Trials are only for requests that run in `replan_if_misjudged`. `only_looks` sets only `is_prepared`."""
         self._cache = cache
         self._allows_trials = allows_trials
-        self._trial: tuple[QueryShape, int] | None = None
-        """The shape whose template is on trial, and its `work_max`."""
-        self._candidate: tuple[QueryShape, Plan] | None = None
+        self._only_looks = only_looks
+        self.is_prepared = False
+        """Whether the cache had the plan for the request's own collection."""
+        self._trial: _CacheEntry | None = None
+        self._candidate: tuple[_CacheEntry, Plan] | None = None
         """A newly chosen plan. It is cached at the end of the request, when its work is known."""
 
-    def shape_of(self, wanted: PlanRequirements, conjuncts: Conjuncts, reader: DocumentReader) -> QueryShape | None:
-        """Return the shape of a query, or None if it is too large to cache."""
-        conditions: list[PathCondition] = []
-        structure = _describe_conjuncts(conjuncts, conditions)
-        if structure is None:
-            return None
-        size_class = None if wanted.row_count is None else wanted.row_count.bit_length()
-        flags = wanted.is_ordered, wanted.is_distinct, wanted.has_text_ids, wanted.needs_origins
-        key = reader.epoch, structure, size_class, wanted.sort, wanted.paths, wanted.hint, flags
+    def find_plans(self, wanted: PlanRequirements, reader: DocumentReader, choose: PlanChooser) -> list[Plan]:
+        """Return the cached plan for a query, or else the plans from `choose`, of which the first is then cached."""
+        shape, plan = QueryShape(wanted), None
         # An expression may fail for a document that only one of two plans examines.
         allows_trial = self._allows_trials and not wanted.is_join and not wanted.filter.uses_expressions
-        return QueryShape(key, conditions, reader.indexes, allows_trial)
-
-    def find_plan(self, shape: QueryShape) -> Plan | None:
-        """Return the cached plan for a query, or None if the query must be planned."""
-        entry = self._cache.get(shape.key)
-        if entry is None or entry.template is None or entry.indexes != shape.indexes:
-            return None
-        if entry.work_max is not None and not shape.allows_trial:
-            return None
-        plan = _instantiate(entry.template, shape.conditions)
-        if plan is not None and shape.allows_trial:
-            self._candidate, self._trial = None, None if entry.work_max is None else (shape, entry.work_max)
-        return plan
-
-    def offer_plan(self, shape: QueryShape, plan: Plan, *, is_ideal: bool) -> None:
-        """Offer a newly chosen plan. `is_ideal` means that it reads only the result, whatever the values are."""
-        if shape.allows_trial:
-            self._candidate = self._trial = None
-        entry = self._cache.get(shape.key)
-        if entry is not None and entry.template is None and entry.indexes == shape.indexes:
-            return
-        if is_ideal:
-            self._store(shape, _build_template(plan, shape.conditions))
-        elif shape.allows_trial:
-            self._candidate = shape, plan
+        size_class = None if wanted.row_count is None else wanted.row_count.bit_length()
+        flags = wanted.is_ordered, wanted.is_distinct, wanted.has_text_ids, wanted.needs_origins, allows_trial
+        structure = shape.describe()
+        key = self._cache, reader.epoch, structure, size_class, wanted.sort, wanted.paths, wanted.hint, flags
+        entry: _CacheEntry | None = None if structure is None else get_slot(hash(key)).entry
+        if entry is not None and (entry.key != key or entry.indexes != reader.indexes):
+            entry = None
+        if entry is not None and entry.template is not None:
+            plan = entry.template.bind(shape)
+            if plan is not None and entry.work_max is not None and not allows_trial:
+                plan = plan if _has_few_entries(plan, reader) else None
+        if not wanted.is_join:
+            self.is_prepared = plan is not None
+        if self._only_looks:
+            return choose(wanted, shape.list_conjuncts(), reader)[0]
+        if allows_trial:
+            self._candidate, self._trial = None, None if plan is None else entry
+        if plan is not None:
+            self._cache.hits.value += 1
+            return [plan]
+        self._cache.misses.value += 1
+        plans, is_ideal = choose(wanted, shape.list_conjuncts(), reader)
+        if structure is not None and (entry is None or entry.template is not None):
+            entry = _CacheEntry(key, reader.indexes, _build_template(plans[0], shape) or _choice_of(plans[0]))
+            if is_ideal:
+                _store(entry)
+            elif allows_trial:
+                self._candidate = entry, plans[0]
+            elif not wanted.filter.uses_expressions and plans[0].estimated_keys <= UNTRIED_KEYS_MAX:
+                _store(entry._replace(work_max=0))
+        return plans
 
     def replan_if_misjudged(
         self, start: Callable[[], Generator[T | None, None, None]], budget: QueryBudget
@@ -152,41 +257,70 @@ class PlanReuse:
         The read must have no effect but its result, which is its first step that is not None.
         """
         while True:
-            with closing(start()) as steps:
+            steps = start()
+            try:
                 for step in steps:
+                    trial = self._trial
                     if step is not None:
                         if self._candidate is not None:
-                            self._store_candidate(*self._candidate, budget)
-                    elif self._trial is not None and _count_work(budget) > self._trial[1]:
+                            _store_candidate(*self._candidate, budget)
+                    elif trial is not None and trial.work_max is not None and _count_work(budget) > trial.work_max:
                         break
                     yield step
                 else:
                     return
-            self._store(self._trial[0], None)
+            finally:
+                steps.close()
+            _store(_CacheEntry(trial.key, trial.indexes))
             self._allows_trials, self._trial, budget.costs = False, None, None
 
-    def _store_candidate(self, shape: QueryShape, plan: Plan, budget: QueryBudget) -> None:
-        # Another plan may have run, such as the winner of a race.
-        if budget.costs is not None and budget.costs.plan is plan and (work := _count_work(budget)) <= TRIAL_WORK_MAX:
-            self._store(shape, _build_template(plan, shape.conditions), TRIAL_WORK_FACTOR * work + TRIAL_WORK_SLACK)
 
-    def _store(self, shape: QueryShape, template: _PlanTemplate | None, work_max: int | None = None) -> None:
-        if len(repr(shape.key)) > KEY_CHARS_MAX:
-            return
-        if len(self._cache) >= CACHED_SHAPES_MAX:
-            self._cache.clear()
-        self._cache[shape.key] = _CacheEntry(shape.indexes, template, work_max)
+def _store_candidate(entry: _CacheEntry, plan: Plan, budget: QueryBudget) -> None:
+    # Another plan may have run, such as the winner of a race.
+    if budget.costs is not None and budget.costs.plan is plan and (work := _count_work(budget)) <= TRIAL_WORK_MAX:
+        _store(entry._replace(work_max=TRIAL_WORK_FACTOR * work + TRIAL_WORK_SLACK))
+
+
+def _store(entry: _CacheEntry) -> None:
+    # The slot is found by the hash, so that a lookup does not retain a long key.
+    if len(repr(entry.key)) <= KEY_CHARS_MAX:
+        get_slot(hash(entry.key)).entry = entry
 
 
 def _count_work(budget: QueryBudget) -> int:
     return 0 if budget.costs is None else budget.costs.keys_examined + budget.costs.documents_examined
 
 
-def _describe_conjuncts(conjuncts: Conjuncts, conditions: list[PathCondition]) -> Hashable | None:
+def _has_few_entries(plan: Plan, reader: DocumentReader) -> bool:
+    left = UNTRIED_KEYS_MAX
+    for part in plan.branches or (plan,):
+        for start, stop in () if part.has_unique_points else part.ranges:
+            left -= len(reader.read_keys(part.index, start, stop, left + 1))
+            if left < 0:
+                return False
+    return True
+
+
+def _describe_plain(node: FilterNode) -> str | int | None:
+    """Return the operator of a comparison with an ordinary scalar, the number of such scalars in a list, or else None.
+
+    The conditions of these nodes differ between queries only in their keys.
+    """
+    if type(node) is Compare:
+        return node.op if type(node.value) in SCALAR_TYPES or is_ordinary_scalar(node.value) else None
+    if type(node) is not In or len(node.values) > INTERVALS_MAX:
+        return None
+    is_plain = SCALAR_TYPES.issuperset(map(type, node.values)) or all(map(is_ordinary_scalar, node.values))
+    return len(node.index_keys) if is_plain else None
+
+
+def _describe_conjuncts(conjuncts: Conjuncts, conditions: list[PathCondition]) -> tuple[object, ...] | None:
     """Return the structure of the conjuncts and append their conditions, or return None if there are too many."""
     parts: list[object] = []
     for node, (own, is_whole), branches in conjuncts:
         parts += type(node), is_whole, len(own), len(branches)
+        if type(node) is CollatedComparison:
+            parts += node.path, node.collation
         for path, intervals, is_exact, implies_presence, with_arrays, is_of_branches, element in own:
             if (count := len(intervals)) > INTERVALS_MAX:
                 return None
@@ -203,45 +337,46 @@ def _describe_conjuncts(conjuncts: Conjuncts, conditions: list[PathCondition]) -
     return tuple(parts)
 
 
-def _build_template(plan: Plan, conditions: list[PathCondition]) -> _PlanTemplate | None:
+def _list_conditions(conjuncts: Conjuncts) -> list[PathCondition]:
+    conditions: list[PathCondition] = []
+    for _, (own, _), branches in conjuncts:
+        conditions += own
+        for branch in branches:
+            conditions += _list_conditions(branch)
+    return conditions
+
+
+def _build_template(plan: Plan, shape: QueryShape) -> _PlanTemplate | None:
     """Return the template of a plan, or None if more than its ranges depends on the values of the query."""
     index = plan.index
-    if plan.key_filter is not None or (index is not None and not _is_usable_for_any_values(index)):
+    if plan.key_filter is not None or (index is not None and not is_usable_for_any_values(index)):
         return None
-    branches = [each for branch in plan.branches if (each := _build_template(branch, conditions)) is not None]
+    branches = [each for branch in plan.branches if (each := _build_template(branch, shape)) is not None]
     if len(branches) < len(plan.branches):
         return None
-    positions = {id(condition): position for position, condition in enumerate(conditions)}
-    bounded = []
+    sources = {
+        id(condition): (position, None if _describe_plain(node) is not None else number)
+        for position, node in enumerate(shape.nodes if plan.bounding_conditions else ())
+        for number, condition in enumerate(shape.list_conditions(position))
+    }
+    equalities, bounded = list[tuple[int, bool]](), list[_FieldTemplate]()
     for field, bounding in zip(plan.fields, plan.bounding_conditions, strict=False):
-        intervals = reduce(intersection, [each.intervals for each in bounding])
-        own = tuple([positions[id(each)] for each in bounding])
-        bounded.append(_FieldTemplate(own, field.is_descending, len(intervals), are_points(intervals)))
-    ranges = () if bounded else plan.ranges
-    return _PlanTemplate(index, tuple(bounded), ranges, _FIELDS_AFTER_RANGES(plan), tuple(branches))
+        own = tuple([sources[id(each)] for each in bounding])
+        if not bounded and len(own) == 1 and _describe_plain(shape.nodes[own[0][0]]) == "$eq":
+            equalities.append((own[0][0], field.is_descending))
+        else:
+            intervals = reduce(intersection, [each.intervals for each in bounding])
+            bounded.append(_FieldTemplate(own, field.is_descending, len(intervals), are_points(intervals)))
+    ranges = () if sources else plan.ranges
+    return _PlanTemplate(index, tuple(equalities), tuple(bounded), ranges, _FIELDS_AFTER_RANGES(plan), tuple(branches))
 
 
-def _is_usable_for_any_values(index: IndexDefinition) -> bool:
+def _choice_of(plan: Plan) -> _IndexChoice | None:
+    return None if plan.index is None else _IndexChoice(plan.index, _variant_of(plan))
+
+
+def is_usable_for_any_values(index: IndexDefinition) -> bool:
     """Return whether the flags of the conditions alone decide how an index can be used: see the rules of `access`."""
     if index.partial_root is not None or index.collation is not None or not index.kind.keys_are_values:
         return False
     return not (index.sparse and index.is_multikey)
-
-
-def _instantiate(template: _PlanTemplate, conditions: list[PathCondition]) -> Plan | None:
-    """Return the plan for the conditions of a query, or None if their intervals are of another form."""
-    ranges: Sequence[Any] = template.unbounded_ranges
-    for number, (positions, is_descending, interval_count, were_points) in enumerate(template.fields):
-        intervals = conditions[positions[0]].intervals
-        for position in positions[1:]:
-            intervals = intersection(intervals, conditions[position].intervals)
-        if len(intervals) != interval_count or are_points(intervals) != were_points:
-            return None
-        own = intervals_to_ranges(intervals, is_descending=is_descending)
-        ranges = append_field_ranges(ranges, own) if number else own
-    branches = []
-    for branch in template.branches:
-        if (plan := _instantiate(branch, conditions)) is None:
-            return None
-        branches.append(plan)
-    return Plan(template.definition, ranges, *template.attributes, tuple(branches))  # type: ignore[call-arg]  # see the getter

@@ -47,16 +47,19 @@ Conjuncts: TypeAlias = Sequence[Conjunct]
 
 
 def conjuncts_of(filter: Filter, context: EvaluationContext | None = None) -> Conjuncts:
-    """Return the conjuncts of a filter. `context` has the values of the variables in `$expr`.
+    """Return the conjuncts of a filter. `context` has the values of the variables in `$expr`."""
+    nodes = iter_conjuncts(filter.root)
+    granted_count = len(nodes) - len(iter_conjuncts(filter.unrestricted_root))
+    return [each for at, node in enumerate(nodes) for each in analyze_conjunct(node, context, at < granted_count)]
+
+
+def analyze_conjunct(node: FilterNode, context: EvaluationContext | None, is_granted: bool) -> Conjuncts:
+    """Return the conjuncts of one of the nodes that all have to match.
 
     Conditions added by the user's grants get only a simple analysis: they can be long, and a brief query is planned on
     the event loop.
     """
-    if filter.unrestricted_root is filter.root:
-        return _node_conjuncts(filter.root, context)
-    own = set(map(id, iter_conjuncts(filter.unrestricted_root)))
-    granted = [Conjunct(node, conjunction_of(node)) for node in iter_conjuncts(filter.root) if id(node) not in own]
-    return [*granted, *_node_conjuncts(filter.unrestricted_root, context)]
+    return [Conjunct(node, conjunction_of(node))] if is_granted else _node_conjuncts(node, context)
 
 
 def simple_conjuncts(filter: Filter) -> Conjuncts:

@@ -59,7 +59,7 @@ class EntryScan:
                 is_end = len(read) < left
                 if read:
                     position = read[-1][:2]
-                    found += self._filter_entries(read, reverse=reverse)
+                    found += self.filter_entries(read, reverse=reverse)
                 # Count an empty range as one entry, because there may be thousands of them.
                 left -= len(read) or 1
                 if not left:
@@ -83,7 +83,8 @@ class EntryScan:
             bounds = _clip(bounds, after[1] if reverse else after[1] + b"\0", reverse)
         return [IndexEntry(key, key, b"") for key, _ in islice(self._reader.scan(*bounds, reverse=reverse), count)]
 
-    def _filter_entries(self, read: list[IndexEntry], *, reverse: bool) -> list[IndexEntry]:
+    def filter_entries(self, read: list[IndexEntry], *, reverse: bool) -> list[IndexEntry]:
+        """Count entries that were just read, at least one, and return those that pass the key filter."""
         self._counters.keys_examined += len(read)
         self.last_key = read[-1].value_key
         if len(self.last_key) > LARGE_DOCUMENT_BYTES:

@@ -49,6 +49,8 @@ def ordered_entries(
     """Yield the entries after a position. `row_count` is how many documents the caller expects to need, or None for
     all.
     """
+    if after is None and (few := _try_sort_few_entries(plan, reader, counters)) is not None:
+        return iter((few,))
     parts = [(each, ranges) for each in plan.branches or (plan,) for ranges in _split_into_runs(each)]
     ids_max = max(RUN_IDS_MIN, IDS_PER_PASS_MAX // max(1, len(parts)))
     # One more entry shows whether there are more rows.
@@ -60,6 +62,32 @@ def ordered_entries(
         for each, ranges in parts
     ]
     return runs[0].iter_chunks(after) if len(runs) == 1 else _merge_runs(runs, after, wanted)
+
+
+def _try_sort_few_entries(plan: Plan, reader: DocumentReader, counters: QueryCounters) -> list[IndexEntry] | None:
+    """Return all entries in id order, if the plan would have to sort or merge them, and they fit in one chunk.
+
+    Most queries find only a few, and setting up their runs would cost more than reading them.
+    """
+    order, are_keys = plan.order, plan.has_unique_points
+    if plan.index is None or order is None or len(plan.ranges) >= CHUNK_SIZE_MAX:
+        return None
+    if not order.needs_full_sort and (len(order.keys) > 1 or not (are_keys or plan.run_count > 1)):
+        return None
+    entries = reader.read_ranges(plan.index, plan.ranges, CHUNK_SIZE_MAX, are_keys)
+    if len(entries) == CHUNK_SIZE_MAX:
+        return None
+    if plan.key_filter is None:
+        counters.keys_examined += len(entries)
+    elif entries:
+        entries = EntryScan(plan, reader, counters).filter_entries(entries, reverse=False)
+    return entries if len(entries) < 2 else _sort_by_id(entries, order)
+
+
+def _sort_by_id(entries: list[IndexEntry], order: ScanOrder) -> list[IndexEntry]:
+    # Deduplicate, because a document with an array has several entries.
+    by_id = dict(zip(map(_ENTRY_ID_KEY, entries), entries, strict=True))
+    return sorted(by_id.values(), key=_ENTRY_ID_KEY, reverse=order.is_id_descending)
 
 
 def _split_into_runs(plan: Plan) -> list[Sequence[KeyRange]]:
@@ -153,23 +181,17 @@ class _OrderedRun:
                 if group and entry[0].startswith(prefix):
                     group.append(entry)
                     continue
-                found += group if len(group) < 2 else self._sort_by_id(group)
+                found += group if len(group) < 2 else _sort_by_id(group, order)
                 group = [entry]
                 prefix = entry[0] if is_whole else leading_field_keys(entry[0], order.tied)
             if group and not scan.last_key.startswith(prefix):
-                found, group = found + self._sort_by_id(group), []
+                found, group = found + _sort_by_id(group, order), []
             yield found
             if len(group) > size_max:
                 return prefix
         if group:
-            yield self._sort_by_id(group)
+            yield _sort_by_id(group, order)
         return None
-
-    def _sort_by_id(self, group: list[IndexEntry]) -> list[IndexEntry]:
-        # Deduplicate, because a document with an array has several entries.
-        return sorted(
-            {entry.id_key: entry for entry in group}.values(), key=_ENTRY_ID_KEY, reverse=self._order.is_id_descending
-        )
 
     def _iter_group(self, prefix: bytes, after: bytes | None) -> EntryChunks:
         """Yield the entries of a group in the order of their ids, after the id key `after`."""

@@ -28,7 +28,7 @@ _VECTOR_SEARCH_PREFIX: Final = re.compile(rb'\{"pipeline": ?\[\{"\$vectorSearch"
 INLINE_OPERATORS: Final = frozenset(
     {
         "$eq", "$ne", "$gt", "$gte", "$lt", "$lte", "$in", "$nin", "$exists", "$type", "$size", "$all", "$mod",
-        "$and", "$or", "$nor", "$not", "$elemMatch", "$slice",
+        "$and", "$or", "$nor", "$not", "$elemMatch", "$slice", "$comment",
         "$match", "$project", "$set", "$addFields", "$unset", "$limit", "$skip", "$count", "$sort", "$group", "$sample",
         "$add", "$subtract", "$multiply", "$divide", "$cond", "$ifNull", "$literal",
         "$sum", "$avg", "$min", "$max", "$first", "$last",
@@ -37,6 +37,10 @@ INLINE_OPERATORS: Final = frozenset(
         *(TAGS - {PATTERN_TAG}), "$numberInt", "$uuid",
     }
 )  # fmt: skip
+INLINE_STAGE_OPERATORS: Final = INLINE_OPERATORS | {
+    "$lookup", "$unwind", "$expr", "$literal", "$cond", "$ifNull", "$arrayElemAt"
+}  # fmt: skip
+"""The operators of a brief pipeline. A join leaves the event loop at `context.JOINED_BYTES_MAX`."""
 
 
 def has_too_many_parts(asked: Any, parts_max: int) -> bool:
@@ -52,7 +56,7 @@ def has_too_many_parts(asked: Any, parts_max: int) -> bool:
     return False
 
 
-def can_run_inline(asked: Any) -> bool:
+def can_run_inline(asked: Any, operators: frozenset[str] = INLINE_OPERATORS) -> bool:
     """Return whether a request, or a part of one, is brief. `asked` consists of JSON values."""
     # Breadth-first traversal: the list grows during the loop, and holds the request and all parts found so far.
     parts = [asked]
@@ -67,7 +71,7 @@ def can_run_inline(asked: Any) -> bool:
                 parts += node
                 continue
             for name in node:
-                if name[:1] == "$" and name not in INLINE_OPERATORS and not _is_literal_prefix_regex(node, name):
+                if name[:1] == "$" and name not in operators and not _is_literal_prefix_regex(node, name):
                     if name != "$vectorSearch" or len(node) > 1 or not has_short_vector(search := node[name]):
                         return False
                     parts.append({**search, "queryVector": None})

@@ -207,11 +207,11 @@ def intersection(left: Intervals, right: Intervals) -> Intervals:
     at_left = at_right = 0
     while at_left < len(left) and at_right < len(right):
         first, second = left[at_left], right[at_right]
-        low = max(first.low, second.low, key=IntervalEdge.boundary)
-        high = min(first.high, second.high, key=IntervalEdge.boundary)
-        if low.boundary() < high.boundary():
+        start, stop, other_start, other_stop = map(IntervalEdge.boundary, (*first, *second))
+        if max(start, other_start) < min(stop, other_stop):
+            low, high = (first if start >= other_start else second).low, (first if stop <= other_stop else second).high
             found.append(Interval(low, high))
-        if first.high.boundary() <= second.high.boundary():
+        if stop <= other_stop:
             at_left += 1
         else:
             at_right += 1

@@ -16,7 +16,7 @@ from typing import Final
 from raftdoc.errors import InvalidQuery, format_for_message
 from raftdoc.query.indexes.definition import IndexDefinition
 from raftdoc.query.plans.access import AccessPaths
-from raftdoc.query.plans.cache import PlanReuse
+from raftdoc.query.plans.cache import PlanReuse, is_usable_for_any_values
 from raftdoc.query.plans.conjuncts import Conjuncts, conjuncts_of, simple_conjuncts
 from raftdoc.query.plans.costs import LARGE_RANGE_KEYS, RangeEstimator, estimate_key_count, set_costs
 from raftdoc.query.plans.plan import Plan
@@ -54,28 +54,24 @@ def find_best_plans(requirements: PlanRequirements, reader: DocumentReader) -> l
     Raises as `rank_all_plans` does.
     """
     assert requirements.uses_branches
-    conjuncts = conjuncts_of(requirements.filter, requirements.context)
     reuse: PlanReuse | None = None if requirements.context is None else requirements.context.budget.plans
-    shape = None if reuse is None else reuse.shape_of(requirements, conjuncts, reader)
-    if reuse is not None and shape is not None and (cached := reuse.find_plan(shape)) is not None:
-        return [cached]
+    if reuse is not None:
+        return reuse.find_plans(requirements, reader, _choose_plans)
+    return _choose_plans(requirements, conjuncts_of(requirements.filter, requirements.context), reader)[0]
+
+
+def _choose_plans(
+    requirements: PlanRequirements, conjuncts: Conjuncts, reader: DocumentReader
+) -> tuple[list[Plan], bool]:
     plans = _generate_plans(requirements, conjuncts, reader)
-    ideal = _find_ideal_plan(plans, requirements)
-    plans = _rank_with_few_estimates(plans, requirements, conjuncts, reader) if ideal is None else [ideal]
-    if reuse is not None and shape is not None:
-        reuse.offer_plan(shape, plans[0], is_ideal=ideal is not None)
-    return plans
-
-
-def _rank_with_few_estimates(
-    plans: list[Plan], requirements: PlanRequirements, conjuncts: Conjuncts, reader: DocumentReader
-) -> list[Plan]:
+    if (ideal := _find_ideal_plan(plans, requirements)) is not None:
+        return [ideal], True
     if len(plans) == 1 and not any(each.branches for each in conjuncts):
-        return plans
+        return plans, all(map(is_usable_for_any_values, reader.indexes))
     counted = _rank_by_cost(plans, requirements, conjuncts, reader, partial(_count_entries_capped, reader))
     if counted[0].estimated_keys < LARGE_RANGE_KEYS:
-        return counted
-    return _rank_by_cost(plans, requirements, conjuncts, reader, reader.estimate)
+        return counted, False
+    return _rank_by_cost(plans, requirements, conjuncts, reader, reader.estimate), False
 
 
 def _generate_plans(requirements: PlanRequirements, conjuncts: Conjuncts, reader: PlannerStatistics) -> list[Plan]:

@@ -1,6 +1,6 @@
 """The read requests find, count, distinct and aggregate: from a request body to a result, in steps.
 
-    requests      parses the request bodies; `parse_cache` retains the parts that programs repeat
+    requests      parses the request bodies; `frames` prepares the parts that programs repeat
     prepared      a request as plain values, to send to another node
     answers       the work of each request
     selection     the documents that a request selects

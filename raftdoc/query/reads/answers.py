@@ -342,9 +342,8 @@ def check_response_size(byte_count: int, pointer: str) -> None:
 def _create_head_run(
     query: AggregateQuery, reader: DocumentReader, context: EvaluationContext, *, explains: bool = False
 ) -> PipelineHeadRun:
-    return PipelineHeadRun(
-        split_pipeline_head(optimize_stages(query.pipeline.stages)), query.selection, reader, context, explains=explains
-    )
+    head = query.head or split_pipeline_head(optimize_stages(query.pipeline.stages))
+    return PipelineHeadRun(head, query.selection, reader, context, explains=explains)
 
 
 def plan_for_explain(
@@ -360,10 +359,10 @@ def plan_for_explain(
     return run.plans, run.wanted
 
 
-def describe_column_usage(context: EvaluationContext) -> dict[str, Any]:
-    """Return the `columns` field of an explain response, or no field if columns were not considered."""
-    use = context.budget.column_use
-    return {} if use is None else {"columns": use.describe()}
+def describe_run(context: EvaluationContext) -> dict[str, Any]:
+    """Return the fields `prepared` and `columns` of an explain response. The latter only if columns were considered."""
+    use, reuse = context.budget.column_use, context.budget.plans
+    return {"prepared": reuse is not None and reuse.is_prepared} | ({} if use is None else {"columns": use.describe()})
 
 
 def make_explain_work(query: FindQuery | AggregateQuery) -> ReadWork[ValuesResult]:
@@ -385,7 +384,7 @@ def make_explain_work(query: FindQuery | AggregateQuery) -> ReadWork[ValuesResul
                 "rejected": [plan.describe() for plan in plans.rejected],
                 "returned": len(step.documents),
                 "advice": None if advice is None else advice.describe(),
-                **describe_column_usage(context),
+                **describe_run(context),
             }
             yield ValuesResult(members, step.stats)
 

@@ -7,7 +7,7 @@ from dataclasses import replace
 from typing import Final
 
 from raftdoc.document.path import Path
-from raftdoc.query.context import EvaluationContext
+from raftdoc.query.context import JOINED_BYTES_MAX, EvaluationContext
 from raftdoc.query.filters.ast import FilterNode, In
 from raftdoc.query.filters.collated import apply_collation
 from raftdoc.query.filters.filter import MATCH_ALL, Filter
@@ -59,12 +59,8 @@ class IndexedJoinFinder:
         # runs reveal whether they do.
         if sum([count for ranged, count in self._scanned.items() if path not in ranged]) > self._reader.document_count:
             return None
-        paths = [
-            field.path
-            for index in self._reader.indexes
-            if not index.is_locally_built
-            for field in get_index_fields(index)
-        ]
+        indexes = [index for index in self._reader.indexes if not index.is_locally_built]
+        paths = [field.path for index in indexes for field in get_index_fields(index)]
         return 0 if path == ID_PATH or path in paths or self._has_computed_key_index(path) else None
 
     def _has_computed_key_index(self, path: Path) -> bool:
@@ -115,9 +111,15 @@ class IndexedJoinFinder:
         if run.plan.index_name is not None:
             budget.joined_by.add((self._reader.epoch, run.plan.index_name))
         for row in rows:
+            if row is None:
+                yield None
+                continue
             # Count only documents that the user may see, because the count appears in the response.
-            budget.joined_count += row is not None
-            yield None if row is None else row.decode_document()
+            budget.joined_count += 1
+            budget.joined_bytes += len(row.body or b"")
+            if budget.on_loop and budget.joined_bytes > JOINED_BYTES_MAX:
+                yield from budget.leave_event_loop()
+            yield row.decode_document()
         self._examined += run.counters.documents_examined
         examined = max(run.counters.documents_examined, run.counters.keys_examined)
         if examined * SCAN_THRESHOLD_DIVISOR >= self._reader.document_count:

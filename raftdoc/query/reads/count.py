@@ -10,7 +10,7 @@ from raftdoc.query.plans.counters import QueryCounters
 from raftdoc.query.plans.execute import iter_plan_entries
 from raftdoc.query.plans.plan import Plan
 from raftdoc.query.reader import DocumentReader
-from raftdoc.query.reads.find import PlanChooser, choose_find_plans
+from raftdoc.query.reads.find import choose_find_plans
 from raftdoc.query.reads.selection import PlanChoice, PlanExecution, Selection, columnar_scan_for
 
 KEYS_PER_PAUSE: Final = 512
@@ -20,13 +20,13 @@ RANGE_START_COST_KEYS: Final = 8
 
 
 def execute_count(
-    query: Selection, reader: DocumentReader, context: EvaluationContext, choose: PlanChooser = choose_find_plans
+    query: Selection, reader: DocumentReader, context: EvaluationContext
 ) -> Iterator[tuple[int, Plan, QueryCounters] | None]:
     """Yield None as pauses, and finally the number of selected documents. No documents are read if index keys are
     enough.
     """
     counters = QueryCounters(documents_max=query.documents_max, budget=context.budget)
-    plans = choose(query, reader, (), context)
+    plans = choose_find_plans(query, reader, (), context)
     total = yield from count_matches(plans, query, reader, context, counters)
     yield total, plans.chosen, counters
 

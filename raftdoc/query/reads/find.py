@@ -6,7 +6,7 @@ for step in find(query, reader, context): ...               # None: a pause; at 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from dataclasses import dataclass
 from functools import partial
 from itertools import islice
@@ -38,7 +38,7 @@ PROJECTED_BATCH_BYTES: Final = 48 * KIB
 """Projecting this much takes about 0.3 ms. A batch needs only some of its fields decoded: see `decode_fields`."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(slots=True, kw_only=True)
 class FindQuery(Selection):
     """`limit` rows in an order, after `skip` rows or after a position."""
 
@@ -94,10 +94,6 @@ def choose_find_plans(
     wanted = build_plan_requirements(query, paths, context)
     usable = partial(_rank_plans_for_page, query, reader, wanted) if isinstance(query, FindQuery) else None
     return choose_plans(query, reader, wanted, explains=explains, usable=usable)
-
-
-PlanChooser = Callable[[Selection, DocumentReader, tuple[Path, ...] | None, EvaluationContext], PlanChoice]
-"""The signature of `choose_find_plans`."""
 
 
 def build_plan_requirements(

@@ -70,6 +70,11 @@ class PipelineHead:
             *self.rest.stages,
         )
 
+    def with_first_filter(self, filter: Filter) -> PipelineHead:
+        """Return the head of the same pipeline if its first stage, an empty `$match`, had this filter."""
+        filter = filter if self.filter.is_match_all else _combine_filters([filter, self.filter])
+        return PipelineHead(filter, self.filter_count, self.sort, self.skip, self.limit, self.rest)
+
     def with_condition(self, node: FilterNode) -> PipelineHead:
         """Return the head with an additional condition, which is tested first."""
         filter = Filter(node if self.filter.is_match_all else And((node, self.filter.root)))

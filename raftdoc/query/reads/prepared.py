@@ -23,6 +23,7 @@ from raftdoc.query.reads.find import FindQuery
 from raftdoc.query.reads.long_finds import make_long_find_work
 from raftdoc.query.reads.paging import Paging
 from raftdoc.query.reads.requests import AggregateQuery, Query, ReadRequest, ViolationsQuery
+from raftdoc.query.reads.selection import Selection
 
 COLLATED_READ_KINDS: Final = frozenset({"find", "count", "distinct", "aggregate", "explain"})
 """The kinds of reads that compare strings under a collation."""
@@ -52,7 +53,7 @@ class ReadSpec(NamedTuple):
     """See `ReadRequest`."""
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class PreparedRead(Generic[ResultT]):
     """The work of a read request, together with its description."""
 
@@ -79,8 +80,8 @@ class PreparedRead(Generic[ResultT]):
     @property
     def can_run_inline(self) -> bool:
         """Whether it may begin on the event loop: see `plans.inline_cost`."""
-        query = self.query
-        return (type(query) is AggregateQuery and query.is_known_brief) or can_run_inline(self.value.body)
+        query = self.query.selection if type(self.query) is AggregateQuery else self.query
+        return (isinstance(query, Selection) and query.is_known_brief) or can_run_inline(self.value.body)
 
     def with_paging(self, paging: Paging) -> PreparedRead[Any]:
         """Return the find or pipeline with a retained, paged result."""

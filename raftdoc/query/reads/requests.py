@@ -19,17 +19,19 @@ from raftdoc.limits import (
     REQUEST_TIMEOUT_MS_MAX,
     SKIP_MAX,
 )
-from raftdoc.query.aggregate import Pipeline, parse_pipeline
+from raftdoc.query.aggregate import Pipeline
 from raftdoc.query.expressions.scope import SpecParseState
 from raftdoc.query.filters.filter import MATCH_ALL, Filter, parse_filter
 from raftdoc.query.filters.shapes import prepare_filter
 from raftdoc.query.filters.text import TEXT_METADATA
 from raftdoc.query.metadata import GEO_METADATA
 from raftdoc.query.pipeline_specs import split_write_stage
+from raftdoc.query.plans.inline_cost import can_run_inline
 from raftdoc.query.plans.position_token import CursorPosition
 from raftdoc.query.projections.projection import METADATA_REMOVING_PROJECTION, Projection, parse_projection
 from raftdoc.query.reads.find import FindQuery
-from raftdoc.query.reads.parse_cache import OutputOptions, try_parse_output_options, try_parse_pipeline
+from raftdoc.query.reads.frames import find_frame_slot, prepare_pipeline
+from raftdoc.query.reads.head import PipelineHead
 from raftdoc.query.reads.selection import Selection
 from raftdoc.query.sort import SORT_BY_DISTANCE, Sort, exact_id_first_sort, parse_sort
 from raftdoc.query.values.collation import Collation, parse_collation
@@ -56,9 +58,11 @@ AGGREGATE_FIELDS: Final = ("pipeline", *COMMON_OPTION_FIELDS)
 PAGE_FIELDS: Final = ("limit", "cursor")
 EXPLAIN_FIELDS: Final = ("filter", "sort", "projection", "limit", "skip", "pipeline", *COMMON_OPTION_FIELDS)
 GET_MANY_FIELDS: Final = ("ids", "projection", "max_time_ms")
+_UNFRAMED_FIELDS: Final = dict.fromkeys(("filter", "exact_filter", "limit", "skip", "cursor", "max_time_ms"))
+"""The fields of a find that are not part of its frame: see `frames`."""
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class ReadRequest(Generic[Query]):
     """A query together with the request's time limit, cursor and other options."""
 
@@ -93,8 +97,10 @@ class AggregateQuery:
     selection: Selection
     """The selection of the pipeline's input: with a leading `$match`, only the documents that match it."""
     pipeline: Pipeline
-    is_known_brief: bool = False
-    """Whether parsing has already established that the request is brief: see `plans.inline_cost`."""
+    head: PipelineHead | None = None
+    """The rewritten pipeline, if it was prepared."""
+    joined: tuple[str, ...] = ()
+    """The other collections that it reads, if it is brief."""
 
     def __post_init__(self) -> None:
         # Safety: the leading `$match` is applied only through the selection.
@@ -108,6 +114,17 @@ class GetManyQuery:
     projection: Projection | None
 
 
+class _FindFrame(NamedTuple):
+    collation: Collation | None
+    sort: Sort | None
+    projection: Projection | None
+    hint: str | None
+    require_index: bool
+    documents_max: int | None
+    is_tailing: bool
+    is_brief: bool
+
+
 def parse_find(
     body: Body, limit: int = LIST_LIMIT_DEFAULT, bytes_max: int = LIST_BYTES_MAX, *, is_last_page: bool = False
 ) -> ReadRequest[FindQuery]:
@@ -117,49 +134,65 @@ def parse_find(
         UnknownOption, InvalidQuery: with a pointer into the body.
     """
     check_known_fields(body, FIND_FIELDS)
-    cursor = _parse_cursor(body)
-    return ReadRequest(
-        _parse_find_query(body, limit, bytes_max, is_last_page), _parse_max_time_ms(body), cursor, "find", body
-    )
+    cursor = _parse_cursor(body) if "cursor" in body else None
+    query = _parse_find_query(body, limit, bytes_max, is_last_page)
+    return ReadRequest(query, _parse_max_time_ms(body) if "max_time_ms" in body else None, cursor, "find", body)
 
 
 def _parse_find_query(
     body: Body, limit: int = LIST_LIMIT_DEFAULT, bytes_max: int = LIST_BYTES_MAX, is_last_page: bool = False
 ) -> FindQuery:
-    collation = parse_body_collation(body)
+    slot = find_frame_slot(body | _UNFRAMED_FIELDS)
+    frame: _FindFrame | None = None if slot is None else slot.entry
+    collation = parse_body_collation(body) if frame is None else frame.collation
     filter = _parse_filter_field(body, collation)
-    if body.get("exact_filter") is not None:
-        filter = filter.restrict_to(parse_filter(body["exact_filter"], "/exact_filter").validate_for_request())
-    selection, output = _parse_selection(body, filter), None
-    if collation is None and filter.text is None and filter.spatial is None and not filter.uses_expressions:
-        output = try_parse_output_options(body.get("sort"), body.get("projection"))
-    if output is None:
-        filter, output = _parse_output_options(body, filter, collation)
-    (sort, projection), is_tailing = output, _parse_flag(body, "tail")
+    if (exact := body.get("exact_filter")) is not None:
+        filter = filter.restrict_to(parse_filter(exact, "/exact_filter").validate_for_request())
+    is_brief = exact is None and can_run_inline(filter.spec)
+    # A search gives the frame metadata to read, and an expression rules out a positional projection.
+    is_independent = filter.text is None and filter.spatial is None and not filter.uses_expressions
+    if frame is None or not is_independent:
+        filter, frame = _parse_find_frame(body, filter, collation)
+        if slot is not None and is_independent:
+            slot.entry = frame
+    sort = frame.sort
+    if collation is not None and sort is None and not frame.is_tailing:
+        sort = exact_id_first_sort(body.get("filter") if exact else filter.spec, collation)
+    return FindQuery(
+        filter=filter,
+        hint=frame.hint,
+        require_index=frame.require_index,
+        documents_max=frame.documents_max,
+        is_known_brief=is_brief and frame.is_brief,
+        sort=sort,
+        is_tailing=frame.is_tailing,
+        is_last_page=is_last_page,
+        projection=frame.projection,
+        limit=("limit" in body and _parse_integer(body, "limit", 1, LIST_LIMIT_MAX)) or limit,
+        skip=("skip" in body and _parse_integer(body, "skip", 0, SKIP_MAX)) or 0,
+        bytes_max=bytes_max,
+    )
+
+
+def _parse_find_frame(body: Body, filter: Filter, collation: Collation | None) -> tuple[Filter, _FindFrame]:
+    """Parse the frame of a find. Also return the filter, changed to yield the metadata that the frame reads."""
+    selection = _parse_selection(body, filter)
+    filter, sort, projection = _parse_output_options(body, filter, collation)
+    is_tailing = _parse_flag(body, "tail")
     if is_tailing and filter.text is not None:
         raise invalid_query_error("the tail of a collection cannot be searched with $text", "/tail")
     if is_tailing and sort is not None and (not sort.is_natural or sort.fields[0].is_descending):
         raise invalid_query_error(
             "the tail of a collection is read in the order of the inserts, so it cannot be sorted", "/sort"
         )
-    if collation is not None and sort is None and not is_tailing:
-        sort = exact_id_first_sort(body.get("filter"), collation)
-    return FindQuery(
-        filter=filter,
-        hint=selection.hint,
-        require_index=selection.require_index,
-        documents_max=selection.documents_max,
-        sort=sort,
-        is_tailing=is_tailing,
-        is_last_page=is_last_page,
-        projection=projection,
-        limit=_parse_integer(body, "limit", 1, LIST_LIMIT_MAX) or limit,
-        skip=_parse_integer(body, "skip", 0, SKIP_MAX) or 0,
-        bytes_max=bytes_max,
-    )
+    limits = selection.hint, selection.require_index, selection.documents_max
+    is_brief = can_run_inline(body | _UNFRAMED_FIELDS)
+    return filter, _FindFrame(collation, sort, projection, *limits, is_tailing, is_brief)
 
 
-def _parse_output_options(body: Body, filter: Filter, collation: Collation | None) -> tuple[Filter, OutputOptions]:
+def _parse_output_options(
+    body: Body, filter: Filter, collation: Collation | None
+) -> tuple[Filter, Sort | None, Projection | None]:
     """Parse the sort and the projection. Also return the filter, changed to yield the metadata that they read."""
     reading = SpecParseState(collation)
     if filter.text is not None:
@@ -176,7 +209,7 @@ def _parse_output_options(body: Body, filter: Filter, collation: Collation | Non
     if reading.metadata_read_count or sort is SORT_BY_DISTANCE:
         filter = filter.with_score_output() if filter.near_node is None else filter.with_distance_output()
         projection = METADATA_REMOVING_PROJECTION if projection is None else projection.without_metadata()
-    return filter, OutputOptions(sort, projection)
+    return filter, sort, projection
 
 
 def resume_query_after(query: FindQuery, after: CursorPosition, *, limit: int | None = None) -> FindQuery:
@@ -226,14 +259,14 @@ def parse_aggregate(body: Body) -> ReadRequest[AggregateQuery]:
     if "pipeline" not in body:
         raise invalid_query_error("the member pipeline is missing", "/pipeline", TYPE_MISMATCH)
     has_options = len(body) > 1
-    specs, collation = body["pipeline"], parse_body_collation(body) if has_options else None
-    shaped = try_parse_pipeline(specs) if collation is None else None
-    pipeline, is_known_brief = shaped or (parse_pipeline(specs, "/pipeline", collation=collation), False)
+    collation = parse_body_collation(body) if has_options else None
+    pipeline, is_brief, head, joined = prepare_pipeline(body["pipeline"], collation, body.get("collation"))
     filter = pipeline.filter or MATCH_ALL
-    selection, time_ms = (
-        (_parse_selection(body, filter), _parse_max_time_ms(body)) if has_options else (Selection(filter=filter), None)
+    selection = (
+        _parse_selection(body, filter, is_brief) if has_options else Selection(filter=filter, is_known_brief=is_brief)
     )
-    return ReadRequest(AggregateQuery(selection, pipeline, is_known_brief), time_ms, None, "aggregate", body)
+    time_ms = _parse_max_time_ms(body) if has_options else None
+    return ReadRequest(AggregateQuery(selection, pipeline, head, joined), time_ms, None, "aggregate", body)
 
 
 def split_paging_fields(body: Body) -> tuple[Body, int | None, str | None]:
@@ -284,12 +317,13 @@ def _parse_id(value: JsonValue, pointer: str) -> DocumentId:
         raise
 
 
-def _parse_selection(body: Body, filter: Filter) -> Selection:
+def _parse_selection(body: Body, filter: Filter, is_brief: bool = False) -> Selection:
     return Selection(
         filter=filter,
         hint=_parse_hint(body.get("hint")),
         require_index=_parse_flag(body, "require_index"),
         documents_max=_parse_integer(body, "max_docs_examined", 1, (1 << 63) - 1),
+        is_known_brief=is_brief,
     )
 
 

@@ -9,7 +9,6 @@ from typing import Final, NamedTuple, TypeVar
 from raftdoc.document import encode_key
 from raftdoc.errors import IndexRequired
 from raftdoc.query.context import EvaluationContext
-from raftdoc.query.filters.ast import find_vector_search_node
 from raftdoc.query.filters.filter import Filter
 from raftdoc.query.filters.ranked import RankedSearch
 from raftdoc.query.plans.costs import LARGE_RANGE_KEYS
@@ -33,14 +32,19 @@ STRING_OR_OBJECT_ID_RANGE: Final = encode_key(""), encode_key([])
 """The range of the ids that are strings or objects."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(slots=True, kw_only=True)
 class Selection:
-    """The documents that a request selects, and the limits for answering it."""
+    """The documents that a request selects, and the limits for answering it.
+
+    Like the other parts of a parsed request, it is never modified. Declaring them frozen would slow down every read.
+    """
 
     filter: Filter
     hint: str | None = None
     require_index: bool = False
     documents_max: int | None = None
+    is_known_brief: bool = False
+    """Whether parsing has already established that the request is brief: see `plans.inline_cost`."""
 
 
 Query = TypeVar("Query", bound=Selection)
@@ -75,7 +79,7 @@ def choose_plans(
         IndexRequired: it would read the whole collection, although the request does not allow that.
         InvalidQuery: the hint names no index that can answer the request.
     """
-    if find_vector_search_node(wanted.filter.root) is not None:
+    if wanted.filter.has_vector_search:
         plan, nearest = plan_vector_search(wanted, reader)
         return PlanChoice(plan, (), nearest)
     if wanted.filter.text is not None:

@@ -17,7 +17,6 @@ shard with all documents: the same documents in the same order, the same cursors
     provenance   tracks which document each stage output comes from
     joined       other collections, for the stages that run after the merge
     targets      the shards that can hold the documents of a filter
-    plans        reuses the plan of one request across shards
     lists        documents by their ids, and those that violate the schema
 
 A share reads one snapshot of its shard. The snapshots of two shards need not be consistent with each other.

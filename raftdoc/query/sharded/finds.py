@@ -25,11 +25,17 @@ from raftdoc.query.plans.execute import RowSkipper
 from raftdoc.query.plans.position_token import CursorPosition, decode_position
 from raftdoc.query.reader import DocumentReader
 from raftdoc.query.reads.answers import FindResult, ReadStats, ReadSteps
-from raftdoc.query.reads.find import FindQuery, may_have_more_rows, ordered_rows, project_row, require_insertion_order
+from raftdoc.query.reads.find import (
+    FindQuery,
+    choose_find_plans,
+    may_have_more_rows,
+    ordered_rows,
+    project_row,
+    require_insertion_order,
+)
 from raftdoc.query.reads.long_finds import build_sorted_first_page
 from raftdoc.query.reads.paging import NO_LIMIT, Pager, Paging
 from raftdoc.query.reads.selection import apply_row_filter
-from raftdoc.query.sharded.plans import ShardPlanCache
 from raftdoc.query.sharded.portions import (
     estimate_max_bytes_per_shard,
     estimate_max_per_shard,
@@ -116,7 +122,6 @@ def make_shard_find_work(
     """
     position = None if after is None else decode_position(after)
     query = replace(query, after=position, skip=passed, limit=limit, bytes_max=bytes_max // shard_count)
-    plans = ShardPlanCache()
 
     def work(reader: DocumentReader, context: EvaluationContext) -> ReadSteps[ShardResponse]:
         counters = QueryCounters(documents_max=query.documents_max, budget=context.budget)
@@ -125,7 +130,7 @@ def make_shard_find_work(
             # read this way.
             require_insertion_order(reader)
         selected = apply_row_filter(query, reader)
-        skip, chosen = RowSkipper(passed), plans.choose(selected, reader, None, context)
+        skip, chosen = RowSkipper(passed), choose_find_plans(selected, reader, None, context)
         sends_all = is_long or (long_count > 0 and chosen.chosen.sort == "memory")
         if sends_all:
             selected = replace(selected, limit=long_count - passed)

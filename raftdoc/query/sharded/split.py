@@ -22,7 +22,7 @@ from raftdoc.query.reads.answers import (
     ReadStats,
     ReadSteps,
     ValuesResult,
-    describe_column_usage,
+    describe_run,
     plan_for_explain,
 )
 from raftdoc.query.reads.find import FindQuery, build_plan_requirements
@@ -209,7 +209,7 @@ def _wrap_with_explain(query: FindQuery | AggregateQuery, work: ShardWork) -> Sh
             context.budget.on_loop = False
             yield None
             advice = yield from recommend_index(wanted, reader, answer.stats.documents_examined)
-            yield answer._replace(plans={**report, **describe_column_usage(context), ADVICE_FIELD: advice})
+            yield answer._replace(plans={**report, **describe_run(context), ADVICE_FIELD: advice})
 
     return run_with_explain
 
@@ -237,7 +237,7 @@ def _merge_explained(
             advices.append(None if advice is None else IndexAdvice(*advice))
             of_shards.append({"part": shard + 1, **plans, "stats": _format_stats(answer.stats)})
         # The top-level fields of the explanation are taken from the first shard.
-        shared = ["plan", "rejected", "columns"]
+        shared = ["plan", "rejected", "prepared", "columns"]
         first = {name: of_shards[0][name] for name in shared if name in of_shards[0]}
         advice = merge_shard_advice(advices, step.stats.documents_examined)
         members = {

@@ -11,7 +11,6 @@ from raftdoc.query.reads.count import execute_count
 from raftdoc.query.reads.distinct import DistinctValues, collect_distinct_values
 from raftdoc.query.reads.requests import DistinctQuery
 from raftdoc.query.reads.selection import Selection, apply_row_filter
-from raftdoc.query.sharded.plans import ShardPlanCache
 from raftdoc.query.sharded.rows import ROWS_PER_PAUSE, ShardRowPacker, merge_shard_rows, unpack_rows
 from raftdoc.query.sharded.share import (
     CollectionShards,
@@ -32,10 +31,9 @@ def split_count(query: Selection, shards: CollectionShards) -> ShardedQuery[Valu
 
 def build_count_work(query: Selection) -> ShardWork:
     """Return the work of one shard."""
-    plans = ShardPlanCache()
 
     def work(reader: DocumentReader, context: EvaluationContext) -> ReadSteps[ShardResponse]:
-        for step in execute_count(apply_row_filter(query, reader), reader, context, plans.choose):
+        for step in execute_count(apply_row_filter(query, reader), reader, context):
             yield None if step is None else ShardResponse([], ReadStats.from_counters(step[1], step[2]), rest=step[0])
 
     return work

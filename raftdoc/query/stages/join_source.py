@@ -31,6 +31,7 @@ from raftdoc.query.filters.fields import iter_conjuncts
 from raftdoc.query.filters.filter import MATCH_ALL
 from raftdoc.query.stages.join_notes import record_collection_access, record_join_read
 from raftdoc.query.stages.join_table import JoinHashTable, filter_by_values, sort_by_id
+from raftdoc.query.stages.plain import Project
 from raftdoc.query.stages.stage import (
     DOCUMENTS_PER_PAUSE,
     Document,
@@ -61,6 +62,8 @@ class JoinCorrelation(NamedTuple):
     value: Expression
     is_list: bool
     """Whether the value is an array, any element of which may match (`$in`)."""
+    is_alone: bool
+    """Whether the pipeline has no other condition, and only projects. Then it needs every match of the equality."""
 
 
 class JoinSpec(NamedTuple):
@@ -104,11 +107,13 @@ def find_correlation(
     """Return the first equality with a variable in the first `$match` of a pipeline."""
     nodes = () if pipeline.filter is None else iter_conjuncts(pipeline.filter.root)
     specs: list[Value] = [node.spec for node in nodes if isinstance(node, ExprMatch)]
+    is_alone = len(nodes) == 1 and all(isinstance(stage, Project) for stage in pipeline.stages[1:])
     for spec in specs:
         pairs = []
         match spec:
             case {"$and": [*operands]}:
                 specs += operands
+                is_alone &= len(operands) == 1
             case {"$eq": [left, right]}:
                 pairs = [(left, right), (right, left)]
             case {"$in": [left, right]}:
@@ -117,7 +122,7 @@ def find_correlation(
             if is_field_path(field) and find_fields_read(operand) == set():
                 value = parse_expression(operand, "", variables=variables, reading=SpecParseState(collation))
                 if not value.is_constant:
-                    return JoinCorrelation(tuple(field[1:].split(".")), value, "$in" in spec)
+                    return JoinCorrelation(tuple(field[1:].split(".")), value, "$in" in spec, is_alone)
     return None
 
 
@@ -128,6 +133,7 @@ def scan_collection(context: EvaluationContext, collection: str | None) -> Docum
     assert context.reader is not None, collection
     record_collection_access(collection, context)
     budget = context.budget
+    yield from budget.leave_event_loop()
     for document in with_periodic_pauses(context.reader.documents(collection), context):
         budget.joined_count += document is not None
         yield document
@@ -283,7 +289,8 @@ class _EqualityJoin:
     def _choose_strategy(self) -> None:
         join, finder = self._join, self._finder
         cost = None if finder is None else finder.lookup_cost(self._path)
-        if join.pipeline is not None and (join.correlation is not None or join.pipeline.needed_row_count is not None):
+        is_narrowed = join.correlation is not None and not join.correlation.is_alone
+        if join.pipeline is not None and (is_narrowed or join.pipeline.needed_row_count is not None):
             self._matches_max = cost
         if (
             join.pipeline is not None

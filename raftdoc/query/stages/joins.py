@@ -8,7 +8,7 @@ from typing import Final
 
 from raftdoc.document.path import Path, is_object, parse_path
 from raftdoc.errors.mongo_codes import FAILED_TO_PARSE, INVALID_NAMESPACE, TYPE_MISMATCH
-from raftdoc.query.context import EvaluationContext
+from raftdoc.query.context import JOINED_BYTES_MAX, EvaluationContext
 from raftdoc.query.expressions.compile import check_outer_variable_name
 from raftdoc.query.expressions.expression import Expression
 from raftdoc.query.expressions.scope import Value
@@ -50,12 +50,16 @@ class Lookup:
             else:
                 found: list[Document] = []
                 meter = StageMemoryMeter(self.join.pointer)
+                # Nested joins can repeat a few documents many times.
+                meter.set_soft_limit(JOINED_BYTES_MAX)
                 for other in joined.others:
                     if other is None:
                         yield None
                         continue
                     meter.charge_bytes(_REFERENCE_BYTES if joined.are_measured else len(encode_result(other)))
                     found.append(other)
+                    if meter.is_full and context.budget.on_loop:
+                        yield from context.budget.leave_event_loop()
                 yield with_value(joined.document, self.target, found)
 
 

@@ -11,8 +11,9 @@ include the upper bound `key` in a range, pass `after(key)` as stop. Only value 
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
-from typing import NamedTuple
+from collections.abc import Iterable, Iterator, Sequence
+from operator import itemgetter
+from typing import Any, NamedTuple
 
 from raftdoc.query.indexes.definition import IndexDefinition
 from raftdoc.query.plans.intervals import prefix_successor
@@ -89,6 +90,19 @@ class IndexView:
         first, end = self._key_range(*bounds) if after is None else self._range_after(*bounds, after, reverse)
         return self._parse_entries(snapshot.read(first, end, count, reverse=reverse))
 
+    def read_ranges(
+        self, snapshot: EngineSnapshot, ranges: Sequence[tuple[bytes, bytes | None]], count: int, are_keys: bool
+    ) -> list[IndexEntry]:
+        """See `DocumentReader.read_ranges`."""
+        if are_keys:
+            keys = [self._index.prefix + start for start, _ in ranges[:count]]
+            return self._parse_entries([*filter(itemgetter(1), zip(keys, snapshot.get_many(keys), strict=True))])
+        pairs: list[tuple[bytes, bytes]] = []
+        for start, stop in ranges:
+            if len(pairs) < count:
+                pairs += snapshot.read(*self._key_range(start, stop), count - len(pairs))
+        return self._parse_entries(pairs)
+
     def read_first_entries(
         self, snapshot: EngineSnapshot, bounds: tuple[bytes, bytes | None], field_count: int, count: int
     ) -> list[IndexEntry]:
@@ -99,7 +113,7 @@ class IndexView:
         )
         return self._parse_entries(pairs)
 
-    def _parse_entries(self, pairs: list[tuple[bytes, bytes]]) -> list[IndexEntry]:
+    def _parse_entries(self, pairs: list[tuple[bytes, Any]]) -> list[IndexEntry]:
         index = self._index
         # An inlined version of `parse_entry`, for speed: a query may read every entry in a range.
         length, new = len(index.prefix), tuple.__new__

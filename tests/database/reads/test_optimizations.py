@@ -14,8 +14,8 @@ from hypothesis import strategies as st
 from raftdoc.database.updates.plan import UpdateSpec
 from raftdoc.document import bulky_fields, member_search
 from raftdoc.query.filters import shapes
-from raftdoc.query.plans.cache import PlanReuse
-from raftdoc.query.reads import parse_cache
+from raftdoc.query.plans.cache import QueryShape
+from raftdoc.query.reads import frames
 from raftdoc.query.reads.prepared import prepare_read
 from tests.database.world import InProcessCluster
 from tests.long import scale_example_count
@@ -31,9 +31,9 @@ EMBEDDING = [0.25, 1e-7] * 700
 def only(optimizations: frozenset[str]) -> Iterator[None]:
     with pytest.MonkeyPatch.context() as patch:
         if "caches" not in optimizations:
-            patch.setattr(PlanReuse, "shape_of", lambda *_: None)
+            patch.setattr(QueryShape, "describe", lambda *_: None)
             patch.setattr(shapes, "SHAPE_BYTES_MAX", 0)
-            patch.setattr(parse_cache, "TEMPLATE_BYTES_MAX", 0)
+            patch.setattr(frames, "SHAPE_BYTES_MAX", 0)
         if "partial decoding" not in optimizations:
             patch.setattr(bulky_fields, "SINGLE_DECODE_BYTES_MAX", 0)
             patch.setattr(member_search, "WIDE_DOCUMENT_BYTES", 1 << 30)
@@ -66,7 +66,7 @@ async def run_program(seed: int, optimizations: frozenset[str]) -> list[Any]:
                 )
                 results.append((await node.change_documents(world.request(), "shop", "c", spec)).modified)
         assert bool(world.node("n1").metrics.prefetched_keys.value) == ("prefetching" in optimizations)
-        assert bool(node.components.queries._plan_cache) == ("caches" in optimizations)
+        assert bool(world.node("n1").metrics.plans_reused.value) == ("caches" in optimizations)
     return results
 
 

@@ -1,0 +1,37 @@
+"""The one cache of everything that is prepared for the *shape* of a statement, which is the statement without the
+values that it compares with.
+
+    filters.shapes      a parsed filter
+    reads.frames        the rest of a parsed request: its sort, projection, collation and stages
+    plans.cache         a plan, for one collection on one node
+
+A request looks up its parts, binds its values, and runs. The parts are cached separately, because writes, joins and row
+filters combine them in other ways than a find does. An entry has no value and no right of any request, so users can
+share it. Errors are never cached.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Hashable
+from functools import lru_cache
+from typing import Any, Final
+
+ENTRIES_MAX: Final = 2048
+"""Programs have tens of shapes, each with three entries of a few KiB."""
+SHAPE_BYTES_MAX: Final = 2048
+"""A larger shape is not cached. It rarely repeats, and preparing it is a small part of its work."""
+
+
+class CacheSlot:
+    """The place of one entry. Threads share it without a lock: a race only prepares a shape twice."""
+
+    __slots__ = ("entry",)
+
+    def __init__(self) -> None:
+        self.entry: Any = None
+
+
+@lru_cache(ENTRIES_MAX)
+def get_slot(*_key: Hashable) -> CacheSlot:
+    """Return the slot of a key. It is empty if the key is new or has been evicted."""
+    return CacheSlot()
