@@ -271,7 +271,7 @@ def _match_documents(
         if stored is not None:
             is_scanned = type(key) is bytes
             position = new_tuple(CursorPosition, (kind, 0, b"", key) if is_scanned else (kind, origin, key[0], key[1]))
-            if not stored and (document := _rebuild_from_entry(key, plan)) is not None:
+            if plan.is_covered and (document := _rebuild_from_entry(key, plan)) is not None:
                 yield new_tuple(MatchedRow, (position, None, document))
             else:
                 body = stored or reader.get(position.id_key)
