@@ -74,13 +74,18 @@ class QueryReadSet:
         if filter is None:
             return joined
         prefix = None if extract_filter_id(filter) is not None else find_result_prefix(self._read, limit)
-        if prefix and self._store.precommit_checks.guess_id(self._database, self._collection, filter) is not None:
-            # A unique index allows only one match, so the limit narrows nothing.
+        if prefix and self._has_unique_match():
             prefix = None
         last = None if prefix is None else await self._get_boundary_document(prefix, answer)
         if prefix is not None and last is not None and not await self._is_in_insertion_order(prefix):
             filter = prefix.build_filter_up_to(await self._store.aside_if_large(len(last), orjson.loads, last))
         return [(self._collection, filter), *joined]
+
+    def _has_unique_match(self) -> bool:
+        """Return whether a unique index allows only one match, so that a limit narrows nothing."""
+        query = self._read.query
+        filter = getattr(query, "selection", query).filter
+        return self._store.precommit_checks.guess_id(self._database, self._collection, filter) is not None
 
     async def _is_in_insertion_order(self, prefix: ResultPrefix) -> bool:
         if prefix.sort is not None and prefix.sort.fields and not prefix.sort.is_natural:

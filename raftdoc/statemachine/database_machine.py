@@ -42,10 +42,8 @@ from raftdoc.statemachine.idempotency.records import DEFAULT_LIMITS, Idempotency
 from raftdoc.statemachine.indexes.estimate import EstimateCache
 from raftdoc.statemachine.indexes.records import IndexInfo
 from raftdoc.statemachine.indexes.unique_lookup import (
-    IndexCandidates,
     UniqueLookupResult,
     find_index_key_holder,
-    look_up_candidates,
     look_up_unique,
 )
 from raftdoc.statemachine.indexes.work import IndexWorkReads
@@ -310,14 +308,6 @@ class DatabaseMachine:
             return None
         return look_up_unique(state.engine, found, filter)
 
-    def look_up_candidates(self, collection: str, filter: Mapping[str, JsonValue]) -> IndexCandidates | None:
-        """Find this group's first documents that may match a filter. Return None if that needs a full query."""
-        state = self._state
-        found = state.collections.get(collection)
-        if found is None or found.has_collation or found.order is not None or state.closed is not None:
-            return None
-        return look_up_candidates(state.engine, found, filter)
-
     def find_key_holders(self, collection: str, keys: Iterable[tuple[str, bytes]]) -> list[bytes | None]:
         """For each (index name, value key), return the id key of a local document with that key, or None."""
         found = self._state.collections.get(collection)
@@ -445,8 +435,8 @@ class DatabaseMachine:
         state = self._state
         return count_bytes(state.collections.values()) if state.counted_bytes is None else state.counted_bytes
 
-    def constrained_fields(self, name: str) -> list[str] | None:
-        """Return the top-level fields that a collection's indexes cover.
+    def constrained_fields(self, name: str) -> list[set[str]] | None:
+        """Return the top-level fields that each index of a collection covers.
 
         Return None if other fields could also affect whether the collection accepts a document.
         """
@@ -458,7 +448,7 @@ class DatabaseMachine:
         definitions = [index.definition for index in collection.indexes]
         if any(index.partial is not None or not index.kind.keys_are_values for index in definitions):
             return None
-        return [path.partition(".")[0] for definition in definitions for path, _ in definition.fields]
+        return [{path.partition(".")[0] for path, _ in definition.fields} for definition in definitions]
 
     def has_collection(self, name: str) -> bool:
         return name in self._state.collections

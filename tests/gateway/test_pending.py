@@ -10,7 +10,7 @@ import pytest
 from pymongo import UpdateOne
 from pymongo.errors import DuplicateKeyError, OperationFailure
 
-from raftdoc.gateway.transactions import held_writes, pending, write_set
+from raftdoc.gateway.transactions import held_writes, write_set
 from raftdoc.query.filters.filter import Filter
 from raftdoc.statemachine.commands.ops import decode
 from raftdoc.statemachine.draft import Draft
@@ -69,8 +69,8 @@ async def test_chain_of_moved_unique_values_sends_a_bounded_number_of_writes(
     await orders.create_index("place", unique=True)
     await orders.insert_many([{"_id": n, "place": n} for n in range(20)])
     async with client.start_session() as session, await session.start_transaction():
-        moves = [UpdateOne({"_id": n}, {"$inc": {"place": -1}}) for n in range(20)]
-        await orders.bulk_write(moves, session=session)
+        for n in range(20):
+            await orders.update_one({"_id": n}, {"$inc": {"place": -1}}, session=session)
         assert await orders.distinct("_id", {"place": 10}, session=session) == [11]
     assert max(counts) <= 4
     assert await orders.distinct("place") == [*range(-1, 19)]
@@ -130,7 +130,7 @@ async def test_document_that_gave_up_one_unique_value_still_holds_the_others(
 
 
 async def test_deleted_value_is_not_a_duplicate_in_a_unique_index_created_later(orders: Any, client: Any) -> None:
-    await orders.insert_many([{"_id": n, "number": n} for n in range(pending.UNFILTERED_DOCUMENTS_MAX + 1)])
+    await orders.insert_many([{"_id": n, "number": n} for n in range(5)])
     async with client.start_session() as session, await session.start_transaction():
         await orders.delete_many({}, session=session)
         await orders.create_index("number", unique=True)
@@ -181,7 +181,7 @@ async def run_call(collection: Any, call: tuple[str, list[Any]], session: Any = 
 async def test_commands_return_the_same_results_inside_and_outside_a_transaction(
     client: Any, monkeypatch: pytest.MonkeyPatch, partial: dict[str, Any], bound: str | None
 ) -> None:
-    monkeypatch.setattr(pending, "UNFILTERED_DOCUMENTS_MAX", 0)
+    monkeypatch.setattr(write_set, "TESTED_DOCUMENTS_MAX", 0)
     if bound == "paths":
         monkeypatch.setattr(write_set, "INDEXED_PATHS_MAX", 1)
     if bound == "chunks":

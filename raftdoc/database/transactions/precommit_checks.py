@@ -18,15 +18,16 @@ from raftdoc.database.reads.queries import QueryRunner
 from raftdoc.database.rpcs import ARE_READS_OUTDATED, UNIQUE_KEY_HOLDERS
 from raftdoc.database.transactions.spec import TransactionCheck, TransactionRead
 from raftdoc.database.transactions.transactions import restrict_check_to_rights
-from raftdoc.document import DocumentId, JsonValue, check_id, encode_json
+from raftdoc.document import DocumentId, check_id, encode_json
 from raftdoc.document.key import decode_key
+from raftdoc.document.path import MISSING
 from raftdoc.errors import Moved, NotFound, NotHosted, Resharded
 from raftdoc.ids import GroupId, Index
+from raftdoc.query.filters.filter import Filter
 from raftdoc.routing.directory import database_machine
 from raftdoc.routing.pacing import ITEMS_PER_YIELD
 from raftdoc.routing.requests import Request
 from raftdoc.statemachine.database_machine import DatabaseMachine
-from raftdoc.statemachine.indexes.unique_lookup import IndexCandidates
 from raftdoc.statemachine.transactions.checks import CheckKind
 
 
@@ -55,11 +56,10 @@ class PrecommitChecks:
             return False
         return True
 
-    def constrained_fields(self, request: Request, database: str, collection: str, id: DocumentId) -> list[str] | None:
-        """Return the top-level fields whose values can cause an update to be rejected, according to the local replica.
-
-        Return None if any field might be constrained.
-        """
+    def constrained_fields(
+        self, request: Request, database: str, collection: str, id: DocumentId
+    ) -> list[set[str]] | None:
+        """Return `DatabaseMachine.constrained_fields` according to the local replica, or None if there is none."""
         replica = self._directory.database_replica(database) or self._placements.local_replica(
             request, database, collection, id
         )
@@ -88,38 +88,25 @@ class PrecommitChecks:
         is_id_taken = any(machine.get(collection, id_key) for id_key in id_keys)
         return not is_id_taken and not any(machine.find_key_holders(collection, keys))
 
-    def guess_id(self, database: str, collection: str, filter: JsonValue) -> DocumentId | None:
-        """Return the id that a local unique index has for a filter's values, or None. The filter must be valid.
+    def guess_id(self, database: str, collection: str, filter: Filter) -> DocumentId | None:
+        """Return the id that a local unique index has for the values that a filter fixes, or None.
 
         The replica may be stale, so the caller must read the document, and test it against the filter.
         """
         record = self._directory.database_record(database)
         for group in () if record is None else (record.group, *record.parts):
-            if (replica := self._directory.group_replica(group)) is None or not isinstance(filter, dict):
+            replica = self._directory.group_replica(group)
+            if replica is None or (machine := database_machine(replica)).is_closed:
                 continue
-            lookup = database_machine(replica).look_up_unique(collection, filter)
-            if lookup is not None and lookup.id_key is not None:
-                self._queries.index_uses.record_use((group, lookup.epoch, lookup.index_name))
-                return check_id(decode_key(lookup.id_key)[0])
+            for index in machine.indexes(collection) if machine.has_collection(collection) else ():
+                if not index.unique or not (filter.fields or set()).issuperset(names := dict(index.fields)):
+                    continue
+                key = {name: value for name in names if (value := filter.fixed_value((name,))) is not MISSING}
+                lookup = machine.look_up_unique(collection, key) if len(key) == len(names) else None
+                if lookup is not None and lookup.id_key is not None:
+                    self._queries.index_uses.record_use((group, lookup.epoch, lookup.index_name))
+                    return check_id(decode_key(lookup.id_key)[0])
         return None
-
-    async def find_candidates(
-        self, request: Request, database: str, collection: str, filter: JsonValue
-    ) -> IndexCandidates | None:
-        """Return the first documents that may match a valid filter in an unsharded database, or None.
-
-        The result is complete only if the change log can validate that. The caller must read and test the documents.
-        """
-        if not isinstance(filter, dict) or not await self.is_unsharded_and_local(request, database):
-            return None
-        if (replica := self._directory.database_replica(database)) is None:
-            return None
-        machine = database_machine(replica)
-        if (found := machine.look_up_candidates(collection, filter)) is None:
-            return None
-        self._queries.index_uses.record_use((replica.group, found.epoch, found.index_name))
-        request.indexes = request.oldest = ((replica.group, machine.applied_index),)
-        return found if machine.keeps_old_documents else found._replace(is_complete=False)
 
     async def dry_run_locally(
         self, request: Request, database: str, collection: str, ids: Sequence[DocumentId], pending: bytes

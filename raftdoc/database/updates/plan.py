@@ -232,11 +232,11 @@ class UpdatePlan:
         self.sorts_by_metadata = False
         self._own_filter: Filter | None = None
         self._projection: Projection | None = None
-        self._only_id_key = _extract_only_id_key(spec)
+        self.only_id_key = _extract_only_id_key(spec)
         """Set if the id alone selects the document. The filter is then parsed only if it is needed, which is rare."""
-        self.normal_filter = spec.filter if self._only_id_key else normalize_filter(spec.filter)
+        self.normal_filter = spec.filter if self.only_id_key else normalize_filter(spec.filter)
         """The filter that commands carry. Errors are reported from `spec.filter`, as it was written."""
-        if self._only_id_key is None:
+        if self.only_id_key is None:
             self._parse_selection(collation)
         self._update: Update | None = None
         self._change_size = 0
@@ -412,7 +412,7 @@ class UpdatePlan:
 
     def encoded_changes(self) -> list[EncodedChange]:
         """Return the changes that the steps of this plan refer to."""
-        return self._encode_changes(is_settled=self._only_id_key is not None or is_id_only_filter(self.normal_filter))
+        return self._encode_changes(is_settled=self.only_id_key is not None or is_id_only_filter(self.normal_filter))
 
     def changes_used_by(self, steps: Sequence[WriteStep]) -> list[EncodedChange]:
         """Return only the changes that these steps need.
@@ -481,8 +481,8 @@ class UpdatePlan:
             return None
         if self.must_project_before_write or self.spec.refusal is not None or self.spec.collation is not None:
             return None
-        key = self._only_id_key or _id_key_or_none(self.filter.fixed_value(ID_PATH))
-        if key is None or not (self._only_id_key or self.has_portable_filter):
+        key = self.only_id_key or _id_key_or_none(self.filter.fixed_value(ID_PATH))
+        if key is None or not (self.only_id_key or self.has_portable_filter):
             return None
         expected = self.spec.if_match
         if self._update is None:

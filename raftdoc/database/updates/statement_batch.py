@@ -138,7 +138,7 @@ def evaluate_batch(
     plans: list[UpdatePlan] = []
     with suppress(InvalidRequest, AccessDenied):
         for plan in offered:
-            if not _can_match_in_memory(plan):
+            if not can_match_in_memory(plan):
                 break
             yield from plan.bind_to_query(reader, context)
             if not plan.is_filter_cheap or not plan.is_change_cheap:
@@ -148,7 +148,7 @@ def evaluate_batch(
     decided: list[StatementEffect] = []
     counters, searches = QueryCounters(budget=context.budget), list[Plan]()
     with suppress(InvalidRequest):
-        stored = (yield from _find_candidates(plans, reader, context, counters, searches)) if len(plans) > 1 else None
+        stored = (yield from find_candidates(plans, reader, context, counters, searches)) if len(plans) > 1 else None
         for one in () if stored is None else evaluate_statements(plans, stored, reader.insertion_order):
             decided.append(one)
             if one.byte_count > LARGE_DOCUMENT_BYTES:
@@ -158,7 +158,7 @@ def evaluate_batch(
     yield EvaluatedBatch(decided, describe_read_set(reader, searches, counters) if is_checked else None)
 
 
-def _can_match_in_memory(plan: UpdatePlan) -> bool:
+def can_match_in_memory(plan: UpdatePlan) -> bool:
     """Return whether testing the candidates again gives a statement's first match."""
     filter = plan.filter
     is_repeatable = not filter.uses_expressions or filter.fields is not None  # It has no `$rand`.
@@ -187,7 +187,7 @@ def evaluate_statements(
             return
 
 
-def _find_candidates(
+def find_candidates(
     plans: Sequence[UpdatePlan],
     reader: DocumentReader,
     context: EvaluationContext,

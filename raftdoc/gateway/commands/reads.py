@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping
-from contextlib import aclosing
+from contextlib import aclosing, suppress
 from dataclasses import replace
 from functools import partial
 from typing import Any, Final, NamedTuple, TypeVar
@@ -15,7 +15,7 @@ from raftdoc.access.grants import Verb
 from raftdoc.auth.permissions import follows_files
 from raftdoc.database.database import Database
 from raftdoc.database.store import KeyLookup
-from raftdoc.document import DocumentId, JsonValue, encode_json, id_to_json_value
+from raftdoc.document import JsonValue, encode_json
 from raftdoc.errors import Compacted, IsView, NotFound
 from raftdoc.errors.mongo_codes import BAD_VALUE, FAILED_TO_PARSE, INVALID_NAMESPACE, INVALID_OPTIONS, TYPE_MISMATCH
 from raftdoc.gateway.change_streams.streams import CHANGE_STREAM_STAGE, ChangeStream
@@ -73,8 +73,10 @@ from raftdoc.gateway.transactions.pending import TransactionQueryState, Transact
 from raftdoc.gateway.writes.outputs import OutputStageRunner
 from raftdoc.limits import LIST_LIMIT_MAX, QUERY_PARSED_AT_ONCE_BYTES_MAX
 from raftdoc.node.parser import InputParser
+from raftdoc.query.filters.filter import Filter
 from raftdoc.query.filters.named import extract_filter_id
 from raftdoc.query.filters.normal import normalize_filter
+from raftdoc.query.filters.shapes import prepare_filter
 from raftdoc.query.plans.inline_cost import INLINE_STAGE_OPERATORS, bson_vector_bytes, can_run_inline
 from raftdoc.query.reads import answers, requests
 from raftdoc.query.reads.answers import FindResult, ReadWork, ValuesResult
@@ -178,10 +180,7 @@ class ReadCommands:
         if not isinstance(filter_, dict) or not _has_only_filter(command.body) or command.reads_snapshot:
             return self._start_find(command, collection, filter_, projection, limit)
         if command.is_in_transaction and (transaction := self._transactions.get_for_running_command(command)):
-            id = extract_filter_id(filter_) if len(filter_) == 1 else None
-            if id is None:
-                return self._find_by_unique_in_transaction(transaction, command, collection, filter_, limit)
-            return self._find_by_id_in_transaction(transaction, command, collection, filter_, limit, id)
+            return self._find_in_transaction(transaction, command, collection, filter_, limit)
         normal = normalize_filter(filter_) if command.size <= QUERY_PARSED_AT_ONCE_BYTES_MAX else filter_
         found = self._database.find_by_key(command.request, command.database, collection, normal)
         if found is None:
@@ -211,36 +210,23 @@ class ReadCommands:
             response if response["cursor"]["firstBatch"] else await self._find(command, collection, {}, {"_id": 1}, 1)
         )
 
-    async def _find_by_id_in_transaction(
-        self,
-        transaction: OpenTransaction,
-        command: MongoCommand,
-        collection: str,
-        filter_: JsonValue,
-        limit: int,
-        id: DocumentId,
+    async def _find_in_transaction(
+        self, transaction: OpenTransaction, command: MongoCommand, collection: str, filter_: Body, limit: int
     ) -> Body:
-        if contains_string(id) and await self._pending.default_collation(transaction, command, collection):
-            return await self._find(command, collection, filter_, None, limit)
-        try:
-            got = await self._pending.get_and_record(transaction, command.request, collection, id, None)
-        except IsView:
-            return await self._find(command, collection, filter_, None, limit)
-        if got is None:
-            return await self._find(command, collection, {"_id": id_to_json_value(id)}, None, 1)
-        documents = await self.convert_to_batch(command, [] if got.text is None else [got.text])
-        return _build_single_batch_response(command.namespace(collection), documents)
-
-    async def _find_by_unique_in_transaction(
-        self, transaction: OpenTransaction, command: MongoCommand, collection: str, filter_: JsonValue, limit: int
-    ) -> Body:
-        # Without a limit, the result would also depend on the index staying unique.
-        if limit == 1 and (
-            text := await self._pending.get_by_unique(transaction, command.request, collection, filter_)
+        """Run a find without options, with a read by id if its filter selects one document by a key."""
+        pending, request, found = self._pending, command.request, None
+        id = extract_filter_id(filter_) if len(filter_) == 1 else None
+        if (id is not None and not contains_string(id)) or not await pending.default_collation(
+            transaction, command, collection
         ):
-            documents = await self.convert_to_batch(command, [text])
-            return _build_single_batch_response(command.namespace(collection), documents)
-        return await self._find(command, collection, filter_, None, limit)
+            with suppress(IsView):
+                if id is not None:
+                    found = await pending.find_by_id(transaction, request, collection, id)
+                elif command.size <= QUERY_PARSED_AT_ONCE_BYTES_MAX and (parsed := _parse_if_keyed(filter_, limit)):
+                    found = await pending.find_by_key(transaction, request, collection, parsed, takes_any=limit == 1)
+        if found is None:
+            return await self._find(command, collection, filter_, None, limit)
+        return _build_single_batch_response(command.namespace(collection), await self.convert_to_batch(command, found))
 
     def _start_find(
         self, command: MongoCommand, collection: str, filter_: JsonValue, projection: JsonValue, limit: int
@@ -655,6 +641,13 @@ def _can_start_inline(command: MongoCommand) -> bool:
     if command.is_in_transaction or command.reads_snapshot or command.size > QUERY_PARSED_AT_ONCE_BYTES_MAX:
         return False
     return OPTIONS_NEEDING_LOOKUP.isdisjoint(command.body)
+
+
+def _parse_if_keyed(filter_: Body, limit: int) -> Filter | None:
+    """Parse a filter if it is cheap, and the find may be a read by a key."""
+    normal = normalize_filter(filter_)
+    is_keyed = limit == 1 or extract_filter_id(normal) is not None
+    return prepare_filter(filter_) if is_keyed and can_run_inline(normal) else None
 
 
 def _is_check_for_chunks(command: MongoCommand, collection: str) -> bool:

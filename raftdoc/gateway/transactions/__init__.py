@@ -1,7 +1,8 @@
 """Interactive transactions. They are optimistic: the node buffers the writes, and the commit validates the reads.
 
     open_transactions  the open transactions of this node, with their reads and writes
-    held_writes        evaluates a write before the commit, and buffers it
+    held_writes        finds a write's documents, checks that it is valid, and buffers it
+    changes            computes the new documents and the results of updates and deletes
     write_set          the documents that a transaction has written, before and after
     unique_values      the unique index values that these writes take or release
     other_shards       finds duplicates of these values in the shards that a trial run does not cover

@@ -7,11 +7,11 @@ regardless of other changes in the database.
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
-from itertools import repeat, starmap
+from collections.abc import Sequence
 from typing import Final
 
 from raftdoc.database.database import Database
+from raftdoc.database.reads.pinned_snapshots import PinnedSnapshot
 from raftdoc.database.store import get_document_or_none
 from raftdoc.database.transactions.spec import TransactionCheck
 from raftdoc.document import check_id
@@ -40,38 +40,41 @@ async def protect_documents(
     transaction: OpenTransaction,
     command: MongoCommand,
     collection: str,
-    writes: Mapping[bytes, BufferedWrite],
+    writes: Sequence[BufferedWrite],
 ) -> None:
     """Check that documents are unchanged since the snapshot, now and at the commit, and make plain writes to them wait.
 
-    `writes` has the transaction's first write to each of them, by id key.
+    `writes` has the transaction's first write to each of them.
 
     Raises:
         CommandRefused: another client has changed or deleted one of the documents since the snapshot.
     """
 
-    async def check_write(key: bytes, write: BufferedWrite) -> None:
-        request = command.build_step_request()
+    async def check_write(write: BufferedWrite) -> None:
+        request, id, key = command.build_step_request(), write.item.id, write.key
         try:
-            stored = await get_document_or_none(database, request, transaction.database, collection, write.item.id)
+            stored = await get_document_or_none(database, request, transaction.database, collection, id)
         except NotFound as error:
             raise write_conflict_error(error) from None
         if stored is None or stored.body != write.before or not transaction.is_read_from_own_database(request):
-            transaction.failed_checks = [TransactionCheck(collection, write.item.id, revision_check(key, 0))]
+            transaction.failed_checks = [TransactionCheck(collection, id, revision_check(key, 0))]
             raise write_conflict_error(
                 Conflict(f"another client has written the same document in {collection} since the snapshot")
             )
-        transactions.record_revision(transaction, collection, write.item.id, key, stored.revision, request)
+        transactions.record_revision(transaction, collection, id, key, stored.revision, request)
         if transaction.unchecked is not None:
             transaction.unchecked.reached.update(request.indexes)
 
-    documents = {*zip(repeat(collection), writes)}
-    assert transaction.snapshot is not None, transaction.key
-    transaction.snapshot.record_writes(documents)
+    documents, snapshot = {(collection, write.key) for write in writes}, transaction.snapshot
+    assert snapshot is not None, transaction.key
+    snapshot.record_writes(documents)
     transaction.on_stop.append(database.open_documents.add(command.database, documents, lambda: transaction.is_writing))
-    changes = [(key, write) for key, write in writes.items() if write.before is not None]
-    for start in range(0, len(changes), CONCURRENT_READS_MAX):
-        await fan_out(starmap(check_write, changes[start : start + CONCURRENT_READS_MAX]))
+    changes = [write for write in writes if write.before is not None]
+    # A task for each document pays only if the reads may go to other nodes. It also lets other requests run.
+    is_inline = isinstance(snapshot.at, PinnedSnapshot) and len(changes) <= CONCURRENT_READS_MAX
+    count = 1 if is_inline else CONCURRENT_READS_MAX
+    for start in range(0, len(changes), count):
+        await fan_out(map(check_write, changes[start : start + count]))
 
 
 async def check_new_ids(

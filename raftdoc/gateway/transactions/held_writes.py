@@ -5,14 +5,15 @@ The trial run lets the command that causes a duplicate key or a schema violation
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
+from bisect import bisect_right
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence, Set
+from contextlib import suppress
 from dataclasses import replace
-from enum import Enum, auto
 from functools import partial
-from itertools import islice
+from itertools import accumulate
 from typing import Any, Final, NamedTuple, TypeVar
 
-import orjson
+from orjson import dumps
 
 from raftdoc.database.chunk_access import READ_AND_WRITE
 from raftdoc.database.database import Database
@@ -23,16 +24,25 @@ from raftdoc.database.updates.plan import UpdatePlan, UpdateSpec
 from raftdoc.database.updates.results import FilterUpdateResult
 from raftdoc.database.updates.updates import restrict_spec_to_rights
 from raftdoc.database.writes.bulk_writes import BulkItem
-from raftdoc.document import encode_json, id_key, with_id
-from raftdoc.document.path import is_object
+from raftdoc.document import encode_json
+from raftdoc.document.path import MISSING, is_object
 from raftdoc.document.pieces import decode_json
-from raftdoc.document.tagged import timestamp_from_ms
-from raftdoc.document.value import id_from_stored_value
-from raftdoc.errors import Compacted, Conflict, DuplicateKey, InvalidCursor, NotFound, RaftdocError, TooLarge
+from raftdoc.errors import (
+    AccessDenied,
+    Compacted,
+    Conflict,
+    DuplicateKey,
+    InvalidCursor,
+    InvalidRequest,
+    NotFound,
+    RaftdocError,
+    TooLarge,
+)
 from raftdoc.gateway.protocol.failures import snapshot_too_old_error
 from raftdoc.gateway.request.command import MongoCommand
 from raftdoc.gateway.request.databases import is_ordered_by_default
 from raftdoc.gateway.settings import GatewaySettings
+from raftdoc.gateway.transactions.changes import ComputedStatement, build_plans, compute_statements, make_shared_search
 from raftdoc.gateway.transactions.first_committer import check_holder, check_new_ids, protect_documents, taken_key_error
 from raftdoc.gateway.transactions.open_transactions import (
     OpenTransaction,
@@ -56,35 +66,23 @@ from raftdoc.gateway.transactions.write_conflicts import (
     make_driver_liveness_check,
 )
 from raftdoc.gateway.transactions.write_set import BufferedWrite, WriteSet
-from raftdoc.limits import KIB, LIST_LIMIT_MAX, MIB
+from raftdoc.limits import LIST_BYTES_MAX, LIST_LIMIT_MAX, MIB
 from raftdoc.node.parser import InputParser
 from raftdoc.node.tenants import yield_to_others
 from raftdoc.query.context import QueryBudget
 from raftdoc.query.plans.inline_cost import LARGE_DOCUMENT_BYTES, has_too_many_parts
 from raftdoc.query.reads import answers, requests
-from raftdoc.query.reads.find import FindQuery
 from raftdoc.query.reads.prepared import PreparedRead
-from raftdoc.query.reads.requests import ReadRequest
-from raftdoc.query.updates.numbers import TIMESTAMP_TYPE_SPEC
 from raftdoc.routing.requests import Request
-from raftdoc.statemachine.documents import update_steps
-from raftdoc.statemachine.documents.update_steps import EncodedChange, ReturnDocument
 
 T = TypeVar("T")
 
 INLINE_PARSE_VALUES_MAX: Final = 256
 """A statement with more fields and array elements than this is parsed in a thread."""
-CURRENT_DATE: Final = "$currentDate"
-REPEATED_UPDATE_BYTES_MAX: Final = 512
-"""The largest filter and update that a multi-document update repeats in each buffered write.
-
-Above this size, the new documents are buffered instead. Otherwise a list of a thousand ids would be sent and parsed a
-thousand times.
-"""
-PRECOMPUTED_BYTES_MAX: Final = 1 * KIB
-"""An update of one document up to this size buffers the new document, so no replica parses the update."""
-PRECOMPUTED_WRITES_MAX: Final = 1000
-"""After this many writes, updates are buffered instead of new documents, to keep the commit small."""
+BATCH_STATEMENTS_MAX: Final = 32
+"""How many statements of a bulk share one search. Each tests all documents that the search has found."""
+BATCH_BYTES_MAX: Final = 8 * LARGE_DOCUMENT_BYTES
+"""The size of the documents that a shared search may find, or that are compared on the event loop: about 1 ms."""
 CHUNK_WRITES: Final = 500
 """A statement's writes are buffered and tried in chunks of this size, yielding to the loop in between."""
 UNTRIED_WRITES_MAX: Final = 64
@@ -117,7 +115,7 @@ class TransactionWriteBuffer:
         """Buffer inserts. If one fails, return a dict that maps its position to its error; otherwise {}."""
         await self._begin_statement(transaction, command)
         transaction.limits.check_counts(0, len(transaction.writes) + len(items))
-        writes = (BufferedWrite(item, None, item.step[2]) for item in items.values())
+        writes = map(BufferedWrite.for_insert, items.values())
         refused = await self._buffer_writes(transaction, command, collection, writes)
         return {} if refused is None else {[*items][refused.position]: refused.error}
 
@@ -126,39 +124,92 @@ class TransactionWriteBuffer:
     ) -> FilterUpdateResult:
         """Buffer an update or a delete of the documents that match now, and return its result.
 
+        Some of the `following` statements are buffered with it. One that would fail is left to the next call.
+
         Raises:
             RaftdocError: the write would fail.
         """
         await self._begin_statement(transaction, command)
+        plans = await self._build_plans(transaction, command, collection, wanted)
+        computed: list[ComputedStatement] = []
+        if len(plans) > 1:
+            await yield_to_others()
+            # An error of the shared search may belong to any of the statements.
+            with suppress(InvalidRequest):
+                computed = await self._compute(transaction, command, collection, plans)
+        computed = computed or await self._compute(transaction, command, collection, plans[:1])
+        writes = [write for statement in computed for write in statement.writes]
+        if (refused := await self._buffer_writes(transaction, command, collection, writes)) is not None:
+            ends = accumulate([len(statement.writes) for statement in computed])
+            if not (computed := computed[: bisect_right([*ends], refused.position)]):
+                raise refused.error
+        first, *following = [statement.result for statement in computed]
+        first.following = following
+        return first
+
+    async def _build_plans(
+        self, transaction: OpenTransaction, command: MongoCommand, collection: str, wanted: UpdateSpec
+    ) -> list[UpdatePlan]:
+        specs, database = [wanted, *wanted.following[: BATCH_STATEMENTS_MAX - 1]], self._database
         if wanted.uses_default_collation and (
             default := await self._pending.default_collation(transaction, command, collection)
         ):
-            wanted = replace(wanted, collation=default)
+            specs = [replace(wanted, collation=default)]
         if command.request.caller is not None:
-            wanted = await self._restrict_to_rights(command, collection, wanted)
-        database = self._database
-        parse = partial(_build_plan, wanted, database.wall_ms(), database.level, seed=database.now_ns())
-        plan = await self._run_parser(parse, [wanted.filter, wanted.update, wanted.array_filters, wanted.projection])
-        request = command.build_step_request()
-        found = await self._pending.find_target(transaction, request, collection, plan)
-        if found is None:
-            found = await self._find_targets(transaction, command, request, collection, plan.spec)
-        if not transaction.snapshot:
-            _record_read_indexes(transaction, request)
-        largest = plan.estimated_growth_bytes + max(map(len, found), default=0)
-        budget = QueryBudget(on_loop=plan.is_entirely_cheap and largest <= LARGE_DOCUMENT_BYTES)
-        changed, writes = await self._database.finish_steps(
-            _compute_changes(plan, found, transaction), budget, request.deadline_ns, cancellation=request.cancellation
-        )
-        if (refused := await self._buffer_writes(transaction, command, collection, iter(writes))) is not None:
-            raise refused.error
-        return changed
+            offered, specs = specs, [await self._restrict_to_rights(command, collection, specs[0])]
+            with suppress(AccessDenied, InvalidRequest):
+                for spec in offered[1:]:
+                    specs.append(await self._restrict_to_rights(command, collection, spec))
+        parse = partial(build_plans, specs, database.wall_ms(), database.level, database.now_ns())
+        parts = [part for spec in specs for part in (spec.filter, spec.update, spec.array_filters, spec.projection)]
+        return await self._run_parser(parse, [*filter(None, parts)])
 
     async def _restrict_to_rights(self, command: MongoCommand, collection: str, wanted: UpdateSpec) -> UpdateSpec:
         permitted = await self._database.chunk_access.for_filter(
             command.request, command.database, collection, wanted.filter, READ_AND_WRITE
         )
         return restrict_spec_to_rights(permitted, command.database, collection, wanted, self._database.level)
+
+    async def _compute(
+        self, transaction: OpenTransaction, command: MongoCommand, collection: str, plans: Sequence[UpdatePlan]
+    ) -> list[ComputedStatement]:
+        """Find the documents of statements, and compute the effects of the first ones. See `compute_statements`."""
+        found = await self._find_by_keys(transaction, command, collection, plans)
+        if found is None:
+            found = await self._search(transaction, command, collection, plans)
+        largest = max([plan.estimated_growth_bytes for plan in plans]) + max(map(len, found), default=0)
+        is_cheap = all(plan.is_change_cheap if plan.only_id_key else plan.is_entirely_cheap for plan in plans)
+        budget = QueryBudget(on_loop=largest <= LARGE_DOCUMENT_BYTES and is_cheap)
+        request = command.request
+        return await self._database.finish_steps(
+            compute_statements(plans, found, transaction),
+            budget,
+            request.deadline_ns,
+            cancellation=request.cancellation,
+        )
+
+    async def _find_by_keys(
+        self, transaction: OpenTransaction, command: MongoCommand, collection: str, plans: Sequence[UpdatePlan]
+    ) -> list[bytes] | None:
+        """Return the documents of statements that each name an id or a unique key, or None if a search is needed."""
+        found: list[bytes] = []
+        for plan in plans:
+            request, spec, texts = command.build_step_request(), plan.spec, None
+            if plan.only_id_key is not None and (id := spec.single_target_id) is not None:
+                texts = await self._pending.find_by_id(transaction, request, collection, id)
+            elif plan.is_filter_cheap:
+                takes_any = not spec.multi and plan.sort is None
+                texts = await self._pending.find_by_key(
+                    transaction, request, collection, plan.filter, takes_any=takes_any
+                )
+            if texts is None:
+                return None
+            found += texts
+            if len(plans) > 1 and sum(map(len, found)) > BATCH_BYTES_MAX:
+                raise TooLarge("what a batch of statements reads", limit=BATCH_BYTES_MAX)
+            if not transaction.snapshot:
+                _record_read_indexes(transaction, request)
+        return found
 
     async def _begin_statement(self, transaction: OpenTransaction, command: MongoCommand) -> None:
         """Start a statement, periodically checking for conflicts. The dispatcher does the final check."""
@@ -179,60 +230,60 @@ class TransactionWriteBuffer:
     def _run_parser(self, parse: Callable[[], T], asked: object) -> Awaitable[T]:
         return self._database.aside_if_large(0, parse, is_brief=not has_too_many_parts(asked, INLINE_PARSE_VALUES_MAX))
 
-    async def _find_targets(
-        self, transaction: OpenTransaction, command: MongoCommand, request: Request, collection: str, wanted: UpdateSpec
+    async def _search(
+        self, transaction: OpenTransaction, command: MongoCommand, collection: str, plans: Sequence[UpdatePlan]
     ) -> list[bytes]:
-        """Return the target documents, as the transaction sees them.
+        """Return the targets of one statement, or all matches of several, as the transaction sees them.
 
         Raises:
-            TooLarge: the documents exceed the limits of a transaction.
+            TooLarge: the documents exceed the limits of a transaction, or of a shared search.
         """
+        wanted, limits = plans[0].spec, transaction.limits
+        count_max, bytes_max, takes_all = limits.write_count, limits.work_bytes, wanted.multi or len(plans) > 1
         body = {**wanted.to_find_body(), "limit": LIST_LIMIT_MAX if wanted.multi else 1}
-        if b'"_id"' in encode_json(wanted.grant_conditions):
+        if len(plans) > 1:
+            count_max, bytes_max = 2 * len(plans), BATCH_BYTES_MAX
+            body |= {"filter": {"$or": [plan.normal_filter for plan in plans]}, "limit": count_max + 1}
+        elif wanted.own_filter is None:
+            body["filter"] = plans[0].normal_filter
+        elif b'"_id"' in encode_json(wanted.grant_conditions):
             # Send the grants separately, so that their condition on `_id` does not decide which document is first.
             body |= {"filter": wanted.own_filter, "exact_filter": wanted.grant_conditions}
-        read = await self._run_parser(partial(requests.parse_find, body), body)
+        parse = partial(requests.parse_find, body, bytes_max=min(bytes_max, LIST_BYTES_MAX), is_last_page=not takes_all)
+        read = await self._run_parser(parse, body)
         if pending := await self._pending.prepare_read(transaction, command, collection, body):
             read = replace(read, pending=pending)
         found: list[bytes] = []
-        search = TransactionQueryState(read, None if wanted.multi else 1)
-        while (page := await self._read_page(transaction, request, collection, search, read)) is not None:
-            found += page.documents
-            limits = transaction.limits
-            if len(found) > limits.write_count or sum(map(len, found)) > limits.work_bytes:
-                unit = f"documents, or {limits.work_bytes // MIB} MiB of them"
-                raise TooLarge("what a transaction changes", limit=limits.write_count, unit=unit)
-            if page.after is None or not wanted.multi:
+        search = TransactionQueryState(read, None if takes_all else 1)
+        while True:
+            request, work = command.build_step_request(), PreparedRead.from_request(read, answers.make_find_work)
+            if len(plans) > 1 and not found:
+                # This work leaves the event loop by itself if it has to test the whole disjunction.
+                shared, brief = make_shared_search(plans, read.query), replace(read.query, is_known_brief=True)
+                work = replace(work, work=shared, query=brief)
+            try:
+                page = await self._pending.query(transaction, request, collection, search, work)
+            except NotFound:
                 break
-            read, request = (
-                replace(read, query=requests.resume_query_after(read.query, page.after)),
-                command.build_step_request(),
-            )
+            except InvalidCursor:
+                raise write_conflict_error(Conflict(f"another collection has got the name {collection}")) from None
+            found += page.documents
+            if len(found) > count_max or sum(map(len, found)) > bytes_max:
+                unit = f"documents, or {bytes_max // MIB} MiB of them"
+                raise TooLarge("what a transaction changes", limit=count_max, unit=unit)
+            if page.after is None or not takes_all:
+                break
+            read = replace(read, query=requests.resume_query_after(read.query, page.after))
+        if not transaction.snapshot:
+            _record_read_indexes(transaction, request)
         return found
 
-    async def _read_page(
-        self,
-        transaction: OpenTransaction,
-        request: Request,
-        collection: str,
-        search: TransactionQueryState,
-        read: ReadRequest[FindQuery],
-    ) -> answers.FindResult | None:
-        """Return the next page of a search, or None if the collection does not exist."""
-        asked = PreparedRead.from_request(read, answers.make_find_work)
-        try:
-            return await self._pending.query(transaction, request, collection, search, asked)
-        except NotFound:
-            return None
-        except InvalidCursor:
-            raise write_conflict_error(Conflict(f"another collection has got the name {collection}")) from None
-
     async def _buffer_writes(
-        self, transaction: OpenTransaction, command: MongoCommand, collection: str, writes: Iterator[BufferedWrite]
+        self, transaction: OpenTransaction, command: MongoCommand, collection: str, writes: Iterable[BufferedWrite]
     ) -> _RejectedWrite | None:
-        """Buffer writes. Return the first one that fails, given the writes before it, or None."""
+        """Buffer writes up to the first one that fails, given the writes before it. Return that one, or None."""
         count = 0
-        while chunk := [*islice(writes, CHUNK_WRITES)]:
+        for chunk in _split_into_chunks(writes):
             if count:
                 await yield_to_others()
                 command.request.check_not_cancelled()
@@ -245,48 +296,56 @@ class TransactionWriteBuffer:
     async def _buffer_chunk(
         self, transaction: OpenTransaction, command: MongoCommand, collection: str, writes: Sequence[BufferedWrite]
     ) -> _RejectedWrite | None:
-        self._transactions.buffer_writes(transaction, collection, writes)
+        transaction.check_capacity(writes)
         transaction.has_driver = make_driver_liveness_check(self._database, self._settings, command.session)
         written = transaction.written.get(collection)
         if written is None:
             written = transaction.written[collection] = WriteSet(collection)
             transaction.keeps_order.setdefault(collection, is_ordered_by_default(command, collection))
-        effect, indexed = self._find_effect(transaction, command, collection, writes)
-        written.limit_unchanged_fields(indexed if effect == _Effect.NO_KEYS else ())
+        changed = self._find_changed_keys(transaction, command, collection, writes)
         moves = [EMPTY_UNIQUE_DELTA] * len(writes)
-        if effect != _Effect.NO_KEYS:
+        if changed is None or changed:
             written.unique = written.unique or await fetch_unique_indexes(self._database, command, collection)
-            moves = await self._compute_unique_value_moves(command, written.unique, writes)
+            moves = await self._compute_unique_value_moves(command, written.unique, writes, changed)
         await self._take_intents(transaction, command, collection, writes, moves)
         if transaction.snapshot and not transaction.is_over:
-            first = {key: write for write in writes if (key := write.key) not in written.documents}
+            first = [write for write in writes if write.key not in written.documents]
             await protect_documents(self._database, self._transactions, transaction, command, collection, first)
-        if effect != _Effect.ANY and self._takes_only_free_keys(transaction, written, writes, moves):
-            # Nothing can reject the writes, so they need no trial.
-            await check_new_ids(transaction, command, written, writes)
-            self._transactions.make_writes_visible(transaction, written, writes, moves)
-            return None
+        refused = None
+        if changed is None or not self._takes_only_free_keys(transaction, written, writes, moves):
+            refused, moves = await self._find_rejected_write(transaction, command, written, writes, moves)
+        if refused is not None:
+            writes, moves = writes[: refused.position], moves[: refused.position]
+        await check_new_ids(transaction, command, written, writes)
+        self._transactions.buffer_writes(transaction, written, writes, moves)
+        return refused
+
+    async def _find_rejected_write(
+        self,
+        transaction: OpenTransaction,
+        command: MongoCommand,
+        written: WriteSet,
+        writes: Sequence[BufferedWrite],
+        moves: list[UniqueValueDelta],
+    ) -> tuple[_RejectedWrite | None, list[UniqueValueDelta]]:
+        """Return the first write that fails, if any, and the moves, which a new unique index may have changed."""
         refused = await self._run_trial(transaction, command, written, writes, moves)
         if refused is not None and isinstance(refused.error, DuplicateKey) and written.documents:
             # The unique index may be new. In that case the trial may have omitted the earlier write that releases the
             # value, so reload the indexes and retry.
-            unique = await fetch_unique_indexes(self._database, command, collection)
+            unique = await fetch_unique_indexes(self._database, command, written.collection)
             await self._database.aside_if_large(0, written.set_unique_indexes, unique, is_brief=False)
-            moves = await self._compute_unique_value_moves(command, unique, writes)
+            moves = await self._compute_unique_value_moves(command, unique, writes, None)
             refused = await self._run_trial(transaction, command, written, writes, moves)
-        if refused is None:
-            await check_new_ids(transaction, command, written, writes)
-        elif transaction.snapshot and isinstance(refused.error, DuplicateKey):
+        if refused is not None and transaction.snapshot and isinstance(refused.error, DuplicateKey):
             then = await self._run_trial(transaction, command, written, writes, moves, transaction.snapshot.roughly_at)
             if then is None or then.position != refused.position:
-                raise taken_key_error(collection)
+                raise taken_key_error(written.collection)
         tried = len(writes) if refused is None else refused.position
         if duplicate := await find_first_duplicate(self._database, command, written, writes[:tried], moves[:tried]):
             await check_holder(self._database, transaction, command, written, duplicate)
-            return _RejectedWrite(duplicate.position, duplicate.error)
-        if refused is None:
-            self._transactions.make_writes_visible(transaction, written, writes, moves)
-        return refused
+            refused = _RejectedWrite(duplicate.position, duplicate.error)
+        return refused, moves
 
     def _takes_only_free_keys(
         self,
@@ -300,42 +359,43 @@ class TransactionWriteBuffer:
         values = [value for move in moves for value in move.taken]
         if not new_ids and not values:
             return True
-        has_duplicates = len({*new_ids, *values}) < len(new_ids) + len(values)
-        if has_duplicates or written.find_prerequisite_writes(writes, moves):
+        if len(set(values)) < len(values) or written.find_prerequisite_writes(writes, moves):
             return False
         checks, known = self._database.precommit_checks, written.unique.indexes if written.unique else ()
         keys = map(split_unique_value, values)
         return checks.are_keys_free(transaction.database, written.collection, new_ids, keys, known)
 
-    def _find_effect(
+    def _find_changed_keys(
         self, transaction: OpenTransaction, command: MongoCommand, collection: str, writes: Sequence[BufferedWrite]
-    ) -> tuple[_Effect, Sequence[str]]:
-        """Return the extent of the writes' changes, and the indexed fields that were compared."""
-        caller, bytes_max = command.request.caller, self._settings.document_bytes_max
+    ) -> set[str] | None:
+        """Return the indexed fields that the writes change, if they can only fail as duplicates. Otherwise return None.
+
+        That holds for small documents, if no schema or grant applies, and all new index keys consist of scalars.
+        """
+        caller, sizes = command.request.caller, [write.byte_count for write in writes]
         if len(writes) > UNTRIED_WRITES_MAX or (caller and caller.rights.has_filters):
-            return _Effect.ANY, ()
-        if sum([len(before or b"") + len(after or b"") for _, before, after in writes]) > LARGE_DOCUMENT_BYTES:
-            return _Effect.ANY, ()
+            return None
+        if max(sizes) > LARGE_DOCUMENT_BYTES or sum(sizes) > BATCH_BYTES_MAX:
+            return None
         if transaction.record is not None and transaction.record.parts and not all(each.before for each in writes):
             # Nothing has read the shard of a new document, so its local replica may not know the newest index.
-            return _Effect.ANY, ()
+            return None
         request, id = command.build_step_request(), writes[0].item.id
-        names = self._database.precommit_checks.constrained_fields(request, command.database, collection, id)
-        if names is None:
-            return _Effect.ANY, ()
+        indexes = self._database.precommit_checks.constrained_fields(request, command.database, collection, id)
+        if indexes is None:
+            return None
         _record_read_indexes(transaction, request)
-        effect = _Effect.NO_KEYS
-        for _, before, after in writes:
-            if len(after or b"") > bytes_max:
-                return _Effect.ANY, ()
-            fields = _select_fields(after, names) if after and names else {}
-            # Compare JSON, which distinguishes 1 from true.
-            if not names or (before and after and orjson.dumps(fields) == orjson.dumps(_select_fields(before, names))):
-                continue
-            if any(isinstance(value, list) or is_object(value) for value in fields.values()):
-                return _Effect.ANY, ()
-            effect = _Effect.PLAIN_KEYS
-        return effect, names
+        names, all_changed = set[str]().union(*indexes), set[str]()
+        for _, _, before, after in writes:
+            if len(after or b"") > self._settings.document_bytes_max:
+                return None
+            new = decode_json(after) if after and names else {}
+            changed = _find_changed_fields(decode_json(before), new, names) if before and after and names else names
+            values = [new.get(name) for fields in indexes if not changed.isdisjoint(fields) for name in fields]
+            if list in map(type, values) or any(map(is_object, values)):
+                return None
+            all_changed |= changed
+        return all_changed
 
     async def _take_intents(
         self,
@@ -356,11 +416,13 @@ class TransactionWriteBuffer:
             await acquire_write_intents(self._database, transaction, command)
 
     async def _compute_unique_value_moves(
-        self, command: MongoCommand, unique: UniqueIndexSet, writes: Sequence[BufferedWrite]
+        self, command: MongoCommand, unique: UniqueIndexSet, writes: Sequence[BufferedWrite], changed: Set[str] | None
     ) -> list[UniqueValueDelta]:
         def compute_moves() -> list[UniqueValueDelta]:
-            return [unique.compute_delta(write.before, write.after) for write in writes]
+            return [unique.compute_delta(write.before, write.after, changed) for write in writes]
 
+        if changed is not None:
+            return compute_moves()
         byte_count = sum([write.byte_count for write in writes]) * len(unique.indexes)
         return await self._parser.run(compute_moves, byte_count, command.request.deadline_ns)
 
@@ -402,16 +464,6 @@ class TransactionWriteBuffer:
         return None
 
 
-class _Effect(Enum):
-    """The extent of a write's change, which decides whether it can be rejected."""
-
-    NO_KEYS = auto()
-    """The document is small, and no schema, grant or index is affected. So only a new id can be a duplicate."""
-    PLAIN_KEYS = auto()
-    """The write also removes index keys, or adds keys of scalars. These can only fail as duplicates."""
-    ANY = auto()
-
-
 class _RejectedWrite(NamedTuple):
     position: int
     """The position of the failed write among the writes that are being added."""
@@ -423,87 +475,23 @@ def _record_read_indexes(transaction: OpenTransaction, request: Request) -> None
         transaction.unchecked.reached.update(request.indexes)
 
 
-def _select_fields(text: bytes, names: Iterable[str]) -> dict[str, Any]:
-    document = decode_json(text)
-    return {name: document[name] for name in names if name in document}
+def _find_changed_fields(before: dict[str, Any], after: dict[str, Any], names: Iterable[str]) -> set[str]:
+    changed = set()
+    for name in names:
+        old, new = before.get(name, MISSING), after.get(name, MISSING)
+        # Python's equality does not distinguish 1 from true.
+        if old != new or type(old) is not type(new) or (type(old) in (dict, list) and dumps(old) != dumps(new)):
+            changed.add(name)
+    return changed
 
 
-def _build_plan(wanted: UpdateSpec, now_ms: int, level: int, *, seed: int) -> UpdatePlan:
-    """Build the plan of a change, with `$currentDate` replaced by a `$set` of the current date.
-
-    The commit may evaluate the change again, and would otherwise use a different date.
-
-    Raises:
-        InvalidQuery: the change is not valid.
-    """
-    plan = UpdatePlan(wanted, now_ms, seed, level)
-    if not isinstance(wanted.update, dict) or CURRENT_DATE not in wanted.update:
-        return plan
-    update: dict[str, Any] = dict(wanted.update)
-    dates = {
-        path: timestamp_from_ms(now_ms) if form == TIMESTAMP_TYPE_SPEC else plan.context.now
-        for path, form in update.pop(CURRENT_DATE).items()
-    }
-    update["$set"] = update.get("$set", {}) | dates
-    return UpdatePlan(replace(wanted, update=update), now_ms, seed, level)
-
-
-def _compute_changes(
-    plan: UpdatePlan, found: list[bytes], transaction: OpenTransaction
-) -> answers.ReadSteps[tuple[FilterUpdateResult, list[BufferedWrite]]]:
-    """Compute the new documents, and the writes that produce them.
-
-    Raises:
-        TooLarge: the new documents exceed the limits of a transaction.
-    """
-    wanted, changed, writes = plan.spec, FilterUpdateResult(matched=len(found)), list[BufferedWrite]()
-    change, limits = _choose_change_to_buffer(plan, found, len(transaction.writes)), transaction.limits
-    bytes_max = limits.byte_count if change is None else limits.work_bytes
-    shown, document, byte_count = b"null", None, 0
-    for before in found:
-        document = decode_json(before)
-        id, after = id_from_stored_value(document["_id"]), b"null"
-        if wanted.is_delete:
-            writes.append(BufferedWrite(BulkItem(id, update_steps.delete_step(id_key(id)), None, 0), before, None))
-        elif (after := with_id(plan.update_document(document), id)) != before:
-            step = plan.build_result_step(id_key(id), after) if change is None else update_steps.update_step(id_key(id))
-            writes.append(
-                BufferedWrite(
-                    BulkItem(id, step, change, len(after) if change is None else _change_byte_count(change)),
-                    before,
-                    after,
-                )
-            )
-            byte_count += len(after)
-            if byte_count > bytes_max:
-                raise TooLarge("a transaction", limit=bytes_max)
-        shown = after if wanted.answer == ReturnDocument.AFTER else before
-        plan.count_and_should_yield()
-        yield None
-    changed.modified = len(writes)
-    if not found and wanted.upsert:
-        id, made = plan.build_upsert_document()
-        changed.upserted_id = id
-        writes.append(BufferedWrite(BulkItem(id, update_steps.insert_step(id, made), None, len(made)), None, made))
-        shown = made if wanted.answer == ReturnDocument.AFTER else b"null"
-    if wanted.answer != ReturnDocument.NONE and shown != b"null":
-        changed.document = plan.project(shown, before=document)
-    yield changed, writes
-
-
-def _choose_change_to_buffer(plan: UpdatePlan, found: Sequence[bytes], held_count: int) -> EncodedChange | None:
-    """Return the change that the commit applies to each document, or None to buffer the new documents."""
-    if (
-        plan.spec.is_delete
-        or not found
-        or (len(found) == 1 and len(found[0]) <= PRECOMPUTED_BYTES_MAX and held_count < PRECOMPUTED_WRITES_MAX)
-    ):
-        return None
-    change = next(iter(plan.encoded_changes()), None)
-    if len(found) > 1 and change is not None and _change_byte_count(change) > REPEATED_UPDATE_BYTES_MAX:
-        return None
-    return change
-
-
-def _change_byte_count(change: EncodedChange) -> int:
-    return sum([len(text or b"") for text in change[1:]])
+def _split_into_chunks(writes: Iterable[BufferedWrite]) -> Iterator[list[BufferedWrite]]:
+    """Yield the writes in chunks, each with at most one write of any document."""
+    chunk: dict[bytes, BufferedWrite] = {}
+    for write in writes:
+        if write.key in chunk or len(chunk) == CHUNK_WRITES:
+            yield [*chunk.values()]
+            chunk = {}
+        chunk[write.key] = write
+    if chunk:
+        yield [*chunk.values()]

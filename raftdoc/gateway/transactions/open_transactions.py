@@ -256,6 +256,17 @@ class OpenTransaction:
             raise no_such_transaction_error(self.key)
         self.check_not_failed()
 
+    def check_capacity(self, writes: Sequence[BufferedWrite]) -> None:
+        """Check that the transaction can take more writes.
+
+        Raises:
+            TooLarge: the commit would exceed the size limit of a command.
+            CommandRefused: the transaction has ended in the meantime.
+        """
+        self.check_open()
+        self.limits.check_counts(0, len(self.writes) + len(writes))
+        self.limits.check_bytes(self.byte_count + sum([write.item.byte_count for write in writes]))
+
     def check_not_failed(self) -> None:
         """Reject a command that arrives after a non-retryable error aborted the transaction.
 
@@ -363,40 +374,31 @@ class TransactionRegistry:
         found = self._known.get(_session_key_of(command))
         return found if found is not None and found.key == command.idempotency_key and not found.is_over else None
 
-    def buffer_writes(self, transaction: OpenTransaction, collection: str, writes: Sequence[BufferedWrite]) -> None:
-        """Buffer writes for the commit.
-
-        Raises:
-            TooLarge: the commit would exceed the size limit of a command.
-            OverBudget: the node's memory limit for all open transactions would be exceeded.
-            CommandRefused: the transaction has ended in the meantime.
-        """
-        if transaction.is_over:
-            raise no_such_transaction_error(transaction.key)
-        byte_count = sum([write.item.byte_count for write in writes])
-        transaction.limits.check_counts(0, len(transaction.writes) + len(writes))
-        transaction.limits.check_bytes(transaction.byte_count + byte_count)
-        self._reserve_memory(transaction, byte_count)
-        transaction.writes += [TransactionWrite(collection, write.item) for write in writes]
-        transaction.byte_count += byte_count
-
-    def make_writes_visible(
+    def buffer_writes(
         self,
         transaction: OpenTransaction,
         written: WriteSet,
         writes: Sequence[BufferedWrite],
         moves: Sequence[UniqueValueDelta],
     ) -> None:
-        """Make buffered writes visible to the transaction's later reads. Raises the same errors as `buffer_writes`."""
+        """Buffer valid writes for the commit, and make them visible to the transaction's later reads.
+
+        Raises:
+            OverBudget: the node's memory limit for all open transactions would be exceeded.
+            CommandRefused: the transaction has ended in the meantime.
+        """
         if transaction.is_over:
             raise no_such_transaction_error(transaction.key)
+        sent_bytes = sum([write.item.byte_count for write in writes])
         byte_count = sum([len(write.before or b"") for write in writes if write.key not in written.documents])
         byte_count += sum([len(write.after or b"") for write in writes if write.item.change is not None])
         byte_count += sum(
             [UNIQUE_VALUE_OVERHEAD_BYTES + len(value) for move in moves for values in move for value in values]
         )
-        self._reserve_memory(transaction, byte_count)
+        self._reserve_memory(transaction, sent_bytes + byte_count)
+        transaction.byte_count += sent_bytes
         transaction.written_bytes += byte_count
+        transaction.writes += [TransactionWrite(written.collection, write.item) for write in writes]
         written.add(writes, moves)
 
     def record_read(

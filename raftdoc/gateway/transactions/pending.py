@@ -16,10 +16,11 @@ from raftdoc.database.database import Database
 from raftdoc.database.read_set import QueryReadSet, find_read_projection
 from raftdoc.database.transactions.spec import TransactionRead, TransactionWrite
 from raftdoc.database.transactions.transactions import encode_transaction
-from raftdoc.database.updates.plan import UpdatePlan
-from raftdoc.document import DocumentId, JsonValue, check_id, id_key
-from raftdoc.document.key import decode_key
+from raftdoc.database.updates.plan import ID_PATH
+from raftdoc.document import DocumentId, JsonValue, can_be_id, id_key
+from raftdoc.document.path import MISSING
 from raftdoc.document.pieces import decode_json
+from raftdoc.document.value import id_from_stored_value
 from raftdoc.errors import (
     Compacted,
     Conflict,
@@ -40,10 +41,11 @@ from raftdoc.gateway.transactions.open_transactions import (
 )
 from raftdoc.gateway.transactions.write_set import WriteSet, find_insert_positions
 from raftdoc.query.context import QueryBudget
-from raftdoc.query.filters.filter import Filter, parse_filter
+from raftdoc.query.filters.filter import Filter
+from raftdoc.query.filters.normal import normalize_filter
 from raftdoc.query.filters.portable import extract_portable_conditions
-from raftdoc.query.filters.shapes import try_parse_by_shape
-from raftdoc.query.plans.inline_cost import LARGE_DOCUMENT_BYTES, can_run_inline
+from raftdoc.query.filters.shapes import prepare_filter
+from raftdoc.query.plans.inline_cost import LARGE_DOCUMENT_BYTES, SPEC_PARTS_MAX, can_run_inline, has_too_many_parts
 from raftdoc.query.reads.answers import FindResult
 from raftdoc.query.reads.prepared import PreparedRead
 from raftdoc.query.reads.requests import ReadRequest
@@ -53,14 +55,13 @@ from raftdoc.read_sets.projections import ReadProjection
 from raftdoc.routing.fast_path import maybe_await
 from raftdoc.routing.requests import Request
 from raftdoc.statemachine.draft import DraftOrder
-from raftdoc.statemachine.indexes.unique_lookup import CANDIDATES_MAX
 
 T = TypeVar("T")
 
-UNFILTERED_DOCUMENTS_MAX: Final = 4
-"""Up to this many candidates among the buffered documents are sent with a query without being tested first."""
 INLINE_ENCODE_DOCUMENTS_MAX: Final = 64
 """Above this many documents, the writes are encoded in a thread."""
+BRANCHES_MAX: Final = 32
+"""The buffered documents are searched for each branch of an `$or` separately, up to this many."""
 COMPARISONS_MAX: Final = 500_000
 """The maximum number of comparisons that one filter may make in the arrays of buffered documents.
 
@@ -112,13 +113,55 @@ class TransactionReader:
             transaction.collations[collection] = found
         return transaction.collations[collection]
 
-    async def get_by_id(
+    async def find_by_key(
+        self, transaction: OpenTransaction, request: Request, collection: str, filter: Filter, *, takes_any: bool
+    ) -> list[bytes] | None:
+        """Return the matches of a cheap filter that fixes an id or a unique key, or None if a query is needed.
+
+        Unlike a query, this lets the snapshot move, and needs neither an exact snapshot nor the change log. A unique
+        key counts only if the caller `takes_any` match, because more may appear once the index is dropped.
+        """
+        if not _is_decided_by_document(filter):
+            return None
+        if (named := filter.fixed_value(ID_PATH)) is not MISSING and can_be_id(named):
+            return await self.find_by_id(transaction, request, collection, id_from_stored_value(named), filter)
+        checks = self._database.precommit_checks
+        if not takes_any or (id := checks.guess_id(transaction.database, collection, filter)) is None:
+            return None
+        return await self.find_by_id(transaction, request, collection, id, filter) or None
+
+    async def find_by_id(
+        self,
+        transaction: OpenTransaction,
+        request: Request,
+        collection: str,
+        id: DocumentId,
+        filter: Filter | None = None,
+    ) -> list[bytes] | None:
+        """Return a document in a list if it exists and matches, and record the read. None means: run a query."""
+        if (phase := transaction.read_phase) is not None:
+            first = transaction.database, collection, True
+            await self._snapshots.begin_read(phase, request, first, transaction.reads)
+            if phase.is_frozen:
+                return None
+        if (got := await self._get_by_id(transaction, request, collection, id)) is None:
+            return None
+        text = got.text
+        if filter and not (text and await self._database.aside_if_large(len(text), filter.matches_json, text)):
+            if got.revision is None:
+                return []
+            # The check of a query holds for as long as the document does not match, even if it changes.
+            request.indexes = request.oldest = ()
+            return None
+        if got.revision is not None:
+            read = self._transactions.record_revision(transaction, collection, id, got.key, got.revision, request)
+            if phase is not None and not await self._snapshots.finish_read(phase, request, [read], transaction.reads):
+                return None
+        return [] if text is None else [text]
+
+    async def _get_by_id(
         self, transaction: OpenTransaction, request: Request, collection: str, id: DocumentId
     ) -> VisibleDocument | None:
-        """Fast path: return a document by id without a query, or None if a query is needed.
-
-        The caller must record the read.
-        """
         if request.caller is not None and request.caller.rights.may_hide(transaction.database, collection):
             return None
         grant_filter_of(request, Verb.READ, transaction.database, collection)
@@ -142,100 +185,6 @@ class TransactionReader:
             request.indexes = request.oldest = ()
             return None
         return VisibleDocument(None, 0, key) if found is None else VisibleDocument(found.body, found.revision, key)
-
-    async def get_by_unique(
-        self, transaction: OpenTransaction, request: Request, collection: str, filter: JsonValue
-    ) -> bytes | None:
-        """Fast path for the first match of equalities on a unique index. Return None if a query is needed.
-
-        The commit then checks the document's revision. That is far cheaper than the check of a query.
-        """
-        parsed, checks = try_parse_by_shape(filter), self._database.precommit_checks
-        if parsed is None or (id := checks.guess_id(transaction.database, collection, filter)) is None:
-            return None
-        got = await self.get_and_record(transaction, request, collection, id, parsed)
-        return None if got is None else got.text
-
-    async def find_target(
-        self, transaction: OpenTransaction, request: Request, collection: str, plan: UpdatePlan
-    ) -> list[bytes] | None:
-        """Fast path: return a write's document in a list, [] if nothing matches, or None if a query is needed.
-
-        As outside a transaction, a write without an order depends only on the match that it takes. So the commit checks
-        that document's revision, which is far cheaper than the check of a query.
-        """
-        wanted, named = plan.spec, plan.spec.single_target_id
-        is_by_id = named is not None and isinstance(wanted.filter, dict) and wanted.filter.keys() == {"_id"}
-        if not plan.is_filter_cheap or (not is_by_id and plan.filter.text is not None):
-            return None
-        if named is None:
-            ids, is_complete = await self._list_candidates(transaction, request, collection, plan)
-        else:
-            ids, is_complete = [named], False
-        since, request.indexes, request.oldest = request.indexes, (), ()
-        for id in ids:
-            if (got := await self.get_by_id(transaction, request, collection, id)) is None:
-                is_complete = False
-                break
-            text = got.text
-            if is_by_id or (text and await self._database.aside_if_large(len(text), _is_match, plan, text)):
-                if got.revision is not None:
-                    self._transactions.record_revision(transaction, collection, id, got.key, got.revision, request)
-                return [] if text is None else [text]
-            if got.revision is None and named is not None:
-                return []
-        # Safety: only a commit validates that nothing matches, and only an upsert is certain to cause one.
-        if is_complete and wanted.upsert:
-            request.indexes = request.oldest = since
-            self._transactions.record_read(transaction, collection, wanted.filter, request)
-            return []
-        request.indexes = request.oldest = ()
-        return None
-
-    async def _list_candidates(
-        self, transaction: OpenTransaction, request: Request, collection: str, plan: UpdatePlan
-    ) -> tuple[list[DocumentId], bool]:
-        """Return the first ids that an index has for a write, after the buffered writes, and whether these are all."""
-        wanted, database, checks = plan.spec, transaction.database, self._database.precommit_checks
-        may_hide = request.caller is not None and request.caller.rights.may_hide(database, collection)
-        if wanted.multi or plan.sort is not None or wanted.is_collated or may_hide:
-            return [], False
-        grant_filter_of(request, Verb.READ, database, collection)
-        # The first match in a snapshot may be one that the index no longer has.
-        found = (
-            None if transaction.snapshot else await checks.find_candidates(request, database, collection, wanted.filter)
-        )
-        if found is None:
-            guessed = checks.guess_id(database, collection, wanted.filter)
-            return [] if guessed is None else [guessed], False
-        keys, written = found.id_keys, transaction.written.get(collection)
-        if written is not None and not (written.unchanged_fields or set()).issuperset(found.fields):
-            own = await self._find_relevant_keys(written, wanted.filter, request.deadline_ns)
-            keys = sorted({*keys, *[key for key in own if found.is_complete or (keys and key < keys[-1])]})
-        ids = [check_id(decode_key(key)[0]) for key in keys[:CANDIDATES_MAX]]
-        return ids, found.is_complete and len(ids) == len(keys)
-
-    async def get_and_record(
-        self, transaction: OpenTransaction, request: Request, collection: str, id: DocumentId, filter: Filter | None
-    ) -> VisibleDocument | None:
-        """Read a document and record the read. Return None if a query is needed, also if `filter` does not match."""
-        if (phase := transaction.read_phase) is not None:
-            await self._snapshots.begin_read(
-                phase, request, (transaction.database, collection, True), transaction.reads
-            )
-            if phase.is_frozen:
-                return None
-        got = await self.get_by_id(transaction, request, collection, id)
-        if got is None:
-            return None
-        if filter and not (got.text and len(got.text) <= LARGE_DOCUMENT_BYTES and filter.matches_json(got.text)):
-            request.indexes = request.oldest = ()
-            return None
-        if got.revision is None:
-            return got
-        read = self._transactions.record_revision(transaction, collection, id, got.key, got.revision, request)
-        stands = phase is None or await self._snapshots.finish_read(phase, request, [read], transaction.reads)
-        return got if stands else None
 
     async def query(
         self,
@@ -323,16 +272,18 @@ class TransactionReader:
         writes: list[TransactionWrite] = []
         # If a collection is also joined, the join's entry comes last and wins, so all its documents are included.
         for name, filter in dict(derive_read_set(collection, body)).items() if transaction.written else ():
-            if (written := transaction.written.get(name)) is not None:
-                keys = await self._find_relevant_keys(written, filter, command.request.deadline_ns)
+            written = transaction.written.get(name)
+            if written and (keys := await self._find_relevant_keys(written, filter, command.request.deadline_ns)):
                 writes += await self._database.aside_if_large(
                     0, written.build_final_writes, keys, is_brief=len(keys) <= INLINE_ENCODE_DOCUMENTS_MAX
                 )
+        if not writes:
+            return None
         byte_count = sum([write.item.byte_count for write in writes])
         if len(writes) > len(transaction.writes) or byte_count > transaction.limits.byte_count:
             # These derived writes may exceed the limits of a command. The original writes are known to fit.
             writes = transaction.writes
-        return await self.encode_writes(writes, transaction) if writes else None
+        return await self.encode_writes(writes, transaction)
 
     async def prepare_page(
         self, transaction: OpenTransaction, command: MongoCommand, collection: str, search: TransactionQueryState
@@ -356,7 +307,9 @@ class TransactionReader:
 
         return await self._database.aside_if_large(0, encode, is_brief=len(writes) <= INLINE_ENCODE_DOCUMENTS_MAX)
 
-    async def _find_relevant_keys(self, written: WriteSet, filter: JsonValue, deadline_ns: int) -> Collection[bytes]:
+    async def _find_relevant_keys(
+        self, written: WriteSet, filter: dict[str, Any], deadline_ns: int
+    ) -> Collection[bytes]:
         """Return the keys of the buffered documents that may match a filter, before or after their writes.
 
         Safety: another client may have changed a stored document since it was read. In that case the commit fails
@@ -364,49 +317,44 @@ class TransactionReader:
         """
         if not filter:
             return written.documents
-        is_short = can_run_inline(filter)
-        required = await self._database.aside_if_large(0, _required_filter_keys, filter, is_brief=is_short)
-        on_loop = is_short and written.bytes_max <= LARGE_DOCUMENT_BYTES
-        finish = self._database.finish_steps
-        keys = await finish(written.find_candidate_keys(required), QueryBudget(on_loop=on_loop), deadline_ns)
-        if len(keys) <= UNFILTERED_DOCUMENTS_MAX:
-            return keys
-        on_loop = is_short and written.bytes_max * len(keys) <= LARGE_DOCUMENT_BYTES
-        return await finish(_match_keys_in_steps(written, keys, filter), QueryBudget(on_loop=on_loop), deadline_ns)
+        budget = QueryBudget(on_loop=written.bytes_max <= LARGE_DOCUMENT_BYTES)
+        return await self._database.finish_steps(_match_keys_in_steps(written, filter, budget), budget, deadline_ns)
 
 
-def _is_match(plan: UpdatePlan, text: bytes) -> bool:
-    return plan.matches(decode_json(text))
-
-
-def _required_filter_keys(filter: JsonValue) -> dict[str, set[bytes]]:
-    # Some libraries write every equality as an expression.
-    return required_keys(filter) or required_keys(extract_portable_conditions(filter))
+def _is_decided_by_document(filter: Filter) -> bool:
+    """Return whether a filter can be tested without a query: it needs no index and no context."""
+    return filter.text is None and filter.spatial is None and not filter.uses_expressions
 
 
 def _match_keys_in_steps(
-    written: WriteSet, keys: Collection[bytes], filter: JsonValue
+    written: WriteSet, whole: dict[str, Any], budget: QueryBudget
 ) -> Iterator[Collection[bytes] | None]:
-    """Yield None between steps, and finally the keys of the buffered documents that may match a filter."""
-    # For a complex filter, test only its portable part. Its other conditions may be slow, or depend on more than the
-    # document.
-    judged = filter if can_run_inline(filter) else extract_portable_conditions(filter)
-    if judged is None:
-        yield keys
-        return
-    kept, tests_left = [], COMPARISONS_MAX
-    try:
-        match = parse_filter(judged).match_with_cost
-        for key in keys:
-            document = written.documents[key]
-            for text in [text for text in (document.stored, document.text) if text is not None]:
-                may_match, test_count = match(decode_json(text)) if tests_left > 0 else (True, 0)
-                tests_left -= test_count
-                if may_match:
-                    kept.append(key)
-                    break
-            yield None
-    except (InvalidQuery, QueryOverBudget):
-        # Keep all documents. The query reports this error if it hits it too.
-        kept = [*keys]
-    yield kept
+    """Yield None between steps, and finally the keys of the documents that may match a filter, in write order."""
+    if has_too_many_parts(whole, BRANCHES_MAX * SPEC_PARTS_MAX):
+        yield from budget.leave_event_loop()
+    whole, kept, tests_left = normalize_filter(whole), set[bytes](), COMPARISONS_MAX
+    # Each branch on its own is more selective, and may be brief although the whole filter is not.
+    for filter in whole["$or"] if whole.keys() == {"$or"} and len(whole["$or"]) <= BRANCHES_MAX else [whole]:
+        if not (keys := (yield from written.find_candidate_keys(required_keys(filter)))):
+            continue
+        if not (is_short := can_run_inline(filter)) or written.bytes_max * len(keys) > LARGE_DOCUMENT_BYTES:
+            yield from budget.leave_event_loop()
+        # For a complex filter, test only its portable part. Its other conditions may be slow, or depend on more than
+        # the document.
+        try:
+            parsed = prepare_filter(filter) if is_short else None
+            if parsed is None or not _is_decided_by_document(parsed):
+                parsed = prepare_filter(extract_portable_conditions(filter) or {})
+            for key in keys:
+                document = written.documents[key]
+                for text in [text for text in (document.stored, document.text) if text is not None]:
+                    may_match, test_count = parsed.match_with_cost(decode_json(text)) if tests_left > 0 else (True, 0)
+                    tests_left -= test_count
+                    if may_match:
+                        kept.add(key)
+                        break
+                yield None
+        except (InvalidQuery, QueryOverBudget):
+            # Keep all candidates. The query reports this error if it hits it too.
+            kept.update(keys)
+    yield sorted(kept, key=lambda key: written.documents[key].position)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Sequence, Set
 from contextlib import suppress
 from typing import Final, NamedTuple
 
@@ -11,6 +11,7 @@ from raftdoc.document.pieces import decode_json
 from raftdoc.errors import DuplicateKey, NotFound, NotIndexable
 from raftdoc.gateway.request.command import MongoCommand
 from raftdoc.query.indexes.definition import IndexDefinition
+from raftdoc.query.indexes.entries import KeyMaker
 from raftdoc.query.indexes.work import IndexingBudget
 from raftdoc.statemachine.indexes.maintenance import format_key
 
@@ -46,26 +47,29 @@ class UniqueIndexSet:
         key = format_key(index, maker, value_key, maker.build_entries(document).entries[value_key], document)
         return DuplicateKey(f"another document has this key of the unique index {name}", index=name, key=key)
 
-    def compute_delta(self, before: bytes | None, after: bytes | None) -> UniqueValueDelta:
-        if not self._makers:
+    def compute_delta(
+        self, before: bytes | None, after: bytes | None, changed: Set[str] | None = None
+    ) -> UniqueValueDelta:
+        """`changed` includes the indexed top-level fields that differ, if these are known."""
+        makers = self._makers
+        if changed is not None:
+            makers = [each for each in makers if not changed.isdisjoint(each[1].source_fields or changed)]
+        if not makers:
             return EMPTY_UNIQUE_DELTA
         try:
-            old, new = self._extract_values(before), self._extract_values(after)
+            old, new = _extract_values(before, makers), _extract_values(after, makers)
         except NotIndexable:
             # The write's trial run reports this error.
             return EMPTY_UNIQUE_DELTA
         return EMPTY_UNIQUE_DELTA if old == new else UniqueValueDelta(sorted(new - old), old - new)
 
-    def _extract_values(self, text: bytes | None) -> set[bytes]:
-        if text is None:
-            return set()
-        document, work = decode_json(text), IndexingBudget(len(text))
-        # The leading zero byte distinguishes these values from id keys, which never begin with one.
-        return {
-            b"\0%b\0%b" % (name, key)
-            for name, maker in self._makers
-            for key in maker.build_entries(document, work).entries
-        }
+
+def _extract_values(text: bytes | None, makers: Sequence[tuple[bytes, KeyMaker]]) -> set[bytes]:
+    if text is None:
+        return set()
+    document, work = decode_json(text), IndexingBudget(len(text))
+    # The leading zero byte distinguishes these values from id keys, which never begin with one.
+    return {b"\0%b\0%b" % (name, key) for name, maker in makers for key in maker.build_entries(document, work).entries}
 
 
 async def fetch_unique_indexes(database: Database, command: MongoCommand, collection: str) -> UniqueIndexSet:

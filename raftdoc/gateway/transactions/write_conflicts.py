@@ -81,9 +81,12 @@ async def check_conflicts(database: Database, transaction: OpenTransaction, comm
     if unchecked is None:
         return
     transaction.unchecked = None
-    if transaction.snapshot and unchecked.statement_count == 1 and len(reads) == len(unchecked.reads):
-        # These documents were compared with the snapshot after their intents were taken.
-        return
+    if transaction.snapshot:
+        # The only reads with checks are those of written documents, which nobody else may write now. The documents of
+        # the command's first statement were compared with the snapshot after their intents were taken.
+        if unchecked.statement_count == 1:
+            return
+        reads = []
     watched = {
         id(read): read for read in (*reads[:RECHECKED_READ_COUNT], *reads[-RECHECKED_READ_COUNT:], *unchecked.reads)
     }

@@ -10,7 +10,7 @@ share is in `read_sets.equalities`.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Generator, Iterable, Iterator, Mapping, Sequence, Set
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
@@ -24,6 +24,8 @@ from raftdoc.statemachine.documents import update_steps
 
 INDEXED_PATHS_MAX: Final = 8
 """How many paths of one collection get a lookup index."""
+TESTED_DOCUMENTS_MAX: Final = 2
+"""Testing this many documents costs about as much as updating one more lookup index."""
 BYTES_PER_KEY: Final = 64
 """Limits the size of a lookup index to about one value per this many bytes of a document.
 
@@ -35,13 +37,13 @@ class BufferedWrite(NamedTuple):
     """A buffered write, with the JSON of its document before and after the write."""
 
     item: BulkItem
+    key: bytes
     before: bytes | None
     after: bytes | None
 
-    @property
-    def key(self) -> bytes:
-        key: bytes = self.item.step[1]
-        return key
+    @classmethod
+    def for_insert(cls, item: BulkItem) -> BufferedWrite:
+        return cls(item, item.step[1], None, item.step[2])
 
     @property
     def byte_count(self) -> int:
@@ -67,7 +69,7 @@ class BufferedDocument:
 class _PathIndex:
     """A hash index on one path, over all versions of the buffered documents, including overwritten ones."""
 
-    documents: dict[bytes, list[bytes]] = field(default_factory=dict)
+    documents: dict[bytes, set[bytes]] = field(default_factory=dict)
     """Maps the key of each value to the id keys of the documents that have it."""
     others: set[bytes] = field(default_factory=set)
     """The id keys of the documents that have too many values to be indexed."""
@@ -85,8 +87,6 @@ class WriteSet:
         """The written documents, keyed by id key."""
         self.bytes_max = 0
         """The size of the largest version of a document."""
-        self.unchanged_fields: set[str] | None = None
-        """Indexed fields that no write has changed, so that their stored entries are valid. None before any write."""
         self._write_count = 0
         self._versions: list[tuple[bytes, bytes]] = []
         self._indexes: dict[str, _PathIndex] = {}
@@ -96,8 +96,7 @@ class WriteSet:
         """Maps each released unique value to the document that has it in storage."""
 
     def add(self, writes: Sequence[BufferedWrite], moves: Sequence[UniqueValueDelta]) -> None:
-        for write, move in zip(writes, moves, strict=True):
-            key, (item, before, after) = write.key, write
+        for (item, key, before, after), move in zip(writes, moves, strict=True):
             self._write_count += 1
             document = self.documents.get(key)
             if document is None:
@@ -108,9 +107,6 @@ class WriteSet:
             document.text = after
             self._add_version(key, after)
             self._apply_unique_delta(key, document, move)
-
-    def limit_unchanged_fields(self, names: Iterable[str]) -> None:
-        self.unchanged_fields = set(names) if self.unchanged_fields is None else self.unchanged_fields & set(names)
 
     def set_unique_indexes(self, unique: UniqueIndexSet) -> None:
         """Switch to another set of unique indexes."""
@@ -139,7 +135,7 @@ class WriteSet:
     ) -> list[TransactionWrite]:
         """Return the earlier writes that determine whether the new `writes` are valid."""
         values = [value for move in moves for value in move.taken]
-        keys = [key for write in writes if (key := write.key) in self.documents]
+        keys = [write.key for write in writes if write.key in self.documents]
         keys += [self._takers[value] for value in values if value in self._takers]
         if (unique := self.unique) is not None:
             # A document that is deleted to free one value has to come back if it has kept another that a write takes.
@@ -164,26 +160,19 @@ class WriteSet:
             return taker
         return None if self._givers.get(value) == stored else stored
 
-    def find_candidate_keys(self, required: dict[str, set[bytes]]) -> Iterator[Collection[bytes] | None]:
-        """Yield None between steps, and finally the keys of the documents that may have the required values.
-
-        A document is a candidate if any of its versions may have them.
-        """
+    def find_candidate_keys(self, required: dict[str, set[bytes]]) -> Generator[None, None, Collection[bytes]]:
+        """Return the keys of the documents of which any version may have the required values. Yields pauses."""
         if "_id" in required:
-            yield self._sort_as_written([key for key in required["_id"] if key in self.documents])
-            return
-        best: tuple[int, Iterable[Collection[bytes]]] = len(self.documents), [self.documents]
+            return [key for key in required["_id"] if key in self.documents]
+        candidates: Set[bytes] = self.documents.keys()
         for path, values in required.items():
-            if path in self._indexes or len(self._indexes) < INDEXED_PATHS_MAX:
-                index = self._indexes.setdefault(path, _PathIndex())
+            if len(candidates) > TESTED_DOCUMENTS_MAX and len(self._indexes) < INDEXED_PATHS_MAX:
+                self._indexes.setdefault(path, _PathIndex())
+            if candidates and (index := self._indexes.get(path)) is not None:
                 yield from self._update_path_index(path, index)
-                found = [index.others, *[index.documents.get(value, ()) for value in values]]
-                if (count := sum(map(len, found))) < best[0]:
-                    best = count, found
-        yield self._sort_as_written({key for keys in best[1] for key in keys})
-
-    def _sort_as_written(self, keys: Iterable[bytes]) -> list[bytes]:
-        return sorted(keys, key=lambda key: self.documents[key].position)
+                found = [index.others, *[index.documents[value] for value in values & index.documents.keys()]]
+                candidates = set[bytes]().union(*[candidates & keys for keys in found])
+        return candidates
 
     def _update_path_index(self, path: str, index: _PathIndex) -> Iterator[None]:
         while index.version_count < len(self._versions):
@@ -193,9 +182,7 @@ class WriteSet:
                 index.others.add(key)
             else:
                 for value in values:
-                    keys = index.documents.setdefault(value, [])
-                    if keys[-1:] != [key]:
-                        keys.append(key)
+                    index.documents.setdefault(value, set()).add(key)
             index.version_count += 1
             yield None
 

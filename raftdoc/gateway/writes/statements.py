@@ -191,7 +191,7 @@ class StatementRunner:
         is_ordered: bool,
     ) -> list[StatementResult]:
         results: list[StatementResult] = []
-        may_batch = len(statements) > 1 and not command.is_in_transaction
+        may_batch = len(statements) > 1
         offer_max, alone_count, next_offer = STEPS_MAX - 1, 1, 0
         while len(results) < len(statements) and not (
             is_ordered and results and get_statement_error(results[-1]) is not None

@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from itertools import islice
-from typing import Final, NamedTuple
+from typing import NamedTuple
 
 from raftdoc.document import JsonValue
 from raftdoc.document.key import BYTE_INVERSION_TABLE, ascending_key
@@ -17,9 +16,6 @@ from raftdoc.statemachine.reader import collection_epoch
 from raftdoc.storage.engine import Engine
 from raftdoc.storage.keyspace import prefix_stop
 
-CANDIDATES_MAX: Final = 8
-"""Reading this many documents by id costs about as much as a query."""
-
 
 class UniqueLookupResult(NamedTuple):
     epoch: int
@@ -27,17 +23,6 @@ class UniqueLookupResult(NamedTuple):
     index_name: str
     id_key: bytes | None
     """The id key of the matching document, or None if no document matches."""
-
-
-class IndexCandidates(NamedTuple):
-    epoch: int
-    index_name: str
-    fields: list[str]
-    """The fields whose equalities have selected the documents."""
-    id_keys: list[bytes]
-    """The lowest id keys among the documents that may match, in ascending order."""
-    is_complete: bool
-    """Whether no other document can match."""
 
 
 def look_up_unique(
@@ -60,36 +45,6 @@ def look_up_unique(
     return None
 
 
-def look_up_candidates(
-    engine: Engine, collection: Collection, filter: Mapping[str, JsonValue]
-) -> IndexCandidates | None:
-    """Find the first documents that may match a filter, through an index on some of its equalities.
-
-    Return None if no index finds few enough. The filter's tagged scalars must already have been validated.
-    """
-    best = None
-    for index in collection.indexes:
-        key, field_count = _build_equality_prefix(index, filter)
-        if not field_count:
-            continue
-        definition = index.definition
-        is_whole_key = field_count == len(definition.fields)
-        if is_whole_key and definition.unique:
-            entries = [] if (value := engine.get(key)) is None else [(key, value)]
-        else:
-            entries = [*islice(engine.scan(key, prefix_stop(key)), CANDIDATES_MAX + 1)]
-        is_complete = len(entries) <= CANDIDATES_MAX
-        # Only the entries of a whole key are in the order of their ids.
-        if is_complete or (is_whole_key and best is None):
-            id_keys = sorted({parse_entry(index, *entry).id_key for entry in entries})
-            epoch = collection_epoch(collection.id, collection.created_ms)
-            fields = [name for name, _ in definition.fields[:field_count]]
-            best = IndexCandidates(epoch, definition.name, fields, id_keys, is_complete)
-            if is_complete:
-                break
-    return best
-
-
 def find_claim_key(collection: Collection, filter: Mapping[str, JsonValue]) -> tuple[ClaimTable, bytes] | None:
     """Return a claim table, and the key of the claim that lists every match of a filter, or None."""
     for index in collection.indexes:
@@ -106,6 +61,8 @@ def find_index_key_holder(engine: Engine, collection: Collection, name: str, val
     if index is None:
         return None
     start = index.prefix + value_key
+    if index.definition.unique:
+        return None if (value := engine.get(start)) is None else parse_entry(index, start, value).id_key
     return next((parse_entry(index, *pair).id_key for pair in engine.scan(start, prefix_stop(start))), None)
 
 

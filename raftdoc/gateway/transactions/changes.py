@@ -1,0 +1,201 @@
+"""Computes the writes and the results of updates and deletes, from the documents that they have found. No I/O."""
+
+from __future__ import annotations
+
+from collections.abc import Generator, Sequence
+from contextlib import suppress
+from dataclasses import replace
+from typing import Any, Final, NamedTuple
+
+from raftdoc.database.updates.plan import UpdatePlan, UpdateSpec
+from raftdoc.database.updates.results import FilterUpdateResult
+from raftdoc.database.updates.statement_batch import can_match_in_memory, find_candidates
+from raftdoc.database.writes.bulk_writes import BulkItem
+from raftdoc.document import id_key, with_id
+from raftdoc.document.pieces import decode_json
+from raftdoc.document.tagged import timestamp_from_ms
+from raftdoc.document.value import id_from_stored_value
+from raftdoc.errors import InvalidRequest, TooLarge
+from raftdoc.gateway.transactions.open_transactions import OpenTransaction
+from raftdoc.gateway.transactions.write_set import BufferedWrite
+from raftdoc.limits import KIB
+from raftdoc.query.context import EvaluationContext
+from raftdoc.query.plans.counters import QueryCounters
+from raftdoc.query.plans.inline_cost import LARGE_DOCUMENT_BYTES
+from raftdoc.query.plans.plan import Plan
+from raftdoc.query.reader import DocumentReader
+from raftdoc.query.reads.answers import FindResult, ReadStats, ReadSteps, ReadWork, make_find_work
+from raftdoc.query.reads.find import FindQuery
+from raftdoc.query.updates.numbers import TIMESTAMP_TYPE_SPEC
+from raftdoc.statemachine.documents import update_steps
+from raftdoc.statemachine.documents.update_steps import EncodedChange, ReturnDocument
+
+CURRENT_DATE: Final = "$currentDate"
+REPEATED_UPDATE_BYTES_MAX: Final = 512
+"""The largest filter and update that a multi-document update repeats in each buffered write.
+
+Above this size, the new documents are buffered instead. Otherwise a list of a thousand ids would be sent and parsed a
+thousand times.
+"""
+PRECOMPUTED_BYTES_MAX: Final = 1 * KIB
+"""An update of one document up to this size buffers the new document, so no replica parses the update."""
+PRECOMPUTED_WRITES_MAX: Final = 1000
+"""After this many writes, updates are buffered instead of new documents, to keep the commit small."""
+
+
+class ComputedStatement(NamedTuple):
+    result: FilterUpdateResult
+    writes: list[BufferedWrite]
+
+
+def build_plans(specs: Sequence[UpdateSpec], now_ms: int, level: int, seed: int) -> list[UpdatePlan]:
+    """Return the plan of the first statement, and the plans of the next ones if one search can serve them all.
+
+    Raises:
+        InvalidQuery: the first statement is not valid. A later one reports its error when it comes first.
+    """
+    plans = [_build_plan(specs[0], now_ms, level, seed)]
+    if len(specs) > 1 and _can_share_search(plans[0]):
+        with suppress(InvalidRequest):
+            for spec in specs[1:]:
+                plan = _build_plan(spec, now_ms, level, seed + len(plans))
+                if not _can_share_search(plan):
+                    break
+                plans.append(plan)
+    return plans
+
+
+def _can_share_search(plan: UpdatePlan) -> bool:
+    return plan.only_id_key is not None or (plan.is_filter_cheap and can_match_in_memory(plan))
+
+
+def _build_plan(wanted: UpdateSpec, now_ms: int, level: int, seed: int) -> UpdatePlan:
+    """Build the plan of a change, with `$currentDate` replaced by a `$set` of the current date.
+
+    The commit may evaluate the change again, and would otherwise use a different date.
+    """
+    plan = UpdatePlan(wanted, now_ms, seed, level)
+    if not isinstance(wanted.update, dict) or CURRENT_DATE not in wanted.update:
+        return plan
+    update: dict[str, Any] = dict(wanted.update)
+    dates = {
+        path: timestamp_from_ms(now_ms) if form == TIMESTAMP_TYPE_SPEC else plan.context.now
+        for path, form in update.pop(CURRENT_DATE).items()
+    }
+    update["$set"] = update.get("$set", {}) | dates
+    return UpdatePlan(replace(wanted, update=update), now_ms, seed, level)
+
+
+def make_shared_search(plans: Sequence[UpdatePlan], query: FindQuery) -> ReadWork[FindResult]:
+    """Return faster work for `query`, the disjunction of the statements' filters. Its matches are in any order."""
+
+    def work(reader: DocumentReader, context: EvaluationContext) -> ReadSteps[FindResult]:
+        counters, searches = QueryCounters(budget=context.budget), list[Plan]()
+        if reader.row_filter is not None:
+            yield from context.budget.leave_event_loop()
+            yield from make_find_work(query)(reader, context)
+        elif (found := (yield from find_candidates(plans, reader, context, counters, searches))) is None:
+            raise TooLarge("what a batch of statements reads", limit=query.bytes_max)
+        else:
+            yield FindResult([each.body for each in found], None, ReadStats.from_counters(searches[0], counters))
+
+    return work
+
+
+def compute_statements(
+    plans: Sequence[UpdatePlan], found: list[bytes], transaction: OpenTransaction
+) -> ReadSteps[list[ComputedStatement]]:
+    """Yield None at pause points, and finally the effects of the first statements. Each sees the earlier ones.
+
+    For one statement, `found` has its targets. For several, it has every document that any of them matches. They stop
+    before a statement that fails, or that matches several documents, whose order only its own search knows.
+
+    Raises:
+        InvalidRequest: the only statement fails.
+    """
+    if len(plans) == 1:
+        yield [(yield from _compute_statement(plans[0], found, transaction))]
+        return
+    decoded = [*map(decode_json, found)]
+    keys = [id_key(id_from_stored_value(document["_id"])) for document in decoded]
+    documents = dict(zip(keys, zip(found, decoded, strict=True), strict=True))
+    computed: list[ComputedStatement] = []
+    with suppress(InvalidRequest):
+        for plan in plans:
+            if (key := plan.only_id_key) is not None:
+                targets = [documents[key][0]] if key in documents else []
+            else:
+                matches = plan.filter.bind(None)
+                targets = [text for text, document in documents.values() if matches(document)]
+            if len(targets) > 1:
+                break
+            computed.append((yield from _compute_statement(plan, targets, transaction)))
+            for write in computed[-1].writes:
+                if write.after is None:
+                    del documents[write.key]
+                elif len(write.after) > LARGE_DOCUMENT_BYTES:
+                    # The later statements would work on this document, which is too large for the event loop.
+                    yield computed
+                    return
+                else:
+                    documents[write.key] = write.after, decode_json(write.after)
+    yield computed
+
+
+def _compute_statement(
+    plan: UpdatePlan, found: list[bytes], transaction: OpenTransaction
+) -> Generator[None, None, ComputedStatement]:
+    """Compute the new documents, and the writes that produce them.
+
+    Raises:
+        TooLarge: the new documents exceed the limits of a transaction.
+    """
+    wanted, changed, writes = plan.spec, FilterUpdateResult(matched=len(found)), list[BufferedWrite]()
+    change, limits = _choose_change_to_buffer(plan, found, len(transaction.writes)), transaction.limits
+    bytes_max = limits.byte_count if change is None else limits.work_bytes
+    shown, document, byte_count = b"null", None, 0
+    for before in found:
+        document = decode_json(before)
+        id, after = id_from_stored_value(document["_id"]), b"null"
+        key = id_key(id)
+        if wanted.is_delete:
+            writes.append(BufferedWrite(BulkItem(id, update_steps.delete_step(key), None, 0), key, before, None))
+        elif (after := with_id(plan.update_document(document), id)) != before:
+            if change is None:
+                item = BulkItem(id, plan.build_result_step(key, after), None, len(after))
+            else:
+                item = BulkItem(id, update_steps.update_step(key), change, _change_byte_count(change))
+            writes.append(BufferedWrite(item, key, before, after))
+            byte_count += len(after)
+            if byte_count > bytes_max:
+                raise TooLarge("a transaction", limit=bytes_max)
+        shown = after if wanted.answer == ReturnDocument.AFTER else before
+        plan.count_and_should_yield()
+        yield None
+    changed.modified = len(writes)
+    if not found and wanted.upsert:
+        id, made = plan.build_upsert_document()
+        changed.upserted_id = id
+        writes.append(BufferedWrite.for_insert(BulkItem(id, update_steps.insert_step(id, made), None, len(made))))
+        shown = made if wanted.answer == ReturnDocument.AFTER else b"null"
+    if wanted.answer != ReturnDocument.NONE and shown != b"null":
+        changed.document = plan.project(shown, before=document)
+    return ComputedStatement(changed, writes)
+
+
+def _choose_change_to_buffer(plan: UpdatePlan, found: Sequence[bytes], held_count: int) -> EncodedChange | None:
+    """Return the change that the commit applies to each document, or None to buffer the new documents."""
+    if (
+        plan.spec.is_delete
+        or not found
+        or (len(found) == 1 and len(found[0]) <= PRECOMPUTED_BYTES_MAX and held_count < PRECOMPUTED_WRITES_MAX)
+    ):
+        return None
+    change = next(iter(plan.encoded_changes()), None)
+    if len(found) > 1 and change is not None and _change_byte_count(change) > REPEATED_UPDATE_BYTES_MAX:
+        return None
+    return change
+
+
+def _change_byte_count(change: EncodedChange) -> int:
+    return sum([len(text or b"") for text in change[1:]])
