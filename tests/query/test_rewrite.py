@@ -213,3 +213,12 @@ def test_rewrite_fast_path_agrees_with_the_best_stage_order() -> None:
     ]
     for stages in product(aggregate.parse_pipeline(specs, "").stages, repeat=4):
         assert rewrite.optimize_stages(stages) == rewrite.reorder_stages(stages, rewrite.choose_stage_order(stages))
+
+
+def test_index_serves_a_sort_after_a_field_is_set_to_itself() -> None:
+    """Django's `order_by` sends this pipeline."""
+    documents = [{"_id": n, "a": n % 50} for n in range(100)] + [{"_id": 100}]
+    database = populate(InProcessDatabase(), documents, [{"fields": {"a": 1}}])
+    found = run_planned(database, [{"$addFields": {"a": "$a", "b": "$a"}}, {"$sort": {"a": 1}}, {"$limit": 2}])
+    assert found.documents == [b'{"_id":100}', b'{"_id":0,"a":0,"b":0}']
+    assert found.stats.documents_examined == 2

@@ -114,7 +114,9 @@ def build_set(spec: Value, pointer: str, setting: StageParseContext) -> SetStage
     for name, value in spec.items():
         below = child_pointer(pointer, name)
         _add_expression(root, parse_path(name, below), value, below, setting)
-    return SetStage(root.compile())
+    # Object mappers set a field to itself before they sort by it. Leaving that out lets an index serve the sort.
+    unchanged = set() if "CURRENT" in setting.variables else {name for name in spec if spec[name] == f"${name}"}
+    return SetStage([each for each in root.compile() if each[0] not in unchanged])
 
 
 def _add_expression(
