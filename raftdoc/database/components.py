@@ -204,7 +204,7 @@ class DatabaseComponents:
         platform.registry.gauge(
             "raftdoc_column_bytes", "Memory of the columns that this node keeps for reports.", columns.byte_count
         )
-        self.results = QueryResultStore(services, queries)
+        self.results = QueryResultStore(services, reads, queries)
         self.shared_puts = PutCoalescer(services, writes, self.predecessors)
         self.collection_writes = CollectionWrites(services, writes)
         self.default_collations = DefaultCollations(services)

@@ -23,6 +23,7 @@ from raftdoc.database.updates.rpcs import (
     SEARCH_SHARD,
 )
 from raftdoc.routing.dispatcher import Handler, RpcHandlers
+from raftdoc.routing.requests import Request, ShardRoute
 from raftdoc.routing.rpc.encoding import RpcKind
 
 
@@ -37,10 +38,17 @@ def build_rpc_handlers(the: DatabaseComponents) -> dict[RpcKind[Any], RpcHandler
             request, database, id
         )
 
+    def with_route(query: Handler) -> Handler:
+        def handle(request: Request, database: str, route: ShardRoute, *arguments: Any) -> Any:
+            request.route = route
+            return query(request, database, *arguments)
+
+        return handle
+
     return {
         # On a database, sharded or not
         rpcs.GET: RpcHandlers(the.reads.get_here, the.sharded.get, for_peer=the.reads.get),
-        rpcs.QUERY: RpcHandlers(the.results.query_here, the.sharded_queries.run),
+        rpcs.QUERY: RpcHandlers(the.results.query_here, the.sharded_queries.run, the.results.query_for_peer),
         CHANGE_BY_FILTER: RpcHandlers(the.updates.change, the.single_updates.change),
         FOLLOW: RpcHandlers(the.feeds.follow, the.sharded_feeds.follow, lack_of=the.feeds.staleness_reason),
         rpcs.CHANGE_LOG_INFO: RpcHandlers(metadata.get_change_log_info_here, metadata.get_change_log_info),
@@ -60,7 +68,9 @@ def build_rpc_handlers(the: DatabaseComponents) -> dict[RpcKind[Any], RpcHandler
         rpcs.TRANSACTION_DECISIONS: RpcHandlers(the.transaction_janitor.get_decisions_here),
         rpcs.TAKE_SNAPSHOT: RpcHandlers(the.snapshots.take_here),
         # On one shard, or on the only group of a database
-        rpcs.SHARD_QUERY: RpcHandlers(the.sharded_queries.run_whole_here),
+        rpcs.SHARD_QUERY: RpcHandlers(
+            with_route(the.results.query_here), for_peer=with_route(the.results.query_for_peer)
+        ),
         rpcs.QUERY_SHARES: RpcHandlers(the.sharded_queries.run_shares_here),
         rpcs.LOOK_UP_BINDINGS: RpcHandlers(the.reads.look_up_bindings_here),
         rpcs.ARE_READS_OUTDATED: RpcHandlers(the.precommit_checks.is_any_outdated_here),

@@ -7,7 +7,7 @@ for code that builds on it.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Coroutine, Mapping, Sequence
+from collections.abc import Awaitable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
@@ -73,7 +73,7 @@ from raftdoc.query.reads.prepared import PreparedRead, needs_default_collation
 from raftdoc.query.reads.requests import parse_find
 from raftdoc.query.values.collation import contains_string
 from raftdoc.routing.directory import database_machine
-from raftdoc.routing.fast_path import MaybeAwaitable, maybe_await, start_eagerly
+from raftdoc.routing.fast_path import MaybeAwaitable, maybe_await
 from raftdoc.routing.requests import Request
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.catalog.records import LOST_SHARDS_FIELD, RESTORING_OPTION, RESTORING_SUFFIX
@@ -120,6 +120,7 @@ class DocumentStore:
         # of a query.
         self.get_document = components.reads.get
         self.put_document = components.writes.put
+        self.query_fast_path = components.results.query_fast_path
         self.aside_if_large = components.queries.run_in_thread_if_large
         self.finish_steps = components.queries.run_steps
         self.last_rename_index = components.node.renamed_at.get
@@ -322,25 +323,6 @@ class DocumentStore:
         run = partial(self.run_without_views, request, database, max_time_ms=max_time_ms)
         found: ResultT = await self.views.read(run, request, database, collection, work)
         return found
-
-    def query_fast_path(
-        self, request: Request, database: str, collection: str, work: PreparedRead[ResultT], *, max_time_ms: int | None
-    ) -> MaybeAwaitable[ResultT] | None:
-        """Fast path of `run_query`, for a query that is cheap enough for the event loop, on a leader with a lease.
-
-        It skips the lookup of a node, a view and a collation, and runs the query's first slice without a task. Return
-        None if the fast path does not apply.
-        """
-        if work.value.pending is not None or not work.can_run_inline:
-            return None
-        machine = self._reads.try_get_leader_machine(request, database, collection, work)
-        if machine is None:
-            return None
-        request.last_read = collection, work.value.body.get("pipeline")
-        query: Coroutine[Any, None, Any] = self.results.query_here(
-            request, database, collection, work, max_time_ms, machine
-        )
-        return start_eagerly(query)
 
     async def run_without_views(
         self, request: Request, database: str, collection: str, work: ReadWork[ResultT], *, max_time_ms: int | None

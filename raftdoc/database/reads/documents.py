@@ -212,15 +212,21 @@ class DocumentReads:
 
         The caller must take its snapshot before its next `await`.
         """
-        if request.consistency != "linearizable" or request.at or request.shard is not None:
+        if request.consistency != "linearizable" or request.at or request.snapshot is not None:
             return None
         if request.caller is not None and follows_files(request, Verb.READ, database, collection):
             return None
-        replica, distribution = self._directory.database_replica(database), None
-        if replica is None and (record := self._directory.database_record(database)) is not None and record.parts:
+        distribution = None if request.route is None else request.route.distribution
+        if request.shard is not None:
+            replica = self._directory.group_replica(request.shard) if request.is_forwarded else None
+        elif (
+            not (replica := self._directory.database_replica(database))
+            and (record := self._directory.database_record(database)) is not None
+            and record.parts
+        ):
             distribution = self._placements.distribution(database, collection)
             group = find_sole_shard(record, distribution, read)
-            replica = None if group is None or request.snapshot is not None else self._directory.group_replica(group)
+            replica = None if group is None else self._directory.group_replica(group)
         if replica is None:
             return None
         machine = database_machine(replica)

@@ -21,6 +21,7 @@ from raftdoc.access.caller import check_same_rights
 from raftdoc.access.issuers import limit_for
 from raftdoc.cluster.services import NodeServices
 from raftdoc.database import rpcs
+from raftdoc.database.reads.documents import DocumentReads
 from raftdoc.database.reads.queries import QueryRunner
 from raftdoc.errors import AccessDenied, InvalidCursor, OverBudget, RaftdocError
 from raftdoc.ids import GroupId
@@ -30,6 +31,7 @@ from raftdoc.query.context import QueryBudget
 from raftdoc.query.reads.answers import FindResult, ReadStats, ReadWork
 from raftdoc.query.reads.paging import NO_LIMIT, PageBookmark, Paging, RemainingRows, read_page
 from raftdoc.query.reads.prepared import PreparedRead
+from raftdoc.routing.fast_path import MaybeAwaitable, start_eagerly
 from raftdoc.routing.requests import Request
 from raftdoc.routing.rpc.attempts import should_try_next_node
 from raftdoc.statemachine.database_machine import DatabaseMachine
@@ -65,7 +67,8 @@ class _RetainedResult:
 
 
 class QueryResultStore:
-    def __init__(self, services: NodeServices, queries: QueryRunner) -> None:
+    def __init__(self, services: NodeServices, reads: DocumentReads, queries: QueryRunner) -> None:
+        self._reads = reads
         self._me = services.node.node
         self._now_ns = services.node.clock.now_ns
         self._dispatcher = services.dispatcher
@@ -143,6 +146,28 @@ class QueryResultStore:
         return None if kept is None else kept.rest
 
     # On the node that retains the result ----------------------------------------------------------
+
+    def query_fast_path(
+        self, request: Request, database: str, collection: str, work: PreparedRead[ResultT], max_time_ms: int | None
+    ) -> MaybeAwaitable[ResultT] | None:
+        """Fast path of a query that is cheap enough for the event loop, on a leader with a lease.
+
+        It skips the lookup of a node, a view and a collation, and runs the query's first slice without a task. Return
+        None if the fast path does not apply.
+        """
+        if work.value.pending is not None or not work.can_run_inline:
+            return None
+        machine = self._reads.try_get_leader_machine(request, database, collection, work)
+        if machine is None:
+            return None
+        request.last_read = collection, work.value.body.get("pipeline")
+        query: Coroutine[Any, None, Any] = self.query_here(request, database, collection, work, max_time_ms, machine)
+        return start_eagerly(query)
+
+    def query_for_peer(self, request: Request, *arguments: Any) -> MaybeAwaitable[Any]:
+        """Like `query_here`. On the fast path, the response leaves in the cycle in which the query has arrived."""
+        started = self.query_fast_path(request, *arguments)
+        return self.query_here(request, *arguments) if started is None else started
 
     def query_here(
         self,

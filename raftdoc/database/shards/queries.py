@@ -614,10 +614,6 @@ class ShardedQueries:
 
     # On the nodes that host the shards ------------------------------------------------------------
 
-    def run_whole_here(self, request: Request, database: str, route: ShardRoute, *arguments: Any) -> Awaitable[Any]:
-        request.route = route
-        return self._results.query_here(request, database, *arguments)
-
     async def run_shares_here(
         self,
         request: Request,

@@ -33,13 +33,12 @@ class RpcAttempts:
 
         Return None if there is none.
         """
-        left = [node for node in (*nearer, *hosts) if node not in self._asked and is_up(node)]
-        if not left:
-            return None
-        chosen = left[0] if left[0] in nearer else leader if leader in left else min(left)
-        assert chosen is not None
-        self._asked.add(chosen)
-        return chosen
+        hosts = sorted(hosts)
+        for node in (*nearer, *([leader] if leader in hosts else []), *hosts):
+            if node not in self._asked and is_up(node):
+                self._asked.add(node)
+                return node
+        return None
 
     def reset(self) -> None:
         """Allow every node to be tried again, after a backoff during which the cluster may have changed."""
