@@ -292,7 +292,9 @@ class DocumentStore:
         self, request: Request, database: str, collection: str, filter: Mapping[str, JsonValue]
     ) -> list[StoredDocument] | None:
         """See `DocumentReads.get_by_unique`."""
-        return self._reads.get_by_unique(request, database, collection, filter, self._queries.index_uses)
+        return self._reads.get_by_unique(
+            request, database, collection, filter, self._queries.index_uses, self.components.sharded_search.guess_owner
+        )
 
     async def list_documents(
         self, request: Request, database: str, collection: str, *, after: bytes | None, limit: int

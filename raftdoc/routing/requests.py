@@ -225,6 +225,8 @@ class Request(ResponseMetadata):
     """
     joined_reads: JoinedReads | None = None
     """If set, collects the read sets of the query's joins."""
+    needs_token: bool = True
+    """Whether the client gets the `indexes` of a read, and may use them in the checks of a transaction."""
     is_validated: bool = False
     """True if a transaction or a live query later compares each shard with the state that this query has read there."""
     written: LatestWriteTime | None = None

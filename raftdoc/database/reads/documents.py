@@ -65,6 +65,7 @@ from raftdoc.storage.engine import UncachedKeys
 
 CommitResolver: TypeAlias = Callable[[Request, Replica, Sequence[bytes]], Awaitable[Sequence[bytes]]]
 SlowPathGetter: TypeAlias = Callable[[Request, str, str, DocumentId], Awaitable[StoredDocument | None]]
+OwnerGuesser: TypeAlias = Callable[[str, str, Any], Replica | None]
 T = TypeVar("T", bound=DatabaseReader | Draft)
 
 PIN_ATTEMPTS_MAX: Final = 2
@@ -183,19 +184,32 @@ class DocumentReads:
         return self._node.executors.prefetch(uncached)
 
     def get_by_unique(
-        self, request: Request, database: str, collection: str, filter: Mapping[str, JsonValue], uses: IndexUsageTracker
+        self,
+        request: Request,
+        database: str,
+        collection: str,
+        filter: Mapping[str, JsonValue],
+        uses: IndexUsageTracker,
+        guess_owner: OwnerGuesser,
     ) -> list[StoredDocument] | None:
         """Fast path for an equality query on all fields of a unique index, on a leader with a lease.
 
         Return the matching documents, or None if the fast path does not apply and the caller must run the query.
         """
-        replica = self._directory.database_replica(database)
-        caller = request.caller
+        whole, caller = self._directory.database_replica(database), request.caller
+        replica = whole or (None if request.needs_token else guess_owner(database, collection, filter))
         if replica is None or not replica.is_leader or (caller and caller.rights.may_hide(database, collection)):
             return None
         machine = database_machine(replica)
-        lookup = machine.look_up_unique(collection, filter) if machine.is_plain else None
-        if lookup is None or (lookup.id_key and machine.find_uncached_documents(collection, (lookup.id_key,))):
+        is_readable = (
+            machine.is_plain
+            if whole
+            else machine.allows_query_fast_path(collection, self._placements.distribution(database, collection))
+        )
+        lookup = machine.look_up_unique(collection, filter) if is_readable else None
+        if lookup is None or not (whole or lookup.id_key):
+            return None
+        if lookup.id_key and machine.find_uncached_documents(collection, (lookup.id_key,)):
             return None
         document = None if lookup.id_key is None else machine.get(collection, lookup.id_key)
         # If an index entry has no document, leave it to the query to report that.

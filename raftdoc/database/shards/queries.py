@@ -249,7 +249,7 @@ class ShardedQueries:
         """Return the only shard that can have the unique value of a filter, or None if that is unknown."""
         # Safety: a client may use the token in a check of all shards. A document that gets the value after the lookup
         # must be newer than these indexes, so take them first.
-        known = {group: self._router.known_applied_index(group) for group in record.parts}
+        known = {group: self._router.known_applied_index(group) for group in record.parts if request.needs_token}
         if not all(known.values()):
             return None
         own = self._dispatcher.internal_subrequest(request)
@@ -258,8 +258,8 @@ class ShardedQueries:
             return None
         # If no document has the value, any shard can produce the empty result.
         group = claim.owners[0] if claim.owners else claim.home
-        del known[group]
-        request.merge_metadata(ResponseMetadata(indexes=tuple(known.items())))
+        if known.pop(group, None):
+            request.merge_metadata(ResponseMetadata(indexes=tuple(known.items())))
         return group
 
     async def _run_in_shard(
@@ -383,7 +383,7 @@ class ShardedQueries:
         The commit still goes only to the shards that its filters name.
         """
         record = self._directory.database_record(database)
-        if record is None or queried not in record.groups:
+        if record is None or not request.needs_token or queried not in record.groups:
             return
         groups: set[GroupId] = set()
         for name in collections:

@@ -144,6 +144,21 @@ class ShardedSearch:
         hashes = [owner for claim in claims if claim is not None for owner in claim.owner_hashes]
         return ClaimLocation(home, [groups[shard_of(each, len(groups))] for each in hashes])
 
+    def guess_owner(self, database: str, collection: str, filter: JsonValue) -> Replica | None:
+        """Return the local shard that probably has a valid filter's unique value. A match there is the only one."""
+        record = self._directory.database_record(database)
+        groups = () if record is None else record.parts
+        local = self.find_local_claim(collection, filter, groups)
+        if local is None or (groups[0], *local[:2]) not in self._complete_claims:
+            return None
+        claim = self.find_local_claim(collection, filter, [groups[shard_of(hash_of(local.key), len(groups))]])
+        if claim is None or not claim.owner_hashes:
+            return None
+        replica = self._directory.group_replica(groups[shard_of(claim.owner_hashes[-1], len(groups))])
+        # Safety: this replica may be ahead of the others, and have a later index that is not complete yet.
+        there = None if replica is None else self.find_local_claim(collection, filter, [replica.group])
+        return replica if there is not None and there[:2] == local[:2] else None
+
     async def find_claim_here(
         self, request: Request, database: str, collection: str, filter: Mapping[str, JsonValue]
     ) -> ValueClaim | None:

@@ -255,7 +255,7 @@ class ReadCommands:
         work: Callable[[Q], ReadWork[T]],
         paging: Paging | None = None,
     ) -> MaybeAwaitable[T] | None:
-        """Fast path of `run_query`: see `DocumentStore.query_fast_path`."""
+        """Fast path of `run_query`: see `QueryResultStore.query_fast_path`."""
         self.get_command_time_ms(command)
         asked = PreparedRead.from_request(request, work)
         if paging is not None:

@@ -214,6 +214,7 @@ class MongoCommand:
         self.account: UsageAccount | None = None
         """The account for the command's usage, once the command is authorized for an existing database."""
         self.request = Request(now_ns + REQUEST_TIMEOUT_MS_MAX * NS_PER_MS, caller=session.caller)
+        self.request.needs_token = self.is_in_transaction
         self.size = size
         self.shard_count = shard_count
         self.orders_new_collections = False

@@ -54,7 +54,8 @@ READS: list[tuple[dict[str, Any], dict[str, int]]] = [
     ({"count": "sizes", "query": {"colour": 1}}, {}),
     (join("sizes", {}, "colours", "colour"), WHOLE_QUERY),
     (join("orders", ORDERS_OF_ADA, "users", "user"), WHOLE_QUERY),
-    ({"find": "users", "filter": {"email": "bob@example.com"}}, BY_CLAIM),
+    ({"find": "users", "filter": {"email": "bob@example.com"}}, {}),
+    ({"find": "users", "filter": {"email": "bob@example.com"}, "projection": {"_id": 1}}, BY_CLAIM),
     ({"find": "users", "filter": {"email": "nobody@example.com"}}, BY_CLAIM),
     ({"count": "users", "query": {"email": "bob@example.com", "banned": True}}, BY_CLAIM),
 ]
