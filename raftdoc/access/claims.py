@@ -85,7 +85,10 @@ def bind_claims(filter: dict[str, Any], values: dict[str, Any]) -> dict[str, Any
 
     def get_value(variable: str, is_list: bool) -> Any:
         value = values.get(variable)
-        return value if isinstance(value, list) == is_list else None
+        if isinstance(value, list):
+            return value if is_list else None
+        # Some providers send a list of one as its only element.
+        return [value] if is_list and value is not None else value
 
     bound = _Binder(get_value).bind(filter, is_positive=True)
     return NO_DOCUMENTS if bound is None else bound

@@ -3,29 +3,29 @@
 Both dispatchers call `bind` before a handler runs, and whatever outlives a request calls `renew`. The lookups are
 linearizable, so no request that starts after a member was removed has the old values, on any node.
 
-A result is cached with the version of its source collection in the local replicas. The version is read before the
-query, and never recurs. So if it is still the same after a later read barrier, the query would have the same result.
-A node that lacks a replica of one of the database's groups runs the query for every request.
+A result is cached with the applied index that each group of its database had before the query. It is valid as long as
+no group has changed the source collection since. A leader with a lease knows that; other nodes send LAST_CHANGES. The
+collection's digest would not do, because it returns to an earlier value when a member joins and leaves.
 """
 
 from __future__ import annotations
 
 import logging
 from collections.abc import Awaitable, Sequence
-from contextlib import suppress
-from typing import Any, Final, NamedTuple, TypeAlias
+from typing import Any, Final, NamedTuple
 
 import msgpack
 import orjson
 
 from raftdoc.access.lookups import Lookup, LookupResult
 from raftdoc.access.rights import Rights
+from raftdoc.database import rpcs
 from raftdoc.database.store import DocumentStore
 from raftdoc.document import encode_json
 from raftdoc.document.tagged import tag_of
-from raftdoc.errors import TRANSIENT_ERRORS, IndexRequired, InvalidRequest, IsView, NotFound, RaftdocError
+from raftdoc.errors import IndexRequired, InvalidRequest, IsView, NotFound, RaftdocError, Resharded
+from raftdoc.ids import GroupId, Index
 from raftdoc.limits import KIB, LOOKUP_BYTES_MAX, LOOKUP_MATCHES_MAX, MIB
-from raftdoc.node.replica import Replica
 from raftdoc.primitives.type_tags import BINARY_TAG, DECIMAL_TAG, LONG_TAG, OBJECT_ID_TAG
 from raftdoc.query.reads.answers import make_find_work
 from raftdoc.query.reads.prepared import PreparedRead
@@ -44,22 +44,25 @@ PARSED_SIZE_FACTOR: Final = 10
 """Bound rights hold the values as objects, once for each filter that has the lookup."""
 _KEY_TAGS: Final = frozenset({BINARY_TAG, DECIMAL_TAG, LONG_TAG, OBJECT_ID_TAG})
 
-_Source: TypeAlias = tuple[str, str]
-"""A database and a collection."""
-_Version: TypeAlias = list[object]
-"""A source's version in each group. It is unknown if it contains None."""
+
+class _Position(NamedTuple):
+    """The state of a database before its lookups were run."""
+
+    sources: list[str]
+    indexes: dict[GroupId, Index]
+    """The applied index of each of its groups. Empty if that is not known."""
 
 
 class _Entry(NamedTuple):
     rights: Rights
-    versions: dict[_Source, _Version]
+    positions: dict[str, _Position]
+    """By database."""
 
 
 class LookupBinder:
     def __init__(self, store: DocumentStore) -> None:
         self._store = store
         self._directory = store.components.directory
-        self._reads = store.components.reads
         self._cache: dict[Rights, _Entry] = {}
         """The latest bound rights, by the unbound ones."""
         self._cached_bytes = 0
@@ -91,58 +94,63 @@ class LookupBinder:
 
     def _is_current_under_lease(self, entry: _Entry) -> bool:
         """Fast path: return whether no source has changed, if this node can tell that without a read barrier."""
-        for (database, collection), version in entry.versions.items():
-            replicas = self._find_replicas(database)
-            if None in version or version != _read_version(replicas, collection):
+        for database, (sources, indexes) in entry.positions.items():
+            if not indexes or tuple(indexes) != self._list_groups(database):
                 return False
-            # Safety: check the lease after reading, because the process may have been paused.
-            now_ns = self._store.now_ns()
-            for replica in replicas:
-                if not replica.can_serve_lease_read(now_ns) or database_machine(replica).has_locks:
+            for group, index in indexes.items():
+                if (replica := self._directory.group_replica(group)) is None:
+                    return False
+                machine = database_machine(replica)
+                for source in sources:
+                    if (
+                        changed := machine.last_change_index(source, is_whole=len(indexes) == 1)
+                    ) is None or changed > index:
+                        return False
+                # Safety: check the lease after reading, because the process may have been paused.
+                if machine.has_locks or not replica.can_serve_lease_read(self._store.now_ns()):
                     return False
         return True
 
     async def _bind_after_barriers(self, request: Request, unbound: Rights, known: _Entry | None) -> None:
-        lookups = unbound.list_lookups() if known is None else [*known.rights.bindings]
-        versions: dict[_Source, _Version] = {}
-        for database in dict.fromkeys([lookup.database for lookup in lookups]):
-            replicas = await self._catch_up(request, database)
-            versions |= {
-                each[:2]: _read_version(replicas, each.source) for each in lookups if each.database == database
-            }
         old = {} if known is None else known.rights.bindings
-        valid = [each for each, now in versions.items() if known and None not in now and now == known.versions[each]]
-        bindings = {lookup: old.get(lookup, b"[]") for lookup in lookups}
-        if outdated := [lookup for lookup in lookups if lookup[:2] not in valid]:
-            bindings.update(zip(outdated, await fan_out(self._run(request, each) for each in outdated), strict=True))
-        for lookup in outdated:
-            if isinstance(result := bindings[lookup], str) and result != old.get(lookup):
+        bindings, positions = dict(old or dict.fromkeys(unbound.list_lookups(), b"[]")), {}
+        for database in dict.fromkeys([lookup.database for lookup in bindings]):
+            lookups = [lookup for lookup in bindings if lookup.database == database]
+            earlier = known.positions[database] if known else _Position(sorted({each.source for each in lookups}), {})
+            positions[database], changed = await self._find_changed_sources(request, database, earlier)
+            if outdated := [lookup for lookup in lookups if lookup.source in changed]:
+                bindings.update(
+                    zip(outdated, await fan_out(self._run(request, each) for each in outdated), strict=True)
+                )
+        for lookup, result in bindings.items():
+            if isinstance(result, str) and result != old.get(lookup):
                 log.warning("a lookup has failed user=%s reason=%s", unbound.name, result)
         rights = (unbound if known is None else known.rights).with_bindings(bindings)
-        self._add_to_cache(unbound, _Entry(rights, versions))
+        self._add_to_cache(unbound, _Entry(rights, positions))
         assert request.caller is not None
         request.caller = request.caller.with_rights(rights)
 
-    def _find_replicas(self, database: str) -> Sequence[Replica]:
-        """Return the local replicas of all groups of a database, or none if this node lacks one of them."""
-        directory = self._directory
-        if (replica := directory.database_replica(database)) is not None:
-            return (replica,)
-        record = directory.database_record(database)
-        groups = (record.group, *record.parts) if record is not None and record.parts else ()
-        replicas = [*filter(None, map(directory.group_replica, groups))]
-        return replicas if len(replicas) == len(groups) else ()
+    def _list_groups(self, database: str) -> tuple[GroupId, ...]:
+        record = self._directory.database_record(database)
+        return () if record is None else (record.group, *record.parts)
 
-    async def _catch_up(self, request: Request, database: str) -> Sequence[Replica]:
-        """Return the database's local replicas after a read barrier, or none if other nodes must run its lookups."""
-        replicas, own = self._find_replicas(database), self._store.build_internal_request(request)
-        if replicas and not any(map(self._directory.is_lagging_read_replica, replicas)):
-            # The queries handle these errors: they find another node, or the new shards after a split.
-            with suppress(NotFound, *TRANSIENT_ERRORS):
-                if len(replicas) == 1:
-                    return [await self._reads.read_barrier(own, database)]
-                return await fan_out(self._reads.read_barrier(own.for_shard(each.group), database) for each in replicas)
-        return ()
+    async def _find_changed_sources(
+        self, request: Request, database: str, earlier: _Position
+    ) -> tuple[_Position, set[str]]:
+        """Return the current position of a database, and the sources that may have changed since an earlier one."""
+        own, groups, sources = self._store.build_internal_request(request), self._list_groups(database), earlier.sources
+        try:
+            found = await self._store.components.dispatcher.dispatch_to_groups(
+                groups, rpcs.LAST_CHANGES, own, database, sources, len(groups) == 1
+            )
+        except (NotFound, Resharded):
+            # This node's catalog is outdated. The queries will find the new database, or the new shards.
+            return _Position(sources, {}), {*sources}
+        changed = set(() if groups and groups == tuple(earlier.indexes) else sources)
+        for group, (_, indexes) in zip(groups, found, strict=True):
+            since = earlier.indexes.get(group, 0)
+            changed.update(name for name, index in zip(sources, indexes, strict=True) if index is None or index > since)
+        return _Position(sources, {group: index for group, (index, _) in zip(groups, found, strict=True)}), changed
 
     async def _run(self, request: Request, lookup: Lookup) -> LookupResult:
         store, own = self._store, self._store.build_internal_request(request)
@@ -191,11 +199,6 @@ def read_lookup_result(lookup: Lookup, documents: Sequence[bytes], error: Raftdo
 def _is_key(value: object) -> bool:
     # Safety: null would match every document that lacks the field, and a pattern almost any.
     return type(value) in (str, int, float) or (isinstance(value, dict) and tag_of(value) in _KEY_TAGS)
-
-
-def _read_version(replicas: Sequence[Replica], collection: str) -> _Version:
-    is_whole = len(replicas) == 1
-    return [database_machine(each).collection_version(collection, is_whole=is_whole) for each in replicas] or [None]
 
 
 def _estimate_bytes(entry: _Entry) -> int:

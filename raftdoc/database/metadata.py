@@ -29,7 +29,7 @@ from raftdoc.errors import (
     NotFound,
     suppress_missing,
 )
-from raftdoc.ids import GroupId
+from raftdoc.ids import GroupId, Index
 from raftdoc.query.context import QueryBudget
 from raftdoc.query.search_indexes.view import SearchIndexProgress
 from raftdoc.routing.directory import database_machine
@@ -109,6 +109,13 @@ class MetadataReads:
 
     async def get_collection_here(self, request: Request, database: str, name: str) -> CollectionInfo:
         return database_machine(await self._reads.read_barrier(request, database)).collection(name)
+
+    async def get_last_changes_here(
+        self, request: Request, database: str, names: Sequence[str], is_whole: bool
+    ) -> tuple[Index, list[Index | None]]:
+        """Return the applied index, and `DatabaseMachine.last_change_index` of each collection."""
+        machine = database_machine(await self._reads.read_barrier(request, database))
+        return machine.applied_index, [machine.last_change_index(name, is_whole=is_whole) for name in names]
 
     async def get_collection(self, request: Request, database: str, name: str) -> CollectionInfo:
         for info in await self.list_collections(request, database, name):

@@ -54,6 +54,7 @@ def build_rpc_handlers(the: DatabaseComponents) -> dict[RpcKind[Any], RpcHandler
         rpcs.CHANGE_LOG_INFO: RpcHandlers(metadata.get_change_log_info_here, metadata.get_change_log_info),
         rpcs.COLLECTION: RpcHandlers(metadata.get_collection_here, metadata.get_collection),
         rpcs.COLLECTIONS: RpcHandlers(metadata.list_collections_here, metadata.list_collections),
+        rpcs.LAST_CHANGES: RpcHandlers(metadata.get_last_changes_here),
         rpcs.INDEXES: RpcHandlers(the.indexes.list, metadata.list_indexes),
         rpcs.CURRENT_INVENTORIES: RpcHandlers(metadata.read_inventories_here, metadata.read_inventories),
         rpcs.CHECKSUMS: RpcHandlers(metadata.compute_checksums_here, metadata.compute_checksums),

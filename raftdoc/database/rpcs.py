@@ -9,6 +9,7 @@
     RESULT_PAGE               a retained result, an offset, a page size -> its documents from that offset on
     CLOSE_RESULT              a retained result -> nothing
     COLLECTION ...            names and options -> descriptions of collections or indexes
+    LAST_CHANGES              collections, ... -> the applied index, and since when each is unchanged: see `lookups`
     CURRENT_INVENTORIES       () -> the collections and indexes of each group, encoded
     CHECKSUMS                 () -> the checksum of each collection
     TRANSACTION_DECISIONS     transactions -> the decisions of the primary shard
@@ -211,6 +212,7 @@ COLLECTIONS: Final[RpcKind[list[CollectionInfo]]] = RpcKind(
     "collections", passthrough, lambda value: [_decode_collection(info) for info in value]
 )
 COLLECTION: Final[RpcKind[CollectionInfo]] = RpcKind("collection", passthrough, _decode_collection)
+LAST_CHANGES: Final[RpcKind[tuple[Index, Sequence[Index | None]]]] = RpcKind("last_changes", passthrough, passthrough)
 CHANGE_LOG_INFO: Final[RpcKind[ChangesInfo]] = RpcKind("changes", passthrough, lambda value: ChangesInfo(*value))
 INDEXES: Final[RpcKind[list[IndexStatus]]] = RpcKind(
     "indexes",

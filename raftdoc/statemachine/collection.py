@@ -93,8 +93,6 @@ class Collection:
     """Set if shards place the documents by the shard key."""
     is_described_anew: bool = False
     """Whether this slice has changed the descriptor."""
-    version: object = field(default_factory=object, compare=False)
-    """Differs in every copy, and a collection is copied before it changes. A digest can return to an earlier value."""
 
     @property
     def stores_only_documents(self) -> bool:
@@ -125,7 +123,7 @@ class Collection:
     def copy(self) -> Collection:
         copy = Collection(*_COLLECTION_FIELDS(self))
         copy.indexes, copy.order = [*map(CollectionIndex.copy, self.indexes)], self.order and self.order.copy()
-        copy.is_described_anew, copy.version = False, object()
+        copy.is_described_anew = False
         return copy
 
     def end_watch(self) -> None:

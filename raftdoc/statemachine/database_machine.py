@@ -257,14 +257,15 @@ class DatabaseMachine:
         found = self._state.collections.get(collection)
         return None if found is None else found.id
 
-    def collection_version(self, collection: str, *, is_whole: bool) -> object:
-        """Return a value that changes with the collection, and never recurs. Return None if this group does not serve
-        the collection's documents, or with `is_whole`, if it has only some of them.
+    def last_change_index(self, collection: str, *, is_whole: bool) -> Index | None:
+        """Return an index since which a collection, or its absence, has not changed.
+
+        Return None if this group serves no documents, or with `is_whole`, if a split has moved some of them away.
         """
         state = self._state
-        found = state.collections.get(collection)
-        has_moved = not self.is_serving or (is_whole and state.participation.was_undivided)
-        return None if found is None or has_moved else found.version
+        if not self.is_serving or (is_whole and state.participation.was_undivided):
+            return None
+        return state.changed_at.get(collection, state.others_changed_at)
 
     def is_view(self, collection: str) -> bool:
         found = self._state.collections.get(collection)

@@ -9,6 +9,7 @@ from collections.abc import Iterable, Mapping
 from functools import partial
 
 from raftdoc.errors import NotFound, Resharded
+from raftdoc.ids import Index
 from raftdoc.levels import Feature
 from raftdoc.query.search_indexes.columns import ColumnChangeTracker
 from raftdoc.statemachine.changes.retention import ChangeLogLimits, load_log, log_digest
@@ -71,6 +72,10 @@ class DatabaseState:
         self.progress = load_progress(engine, keys)
         self.requests = IdempotencyRecords(engine, keys, request_bounds)
         self.collections = load_collections(engine, keys)
+        self.changed_at: dict[str, Index] = {}
+        """For each collection, an index since which it has not changed. This is local, and may be later than needed."""
+        self.others_changed_at = self.progress.applied_index
+        """The same for all names that are not in `changed_at`."""
         self.participation = load_participation(engine, keys)
         """The group's role in the splits of its database. Only apply changes it."""
         self.retired_collections: dict[str, Collection] = {}
@@ -154,7 +159,10 @@ class DatabaseState:
             if collection is None:
                 self.collections.pop(name, None)
                 self.retired_collections.pop(name, None)
+                self.changed_at.pop(name, None)
+                self.others_changed_at = self.progress.applied_index
             else:
+                self.changed_at[name] = self.progress.applied_index
                 before = known or collection
                 self.engine.freed_bytes += max(0, before.document_bytes - collection.document_bytes)
                 # A new prefix changes the collection's documents without any write in the batch, so reset the column

@@ -94,7 +94,8 @@ def evaluate(filter: dict[str, Any], document: dict[str, Any], claims: dict[str,
         if isinstance(operand, str) and operand.startswith("$"):
             operand = claims.get(operand[-1])
             takes_list = name in ("$in", "$nin", "$all")
-            if not (isinstance(operand, list) and all(map(is_scalar, operand)) if takes_list else is_scalar(operand)):
+            operand = [operand] if takes_list and not isinstance(operand, list) else operand
+            if not (all(map(is_scalar, operand)) if takes_list else is_scalar(operand)):
                 return None
         return parse_filter({field: {name: operand}}).matches(document)
 

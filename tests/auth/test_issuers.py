@@ -77,7 +77,8 @@ async def test_claims_filter_reads_and_writes_on_every_node(locked: SendHttpRequ
         alice = provider.token("alice", teams=["red"])
         assert await list_ids(locked, alice, node) == ["a", "b"]
         assert await list_ids(locked, provider.token("alice"), node) == ["a"]
-        assert await list_ids(locked, provider.token("bob", teams="red"), node) == []
+        assert await list_ids(locked, provider.token("bob", teams="red"), node) == ["b"]
+        assert await list_ids(locked, provider.token("bob", teams={"red": 1}), node) == []
         assert (await locked("PUT", f"{TASKS}/docs/b", {"team": "red"}, by=alice, on=node)).status == 200
         assert (await locked("PUT", f"{TASKS}/docs/b", {"team": "blue"}, by=alice, on=node)).status == 403
         assert (await locked("GET", f"{TASKS}/docs/c", by=alice, on=node)).status == 404

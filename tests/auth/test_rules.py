@@ -91,6 +91,28 @@ async def test_a_customer_places_and_cancels_an_order_and_only_staff_sets_its_to
     assert "may not delete" in (await locked("DELETE", f"{ORDERS}/docs/b", by=EVE)).json()["detail"]
 
 
+@pytest.mark.extended
+@pytest.mark.parametrize("node_count", [2])
+async def test_the_time_of_a_write_passes_on_every_node_across_shards(locked: SendHttpRequest) -> None:
+    await admit(locked, grant({"read": {}, "create": {"now": ["at"]}}, database="wide"))
+    await locked("PUT", "/v1/dbs/wide", {"parts": 2}, by="ada")
+    orders = "/v1/dbs/wide/collections/orders"
+    await locked("POST", f"{orders}/indexes", {"name": "n", "fields": {"n": 1}, "unique": True}, by="ada")
+    for n in range(0, 40, 10):
+        changes = [{"$set": {"n": n + k}, "$currentDate": {"at": True}} for k in range(6)]
+        steps = [{"_id": n + k, "update": changes[k], "upsert": True} for k in (3, 4, 5)]
+        requests: list[tuple[str, Any]] = [
+            (f"{orders}/update", {"filter": {"_id": n}, "update": changes[0], "upsert": True}),
+            (f"{orders}/update", {"filter": {"n": n + 1}, "update": changes[1], "upsert": True}),
+            (f"{orders}/update", {"filter": {}, "update": [{"$set": {"n": n + 2, "at": "$$NOW"}}], "upsert": True}),
+            ("/v1/dbs/wide/txn", {"writes": [{"collection": "orders", "update": step} for step in steps]}),
+        ]
+        for path, body in requests:
+            response = await locked("POST", path, body, on=f"n{1 + n // 20}", by=EVE)
+            assert response.status == 200, (body, response.body)
+    assert (await locked("POST", f"{orders}/count", {}, by=EVE)).json()["count"] == 24
+
+
 @pytest.mark.parametrize(
     ("claim", "wanted", "applies"),
     [
@@ -124,7 +146,8 @@ async def test_a_forbidden_write_is_denied_only_if_the_document_is_readable(lock
             "PATCH", f"{ORDERS}/docs/{id}", {"n": 1}, by=EVE, Content_Type="application/merge-patch+json"
         )
         assert patch.status == missing
-        assert (await update(locked, id, {"$set": {"n": 1}}))[0] == matched
+        for change in ({"$set": {"n": 1}}, {"$unset": {"n": 1}}):
+            assert (await update(locked, id, change))[0] == matched
 
 
 async def test_narrow_verbs_do_not_allow_replacing_a_collection(locked: SendHttpRequest) -> None:
@@ -204,7 +227,7 @@ async def test_a_lookup_that_fails_grants_nothing_and_the_errors_say_why(locked:
 async def test_a_cached_result_does_not_return_with_the_contents_of_its_source(
     locked: SendHttpRequest, world: InProcessCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The user joins between the reads of the source's version and of its documents, and then leaves."""
+    """The user joins between the reads of the source's last change and of its documents, and then leaves."""
     await admit_teams(locked)
     binder = world.database("n1").lookups
     run = binder._run

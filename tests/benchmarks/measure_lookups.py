@@ -2,8 +2,8 @@
 
 python -m tests.benchmarks.measure_lookups [--parts 2]
 
-The page is read from the leader of three nodes, and from a follower. The CPU time is that of all nodes. The two roles
-take turns, so that a slow phase of the machine affects both.
+The page is read through each of four nodes: the leader, two followers, and one without a replica. The CPU time is that
+of all nodes. The two roles take turns, so that a slow phase of the machine affects both.
 """
 
 from __future__ import annotations
@@ -13,8 +13,10 @@ import asyncio
 import statistics
 import tempfile
 from pathlib import Path
+from typing import Any
 
 import orjson
+from aiohttp import encode_basic_auth
 
 from raftdoc.client.client import AsyncClient
 from raftdoc.client.options import ClientOptions
@@ -30,6 +32,7 @@ CONDITIONS = {
     "claim": {"$in": "$user.claims.rooms"},
     "lookup": {"$inLookup": {"from": "members", "field": "room", "filter": {"user": "$user.name"}}},
 }
+ADMIN = {"Authorization": encode_basic_auth("ada", PASSWORD)}
 QUERY_PATH = "/v1/dbs/chat/collections/messages/query"
 PAGE = orjson.dumps({"filter": {"room": ROOMS[7]}, "sort": {"at": -1}, "limit": 20})
 
@@ -82,6 +85,11 @@ async def compare(pids: list[int], port: int, tokens: dict[str, list[str]], roun
     return f"{medians}; lookup / claim: {format_ratios(ratios)}"
 
 
+def describe_role(node: str, group: dict[str, Any]) -> str:
+    hosts = [replica["node"] for replica in group["replicas"]]
+    return "leader" if group["leader"] == node else "follower" if node in hosts else "no replica"
+
+
 async def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--rounds", type=int, default=21)
@@ -90,15 +98,18 @@ async def main() -> None:
     parser.add_argument("--data", type=Path, help="where the data is written")
     options = parser.parse_args()
     with tempfile.TemporaryDirectory(dir=options.data) as directory:
-        async with Cluster.plan(Path(directory), count=3) as cluster:
+        async with Cluster.plan(Path(directory), count=4) as cluster:
             async with AsyncClient([cluster.nodes[0].url]) as client:
                 await client.create_database("chat", {"parts": options.parts})
-            leader = await cluster.wait_for_leader("chat")
+            await cluster.wait_for_leader("chat")
             tokens = await prepare(cluster, options.connections)
             pids = [node.process.pid for node in cluster.nodes if node.process is not None]
-            follower = next(node for node in cluster.nodes if node is not leader)
-            for name, node in (("leader", leader), ("follower", follower)):
-                print(f"{name:8}  {await compare(pids, int(node.url.rpartition(':')[2]), tokens, options.rounds)}")
+            for node in cluster.nodes:
+                _, status, _ = await cluster.request(node, "GET", "/v1/cluster", headers=ADMIN)
+                groups = [group for group in status["groups"] if group["database"] == "chat"]
+                roles = [describe_role(node.id, group) for group in groups]
+                result = await compare(pids, int(node.url.rpartition(":")[2]), tokens, options.rounds)
+                print(f"{'/'.join(roles):10}  {result}")
 
 
 if __name__ == "__main__":

@@ -197,7 +197,7 @@ class StepApplier:
         if old is None and not upsert:
             return NOT_FOUND, None
         if old is not None and len(old) == DOCUMENT_HEADER.size + len(document) and old.endswith(document):
-            return StepResult(OK, 0, revision_of(old)), self._build_returned_document(answer, old, document)
+            return self._leave_unchanged(old, answer)
         shown = self._build_returned_document(answer, old, document)
         return self._write(id_key, document, old, operation), shown
 
@@ -213,9 +213,16 @@ class StepApplier:
             # A document with this id exists but does not match the guard, so an upsert would create a duplicate.
             return (NOT_FOUND if base is None else DUPLICATE_ID), None
         if after is body:
-            return StepResult(OK, 0, revision_of(old)), self._build_returned_document(answer, old, body)
+            return self._leave_unchanged(old, answer)
         shown = self._build_returned_document(answer, old, after)
         return self._write(id_key, after, old, change.operation_for(after)), shown
+
+    def _leave_unchanged(self, old: bytes, answer: ReturnDocument) -> tuple[StepResult, bytes | None]:
+        guards = self._target.guards
+        if guards is not None and self._name in guards.rules and guards.is_unwritable(self._name, old):
+            # The sender may only read the document, so it must not be told that its write has succeeded.
+            raise guards.build_denial(self._name)
+        return StepResult(OK, 0, revision_of(old)), self._build_returned_document(answer, old, _strip_header(old))
 
     def _insert(
         self, id_key: bytes, change: ParsedChange, base: bytes, answer: ReturnDocument
