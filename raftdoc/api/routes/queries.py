@@ -277,7 +277,7 @@ SCHEMAS: Final[dict[str, Schema]] = {
         },
         {
             "prepared": {
-                "type": "boolean",
+                "type": ["boolean", "null"],
                 "description": "Whether the node has a plan for this shape of query, so that it need not plan it.",
             },
             "advice": {
