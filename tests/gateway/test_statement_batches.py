@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from functools import partial
 from itertools import chain
 from random import Random
@@ -31,8 +32,10 @@ def random_update(random: Random, number: int, forms: int) -> dict[str, Any]:
     update = random.choices(
         [{"$inc": {"n": 1}}, {"$set": {"code": other}}, {"$set": {"n": 1}}, {"$push": {"n": 1}}], [6, 3, 3, 1]
     )[0]
-    filter = random.choice([{"code": code}, {"code": code, "n": 1}, {"n": {"$gt": code % 3}}][:forms])
-    return {"q": filter, "u": update | made, "upsert": random.random() < 0.6}
+    by_expression = {"code": code, "$expr": {"$lt": ["$n", other]}}
+    filters = [{"code": code}, {"code": code, "n": other % 3}, {"n": {"$gt": code % 3}}, by_expression]
+    filter = random.choice(filters[:forms])
+    return {"q": filter, "u": update | made, "upsert": random.random() < 0.6 and filter is not by_expression}
 
 
 def summarize_response(answer: dict[str, Any]) -> tuple[int, int, list[Any], list[Any]]:
@@ -50,7 +53,7 @@ async def test_batched_statements_match_running_them_one_by_one(
     wire, random = await WireClient.open(gateway.port), Random(1)
     for name in ("bulk", "alone"):
         await client.shop[name].create_index("code", unique=True)
-    for turn in range(6):
+    for turn in range(8):
         command, member, given = (
             "update",
             "updates",
@@ -77,6 +80,29 @@ async def test_upserts_by_a_unique_key_are_batched_into_few_log_entries(world: I
     done = await orders.bulk_write([UpdateOne({"code": n % 200}, {"$inc": {"n": 1}}, upsert=True) for n in range(256)])
     assert (done.upserted_count, done.modified_count) == (200, 56)
     assert replica.machine.applied_index - before == 2
+
+
+async def test_statements_without_an_index_share_one_scan(world: InProcessCluster, orders: Any) -> None:
+    await orders.insert_many([{"_id": id, "row": id // 10, "seat": id % 10} for id in range(100)])
+    first, *rest = [UpdateSpec(filter={"row": n, "seat": n}, update={"$set": {"sold": True}}) for n in range(10)]
+    request, spec = world.request(), replace(first, following=tuple(rest))
+    changed = await world.database("n1").change_documents(request, "shop", "orders", spec)
+    assert (len(changed.following), request.work.costs.documents_examined) == (9, 100)
+
+
+async def test_every_index_that_a_statement_reads_counts_as_used(world: InProcessCluster, orders: Any) -> None:
+    await orders.insert_many([{"_id": id, "row": id, "seat": id} for id in range(100)])
+    for field in ("row", "seat"):
+        await orders.create_index(field)
+    await orders.bulk_write([UpdateOne({field: 1}, {"$inc": {"n": 1}}) for field in ("row", "seat")])
+    assert {name for *_, name in world.database("n1")._queries.index_uses.known} == {"row_1", "seat_1"}
+
+
+def test_statement_with_an_expression_keeps_its_own_key_although_apply_could_run_it() -> None:
+    """Release 0.5.0 runs it alone, so a retry there would not find it under the key of a bulk."""
+    spec = UpdateSpec(filter={"_id": 1, "$expr": {"$eq": ["$n", 1]}}, update={"$inc": {"n": 1}})
+    assert UpdatePlan(spec, 0).build_by_id_step() is not None
+    assert statements._to_bulk_item(spec, {}, 0) is None
 
 
 @pytest.mark.usual_cases(2)

@@ -200,7 +200,7 @@ class MatchedDocument:
     @property
     def id(self) -> DocumentId:
         """The id as it appears in the document. A key does not distinguish 1 from 1.0."""
-        return check_id(orjson.loads(id_json(self.body)))
+        return check_id(orjson.loads(id_json(self.body)) if self._document is None else self._document["_id"])
 
 
 class UpdatePlan:

@@ -13,7 +13,7 @@ executed. So every attempt continues at the same statement, whether it sent the 
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Generator, Hashable, Iterable, Iterator, Sequence
+from collections.abc import Collection, Generator, Hashable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from itertools import count
 from typing import Final, NamedTuple
@@ -90,11 +90,13 @@ class _CandidateDocuments:
 
     def find_first(self, plan: UpdatePlan) -> MatchedDocument | None:
         """Return the matching document that the statement would find if it ran alone."""
-        candidates: Iterable[bytes] = self._current
+        candidates: Collection[bytes] = self._current
         for path, values in required_equalities(plan.filter.root).items():
             if (table := self._get_lookup_table(path)) is not None:
                 having = set[bytes]().union(*[table.get(value, ()) for value in values])
                 candidates = having if candidates is self._current else having.intersection(candidates)
+                if len(candidates) <= 1:
+                    break
         is_oldest_first = follows_insertion_order(PlanRequirements(plan.filter), self._order)
         for key in sorted(candidates, key=self._numbers.__getitem__ if is_oldest_first else None):
             plan.count_and_should_yield()

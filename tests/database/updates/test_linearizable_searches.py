@@ -121,6 +121,16 @@ async def test_a_document_that_moves_to_the_front_after_the_search_is_taken(shop
         assert orjson.loads(taken.document) == {"_id": id, "n": 0}
 
 
+async def test_a_batch_does_not_upsert_what_appears_after_a_later_statements_search(shop: RaceHarness) -> None:
+    await shop.create(*[{"_id": n, "row": n, "seat": n, "n": 0} for n in range(100)])
+    await shop.world.database("n1").create_index(shop.world.request(), "shop", "jobs", {"fields": {"row": 1}})
+    rival = partial(shop.put, {"_id": "rival", "row": 200, "seat": 2, "n": 0})
+    shop.run_before_calls(DocumentReservation, "admit", rival)
+    later = UpdateSpec(filter={"row": 200, "seat": 2}, update=ADD, upsert=True, new_id="new")
+    changed = await shop.change(filter={"row": 1, "seat": 1}, update=ADD, following=(later,))
+    assert [each.matched for each in changed.following] == [1]
+
+
 async def test_an_older_document_that_starts_to_match_after_the_search_is_taken(shop: RaceHarness) -> None:
     await shop.world.create()
     await shop.world.database("n1").create_collection(shop.world.request(), "shop", "jobs", {"insertion_order": True})
