@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+from random import Random
 from typing import Any
 
 import orjson
@@ -14,6 +15,7 @@ from raftdoc.errors import InvalidQuery, TooLarge, UpdateRefused
 from raftdoc.limits import INTEGER_MAX, MIB
 from raftdoc.query.context import EvaluationContext
 from raftdoc.query.filters.filter import parse_filter
+from raftdoc.query.prepared_cache import get_slot
 from raftdoc.query.updates.update import parse_update
 from tests.long import scale_example_count
 
@@ -418,3 +420,31 @@ def test_values_scanned_by_conditions_add_up_across_array_elements(update: Any, 
 def test_unset_of_an_element_that_is_null_changes_nothing(path: str) -> None:
     document = {"_id": 1, "a": [None, None]}
     assert apply_update(document, {"$unset": {path: 1}}) is document
+
+
+def test_update_with_a_known_shape_gives_the_result_or_error_of_its_first_use() -> None:
+    random = Random(0)
+    operands = [1, 2.5, "b", "c.d", None, [1], {"$each": [3], "$position": 0}, {"$gt": 1}, {"$numberInt": "5"}]
+    document = {"_id": 1, "a": [1, 2], "b": 1}
+
+    def draw() -> tuple[Any, Any]:
+        operators = random.sample(["$set", "$inc", "$max", "$push", "$pull", "$rename"], random.choice([1, 1, 2]))
+        update = {name: {random.choice(["a", "b", "a.$[x]", "$set"]): random.choice(operands)} for name in operators}
+        return update, random.choice([None, None, [{"x": random.randrange(3)}], [{"y": 1}]])
+
+    def run(update: Any, array_filters: Any) -> object:
+        try:
+            paths = parse_update(update, array_filters, "/update").paths
+            return paths, apply_update(document, update, array_filters=array_filters)
+        except InvalidQuery as error:
+            return error.detail, error.pointer
+
+    cases = [draw() for _ in range(1500)]
+    for case, prepared in zip(cases, [run(*case) for case in cases], strict=True):
+        get_slot.cache_clear()
+        assert run(*case) == prepared, case
+
+
+def test_updates_that_differ_only_in_operands_share_their_tree() -> None:
+    first, second = [parse_update({"$set": {"a.b": n}, "$pull": {"c": n}}) for n in (1, 2)]
+    assert first._content is second._content

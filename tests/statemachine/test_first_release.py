@@ -16,7 +16,7 @@ from raftdoc.document import encode_json, id_key
 from raftdoc.errors import InvalidRequest
 from raftdoc.levels import CLUSTER_VERSION_MIN
 from raftdoc.query.indexes.kinds import parse_index_definition
-from raftdoc.query.updates.update import OPERATORS
+from raftdoc.query.updates.shapes import OPERATORS
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.documents import update_steps
 from raftdoc.statemachine.documents.update_changes import ParsedChange

@@ -23,7 +23,7 @@ from raftdoc.document import DocumentId, id_key, parse_document, parse_id, with_
 from raftdoc.document.number_forms import has_longs
 from raftdoc.errors import InvalidId, InvalidName, NotFound
 from raftdoc.limits import PACKED_BYTES_MIN
-from raftdoc.query.updates.update import OPERATORS
+from raftdoc.query.updates.shapes import OPERATORS
 from raftdoc.routing.fast_path import map_result, maybe_await
 from raftdoc.statemachine.outcome import Outcome, StoredDocument
 from raftdoc.statemachine.transactions.checks import revision_check

@@ -2,6 +2,7 @@
 
 update     `parse_update` and `Update`: the entry point; it decides whether an update may run at apply
 paths      the paths of an update, and its array filters
+shapes     what is parsed once for all updates with the same operators and paths
 tree       all paths as one tree; it decides which paths conflict, and the order of new members
 numbers    the operators on one value
 arrays     the operators on an array

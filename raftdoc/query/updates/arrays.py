@@ -19,9 +19,8 @@ from raftdoc.query.filters.allowance import value_count
 from raftdoc.query.filters.filter import Filter, parse_filter
 from raftdoc.query.sort import SORT_FIELDS_MAX
 from raftdoc.query.spec_size import SizeLimits
-from raftdoc.query.updates.context import UpdateContext
+from raftdoc.query.updates.context import UpdateAction, UpdateContext
 from raftdoc.query.updates.numbers import is_identical
-from raftdoc.query.updates.tree import UpdateAction
 from raftdoc.query.values.collation import Collation, with_collation
 from raftdoc.query.values.literals import invalid_query_error
 from raftdoc.query.values.numbers import as_exact_integer

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Final
+from typing import Final, TypeAlias
 
-from raftdoc.document.path import Path
+from raftdoc.document.path import Path, ValueOrMissing
 from raftdoc.document.value import JsonValue
 from raftdoc.errors import QueryOverBudget, TooLarge, UpdateRefused
 from raftdoc.errors.mongo_codes import BAD_VALUE
@@ -17,6 +18,12 @@ from raftdoc.query.filters.position import ArrayPositions, position_at
 
 PADDING_MAX: Final = 100_000
 """The maximum number of nulls that one update may add as padding before elements beyond the end of an array."""
+
+
+UpdateAction: TypeAlias = Callable[[ValueOrMissing, "UpdateContext"], ValueOrMissing]
+"""Maps the value at a location to its new value. Returning the same object means no change, and MISSING removes the
+value.
+"""
 
 
 @dataclass(slots=True)
@@ -33,6 +40,11 @@ class UpdateContext:
     """The maximal size of the document."""
     level: int
     """The cluster version at which the update is applied."""
+    actions: Sequence[UpdateAction]
+    """The operators with this request's operands, by `UpdateLeaf.slot`."""
+    weights: Sequence[int]
+    """For each action, the number of values that it examines, besides the value at its location."""
+    array_filters: Mapping[str, Filter]
     bytes_made: int = 0
     """The size of new elements, as JSON."""
     padding_left: int = PADDING_MAX

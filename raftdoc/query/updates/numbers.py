@@ -35,8 +35,7 @@ from raftdoc.errors.mongo_codes import BAD_VALUE, TYPE_MISMATCH
 from raftdoc.levels import Feature
 from raftdoc.limits import INTEGER_MAX, INTEGER_MIN
 from raftdoc.primitives.type_tags import DECIMAL_TAG, TIMESTAMP_TAG
-from raftdoc.query.updates.context import UpdateContext
-from raftdoc.query.updates.tree import UpdateAction
+from raftdoc.query.updates.context import UpdateAction, UpdateContext
 from raftdoc.query.values.collation import Collation, with_collation
 from raftdoc.query.values.literals import invalid_query_error
 from raftdoc.query.values.numbers import is_long

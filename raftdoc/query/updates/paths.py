@@ -9,6 +9,7 @@ a.$[x].b        those that the array filter of x matches
 from __future__ import annotations
 
 import re
+from collections.abc import Set
 from typing import Final
 
 from raftdoc.document.field_names import RESERVED_TYPE_NAMES
@@ -37,7 +38,7 @@ _IDENTIFIER: Final = re.compile(r"[a-z][a-zA-Z0-9]*", re.ASCII)
 _LOGICAL_OPERATORS: Final = frozenset({"$and", "$or", "$nor"})
 
 
-def parse_update_path(text: str, pointer: str, filters: dict[str, Filter], *, may_begin_with_dollar: bool) -> Path:
+def parse_update_path(text: str, pointer: str, identifiers: Set[str], *, may_begin_with_dollar: bool) -> Path:
     """Split an update path into its components.
 
     Raises:
@@ -61,7 +62,7 @@ def parse_update_path(text: str, pointer: str, filters: dict[str, Filter], *, ma
             raise invalid_query_error(detail, pointer, DOLLAR_PREFIXED_FIELD_CODE)
         if depth == 0:
             raise invalid_query_error(f"a path cannot begin with {format_for_message(name)}", pointer, BAD_VALUE)
-        if is_array_placeholder(name) and name != ALL_POSITIONAL and name[2:-1] not in filters:
+        if is_array_placeholder(name) and name != ALL_POSITIONAL and name[2:-1] not in identifiers:
             detail = (
                 f"there is no array filter for the identifier {format_for_message(name[2:-1])} of "
                 f"{format_for_message(text)}"
@@ -142,7 +143,7 @@ def _top_level_fields(spec: JsonValue) -> set[str]:
     return names
 
 
-def check_all_filters_used(filters: dict[str, Filter], used: set[str], pointer: str) -> None:
+def check_all_filters_used(filters: dict[str, Filter], used: Set[str], pointer: str) -> None:
     """Reject an array filter that no path uses.
 
     Raises:

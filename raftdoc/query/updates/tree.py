@@ -12,7 +12,7 @@ The behavior follows test cases recorded from MongoDB.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from enum import Enum
 from functools import partial, reduce
@@ -24,7 +24,6 @@ from raftdoc.document.value import JsonValue
 from raftdoc.errors import InvalidQuery, UpdateRefused
 from raftdoc.errors.mongo_codes import BAD_VALUE
 from raftdoc.levels import Feature
-from raftdoc.query.filters.filter import Filter
 from raftdoc.query.updates.context import PADDING_MAX, UpdateContext
 
 PATH_NOT_VIABLE_CODE: Final = 28
@@ -46,22 +45,15 @@ class MissingPathEffect(Enum):
     """No effect, and never an error."""
 
 
-UpdateAction: TypeAlias = Callable[[ValueOrMissing, UpdateContext], ValueOrMissing]
-"""Maps the value at a location to its new value. Returning the same object means no change, and MISSING removes the
-value.
-"""
-
-
 @dataclass(frozen=True, slots=True)
 class UpdateLeaf:
     operator: str
     pointer: str
-    act: UpdateAction
+    slot: int
+    """The position of its action in `UpdateContext.actions`. The tree has no operands, so requests share it."""
     effect: MissingPathEffect = MissingPathEffect.CREATES
     source: Path | None = None
     """The source path, if this leaf is the target of a `$rename`."""
-    weight: int = 1
-    """The number of values that the operator examines, besides the value at the location."""
 
     def is_active(self, application: UpdateContext) -> bool:
         if self.operator == "$setOnInsert":
@@ -102,7 +94,6 @@ class ObjectNode:
 class ArrayNode:
     """A tree node whose children are array filter identifiers. `$[]` has the empty identifier."""
 
-    filters: dict[str, Filter]
     children: dict[str, Node] = field(default_factory=dict)
 
 
@@ -112,7 +103,7 @@ Node: TypeAlias = UpdateLeaf | ObjectNode | ArrayNode
 # Building -----------------------------------------------------------------------------------------
 
 
-def add_leaf(root: ObjectNode, path: Path, leaf: UpdateLeaf, filters: dict[str, Filter]) -> None:
+def add_leaf(root: ObjectNode, path: Path, leaf: UpdateLeaf) -> None:
     """Add a leaf to the tree.
 
     Raises:
@@ -121,7 +112,7 @@ def add_leaf(root: ObjectNode, path: Path, leaf: UpdateLeaf, filters: dict[str, 
     node: ObjectNode | ArrayNode = root
     for depth, name in enumerate(path):
         is_last = depth + 1 == len(path)
-        fresh: Node = leaf if is_last else _create_inner_node(path[depth + 1], filters)
+        fresh: Node = leaf if is_last else _create_inner_node(path[depth + 1])
         present = _get_child(node, name)
         if present is None:
             _set_child(node, name, fresh)
@@ -140,8 +131,8 @@ def is_array_placeholder(name: str) -> bool:
     return name.startswith("$[")
 
 
-def _create_inner_node(next_name: str, filters: dict[str, Filter]) -> ObjectNode | ArrayNode:
-    return ArrayNode(filters) if is_array_placeholder(next_name) else ObjectNode()
+def _create_inner_node(next_name: str) -> ObjectNode | ArrayNode:
+    return ArrayNode() if is_array_placeholder(next_name) else ObjectNode()
 
 
 def _get_child(node: ObjectNode | ArrayNode, name: str) -> Node | None:
@@ -168,7 +159,7 @@ def _merge_nodes(left: Node, right: Node, path: Path) -> Node:
             positional = _merge_nodes(left.positional, right.positional, (*path, POSITIONAL))
         return ObjectNode(children, positional)
     if isinstance(left, ArrayNode) and isinstance(right, ArrayNode):
-        return ArrayNode(left.filters, _merge_children(left.children, right.children, path))
+        return ArrayNode(_merge_children(left.children, right.children, path))
     leaf = first_leaf(left)
     raise UpdateRefused(f"two updates meet at {'.'.join(path)!r}", pointer=leaf.pointer, mongo_code=PATH_CONFLICT_CODE)
 
@@ -194,13 +185,13 @@ def first_leaf(node: Node) -> UpdateLeaf:
     return leaves(node)[0]
 
 
-def _cost_per_element(node: Node) -> int:
+def _cost_per_element(node: Node, weights: Sequence[int]) -> int:
     """Return the amount of work for each element that a node refers to."""
     if isinstance(node, UpdateLeaf):
-        return node.weight
-    below = sum(map(_cost_per_element, node.children.values()))
+        return weights[node.slot]
+    below = sum([_cost_per_element(child, weights) for child in node.children.values()])
     if isinstance(node, ObjectNode) and node.positional is not None:
-        below += _cost_per_element(node.positional)
+        below += _cost_per_element(node.positional, weights)
     return 1 + below
 
 
@@ -214,7 +205,7 @@ def apply_node(node: Node, value: ValueOrMissing, path: Path, application: Updat
         UpdateRefused: an operator is not possible here.
     """
     if isinstance(node, UpdateLeaf):
-        return node.act(value, application) if node.is_active(application) else value
+        return application.actions[node.slot](value, application) if node.is_active(application) else value
     if isinstance(node, ArrayNode):
         return _apply_to_elements(node, value, path, application)
     if isinstance(value, list):
@@ -368,42 +359,37 @@ def _apply_to_each(meant: _ElementUpdateSelector, array: list[JsonValue]) -> lis
 class _ElementUpdateSelector:
     """Selects the subtree for each array element: the merged changes of all identifiers that match it."""
 
-    __slots__ = ("_known", "_names", "_node", "application", "path", "pointer", "test_count")
+    __slots__ = ("_has_filters", "_known", "_names", "_node", "application", "path", "pointer", "test_count")
 
     def __init__(self, node: ArrayNode, path: Path, application: UpdateContext, pointer: str) -> None:
         self.path = path
         self.application = application
         self.pointer = pointer
-        self.test_count = sum(node.filters[name].condition_count for name in node.children if name)
+        self.test_count = sum(application.array_filters[name].condition_count for name in node.children if name)
         """The number of tests for each element."""
         self._node = node
-        self._names = sorted(node.children)
+        self._names = tuple(sorted(node.children))
+        self._has_filters = any(self._names)
         self._known: dict[tuple[str, ...], tuple[Node, int]] = {}
 
     def select_node(self, element: JsonValue) -> Node | None:
         """Return the node for an element, or None if no identifier matches, and charge for its work."""
-        matching = tuple(
-            [
-                name
-                for name in self._names
-                if _matches_array_filter(self._node, name, element, self.application, self.pointer)
-            ]
-        )
+        application, pointer = self.application, self.pointer
+        matching = self._names
+        if self._has_filters:
+            filters = application.array_filters
+            matching = tuple(
+                [name for name in matching if not name or application.matches({name: element}, filters[name], pointer)]
+            )
         if not matching:
             return None
         known = self._known.get(matching)
         if known is None:
             child = reduce(partial(_merge_nodes, path=self.path), [self._node.children[name] for name in matching])
             _check_no_rename(child, self.application)
-            known = self._known[matching] = child, _cost_per_element(child)
+            known = self._known[matching] = child, _cost_per_element(child, self.application.weights)
         self.application.charge(known[1], self.pointer)
         return known[0]
-
-
-def _matches_array_filter(
-    node: ArrayNode, identifier: str, element: JsonValue, application: UpdateContext, pointer: str
-) -> bool:
-    return not identifier or application.matches({identifier: element}, node.filters[identifier], pointer)
 
 
 def _skip_unreachable_paths(

@@ -22,11 +22,11 @@ from raftdoc.document.document import encode_value
 from raftdoc.document.field_names import RESERVED_TYPE_NAMES
 from raftdoc.document.json_writer import encode_json
 from raftdoc.document.order import compare
-from raftdoc.document.path import MISSING, Path, ValueOrMissing, get_path
+from raftdoc.document.path import MISSING, ValueOrMissing, get_path
 from raftdoc.document.tagged import tag_of
 from raftdoc.document.value import JsonValue
-from raftdoc.errors import InvalidQuery, UpdateRefused, escape_pointer_token, format_for_message
-from raftdoc.errors.mongo_codes import BAD_VALUE, FAILED_TO_PARSE, IMMUTABLE_FIELD
+from raftdoc.errors import InvalidQuery, UpdateRefused, format_for_message
+from raftdoc.errors.mongo_codes import FAILED_TO_PARSE, IMMUTABLE_FIELD
 from raftdoc.levels import CLUSTER_VERSION_MAX, Feature
 from raftdoc.limits import DOCUMENT_BYTES_MAX
 from raftdoc.query.aggregate import Pipeline
@@ -43,7 +43,7 @@ from raftdoc.query.updates.arrays import (
     parse_pull_all,
     parse_push,
 )
-from raftdoc.query.updates.context import UpdateContext
+from raftdoc.query.updates.context import UpdateAction, UpdateContext
 from raftdoc.query.updates.numbers import (
     TIMESTAMP_TYPE_SPEC,
     is_identical,
@@ -55,34 +55,20 @@ from raftdoc.query.updates.numbers import (
 )
 from raftdoc.query.updates.paths import (
     check_all_filters_used,
-    has_dollar_name,
-    is_dynamic,
     parse_array_filters,
-    parse_update_path,
 )
 from raftdoc.query.updates.pipeline import parse_update_pipeline, run_update_pipeline
+from raftdoc.query.updates.shapes import Operand, prepare_shape
 from raftdoc.query.updates.tree import (
     DOLLAR_PREFIXED_FIELD_CODE,
-    MissingPathEffect,
-    Node,
     ObjectNode,
-    UpdateAction,
-    UpdateLeaf,
-    add_leaf,
     apply_node,
 )
 from raftdoc.query.values.collation import Collation, contains_string
-from raftdoc.query.values.type_names import type_name
 
 CACHED_UPDATES_MAX: Final = 256
 CACHED_UPDATE_BYTES_MAX: Final = 256
 """The longest JSON of an update that is cached in parsed form."""
-_MISSING_PATH_EFFECTS: Final = {
-    "$pop": MissingPathEffect.EXPECTS,
-    "$pull": MissingPathEffect.EXPECTS,
-    "$pullAll": MissingPathEffect.EXPECTS,
-    "$unset": MissingPathEffect.LENIENT,
-}
 _SET_OPERATORS: Final = frozenset({"$set", "$setOnInsert"})
 _ARITHMETIC_OPERATORS: Final = frozenset({"$inc", "$mul"})
 _MIN_MAX_OPERATORS: Final = frozenset({"$min", "$max"})
@@ -93,30 +79,34 @@ _COMPARING_OPERATORS: Final = _MIN_MAX_OPERATORS | {"$push", "$addToSet"}
 APPENDING_OPERATORS: Final = frozenset({"$push", "$addToSet"})
 _REARRANGING: Final = frozenset({"$position", "$sort"})
 
-OPERATORS: Final = (
-    _SET_OPERATORS
-    | _ARITHMETIC_OPERATORS
-    | _MIN_MAX_OPERATORS
-    | {"$unset", "$rename", "$currentDate", "$bit", "$push", "$addToSet", "$pop", "$pull", "$pullAll"}
-)
-
 
 class Update:
     """A parsed update. It has no state, so it can be applied to any number of documents."""
 
-    __slots__ = ("_content", "_level", "is_portable", "is_replacement", "paths", "reads_time", "uses_position")
+    __slots__ = (
+        "_content",
+        "_level",
+        "_operands",
+        "is_portable",
+        "is_replacement",
+        "paths",
+        "reads_time",
+        "uses_position",
+    )
 
     def __init__(
         self,
         content: ObjectNode | dict[str, JsonValue] | Pipeline,
         *,
         portable: bool,
+        operands: _BoundOperands | None = None,
         has_current_date: bool = False,
+        uses_position: bool = False,
         level: int = CLUSTER_VERSION_MAX,
-        paths: bytes = b"",
     ) -> None:
         self._content = content
-        self.paths = paths
+        self._operands = operands
+        self.paths = b"" if operands is None else encode_json(operands.paths)
         """The paths that the operators name, as a JSON array. Empty for a replacement or a pipeline.
 
         An operator of `APPENDING_OPERATORS` adds its own name to its path, unless it may rearrange the array.
@@ -127,7 +117,7 @@ class Update:
         """Whether it may run inside apply."""
         self.reads_time = has_current_date or not portable
         """Whether it may read the context's time. A portable update has no expressions, and so no `$$NOW`."""
-        self.uses_position = isinstance(content, ObjectNode) and _has_positional(content)
+        self.uses_position = uses_position
         """Whether a path has `$`. Then the filter is needed to apply the update."""
 
     @property
@@ -165,8 +155,18 @@ class Update:
         if isinstance(content, dict):
             changed = _apply_replacement(document, content)
         elif isinstance(content, ObjectNode):
+            bound, filter = self._operands, None if is_insert else filter
+            assert bound is not None
             application = UpdateContext(
-                document, is_insert, context, None if is_insert else filter, bytes_max, self._level
+                document,
+                is_insert,
+                context,
+                filter,
+                bytes_max,
+                self._level,
+                bound.actions,
+                bound.weights,
+                bound.filters,
             )
             result = apply_node(content, document, (), application)
             assert isinstance(result, dict), type(result)
@@ -276,7 +276,7 @@ def _check_no_array_filters(array_filters: JsonValue, pointer: str, what: str) -
 
 
 def _parse_operators(
-    spec: dict[str, JsonValue],
+    spec: dict[str, Any],
     filters: dict[str, Filter],
     pointer: str,
     filters_pointer: str,
@@ -284,36 +284,28 @@ def _parse_operators(
     limits: SizeLimits,
     collation: Collation | None,
 ) -> Update:
-    parser = _UpdateParser(filters, limits, level, collation)
-    for operator, arguments in spec.items():
-        operator_pointer = f"{pointer}/{escape_pointer_token(operator)}"
-        if operator not in OPERATORS:
-            detail = (
-                f"there is no update operator {format_for_message(operator)}; there are {', '.join(sorted(OPERATORS))}"
-            )
-            raise InvalidQuery(detail, pointer=operator_pointer, mongo_code=FAILED_TO_PARSE)
-        if not isinstance(arguments, dict) or tag_of(arguments) is not None:
-            came = type_name(arguments) if isinstance(arguments, dict) else format_for_message(arguments)
-            detail = f"{operator} needs an object of paths, not {came}"
-            raise InvalidQuery(detail, pointer=operator_pointer, mongo_code=FAILED_TO_PARSE)
-        for text, argument in arguments.items():
-            at = f"{operator_pointer}/{escape_pointer_token(text)}"
-            parser.add(operator, text, argument, at)
-            if level >= Feature.CHECKED_OPERANDS and (
-                operator in _MIN_MAX_OPERATORS or (operator in _CONDITION_OPERATORS and isinstance(argument, list))
-            ):
-                # A value such as `{"$numberInt": "5"}` would be compared as an object, and silently change nothing.
-                parser.check_value(argument, at)
-    check_all_filters_used(filters, parser.used, filters_pointer)
-    conditions = [*filters.values(), *parser.conditions]
+    shape = prepare_shape(spec, filters.keys(), pointer, level)
+    bound = _BoundOperands(filters, limits, level, collation)
+    for operand in shape.operands:
+        bound.add(operand, spec[operand.operator][operand.text])
+    if shape.fault is not None:
+        raise shape.fault
+    check_all_filters_used(filters, shape.used, filters_pointer)
+    conditions = [*filters.values(), *bound.conditions]
     if level >= Feature.CHECKED_OPERANDS:
         for condition in conditions:
             condition.validate_for_request()
-    portable = limits is PORTABLE_QUERY_LIMITS and not parser.has_later_form
+    portable = limits is PORTABLE_QUERY_LIMITS and not bound.has_later_form and not shape.has_dollar_name
     portable = portable and all(is_portable(condition.root) for condition in conditions)
     portable = portable and not (collation and _may_compare_strings(spec))
-    paths = encode_json(parser.paths)
-    return Update(parser.root, portable=portable, has_current_date="$currentDate" in spec, level=level, paths=paths)
+    return Update(
+        shape.root,
+        portable=portable,
+        operands=bound,
+        has_current_date="$currentDate" in spec,
+        uses_position=shape.uses_position,
+        level=level,
+    )
 
 
 def _may_compare_strings(spec: dict[str, Any]) -> bool:
@@ -325,51 +317,44 @@ def _may_compare_strings(spec: dict[str, Any]) -> bool:
     )
 
 
-class _UpdateParser:
-    """Builds the tree of one update."""
+class _BoundOperands:
+    """The operands of one request, as the actions for the slots of its `UpdateShape`."""
 
     def __init__(self, filters: dict[str, Filter], limits: SizeLimits, level: int, collation: Collation | None) -> None:
         self._collation = collation
         self._limits = limits
         self._level = level
-        self.root = ObjectNode()
+        self.filters = filters
+        self.actions: list[UpdateAction] = []
+        self.weights: list[int] = []
         self.paths: list[JsonValue] = []
-        self.used: set[str] = set()
-        """The array filter identifiers that the paths use."""
         self.conditions: list[Filter] = []
         self.has_later_form = False
         """Whether an argument has a form that older releases reject at apply time."""
-        self._filters = filters
 
-    def add(self, operator: str, text: str, argument: JsonValue, pointer: str) -> None:
-        only_removes = operator in ("$unset", "$rename")
-        path = self._parse_path(
-            text, pointer, may_begin_with_dollar=only_removes or self._level >= Feature.EXTENDED_NAMES
-        )
+    def add(self, operand: Operand, argument: JsonValue) -> None:
+        operator, text, path, pointer = operand
+        if operator == "$rename":
+            # `UpdateLeaf.is_active` checks that the source exists.
+            self.actions += lambda _, application: get_path(application.root, path), _remove_value
+            self.weights += 1, 1
+            self.paths += text, argument
+            return
         appends = operator in APPENDING_OPERATORS and not (
             isinstance(argument, dict) and _REARRANGING & argument.keys()
         )
         self.paths.append(f"{text}.{operator}" if appends else text)
-        if operator == "$rename":
-            self._add_rename(path, argument, pointer)
-            self.paths.append(str(argument))
-            return
-        self.has_later_form |= has_decimal_option(operator, argument)
-        self.has_later_form |= operator == "$currentDate" and argument == TIMESTAMP_TYPE_SPEC
-        act, effect = (
-            self._build_action(operator, argument, pointer),
-            _MISSING_PATH_EFFECTS.get(operator, MissingPathEffect.CREATES),
-        )
-        if path[0].startswith("$") and not only_removes:
-            act = _restrict_to_inserts(act, path[0], pointer)
-        weight = value_count(argument) if operator in _COMPARING_OPERATORS else 1
-        add_leaf(self.root, path, UpdateLeaf(operator, pointer, act, effect, weight=weight), self._filters)
-
-    def _parse_path(self, text: str, pointer: str, *, may_begin_with_dollar: bool = False) -> Path:
-        path = parse_update_path(text, pointer, self._filters, may_begin_with_dollar=may_begin_with_dollar)
-        self.has_later_form |= "$" in text and has_dollar_name(path)
-        self.used |= {name[2:-1] for name in path if name.startswith("$[")}
-        return path
+        if isinstance(argument, dict):
+            self.has_later_form |= has_decimal_option(operator, argument)
+            self.has_later_form |= operator == "$currentDate" and argument == TIMESTAMP_TYPE_SPEC
+        act = self._build_action(operator, argument, pointer)
+        is_restricted = text[0] == "$" and operator != "$unset"
+        self.actions.append(_restrict_to_inserts(act, path[0], pointer) if is_restricted else act)
+        self.weights.append(value_count(argument) if operator in _COMPARING_OPERATORS else 1)
+        is_compared = operator in _MIN_MAX_OPERATORS or (operator in _CONDITION_OPERATORS and type(argument) is list)
+        if is_compared and self._level >= Feature.CHECKED_OPERANDS:
+            # A value such as `{"$numberInt": "5"}` would be compared as an object, and silently change nothing.
+            self.check_value(argument, pointer)
 
     def check_value(self, value: JsonValue, pointer: str) -> None:
         """Check a value that is stored, or compared with stored ones."""
@@ -405,31 +390,6 @@ class _UpdateParser:
             self.conditions.append(condition)
         return act
 
-    def _add_rename(self, source: Path, argument: JsonValue, pointer: str) -> None:
-        """Add both ends of a `$rename` to the tree: the value is removed here, and set there."""
-        if not isinstance(argument, str):
-            raise InvalidQuery(
-                f"$rename needs the new path, not {format_for_message(argument)}", pointer=pointer, mongo_code=BAD_VALUE
-            )
-        target = self._parse_path(argument, pointer)
-        if is_dynamic(source) or is_dynamic(target):
-            raise InvalidQuery("the paths of $rename cannot contain '$'", pointer=pointer, mongo_code=BAD_VALUE)
-        if "_id" in (source[0], target[0]):
-            raise InvalidQuery("$rename cannot change _id", pointer=pointer, mongo_code=IMMUTABLE_FIELD)
-        shorter = min(len(source), len(target))
-        if source[:shorter] == target[:shorter]:
-            detail = "one path of $rename cannot be inside the other"
-            raise InvalidQuery(detail, pointer=pointer, mongo_code=BAD_VALUE)
-
-        def move(value: ValueOrMissing, application: UpdateContext) -> ValueOrMissing:
-            # `UpdateLeaf.is_active` has checked that the source exists.
-            return get_path(application.root, source)
-
-        add_leaf(self.root, target, UpdateLeaf("$rename", pointer, move, source=source), self._filters)
-        add_leaf(
-            self.root, source, UpdateLeaf("$rename", pointer, _remove_value, MissingPathEffect.LENIENT), self._filters
-        )
-
 
 def _restrict_to_inserts(act: UpdateAction, name: str, pointer: str) -> UpdateAction:
     """Wrap the action on a top-level name that begins with `$`. As in MongoDB, only an upsert's insert may write it."""
@@ -446,12 +406,6 @@ def _restrict_to_inserts(act: UpdateAction, name: str, pointer: str) -> UpdateAc
 
 def _remove_value(value: ValueOrMissing, application: UpdateContext) -> ValueOrMissing:
     return MISSING
-
-
-def _has_positional(node: Node) -> bool:
-    if isinstance(node, ObjectNode) and node.positional is not None:
-        return True
-    return not isinstance(node, UpdateLeaf) and any(map(_has_positional, node.children.values()))
 
 
 def _apply_replacement(document: dict[str, JsonValue], replacement: dict[str, JsonValue]) -> dict[str, JsonValue]:
