@@ -3,6 +3,7 @@ values that it compares with.
 
     filters.shapes      a parsed filter
     reads.frames        the rest of a parsed request: its sort, projection, collation and stages
+    updates.shapes      the paths of an update
     plans.cache         a plan, for one collection on one node
 
 A request looks up its parts, binds its values, and runs. The parts are cached separately, because writes, joins and row

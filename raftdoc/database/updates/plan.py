@@ -42,8 +42,10 @@ from raftdoc.query.filters.portable import extract_portable_conditions, is_porta
 from raftdoc.query.filters.shapes import prepare_filter
 from raftdoc.query.filters.text import TEXT_METADATA
 from raftdoc.query.plans.inline_cost import can_run_inline
+from raftdoc.query.prepared_cache import CacheSlot
 from raftdoc.query.projections.projection import Projection, parse_projection
 from raftdoc.query.reader import DocumentReader
+from raftdoc.query.reads.frames import find_frame_slot
 from raftdoc.query.reads.prefixes import ResultPrefix
 from raftdoc.query.reads.text_search import prepare_text_filter
 from raftdoc.query.sort import SORT_BY_DISTANCE, Sort, exact_id_first_sort, parse_sort
@@ -234,8 +236,8 @@ class UpdatePlan:
         self._projection: Projection | None = None
         self.only_id_key = _extract_only_id_key(spec)
         """Set if the id alone selects the document. The filter is then parsed only if it is needed, which is rare."""
-        self.normal_filter = spec.filter if self.only_id_key else normalize_filter(spec.filter)
-        """The filter that commands carry. Errors are reported from `spec.filter`, as it was written."""
+        self.normal_filter = spec.filter
+        """The filter that commands carry. It is in normal form, unless it has only the id."""
         if self.only_id_key is None:
             self._parse_selection(collation)
         self._update: Update | None = None
@@ -263,20 +265,21 @@ class UpdatePlan:
             self.filter = prepare_filter(spec.filter, collation)
         else:
             self.filter = own.restrict_to(prepare_filter(spec.grant_conditions))
+        self.normal_filter = self.filter.spec if own is None else normalize_filter(spec.filter)
         self._placing = own or self.filter
-        reading = SpecParseState(collation)
-        if self.filter.text is not None:
-            reading.metadata = TEXT_METADATA
-        self.sort = None if spec.sort is None else parse_sort(spec.sort, "/sort", collation, reading)
-        self.sorts_by_metadata = bool(reading.metadata_read_count)
+        if spec.sort is not None or spec.projection is not None:
+            # With `$text`, the sort may read the score.
+            slot = None if self.filter.text else find_frame_slot("write", spec.sort, spec.projection, spec.collation)
+            slot = slot or CacheSlot()
+            slot.entry = slot.entry or _parse_frame(spec, self.filter, collation)
+            self.sort, self.sorts_by_metadata, self._projection = slot.entry
         if self.sorts_by_metadata:
             self.filter = self.filter.with_score_output()
         elif self.sort is None and self.filter.near_node is not None and not spec.multi:
             self.sort, self.filter, self.sorts_by_metadata = SORT_BY_DISTANCE, self.filter.with_distance_output(), True
         if collation is not None and not (self.sort and self.sort.fields):
             self.sort = exact_id_first_sort(spec.filter if own is None else spec.own_filter, collation)
-        if spec.projection is not None:
-            self._projection = parse_projection(spec.projection, "/projection", reading=SpecParseState(collation))
+        if self._projection is not None:
             self._projection.check_filter(self.filter)
 
     @cached_property
@@ -617,10 +620,29 @@ class UpdatePlan:
         )
 
 
+def _parse_frame(
+    spec: UpdateSpec, filter: Filter, collation: Collation | None
+) -> tuple[Sort | None, bool, Projection | None]:
+    """Return the sort, whether it reads metadata, and the projection."""
+    reading = SpecParseState(collation)
+    if filter.text is not None:
+        reading.metadata = TEXT_METADATA
+    sort = None if spec.sort is None else parse_sort(spec.sort, "/sort", collation, reading)
+    projection = None
+    if spec.projection is not None:
+        projection = parse_projection(spec.projection, "/projection", reading=SpecParseState(collation))
+    return sort, bool(reading.metadata_read_count), projection
+
+
 def _parse_update(spec: UpdateSpec, text: bytes, level: int, collation: Collation | None) -> Update:
-    if collation is None:
+    is_pipeline = isinstance(spec.update, list)
+    if collation is None and not is_pipeline:
         return parse_encoded_update(spec.update, text, spec.array_filters, level)
-    return parse_update(spec.update, spec.array_filters, "/update", level, collation=collation)
+    slot = find_frame_slot("update", spec.update, spec.array_filters, spec.collation) if is_pipeline else None
+    slot = slot or CacheSlot()
+    slot.entry = slot.entry or parse_update(spec.update, spec.array_filters, "/update", level, collation=collation)
+    update: Update = slot.entry
+    return update
 
 
 def _extract_only_id_key(spec: UpdateSpec) -> bytes | None:
