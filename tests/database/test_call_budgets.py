@@ -43,6 +43,8 @@ BUDGETS = {
     "find_by_id": 114,
     "insert": 404,
     "update_by_id": 592,
+    "update_by_filter": 850,
+    "update_ten_by_filter": 3000,
     "find_page": 323,
     "transaction": 1151,
 }
@@ -113,6 +115,16 @@ class Clients:
         statement = {"q": {"_id": "b"}, "u": {"$inc": {"version": 1}}, "multi": False, "upsert": False}
         options = options or {"txnNumber": next(self._numbers)}
         assert (await self._command(update="orders", updates=[statement], ordered=True, **options))["nModified"] == 1
+
+    async def update_by_filter(self, count: int = 1) -> None:
+        number = next(self._numbers)
+        lines = [
+            {"q": {"customer": "ada", "day": day}, "u": {"$set": {"version": int(number)}}} for day in range(count)
+        ]
+        assert (await self._command(update="history", updates=lines, txnNumber=number))["nModified"] == count
+
+    async def update_ten_by_filter(self) -> None:
+        await self.update_by_filter(10)
 
     async def find_page(self) -> None:
         response = await self._command(

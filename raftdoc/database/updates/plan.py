@@ -460,7 +460,9 @@ class UpdatePlan:
         is_by_fields = not (self.spec.is_collated or self.sorts_by_metadata)
         if found is not None and self.sort is not None and is_by_fields and not self.sort.is_natural:
             prefix = ResultPrefix(condition, self.sort, 0, 1, shows_order=True).build_filter_up_to(found.document)
-            condition = prefix if is_within_size_limits(prefix, SHORT_QUERY_LIMITS) else condition
+            # A short filter has fewer parts than bytes, which are much faster to count.
+            is_short = len(encode_json(prefix)) <= SHORT_QUERY_LIMITS.part_count
+            condition = prefix if is_short or is_within_size_limits(prefix, SHORT_QUERY_LIMITS) else condition
         text = encode_json(condition)
         return None if not condition or is_too_deep(condition, text, depth_max=FILTER_DEPTH_MAX) else text
 

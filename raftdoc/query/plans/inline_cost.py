@@ -48,7 +48,7 @@ def has_too_many_parts(asked: Any, parts_max: int) -> bool:
     left, part_count = [asked], 0
     while left:
         node = left.pop()
-        if isinstance(node, dict | list):
+        if isinstance(node, (dict, list)):
             part_count += len(node)
             if part_count > parts_max:
                 return True
