@@ -261,7 +261,7 @@ class UpdateTargetSearch:
             key, body = row.position.id_key, row.to_json()
             if plan.spec.covered and any(earlier.contains(key) for earlier in plan.spec.covered):
                 continue
-            document = None if plan.sorts_by_metadata else row.document
+            document = None if plan.runs_in_state_machine or plan.sorts_by_metadata else row.document
             found = MatchedDocument(key, 0, body, plan.estimate_effort(body), document)
             is_discounted = found.size > WIDE_DOCUMENT_BYTES and bounds.discounts_copied_bytes
             document_bytes += growth + (self._discounted_size(found) if is_discounted else found.size)
