@@ -91,6 +91,13 @@ class DatabaseHistory:
             states = await look()
         return HistorySnapshot(tuple(zip(groups, indexes, strict=True)), max(time for _, time, _ in states))
 
+    async def take_shard_snapshot(
+        self, request: Request, database: str, shard: GroupId
+    ) -> tuple[tuple[GroupId, Index], ...]:
+        """Like `take_snapshot`, for one shard. Return () if it lacks a committed cross-shard transaction."""
+        look = self._dispatcher.dispatch_to_group(shard, rpcs.SHARD_STATE, request, database)
+        return () if (index := await look) is None else ((shard, index),)
+
     async def snapshot_at(self, request: Request, database: str, time: int) -> HistorySnapshot:
         """Return the state of a database at an operation time. Wait if the time is slightly in the future.
 
@@ -176,6 +183,12 @@ class DatabaseHistory:
         replica = await self._get_replica_with_change_log(request, database)
         self._earlier_states.cache_current_state(replica)
         return replica.machine.applied_index, _operation_time_of(replica), database_machine(replica).has_locks
+
+    async def get_shard_state_here(self, request: Request, database: str) -> Index | None:
+        replica = await self._get_replica_with_change_log(request, database)
+        self._earlier_states.cache_current_state(replica)
+        index = replica.machine.applied_index
+        return None if await self._reads.lacks_commits(request, replica) else index
 
     async def find_index_at_time_here(self, request: Request, database: str, time: int) -> Index:
         replica = await self._get_replica_with_change_log(request, database)

@@ -14,12 +14,14 @@
     CHECKSUMS                 () -> the checksum of each collection
     TRANSACTION_DECISIONS     transactions -> the decisions of the primary shard
     ARE_READS_OUTDATED        what a transaction has read, and when -> whether it has changed since
+    ARE_UNCLAIMED             collection, unique values -> whether this shard, their home, has no claim for any
     TAKE_WRITE_INTENTS        an open transaction, and its documents -> whether no other transaction is writing them
     ARE_OWNERS_WRITING        open transactions -> whether one of them is still open on the node
     TAKE_TURN ...             a transaction, ... -> see `transactions.turns`
     WAIT_FOR_UNLOCK           a prepared transaction -> nothing, once the group has finished it
     DOCUMENT_SIZES            collection, id keys, a budget -> the sizes of the documents, until they exceed it
     GROUP_STATE               () -> the last entry of a group: see `history`
+    SHARD_STATE               () -> the same, if it is a snapshot of that shard by itself
     INDEX_AT_TIME             an operation time -> the group's last entry as of that time
     FEED_START_AT_TIME        an operation time, the clock skew -> the entry after which a feed starts, and its epoch
     UNPROPAGATED_COLLECTIONS  () -> the collection changes that shards may still lack
@@ -232,12 +234,14 @@ UNPROPAGATED_COLLECTIONS: Final[RpcKind[UnpropagatedCollections]] = RpcKind(
 )
 TRANSACTION_DECISIONS: Final[RpcKind[Sequence[int | None]]] = RpcKind("decisions", passthrough, passthrough)
 GROUP_STATE: Final[RpcKind[tuple[Index, int, bool]]] = RpcKind("state", passthrough, passthrough)
+SHARD_STATE: Final[RpcKind[Index | None]] = RpcKind("shard_state", passthrough, passthrough)
 INDEX_AT_TIME: Final[RpcKind[Index]] = RpcKind("state_at", passthrough, passthrough)
 FEED_START_AT_TIME: Final[RpcKind[tuple[Index, int]]] = RpcKind("start_at", passthrough, passthrough)
 RETIRED_FEED_START_AT_TIME: Final[RpcKind[tuple[Index, int]]] = RpcKind("earlier_start_at", passthrough, passthrough)
 """Like FEED_START_AT_TIME, but for a group of an earlier layout."""
 ARE_READS_OUTDATED: Final[RpcKind[bool]] = RpcKind("outdated", passthrough, passthrough)
 UNIQUE_KEY_HOLDERS: Final[RpcKind[Sequence[bytes | None]]] = RpcKind("holders", passthrough, passthrough)
+ARE_UNCLAIMED: Final[RpcKind[bool]] = RpcKind("unclaimed", passthrough, passthrough)
 DOCUMENT_SIZES: Final[RpcKind[Sequence[int]]] = RpcKind("document_sizes", passthrough, passthrough)
 TAKE_WRITE_INTENTS: Final[RpcKind[bool]] = RpcKind("intend", passthrough, passthrough, is_of_node=True)
 ARE_OWNERS_WRITING: Final[RpcKind[bool]] = RpcKind("are_writing", passthrough, passthrough, is_of_node=True)

@@ -131,6 +131,8 @@ class DocumentStore:
         self.wall_ms = components.node.time_ms
         self.open_spill = components.queries.open_spill
         self.build_internal_request = components.dispatcher.internal_subrequest
+        self.find_shard = components.placements.find_shard
+        self.shard_key_of = components.placements.shard_key
         self.record_of = components.directory.database_record
         self.end_feeds = components.feeds.shut_down
 

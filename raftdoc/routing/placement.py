@@ -26,7 +26,9 @@ from raftdoc.errors import (
 )
 from raftdoc.ids import CATALOG_GROUP, GroupId, NodeId
 from raftdoc.node.replica import Replica
+from raftdoc.query.filters.filter import Filter
 from raftdoc.query.sharded.share import CollectionShards
+from raftdoc.query.sharded.targets import target_shards
 from raftdoc.routing.directory import ClusterDirectory, database_machine
 from raftdoc.routing.pacing import iter_cooperatively
 from raftdoc.routing.requests import Request
@@ -123,6 +125,23 @@ class PlacementResolver:
         if distribution.shard_key is not None:
             return None
         return self._directory.group_replica(self._choose_group(record, distribution, id))
+
+    def find_shard(self, database: str, collection: str, id_key: bytes, known: bytes | Filter | None) -> GroupId | None:
+        """Return the shard of a document, given its text or a filter that it matches, which may have its shard key.
+
+        Return None if that is unknown, or the database has no shards. This node's knowledge may be stale.
+        """
+        record = self._directory.database_record(database)
+        if record is None or not record.parts:
+            return None
+        distribution = self._cached_distribution(record, collection)
+        if distribution.is_whole:
+            return record.group
+        if isinstance(known, bytes) or distribution.shard_key is None:
+            document = known if isinstance(known, bytes) else None
+            return record.parts[shard_of(distribution.hash_of(id_key, document), len(record.parts))]
+        shards = [] if known is None else target_shards(known, to_query_shards(record.parts, distribution))
+        return record.parts[shards[0]] if len(shards) == 1 else None
 
     def shard_placements(self, database: str, collection: str) -> tuple[Placement, ...]:
         """Return the placements of all shards of a collection, in a database that this node has already looked up.

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, field, fields
 from operator import attrgetter
@@ -233,6 +233,8 @@ class Request(ResponseMetadata):
     """If set, collects the operation time of the request's writes."""
     at: tuple[tuple[GroupId, Index], ...] = ()
     """The historical snapshot that queries read: see `database.history`. If empty, they read the current state."""
+    cover: Callable[[GroupId | None], Awaitable[tuple[tuple[GroupId, Index], ...]]] | None = None
+    """If set, a query in a sharded database calls this with its sole shard, or with None, and reads that `at`."""
     validates: bool = True
     """False if the request asks to bypass schemas and validators (see `auth.permissions`)."""
     deadline_max_ns: int = 0

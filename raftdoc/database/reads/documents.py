@@ -452,6 +452,11 @@ class DocumentReads:
         request.indexes = ((replica.group, index),)
         return replica, index
 
+    async def lacks_commits(self, request: Request, replica: Replica) -> bool:
+        """Return whether a transaction has ended that is only prepared in the replica at the time of this call."""
+        prepared = database_machine(replica).transactions.list_prepared()
+        return bool(prepared and await self._see_committed(request, replica, prepared))
+
     def _may_miss_committed_writes(self, request: Request, machine: DatabaseMachine) -> bool:
         """Return whether a transaction that the request must see may be committed but not yet visible in this group."""
         return machine.has_locks and (request.consistency != "stale" or bool(request.min_index))

@@ -13,6 +13,7 @@ Source: the uncertainty interval in R. Taft et al., CockroachDB: The Resilient G
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
+from contextlib import ExitStack, suppress
 from typing import Final
 
 from raftdoc.database.reads.documents import DocumentReads
@@ -140,7 +141,7 @@ class PinnedSnapshot(tuple[tuple[GroupId, Index], ...]):
 
     before: Sequence[PinnedState]
     after: Sequence[PinnedState]
-    """The state of each group, primary shard first. Queries read these."""
+    """The state of each group, primary shard first, or of only one shard. Queries read these."""
 
     @classmethod
     def between(cls, before: Sequence[PinnedState], after: Sequence[PinnedState]) -> PinnedSnapshot:
@@ -240,6 +241,22 @@ class SnapshotPinner:
         )
         after = before if is_unchanged else self._pin_states(replicas)
         return PinnedSnapshot.between(before or after, after)
+
+    async def pin_shard(self, request: Request, database: str, shard: GroupId) -> PinnedSnapshot | tuple[()]:
+        """Like `pin`, for one shard. The snapshot takes the documents of the other shards for missing."""
+        replica = self._directory.group_replica(shard)
+        if replica is None or self.is_full or self._directory.is_lagging_read_replica(replica):
+            return ()
+        with suppress(NotFound, *TRANSIENT_ERRORS, *ROUTING_ERRORS), ExitStack() as on_failure:
+            step = request.for_shard(shard)
+            replica = await self._reads.read_barrier(step, database)
+            # The replica stands in for the primary shard. A shard decides nothing, so no prepared write is visible.
+            states = self._pin_states([replica])
+            on_failure.callback(self._close_states, states)
+            if not await self._reads.lacks_commits(step, replica):
+                on_failure.pop_all()
+                return PinnedSnapshot.between(states, states)
+        return ()
 
     def release(self, snapshot: object) -> None:
         """Release the states of a snapshot, if it has any."""

@@ -232,6 +232,8 @@ class ShardedQueries:
                 claim = self._search.find_local_claim(collection, filter, record.parts) if filter else None
                 if claim and (group := await self._locate_value(request, record, collection, claim, filter)):
                     return await in_shard(group, ShardRoute(distribution, collection_id=claim.collection_id))
+        if request.at and request.cover is not None:
+            request.at = await request.cover(None)
         if work.paging is not None:
             self._results.evict_if_full()
         context = ShardRequestContext(date_value(request.now_ms or self._reads.wall_ms()), self._reads.now_ns())
@@ -283,6 +285,8 @@ class ShardedQueries:
             if not may_join_in_shard(route.distribution, others.values(), work):
                 raise OnePartOnly("a join needs documents from other shards")
             route = route._replace(joins_in_shard=not route.distribution.is_whole)
+        if request.at and request.cover is not None:
+            request.at = await request.cover(group)
         if pending is not None:
             command, numbers = pending.for_group(group)
             work, route = (

@@ -15,16 +15,19 @@ from raftdoc.auth.permissions import grant_filter_of
 from raftdoc.cluster.services import NodeServices
 from raftdoc.database.reads.documents import DocumentReads
 from raftdoc.database.reads.queries import QueryRunner
-from raftdoc.database.rpcs import ARE_READS_OUTDATED, UNIQUE_KEY_HOLDERS
+from raftdoc.database.rpcs import ARE_READS_OUTDATED, ARE_UNCLAIMED, UNIQUE_KEY_HOLDERS
 from raftdoc.database.transactions.spec import TransactionCheck, TransactionRead
 from raftdoc.database.transactions.transactions import restrict_check_to_rights
 from raftdoc.document import DocumentId, check_id, encode_json
 from raftdoc.document.key import decode_key
 from raftdoc.document.path import MISSING
+from raftdoc.document.shard_hash import hash_of, shard_of
 from raftdoc.errors import Moved, NotFound, NotHosted, Resharded
 from raftdoc.ids import GroupId, Index
+from raftdoc.levels import Feature
 from raftdoc.query.filters.filter import Filter
 from raftdoc.routing.directory import database_machine
+from raftdoc.routing.fan_out import fan_out
 from raftdoc.routing.pacing import ITEMS_PER_YIELD
 from raftdoc.routing.requests import Request
 from raftdoc.statemachine.database_machine import DatabaseMachine
@@ -94,7 +97,11 @@ class PrecommitChecks:
         The replica may be stale, so the caller must read the document, and test it against the filter.
         """
         record = self._directory.database_record(database)
-        for group in () if record is None else (record.group, *record.parts):
+        groups = [] if record is None else [record.group, *record.parts]
+        if len(groups) > 1 and self._placements.shard_key(database, collection) is not None:
+            shard = self._placements.find_shard(database, collection, b"", filter)
+            groups = groups if shard is None else [shard]
+        for group in groups:
             replica = self._directory.group_replica(group)
             if replica is None or (machine := database_machine(replica)).is_closed:
                 continue
@@ -145,8 +152,41 @@ class PrecommitChecks:
         if len(shards := self._placements.shard_placements(database, collection)) < 2:
             return None
         own, groups = self._dispatcher.internal_subrequest(request), [shard.group for shard in shards]
+        if await self._are_unclaimed(own, database, collection, keys, groups):
+            return [None] * len(keys)
         answers = await self._dispatcher.dispatch_to_groups(groups, UNIQUE_KEY_HOLDERS, own, database, collection, keys)
         return [next(filter(None, found), None) for found in zip(*answers, strict=True)]
+
+    async def _are_unclaimed(
+        self,
+        request: Request,
+        database: str,
+        collection: str,
+        keys: Sequence[tuple[str, bytes]],
+        groups: Sequence[GroupId],
+    ) -> bool:
+        """Return whether the homes of a few unique values confirm that they have no claims."""
+        view = next(filter(None, map(self._directory.claims_view, groups)), None)
+        if view is None or len(keys) >= len(groups) or self._directory.cluster_version < Feature.ONE_SHARD_QUERIES:
+            return False
+        homes: dict[GroupId, list[tuple[str, bytes, bytes]]] = {}
+        for key in keys:
+            if (claim := view.get_claim(collection, *key)) is None:
+                return False
+            homes.setdefault(groups[shard_of(hash_of(claim.key), len(groups))], []).append((*key, claim.key))
+        ask = self._dispatcher.dispatch_to_group
+        return all(
+            await fan_out(ask(home, ARE_UNCLAIMED, request, database, collection, its) for home, its in homes.items())
+        )
+
+    async def are_unclaimed_here(
+        self, request: Request, database: str, collection: str, keys: Sequence[tuple[str, bytes, bytes]]
+    ) -> bool:
+        view = database_machine(await self._reads.read_barrier(request, database, lambda _: ())).claims
+        claims = [
+            (view and view.get_claim(collection, name, value_key), expected) for name, value_key, expected in keys
+        ]
+        return all(claim and claim.key == expected and not claim.owner_hashes for claim, expected in claims)
 
     async def find_key_holders_here(
         self, request: Request, database: str, collection: str, keys: Sequence[tuple[str, bytes]]

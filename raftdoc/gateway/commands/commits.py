@@ -158,9 +158,14 @@ class CommitCommands:
         if caller is not None and not caller.rights.can_see(database):
             # A caller without access can get here, because a bulkWrite's privileges are checked later.
             return
+        may_be_narrow = level >= Feature.ONE_SHARD_QUERIES and not transaction.has_lost_snapshot
         try:
             if has_time:
                 snapshot.fix_at((await self._snapshots.resolve_snapshot(command, database)).indexes)
+            elif (
+                snapshot.is_sharded and may_be_narrow and self._transactions.exactness.expects_one_shard(snapshot.kind)
+            ):
+                snapshot.narrow()
             else:
                 may_pin = level >= Feature.DRIVER_SNAPSHOTS and not transaction.has_lost_snapshot
                 wants_exact = self._transactions.exactness.needs_exact(snapshot.kind, command.started_ns)

@@ -66,6 +66,7 @@ from raftdoc.gateway.transactions.write_conflicts import (
     make_driver_liveness_check,
 )
 from raftdoc.gateway.transactions.write_set import BufferedWrite, WriteSet
+from raftdoc.ids import GroupId
 from raftdoc.limits import LIST_BYTES_MAX, LIST_LIMIT_MAX, MIB
 from raftdoc.node.parser import InputParser
 from raftdoc.node.tenants import yield_to_others
@@ -305,7 +306,9 @@ class TransactionWriteBuffer:
         changed = self._find_changed_keys(transaction, command, collection, writes)
         moves = [EMPTY_UNIQUE_DELTA] * len(writes)
         if changed is None or changed:
-            written.unique = written.unique or await fetch_unique_indexes(self._database, command, collection)
+            written.unique = written.unique or await fetch_unique_indexes(
+                self._database, command, collection, self._find_shard(command, collection, writes[0])
+            )
             moves = await self._compute_unique_value_moves(command, written.unique, writes, changed)
         await self._take_intents(transaction, command, collection, writes, moves)
         if transaction.snapshot and not transaction.is_over:
@@ -333,7 +336,12 @@ class TransactionWriteBuffer:
         if refused is not None and isinstance(refused.error, DuplicateKey) and written.documents:
             # The unique index may be new. In that case the trial may have omitted the earlier write that releases the
             # value, so reload the indexes and retry.
-            unique = await fetch_unique_indexes(self._database, command, written.collection)
+            unique = await fetch_unique_indexes(
+                self._database,
+                command,
+                written.collection,
+                self._find_shard(command, written.collection, writes[refused.position]),
+            )
             await self._database.aside_if_large(0, written.set_unique_indexes, unique, is_brief=False)
             moves = await self._compute_unique_value_moves(command, unique, writes, None)
             refused = await self._run_trial(transaction, command, written, writes, moves)
@@ -381,6 +389,8 @@ class TransactionWriteBuffer:
             # Nothing has read the shard of a new document, so its local replica may not know the newest index.
             return None
         request, id = command.build_step_request(), writes[0].item.id
+        if transaction.record is not None and transaction.record.parts:
+            request.shard = self._find_shard(command, collection, writes[0])
         indexes = self._database.precommit_checks.constrained_fields(request, command.database, collection, id)
         if indexes is None:
             return None
@@ -396,6 +406,9 @@ class TransactionWriteBuffer:
                 return None
             all_changed |= changed
         return all_changed
+
+    def _find_shard(self, command: MongoCommand, collection: str, write: BufferedWrite) -> GroupId | None:
+        return self._database.find_shard(command.database, collection, write.key, write.before or write.after)
 
     async def _take_intents(
         self,
@@ -442,6 +455,9 @@ class TransactionWriteBuffer:
         )
         request, ids = command.build_step_request(), [write.item.id for write in writes]
         request.at, try_here = at, self._database.precommit_checks.dry_run_locally
+        request.needs_token = False
+        if at and transaction.snapshot is not None:
+            request.cover = partial(transaction.snapshot.cover_roughly, request)
         try:
             with translate_pending_write_errors(len(earlier)):
                 if at or not await try_here(request, command.database, collection, ids, pending):

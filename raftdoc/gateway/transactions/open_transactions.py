@@ -346,6 +346,8 @@ class TransactionRegistry:
                 begun.lost, has_only_read = known.lost, known.read_phase is not None
                 begun.read_phase = ReadPhase(needs_snapshot=has_only_read, wants_snapshot=has_only_read)
                 begun.has_lost_snapshot = known.has_lost_snapshot
+                if known.has_lost_snapshot and known.snapshot is not None:
+                    self.exactness.record_lost_run(known.snapshot, self._now_ns())
             return self._begin(session, begun)
         found = self.find(command)
         if found is None:
@@ -564,6 +566,8 @@ class TransactionRegistry:
         transaction.unchecked = None
         transaction.stop_writing()
         if transaction.snapshot is not None:
+            if transaction.snapshot.is_sharded and not transaction.snapshot.is_closed:
+                self.exactness.record_end(transaction.snapshot, self._now_ns())
             transaction.snapshot.close()
 
 

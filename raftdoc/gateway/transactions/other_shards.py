@@ -31,8 +31,19 @@ async def find_first_duplicate(
     moves: Sequence[UniqueValueDelta],
 ) -> Duplicate | None:
     """Return the first write that duplicates another document's unique value."""
-    values = [value for move in moves for value in move.taken]
-    if not values or written.unique is None:
+    if written.unique is None:
+        return None
+    # Documents that are equal in an index on the shard key share a shard, unless a collation makes them equal.
+    shard_key = database.shard_key_of(command.database, written.collection)
+    spanning = {
+        name
+        for name, index in written.unique.indexes.items()
+        if index.collation is not None or shard_key not in dict(index.fields)
+    }
+    moves = [
+        move._replace(taken=[each for each in move.taken if split_unique_value(each)[0] in spanning]) for move in moves
+    ]
+    if not (values := [value for move in moves for value in move.taken]):
         return None
     stored = await database.precommit_checks.find_key_holders(
         command.request, command.database, written.collection, [*map(split_unique_value, values)]

@@ -6,6 +6,7 @@ Each read is sent together with the writes that can affect it. See `write_set`.
 from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Mapping
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from typing import Any, Final, NamedTuple, TypeVar
@@ -14,6 +15,7 @@ from raftdoc.access.grants import Verb
 from raftdoc.auth.permissions import grant_filter_of
 from raftdoc.database.database import Database
 from raftdoc.database.read_set import QueryReadSet, find_read_projection
+from raftdoc.database.reads.pinned_snapshots import UncertainRead
 from raftdoc.database.transactions.spec import TransactionRead, TransactionWrite
 from raftdoc.database.transactions.transactions import encode_transaction
 from raftdoc.database.updates.plan import ID_PATH
@@ -144,7 +146,7 @@ class TransactionReader:
             await self._snapshots.begin_read(phase, request, first, transaction.reads)
             if phase.is_frozen:
                 return None
-        if (got := await self._get_by_id(transaction, request, collection, id)) is None:
+        if (got := await self._get_by_id(transaction, request, collection, id, filter)) is None:
             return None
         text = got.text
         if filter and not (text and await self._database.aside_if_large(len(text), filter.matches_json, text)):
@@ -160,7 +162,7 @@ class TransactionReader:
         return [] if text is None else [text]
 
     async def _get_by_id(
-        self, transaction: OpenTransaction, request: Request, collection: str, id: DocumentId
+        self, transaction: OpenTransaction, request: Request, collection: str, id: DocumentId, filter: Filter | None
     ) -> VisibleDocument | None:
         if request.caller is not None and request.caller.rights.may_hide(transaction.database, collection):
             return None
@@ -171,9 +173,10 @@ class TransactionReader:
             return VisibleDocument(held.text)
         if transaction.snapshot is not None:
             is_contended = (transaction.database, collection) in self._transactions.contended_ns
-            with translate_snapshot_errors():
-                text = await transaction.snapshot.get(request, collection, id, key, is_contended=is_contended)
-            return VisibleDocument(text)
+            with translate_snapshot_errors(), suppress(UncertainRead):
+                get = transaction.snapshot.get
+                return VisibleDocument(await get(request, collection, id, key, filter, is_contended=is_contended))
+            return None
         try:
             found = await maybe_await(self._database.get_document(request, transaction.database, collection, id))
             is_there = True

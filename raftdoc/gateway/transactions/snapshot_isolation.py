@@ -12,6 +12,9 @@ there. It is then as if the transaction had begun later. The snapshot moves only
 If it has to move and cannot, the transaction reruns, and an object mapper may then skip the writes of the lost run. So
 the first command takes an exact snapshot, unless such transactions need none (`ExactnessForecasts`).
 
+If such transactions have each read only one shard, the snapshot is *narrow*: it is taken by the first read, in that
+read's shard alone. A read of another shard has to move it to a snapshot of all shards.
+
 The reads are never checked at the commit. For the writes, see `first_committer`.
 """
 
@@ -19,16 +22,25 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from contextlib import suppress
+from functools import partial
 from hashlib import blake2b
 from typing import Any, Final, NamedTuple
 
 from raftdoc.database.database import Database
-from raftdoc.database.reads.pinned_snapshots import REFRESH_NS_MAX, UNCERTAIN_MESSAGE, PinnedSnapshot, UncertainRead
+from raftdoc.database.reads.pinned_snapshots import (
+    IS_PINNED,
+    REFRESH_NS_MAX,
+    UNCERTAIN_MESSAGE,
+    PinnedSnapshot,
+    UncertainRead,
+)
 from raftdoc.database.store import get_document_or_none
 from raftdoc.database.transaction_snapshots import Snapshot
 from raftdoc.document import DocumentId, id_key
-from raftdoc.errors import TRANSIENT_ERRORS, Compacted, suppress_missing
+from raftdoc.errors import TRANSIENT_ERRORS, Compacted, Moved, Resharded, suppress_missing
+from raftdoc.ids import CATALOG_GROUP, GroupId
 from raftdoc.limits import NS_PER_S
+from raftdoc.query.filters.filter import Filter
 from raftdoc.query.reads.answers import make_get_many_work
 from raftdoc.query.reads.prepared import PreparedRead
 from raftdoc.query.reads.requests import parse_get_many
@@ -42,10 +54,19 @@ TRACKED_DOCUMENTS_MAX: Final = 256
 NEEDS_EXACT_NS: Final = 600 * NS_PER_S
 NEEDS_NO_EXACT_NS: Final = 2 * NS_PER_S
 """How long each forecast lasts. Only frequent transactions gain much from skipping the exact snapshot."""
+NARROW_STREAK_MIN: Final = 8
+"""Snapshots are narrow after this many transactions in a row have read one shard. Random ids rarely achieve that."""
+LOST_RUN_PENALTY: Final = 100
+"""A narrow snapshot that has cost a run delays the next one by this many transactions, so that this stays rare."""
+STREAK_NS: Final = 60 * NS_PER_S
+SHARD_ATTEMPTS_MAX: Final = 3
+"""An attempt at a narrow snapshot fails if a cross-shard transaction has just committed there."""
+NOT_TAKEN: Final[Snapshot] = (IS_PINNED,)
+"""A narrow snapshot before its first read. No group serves it."""
 
 
 class ExactnessForecasts:
-    """Predicts from a transaction's database and first collection whether it needs an exact snapshot.
+    """Predicts from a transaction's database and first collection whether it needs an exact snapshot of all shards.
 
     In busy shards, such a snapshot holds back writes and can take 100 ms.
     """
@@ -53,6 +74,21 @@ class ExactnessForecasts:
     def __init__(self) -> None:
         self._forecasts: dict[tuple[str, str], tuple[bool, int]] = {}
         """Whether transactions need one, and until when that is assumed."""
+        self._streaks: dict[tuple[str, str], tuple[int, int]] = {}
+        """How many transactions in a row have read one shard, and until when that counts."""
+
+    def expects_one_shard(self, kind: tuple[str, str]) -> bool:
+        return self._streaks.get(kind, (0, 0))[0] >= NARROW_STREAK_MIN
+
+    def record_end(self, snapshot: TransactionSnapshot, now_ns: int) -> None:
+        """Record which shards a transaction in a sharded database has read, whether or not it has committed."""
+        streak = self._streaks.get(snapshot.kind, (0, 0))[0] + 1
+        is_wide = len(snapshot.shards_read) > 1 or None in snapshot.shards_read
+        self._streaks[snapshot.kind] = min(streak, 0) if is_wide else streak, now_ns + STREAK_NS
+
+    def record_lost_run(self, snapshot: TransactionSnapshot, now_ns: int) -> None:
+        if snapshot.is_narrow:
+            self._streaks[snapshot.kind] = -LOST_RUN_PENALTY, now_ns + STREAK_NS
 
     def needs_exact(self, kind: tuple[str, str], now_ns: int) -> bool:
         is_needed, until_ns = self._forecasts.get(kind, (True, 0))
@@ -67,6 +103,7 @@ class ExactnessForecasts:
 
     def evict_expired(self, now_ns: int) -> None:
         self._forecasts = {kind: each for kind, each in self._forecasts.items() if each[1] > now_ns}
+        self._streaks = {kind: each for kind, each in self._streaks.items() if each[1] > now_ns}
 
 
 class _Read(NamedTuple):
@@ -85,7 +122,7 @@ class TransactionSnapshot:
         self._name = name
         self.kind = name, first_collection
         self._is_fixed = is_fixed
-        self._is_closed = False
+        self.is_closed = False
         self.at: Snapshot = ()
         """Empty while the shards cannot be pinned. Every read then sees the present, and so moves the snapshot."""
         self._reads: dict[tuple[str, bytes], _Read] | None = {}
@@ -98,6 +135,16 @@ class TransactionSnapshot:
         """The documents in `_reads` that the transaction has not written."""
         self.reads_at_risk: set[tuple[str, bytes]] = set()
         """The unwritten documents whose change could have blocked a move after a write."""
+        self.is_sharded = self._has_shards()
+        self.shards_read: set[GroupId | None] = set()
+        """None stands for a read of several shards."""
+        self.is_narrow = False
+        self._shard: GroupId | None = None
+        """The shard of a narrow snapshot, once it has been taken."""
+
+    def narrow(self) -> None:
+        """Leave it to the first read to take the snapshot, in its own shard. Call this instead of `take`."""
+        self.at, self.is_narrow = NOT_TAKEN, True
 
     async def take(self, request: Request, *, may_pin: bool, wants_exact: bool) -> None:
         pinner = self._database.pinner
@@ -119,14 +166,29 @@ class TransactionSnapshot:
         self.at, self._reads = at, None
 
     def close(self) -> None:
-        self._is_closed, self._reads, self._present = True, None, {}
+        self.is_closed, self._reads, self._present = True, None, {}
         self._database.pinner.release(self.at)
 
     async def get(
-        self, request: Request, collection: str, id: DocumentId, key: bytes, *, is_contended: bool
+        self,
+        request: Request,
+        collection: str,
+        id: DocumentId,
+        key: bytes,
+        filter: Filter | None,
+        *,
+        is_contended: bool,
     ) -> bytes | None:
-        """Return a document or None, for a caller who may read the whole collection."""
+        """Return a document or None, for a caller who may read the whole collection.
+
+        Raises:
+            UncertainRead: only a query with the `filter` that the document has to match can tell.
+        """
         name = collection, key
+        if self.is_sharded:
+            # Without its shard key, a document is probably in the shard that has been read so far.
+            shard = self._database.find_shard(self._name, collection, key, filter)
+            await self._cover(request, shard or next(iter(self.shards_read), None))
         if self._has_written and name not in self._unwritten:
             self.reads_at_risk |= self._unwritten
         if is_contended and self._is_worth_moving(name):
@@ -141,6 +203,8 @@ class TransactionSnapshot:
                 break
             if not (await self._try_move_to_present(request, collection, id) or await self._try_move_to_exact(request)):
                 raise Compacted(0, 0, UNCERTAIN_MESSAGE)
+        if self.is_narrow and text is None:
+            raise UncertainRead
         if self._reads is not None and name not in self._reads:
             self._reads[name] = _Read(id, _digest(text), revision)
             self._unwritten.add(name)
@@ -151,11 +215,49 @@ class TransactionSnapshot:
         """Return the `Request.at` for a query. From now on, the snapshot stays where it is."""
         if self._has_written:
             self.reads_at_risk |= self._unwritten
+        if self.is_sharded:
+            request.cover = partial(self._cover_query, request, self._reads)
         # A pinned snapshot that cannot become exact still serves the collections that it knows.
         if not _is_exact(self.at) and not await self._try_move_to_exact(request) and not self.at:
             raise Compacted(0, 0, UNCERTAIN_MESSAGE)
         self._reads = None
         return self.at
+
+    async def _cover_query(
+        self, request: Request, reads: dict[tuple[str, bytes], _Read] | None, shard: GroupId | None
+    ) -> Snapshot:
+        """Serve as `Request.cover`. The query has no result yet, so the snapshot can move as it could before."""
+        self._reads = reads
+        try:
+            await self._cover(request, shard)
+        finally:
+            self._reads = None
+        return self.at
+
+    async def _cover(self, request: Request, shard: GroupId | None) -> None:
+        """Make the snapshot include a shard, or with None all shards."""
+        self.shards_read.add(shard)
+        if not self.is_narrow or (shard is not None and shard == self._shard):
+            return
+        if shard is not None and self._shard is None and (at := await self._take_in_shard(request, shard)):
+            self._shard = shard
+            self._replace(at)
+            return
+        at = await self._take_exact(request)
+        if self._shard is None or _has_same_state(at, self.at, self._shard):
+            self._replace(at)
+        elif self._reads is None or not await self._try_move(request, at, {}):
+            self._database.pinner.release(at)
+            raise Compacted(0, 0, "the snapshot covers one shard, and its reads may not hold in one of all shards")
+        self.is_narrow, self._shard = False, None
+
+    async def _take_in_shard(self, request: Request, shard: GroupId) -> Snapshot:
+        step, database = _build_present_request(request), self._database
+        for _ in range(SHARD_ATTEMPTS_MAX):
+            at: Snapshot = await database.pinner.pin_shard(step, self._name, shard)
+            if at := at or await database.history.take_shard_snapshot(step, self._name, shard):
+                return at
+        return ()
 
     @property
     def roughly_at(self) -> Snapshot:
@@ -165,13 +267,22 @@ class TransactionSnapshot:
 
     async def has_any(self, request: Request, collection: str, ids: Sequence[DocumentId]) -> bool:
         """Return whether one of these documents exists `roughly_at` the snapshot. This does not count as a read."""
+        if self.at is NOT_TAKEN:
+            return False
         if isinstance(at := self.at, PinnedSnapshot):
             return any(at.after[at.locate(collection, key)].get(collection, key)[1] for key in map(id_key, ids))
         return bool(at and await self._query(request, at, collection, {"ids": [*ids], "projection": {"_id": 1}}))
 
     async def peek(self, request: Request, collection: str, id: DocumentId) -> bytes | None:
         """Return a document as it is `roughly_at` the snapshot. This does not count as a read."""
+        if self.is_sharded:
+            await self._cover(request, None)
         return await self._query(request, self.roughly_at, collection, {"ids": [id]})
+
+    async def cover_roughly(self, request: Request, shard: GroupId | None) -> Snapshot:
+        """Serve as the `Request.cover` of a query `roughly_at` the snapshot."""
+        await self._cover(request, shard)
+        return self.roughly_at
 
     def _is_worth_moving(self, name: tuple[str, bytes]) -> bool:
         is_movable = not self._is_fixed and self._reads is not None and name not in self._reads
@@ -181,6 +292,9 @@ class TransactionSnapshot:
         """Move to a snapshot that knows a document, however often that changes. It need not be exact."""
         if self._reads is None or not self._budget.try_spend(len(self._reads)):
             return False
+        if self._shard is not None:
+            at = await self._take_in_shard(request, self._shard)
+            return bool(at) and await self._try_move(request, at, {})
         present: dict[tuple[str, bytes], StoredDocument | None] = {}
 
         async def read_present() -> None:
@@ -193,13 +307,14 @@ class TransactionSnapshot:
         return bool(at) and await self._try_move(request, at, present)
 
     async def _try_move_to_exact(self, request: Request) -> bool:
-        if self._reads is None:
-            return False
+        return self._reads is not None and await self._try_move(request, await self._take_exact(request), {})
+
+    async def _take_exact(self, request: Request) -> Snapshot:
         at: Snapshot = await self._database.pinner.pin(request, self._name)
         if not _is_exact(at):
             self._database.pinner.release(at)
             at = await self._take_logged(request)
-        return await self._try_move(request, at, {})
+        return at
 
     async def _try_move(
         self, request: Request, at: Snapshot, present: dict[tuple[str, bytes], StoredDocument | None]
@@ -231,7 +346,7 @@ class TransactionSnapshot:
         if self.at:
             self._database.pinner.release(self.at)
         self.at = at
-        if self._is_closed:
+        if self.is_closed:
             self.close()
 
     def _has_shards(self) -> bool:
@@ -239,9 +354,7 @@ class TransactionSnapshot:
         return record is not None and bool(record.parts)
 
     async def _take_logged(self, request: Request) -> Snapshot:
-        step = request.subrequest()
-        step.at, step.barriers = (), None
-        return (await self._database.history.take_snapshot(step, self._name)).indexes
+        return (await self._database.history.take_snapshot(_build_present_request(request), self._name)).indexes
 
     async def _read(self, request: Request, at: Snapshot, name: tuple[str, bytes], id: DocumentId) -> bytes | None:
         if isinstance(at, PinnedSnapshot):
@@ -251,18 +364,33 @@ class TransactionSnapshot:
         return await self._query(request, at, name[0], {"ids": [id]})
 
     async def _get_present(self, request: Request, collection: str, id: DocumentId) -> StoredDocument | None:
-        step = request.subrequest()
-        step.at, step.barriers = (), None
-        return await get_document_or_none(self._database, step, self._name, collection, id)
+        return await get_document_or_none(self._database, _build_present_request(request), self._name, collection, id)
 
     async def _query(self, request: Request, at: Snapshot, collection: str, body: dict[str, Any]) -> bytes | None:
-        """Return the first document of a `get-many`."""
+        """Return the first document of a `get-many`. A narrow snapshot finds only the documents of its shard."""
         step, work = request.subrequest(), PreparedRead.from_request(parse_get_many(body), make_get_many_work)
         step.at = at
-        with suppress_missing("collection"):
-            found = await self._database.run_without_views(step, self._name, collection, work, max_time_ms=None)
-            return next(iter(found.documents), None)
+        step.shard = self._shard if dict(at).keys() - {CATALOG_GROUP} == {self._shard} else None
+        try:
+            with suppress_missing("collection"), suppress(Moved):
+                found = await self._database.run_without_views(step, self._name, collection, work, max_time_ms=None)
+                return next(iter(found.documents), None)
+        except Resharded:
+            raise Compacted(0, 0, "the database has been split since the snapshot") from None
         return None
+
+
+def _build_present_request(request: Request) -> Request:
+    step = request.subrequest()
+    step.at, step.barriers = (), None
+    return step
+
+
+def _has_same_state(wide: Snapshot, narrow: Snapshot, shard: GroupId) -> bool:
+    """Return whether a shard has the same documents in an exact snapshot of all shards as in an earlier narrow one."""
+    states = wide.after if isinstance(wide, PinnedSnapshot) else ()
+    has_new_commits = any(each.replica.group == shard and each.list_unfinished_commits() for each in states)
+    return dict(wide).get(shard) == dict(narrow)[shard] and not has_new_commits
 
 
 def _is_exact(at: Snapshot) -> bool:

@@ -10,6 +10,7 @@ from raftdoc.database.database import Database
 from raftdoc.document.pieces import decode_json
 from raftdoc.errors import DuplicateKey, NotFound, NotIndexable
 from raftdoc.gateway.request.command import MongoCommand
+from raftdoc.ids import GroupId
 from raftdoc.query.indexes.definition import IndexDefinition
 from raftdoc.query.indexes.entries import KeyMaker
 from raftdoc.query.indexes.work import IndexingBudget
@@ -72,11 +73,13 @@ def _extract_values(text: bytes | None, makers: Sequence[tuple[bytes, KeyMaker]]
     return {b"\0%b\0%b" % (name, key) for name, maker in makers for key in maker.build_entries(document, work).entries}
 
 
-async def fetch_unique_indexes(database: Database, command: MongoCommand, collection: str) -> UniqueIndexSet:
+async def fetch_unique_indexes(
+    database: Database, command: MongoCommand, collection: str, shard: GroupId | None
+) -> UniqueIndexSet:
     """Fetch the unique indexes of a collection that are ready or being built."""
     request, indexes = command.build_step_request(), []
-    # Query only the primary shard, which knows all indexes, so that a write does not depend on every shard.
-    request.shard = database.primary_shard_of(command.database)
+    # Every shard knows all indexes, so query only the one that the write depends on anyway.
+    request.shard = shard or database.primary_shard_of(command.database)
     with suppress(NotFound):
         statuses = await database.list_indexes_with_hidden(request, command.database, collection)
         indexes = [each.info.definition for each in statuses]

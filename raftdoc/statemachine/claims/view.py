@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 from raftdoc.document.value import JsonValue
 from raftdoc.statemachine.claims.keys import compute_claims
-from raftdoc.statemachine.claims.table import decode_entries
+from raftdoc.statemachine.claims.table import ClaimTable, decode_entries
 from raftdoc.statemachine.collection import Collection
 from raftdoc.statemachine.commands.claims import ClaimTableRef, KeyHolding, ListedClaim
 from raftdoc.statemachine.indexes.records import IndexInfo
@@ -85,7 +85,17 @@ class ClaimsView(NamedTuple):
         collection = self.collections.get(name)
         if collection is None or collection.has_collation or (found := find_claim_key(collection, filter)) is None:
             return None
-        table, key = found
+        return self._read_claim(collection, *found)
+
+    def get_claim(self, name: str, index_name: str, value_key: bytes) -> ValueClaim | None:
+        """Return the claim for a key of a unique index, or None if the index is not ready here."""
+        collection = self.collections.get(name)
+        index = None if collection is None else collection.find_index(index_name)
+        if collection is None or index is None or index.claims is None or index.definition.state != "ready":
+            return None
+        return self._read_claim(collection, index.claims, index.claims.claim_key_of(value_key))
+
+    def _read_claim(self, collection: Collection, table: ClaimTable, key: bytes) -> ValueClaim:
         stored, near = self.engine.get(table.prefix + key), distribution_of(collection.options).near
         owners = [ListedClaim.from_entry(entry, near).owner_hash for entry in decode_entries(stored)] if stored else []
         return ValueClaim(table.collection_id, table.id, key, owners)
