@@ -24,6 +24,8 @@ PARTIAL_DECODE_FRACTION_MAX: Final = 0.6
 """The largest fraction of a document to decode partially. If the needed part is larger, cutting saves no time."""
 MERGE_COST_BYTES: Final = 200
 """Decoding both ends of a document and merging them takes as long as decoding this many more bytes."""
+DECODED_TOGETHER_MIN: Final = 6
+"""Fewer documents are decoded sooner one by one, because `decode_fields` first has to find where it can cut them."""
 SAMPLE_DOCUMENTS: Final = 4
 """How many documents are checked to decide whether searching all of them for the names is likely to save time."""
 _OBJECT_ID_START: Final = b'{"_id":{"$oid":"'

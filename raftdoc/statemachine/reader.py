@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import zlib
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
-from functools import partial
+from functools import lru_cache, partial
 from operator import itemgetter
 from typing import Final
 
@@ -53,6 +53,7 @@ FETCHED_BYTES_MAX: Final = 128 * KIB
 """The limits of one batch of `get_first`. A larger batch is no faster for each document."""
 
 
+@lru_cache(4096)
 def collection_epoch(id: int, created_ms: int) -> int:
     """Return a non-zero number that distinguishes a collection from others that have had the same name."""
     # Include the creation time, because an earlier database with this name used the same collection ids. All shards get

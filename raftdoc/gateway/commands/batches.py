@@ -64,7 +64,7 @@ class _Prefetch(NamedTuple):
 
 def find_paging(query: FindQuery, rows_left: int, *, is_single: bool) -> Paging | None:
     """Return how the next page of a find is read: with a `Paging` if it may have to be sorted for later pages too."""
-    return None if query.sort is None or is_single else Paging(query.limit, BATCH_BYTES, rows_left)
+    return None if query.sort is None or is_single or rows_left == 1 else Paging(query.limit, BATCH_BYTES, rows_left)
 
 
 class FindBatchSource:

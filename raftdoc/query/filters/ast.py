@@ -105,7 +105,8 @@ class In:
     @cached_property
     def index_keys(self) -> list[bytes]:
         """The sorted, distinct index keys of the values. Cached, because each page of results is planned again."""
-        ids = try_parse_object_ids(self.values) if len(self.values) >= BATCHED_VALUES_MIN else None
+        may_be_ids = len(self.values) >= BATCHED_VALUES_MIN and type(self.values[0]) is dict
+        ids = try_parse_object_ids(self.values) if may_be_ids else None
         keys = map(ascending_key, self.values) if ids is None else map(bytes([KEY_OBJECT_ID]).__add__, ids)
         return sorted(dict.fromkeys(keys))
 

@@ -214,9 +214,15 @@ class Filter:
         """Return the conjunction of this filter and `outer`. Only this filter determines the positional `$`."""
         if outer is None:
             return self
-        return Filter(
-            outer.root if self.is_match_all else And((outer.root, self.root)), position_root=self._position_root
+        # Neither filter is analyzed again, because this runs for every request of a user with a row filter.
+        both = self.with_values(outer.root if self.is_match_all else And((outer.root, self.root)))
+        both._position_root, both._fault, both._is_at_apply, both._fields = self._position_root, None, False, None
+        both.condition_count += outer.condition_count - self.is_match_all
+        both.uses_expressions, both.spatial = (
+            self.uses_expressions or outer.uses_expressions,
+            self.spatial or outer.spatial,
         )
+        return both
 
     def with_text_node(self, node: FilterNode) -> Filter:
         """Return the filter with a node in the place of its `$text`."""

@@ -139,7 +139,7 @@ class IndexDefinition(NamedTuple):
     def is_usable(self) -> bool:
         """Whether queries may read it."""
         is_offered = not self.hidden and self.name not in INTERNAL_INDEX_NAMES
-        return self.state == "ready" and is_offered and not self.is_suspended
+        return self.state == "ready" and is_offered and (self.collation is None or not self.is_suspended)
 
     @property
     def rejects_duplicates(self) -> bool:

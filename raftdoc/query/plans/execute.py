@@ -19,7 +19,7 @@ from raftdoc.document.member_search import decode_named_fields
 from raftdoc.document.path import MISSING
 from raftdoc.document.types import KEY_STRING
 from raftdoc.document.value import JsonValue
-from raftdoc.errors import InvalidCursor
+from raftdoc.errors import InvalidCursor, StateCorrupt
 from raftdoc.limits import SCAN_SLICE_BYTES
 from raftdoc.query.context import DOCUMENT_STEPS_MAX
 from raftdoc.query.filters.filter import BoundFilter
@@ -210,8 +210,8 @@ def iter_plan_entries(
     Raises as `run_plan` does.
     """
     counters.begin_plan(plan)
-    for name in {branch.index_name for branch in plan.branches} - {plan.index_name}:
-        if name is not None:
+    for branch in plan.branches:
+        if (name := branch.index_name) is not None and name != plan.index_name:
             counters.budget.joined_by.add((reader.epoch, name))
     if plan.branches or plan.order is not None:
         return ordered_entries(plan, reader, counters, after, row_count)
@@ -274,8 +274,7 @@ def _match_documents(
             if plan.is_covered and (document := _rebuild_from_entry(key, plan)) is not None:
                 yield new_tuple(MatchedRow, (position, None, document))
             else:
-                body = stored or reader.get(position.id_key)
-                assert body is not None, (plan.name, key)
+                body = stored or _fetch_document(reader, position.id_key)
                 byte_count += len(body)
                 counters.count_document()
                 if len(body) > LARGE_DOCUMENT_BYTES and budget.on_loop:
@@ -294,6 +293,13 @@ def _match_documents(
         if row_count >= ROWS_PER_PAUSE or byte_count >= SCAN_SLICE_BYTES:
             byte_count = row_count = 0
             yield None
+
+
+def _fetch_document(reader: DocumentReader, id_key: bytes) -> bytes:
+    """Return a document that an index entry or a scan has shown to exist."""
+    if not (body := reader.get(id_key)):
+        raise StateCorrupt("a stored document is missing, or shorter than its header")
+    return body
 
 
 def _fill_sink(

@@ -18,7 +18,7 @@ import orjson
 from raftdoc.document.bulky_fields import WIDE_DOCUMENT_BYTES, decode_around_bulky_fields
 from raftdoc.document.json_writer import encode_json
 from raftdoc.document.member_search import decode_named_fields
-from raftdoc.document.members import decode_fields
+from raftdoc.document.members import DECODED_TOGETHER_MIN, decode_fields
 from raftdoc.document.path import MISSING, Path, ValueOrMissing
 from raftdoc.document.tagged import tag_of
 from raftdoc.document.value import JsonValue
@@ -74,7 +74,17 @@ class _PositionalElement(NamedTuple):
 
 
 class Projection:
-    __slots__ = ("_fields_read", "_is_flat", "_last", "_pointer", "_positional", "_root", "_select", "mode")
+    __slots__ = (
+        "_fields_read",
+        "_is_flat",
+        "_last",
+        "_pointer",
+        "_positional",
+        "_root",
+        "_select",
+        "included_paths",
+        "mode",
+    )
 
     def __init__(self, mode: ProjectionMode, root: ProjectionBranch, pointer: str) -> None:
         self.mode: ProjectionMode = mode
@@ -96,6 +106,10 @@ class Projection:
         kept = (name for name, member in root.members.items() if not isinstance(member, ExcludeLeaf))
         self._fields_read = None if mode == "exclude" or self.may_raise else frozenset(kept)
         """The top-level fields that `apply` needs, or None if it may need any."""
+        is_whole = mode != "exclude" and all(isinstance(leaf, IncludeLeaf | ExcludeLeaf) for _, leaf in leaves)
+        included = tuple([path for path, leaf in root.leaves() if isinstance(leaf, IncludeLeaf)])
+        self.included_paths = included if is_whole else None
+        """The included paths if the projection only includes whole fields, and None otherwise."""
 
     @property
     def is_identity(self) -> bool:
@@ -111,15 +125,6 @@ class Projection:
     def may_raise(self) -> bool:
         """Whether applying the projection can raise an error for some document."""
         return self._positional is not None or self._root.computes
-
-    def included_paths(self) -> tuple[Path, ...] | None:
-        """Return the included paths if the projection only includes whole fields, and None otherwise."""
-        if self.mode == "exclude":
-            return None
-        leaves = self._root.leaves()
-        if not all(isinstance(leaf, IncludeLeaf | ExcludeLeaf) for _, leaf in leaves):
-            return None
-        return tuple(path for path, leaf in leaves if isinstance(leaf, IncludeLeaf))
 
     def without_metadata(self) -> Projection:
         """Return a projection that also removes the metadata field, for a find whose documents have metadata."""
@@ -169,7 +174,8 @@ class Projection:
     def apply_to_each(self, bodies: list[bytes]) -> list[bytes]:
         """Project short stored documents, and return their JSON, which is no longer. `may_raise` must be false."""
         names = self._fields_read
-        documents = map(orjson.loads, bodies) if names is None else decode_fields(bodies, names)
+        are_few = len(bodies) < DECODED_TOGETHER_MIN
+        documents = map(orjson.loads, bodies) if names is None or are_few else decode_fields(bodies, names)
         selected = map(self._select, documents)
         texts = map(encode_json, map(self._move_to_end, selected) if self._last else selected)
         # Copy each text, because orjson overallocates its buffer by kilobytes.
@@ -177,7 +183,7 @@ class Projection:
 
     def included_fields(self) -> frozenset[str] | None:
         """Return the top-level fields of `included_paths`."""
-        paths = self.included_paths()
+        paths = self.included_paths
         return None if paths is None else frozenset([path[0] for path in paths])
 
     def apply(self, document: Document, filter: Filter | None, context: EvaluationContext) -> Document:

@@ -103,7 +103,7 @@ def build_plan_requirements(
     if not isinstance(query, FindQuery):
         return PlanRequirements(query.filter, paths=paths, hint=query.hint, is_ordered=False, context=context)
     if query.projection is not None:
-        paths = query.projection.included_paths()
+        paths = query.projection.included_paths
     sort = query.sort if query.sort is not None and query.sort.fields else None
     skip = query.effective_skip
     return PlanRequirements(query.filter, sort, query.limit + skip, paths, query.hint, skip=skip, context=context)

@@ -7,7 +7,7 @@ from itertools import takewhile
 from operator import itemgetter
 from typing import Final
 
-from raftdoc.document.members import decode_fields
+from raftdoc.document.members import DECODED_TOGETHER_MIN, decode_fields
 from raftdoc.limits import KIB, LIST_LIMIT_MAX, SCAN_SLICE_BYTES, SORT_BYTES_MAX
 from raftdoc.query.context import EvaluationContext
 from raftdoc.query.external_sort import ExternalSorter
@@ -87,7 +87,9 @@ def _iter_keyed_batches(rows: Rows, sort: Sort) -> Iterator[Iterable[tuple[bytes
 def _decode_batch(batch: list[MatchedRow], names: set[str]) -> list[Document]:
     """Decode the documents of rows, including at least the fields in `names`."""
     bodies = [row.body for row in batch if row.document is None and row.body is not None]
-    return decode_fields(bodies, names) if len(bodies) == len(batch) else [row.decode_document(names) for row in batch]
+    if len(bodies) == len(batch) >= DECODED_TOGETHER_MIN:
+        return decode_fields(bodies, names)
+    return [row.decode_document(names) for row in batch]
 
 
 def _iter_batches(rows: Rows) -> Iterator[list[MatchedRow] | None]:
