@@ -193,6 +193,7 @@ DATABASE_HANDLERS: Final[Mapping[Op, OpHandlers]] = {
     Op.RESHAPE: OpHandlers(shaping.update_shard_schema),
     Op.COPY_IN: OpHandlers(filling.store_copied_documents),
     Op.OPEN_SHARD: OpHandlers(_with_handler_refresh(filling.open_shard)),
+    Op.PLACE_KEYS: OpHandlers(retiring.place_keys),
     Op.FREEZE: OpHandlers(_with_handler_refresh(retiring.freeze)),
     Op.THAW: OpHandlers(_with_handler_refresh(retiring.thaw)),
     Op.RETIRE: OpHandlers(_with_handler_refresh(retiring.retire)),

@@ -212,6 +212,7 @@ EXAMPLES = [
     ),
     (commands.revoke_claims(ClaimTableRef("c", 1, 2), [(b"k", A, b"t")]), [107, 5, None, "c", 1, 2, [[b"k", A, b"t"]]]),
     (commands.fail_index(ClaimTableRef("c", 1, 2), "why"), [108, 5, None, "c", 1, 2, "why"]),
+    (resharding.place_keys(GroupId(9), is_late=False), [110, 6, None, 9, False]),
     (bind("c", "of", {A: 7}), [109, 6, None, "c", "of", {A: 7}]),
     (
         wrap_with_routes(commands.delete("c", "a"), [Route("c", "of", {A: 7}, 1)]),

@@ -335,7 +335,7 @@ class _BatchBuilder:
         is_to_come = False
         if watermark is not None and change.id_key:
             key = rank_collection(watermark, change.collection, change.collection_id), change.id_key
-            is_to_come = key > watermark and not self._was_reported(*key)
+            is_to_come = key > watermark and not self._was_reported(*key, change.document)
         if operation is not None and (not is_to_come or operation in OPERATIONS_ABOVE_WATERMARK):
             self._append_event(build_event(change, operation, scope, watermark))
 
@@ -368,7 +368,7 @@ class _BatchBuilder:
     def add_document(self, collection: str, document: StoredDocument, reached: FeedPosition, order: int) -> None:
         assert reached.watermark is not None
         rank, id_key = reached.watermark
-        if not self._was_reported(rank, id_key) and self._scope.matches_filter(document.body):
+        if not self._was_reported(rank, id_key, document.body) and self._scope.matches_filter(document.body):
             id = _id_as_json(id_key, document.body)
             self._append_event(
                 ChangeFeedEvent(
@@ -376,8 +376,8 @@ class _BatchBuilder:
                 )
             )
 
-    def _was_reported(self, rank: str, id_key: bytes) -> bool:
-        return self._head_start is not None and self._head_start.is_already_reported(rank, id_key)
+    def _was_reported(self, rank: str, id_key: bytes, document: bytes | None) -> bool:
+        return self._head_start is not None and self._head_start.is_already_reported(rank, id_key, document)
 
     def _append_event(self, event: ChangeFeedEvent) -> None:
         self.events.append(event)

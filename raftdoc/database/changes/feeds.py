@@ -33,6 +33,7 @@ from raftdoc.database.changes.token import (
 )
 from raftdoc.database.reads.documents import DocumentReads, check_layout
 from raftdoc.database.reads.queries import QueryRunner
+from raftdoc.document.shard_hash import HASH_COUNT, HashRange
 from raftdoc.errors import (
     Compacted,
     DatabaseReplaced,
@@ -47,13 +48,14 @@ from raftdoc.ids import CATALOG_GROUP, REVISION_ORDINAL_BITS, GroupId, Index
 from raftdoc.limits import NS_PER_MS, NS_PER_S
 from raftdoc.node.replica import Replica
 from raftdoc.query.context import QueryBudget
-from raftdoc.routing.directory import database_machine
+from raftdoc.routing.directory import ClusterDirectory, database_machine
 from raftdoc.routing.outcomes import check_outcome
 from raftdoc.routing.pacing import Throttle
 from raftdoc.routing.requests import Request
 from raftdoc.statemachine.changes.retention import ChangeLog, entry_end_position
 from raftdoc.statemachine.commands import ChangesAction, set_changes
 from raftdoc.statemachine.outcome import Outcome
+from raftdoc.statemachine.shards.service import distribution_in_layout
 
 logger = logging.getLogger("raftdoc.database")
 
@@ -97,16 +99,27 @@ def _check_group_not_retired(request: Request, replica: Replica, *, drains: bool
         check_layout(request, replica)
 
 
-def _find_split_head_start(replica: Replica, scope: FeedScope, reached: FeedPosition) -> SplitHeadStart | None:
+def _find_split_head_start(
+    directory: ClusterDirectory, replica: Replica, scope: FeedScope, reached: FeedPosition
+) -> SplitHeadStart | None:
     """Return what the snapshot had reported of this shard's documents before a split. None for the primary shard."""
     if not scope.subject.marks or reached.watermark is None:
         return None
     machine = database_machine(replica)
     span = None if machine.shard_role is None else machine.shard_role.span
-    if span is None:
+    if span is None or (record := directory.owning_database(replica.group)) is None:
         return None
-    nears = {rank_collection(reached.watermark, *each): near for each, near in machine.splits.near_options().items()}
-    return SplitHeadStart(scope.subject.marks, span, nears)
+    # A shard in none of these layouts belongs to a split whose end this node has not seen yet.
+    layouts = [*[each.parts for each in record.resharding.layouts], record.parts]
+    layout = next((number for number, parts in enumerate(layouts) if replica.group in parts), len(layouts))
+    options = {
+        rank_collection(reached.watermark, *each): its for each, its in machine.splits.list_placement_options().items()
+    }
+    if any(each.get("placed_by_split") == layout for each in options.values()):
+        # The split has placed a collection by its key, so this shard has documents from all old shards.
+        span = HashRange(0, HASH_COUNT)
+    earlier = {rank: distribution_in_layout(each, layout - 1) for rank, each in options.items()}
+    return SplitHeadStart(scope.subject.marks, span, earlier)
 
 
 def _is_restricted_by_rights(request: Request, database: str, scope: FeedScope) -> bool:
@@ -427,7 +440,7 @@ class FeedService:
             # The change log has just been disabled.
             return EventBatch((), reached)
         # No entry has been applied since the view was created, so the view and the readers below see the same state.
-        head_start = _find_split_head_start(replica, scope, reached)
+        head_start = _find_split_head_start(self._directory, replica, scope, reached)
         documents = None if reached.watermark is None or scope.subject.is_put_off else machine.open_reader()
         budget = QueryBudget(on_loop=True)
         try:

@@ -11,7 +11,8 @@ from collections.abc import Mapping, Sequence
 from operator import itemgetter
 from typing import TypeAlias
 
-from raftdoc.document.shard_hash import HashRange, hash_of, shard_hash_ranges
+from raftdoc.document.shard_hash import HashRange, shard_hash_ranges
+from raftdoc.statemachine.shards.service import DEFAULT_DISTRIBUTION, Distribution
 
 Watermark: TypeAlias = tuple[str, bytes]
 RangeWatermarks: TypeAlias = tuple[tuple[int, Watermark | None], ...]
@@ -39,10 +40,13 @@ def _watermark_for_hash(marks: RangeWatermarks, id_hash: int) -> Watermark | Non
 class SplitHeadStart:
     """The documents of a new shard that the snapshot had already reported from the old shards."""
 
-    def __init__(self, marks: RangeWatermarks, span: HashRange, nears: Mapping[str, str]) -> None:
-        """`nears` maps the rank of each collection that has the option `near` to its value."""
+    def __init__(self, marks: RangeWatermarks, span: HashRange, distributions: Mapping[str, Distribution]) -> None:
+        """`distributions` has the special distributions in the old shards, by the rank of their collections.
+
+        `span` covers the hashes that this shard's documents had there.
+        """
         self._marks = marks
-        self._nears = nears
+        self._distributions = distributions
         within = [
             _watermark_for_hash(marks, span.lo),
             *[mark for first_hash, mark in marks if span.lo < first_hash < span.hi],
@@ -50,7 +54,8 @@ class SplitHeadStart:
         self.least = min([mark for mark in within if mark is not None], default=None)
         """All documents of the shard up to this key were reported. None if all of its documents were reported."""
 
-    def is_already_reported(self, rank: str, id_key: bytes) -> bool:
+    def is_already_reported(self, rank: str, id_key: bytes, document: bytes | None) -> bool:
         """Return whether the snapshot has already passed a document, so that only its changes need to be reported."""
-        mark = _watermark_for_hash(self._marks, hash_of(id_key, self._nears.get(rank)))
+        id_hash = self._distributions.get(rank, DEFAULT_DISTRIBUTION).hash_of(id_key, document)
+        mark = _watermark_for_hash(self._marks, id_hash)
         return mark is None or (rank, id_key) <= mark

@@ -14,8 +14,9 @@ from raftdoc.database.resharding.backpressure import SplitBackpressure
 from raftdoc.database.resharding.obstacles import SplitCannotSucceed, SplitObstacle
 from raftdoc.database.resharding.rpcs import EXPORT, SURVEY
 from raftdoc.document.shard_hash import shard_hash_ranges
-from raftdoc.errors import Unavailable
+from raftdoc.errors import InvalidDocument, Unavailable
 from raftdoc.ids import GroupId, Index
+from raftdoc.levels import Feature
 from raftdoc.limits import NS_PER_MS, NS_PER_S
 from raftdoc.routing.dispatcher import RpcDispatcher
 from raftdoc.routing.fan_out import fan_out
@@ -26,6 +27,7 @@ from raftdoc.statemachine import commands
 from raftdoc.statemachine.catalog.records import DatabaseRecord
 from raftdoc.statemachine.changes.retention import entry_end_position
 from raftdoc.statemachine.commands import ChangesAction
+from raftdoc.statemachine.commands.resharding import place_keys
 from raftdoc.statemachine.outcome import Outcome
 from raftdoc.statemachine.resharding.comparison import SplitComparison
 from raftdoc.statemachine.resharding.export import CopyStep
@@ -33,7 +35,6 @@ from raftdoc.statemachine.resharding.filling import SCHEMA_MISMATCH
 from raftdoc.statemachine.resharding.schema import SchemaUpdate, SplitSchemaTracker
 from raftdoc.statemachine.resharding.state import ALL_SCANNED, OUTDATED, CopyCursor, SplitStage
 from raftdoc.statemachine.resharding.survey import INCOMPLETE, GroupSurvey
-from raftdoc.statemachine.shards.service import distribution_of
 
 STEP_TIMEOUT_MS: Final = 20_000
 """The timeout of one command or RPC. A step may contain a document of the maximum size."""
@@ -80,11 +81,18 @@ class SplitCopier:
         self._surveys: dict[GroupId, GroupSurvey] = {}
         """The last survey of each group, without its holdings and collections."""
         self._schema = SplitSchemaTracker()
+        self._placing: Sequence[int] = ()
+        """The ids of the collections that this split places by their new shard keys."""
         self._reshaped: dict[GroupId, Index] = {}
         """The log index of the last RESHAPE in each new shard."""
 
-    async def begin(self) -> None:
-        """Make the old groups log their changes, and the new shards accept copies."""
+    async def begin(self, level: int) -> None:
+        """Make the old groups log their changes, and the new shards accept copies. `level` is the cluster version."""
+        if level >= Feature.SHARD_KEYS:
+            # Safety: a split that began before the upgrade was finished may have copied documents by their ids.
+            is_late = (await self._survey_group(self.new[0])).participation.stage == SplitStage.FILLING
+            outcome = await self._write_command(self.record.group, place_keys(self.new[0], is_late=is_late))
+            self._placing = outcome.data
         logging = await self.broadcast(self.sources, commands.set_changes(ChangesAction.BORROW))
         positions = [entry_end_position(outcome.entry_index) for outcome in logging]
         await fan_out(
@@ -161,9 +169,6 @@ class SplitCopier:
         survey = await self._dispatcher.dispatch_to_group(group, SURVEY, request, self.record.name, is_primary, since)
         if is_primary:
             self._schema.apply_survey(survey)
-            for name, described in survey.collections:
-                if distribution_of(described[2]).shard_key is not None:
-                    raise SplitCannotSucceed(f"{name} has a shard key, and such a collection cannot be split yet")
         if not is_primary or group in self.sources:
             holdings = {holding.name: holding for holding in survey.holdings}
             names = self.comparison.collection_names(group) if survey.scope is None else survey.scope
@@ -223,8 +228,13 @@ class SplitCopier:
         record, request = self.record, self._dispatcher.internal_request(self._deadline_ns())
         # A round takes at least one write, so across regions it has to carry more to reach the same rate.
         window_factor = max(map(self._router.write_window_factor, self.new))
-        arguments = record.layout, self._cursors[source], len(self.new), True, window_factor
-        step = await self._dispatcher.dispatch_to_group(self.sources[source], EXPORT, request, record.name, *arguments)
+        arguments = record.layout, self._cursors[source], len(self.new), True, window_factor, *self._placing
+        try:
+            step = await self._dispatcher.dispatch_to_group(
+                self.sources[source], EXPORT, request, record.name, *arguments
+            )
+        except InvalidDocument as error:
+            raise SplitCannotSucceed(error.detail) from None
         if step is None:
             raise SplitCannotSucceed("the change log was switched off, and the copy has missed changes")
         return step

@@ -13,14 +13,14 @@ from functools import partial
 from typing import Any, Final
 
 from raftdoc.cluster.services import NodeServices
-from raftdoc.database.shards.bulks import ShardedBulks
+from raftdoc.database.shards.bulks import ShardedBulks, list_bulk_id_uses
 from raftdoc.database.transactions.bulks import CrossShardBulks
 from raftdoc.database.writes.bulk_writes import Bulk, BulkResult, OperationBulk, R
 from raftdoc.database.writes.group_bulks import GroupBulks
 from raftdoc.database.writes.predecessors import PreSplitAttempt, PreSplitKeyLookup, remainder_key
 from raftdoc.database.writes.primary_shard import PrimaryShard
 from raftdoc.document import id_key
-from raftdoc.document.shard_hash import hash_of, shard_of
+from raftdoc.document.shard_hash import hash_of_place, shard_of
 from raftdoc.errors import ERROR_CLASSES_BY_CODE, Cancelled, Moved, OnePartOnly, RaftdocError, Resharded
 from raftdoc.ids import GroupId
 from raftdoc.routing.fan_out import fan_out
@@ -29,6 +29,7 @@ from raftdoc.routing.outcomes import earliest_time_ms
 from raftdoc.routing.pacing import iter_cooperatively
 from raftdoc.routing.requests import Request
 from raftdoc.statemachine.documents.update_steps import BulkMode, StepResult
+from raftdoc.statemachine.shards.service import Distribution, distribution_in_layout
 from raftdoc.statemachine.transactions.decide import is_commit_decision
 
 INTERRUPTED_CODES: Final = frozenset({Resharded.code})
@@ -176,19 +177,21 @@ class SplitAwareBulks:
     async def _divide_among_old_shards(
         self, bulk: Bulk[Any, R], request: Request, lines: Sequence[int], earlier: PreSplitAttempt
     ) -> dict[GroupId, list[int]]:
-        """Return the items that each old shard received. The collection may have got another `near` since then."""
+        """Return the items that each old shard received. The collection may be distributed differently now."""
         if len(lines) == 1:
             # The primary shard has no record of a single item with a fresh key.
             return {earlier.group: [0]}
-        shards, near = earlier.groups, earlier.near or None
+        shards, distribution, own = earlier.groups, Distribution.from_rule(earlier.near), bulk.select(lines)
         if earlier.near is None:
             info = await self._primary.refresh_collection(request, bulk.database, bulk.collection, creates=False)
-            near = None if info is None else info.options.get("near")
+            distribution = distribution_in_layout({} if info is None else info.options, earlier.layout)
+        uses = {} if distribution.shard_key is None else await list_bulk_id_uses(own, distribution.shard_key)
         pieces: dict[GroupId, list[int]] = {}
-        async for number, line in iter_cooperatively(enumerate(lines)):
-            pieces.setdefault(shards[shard_of(hash_of(id_key(bulk.items[line][0]), near), len(shards))], []).append(
-                number
-            )
+        async for number, item in iter_cooperatively(enumerate(own.items)):
+            key = id_key(item[0])
+            place = uses[key].place if uses else None
+            id_hash = distribution.hash_of(key, None) if place is None else hash_of_place(place)
+            pieces.setdefault(shards[shard_of(id_hash, len(shards))], []).append(number)
         return pieces
 
 

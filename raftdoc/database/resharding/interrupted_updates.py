@@ -48,6 +48,7 @@ from raftdoc.statemachine import commands
 from raftdoc.statemachine.documents.update_steps import STALE_MATCH_CODES, StepFlag, decode_results
 from raftdoc.statemachine.idempotency.records import is_chunk
 from raftdoc.statemachine.outcome import OK, Outcome
+from raftdoc.statemachine.shards.service import distribution_in_layout
 
 
 class SplitAwareUpdates:
@@ -111,9 +112,15 @@ class SplitAwareUpdates:
         attempt: Callable[[], Awaitable[FilterUpdateResult]],
     ) -> FilterUpdateResult:
         """Run a multi-document change, and continue it in the new shards if a split interrupts it."""
-        known = self._placements.cached_record(database)
+        known = None
+
+        def attempt_in_layout() -> Awaitable[FilterUpdateResult]:
+            nonlocal known
+            known = request.bound_to
+            return attempt()
+
         try:
-            return await self._retries.repeat(request, database, attempt, binds=True)
+            return await self._retries.repeat(request, database, attempt_in_layout, binds=True)
         except Resharded as interruption:
             if not interruption.progress:
                 raise
@@ -127,7 +134,13 @@ class SplitAwareUpdates:
             error.outcome = "unknown"
             raise
         return await self._resume_in_new_shards(
-            request, database, collection, spec, shares, FilterUpdateResult(replayed=False), 0
+            request,
+            database,
+            collection,
+            spec,
+            shares,
+            FilterUpdateResult(replayed=False),
+            0 if known is None else known.layout,
         )
 
     def _send_or_replay(
@@ -232,9 +245,9 @@ class SplitAwareUpdates:
         layout: int,
     ) -> FilterUpdateResult:
         info = await self._primary.refresh_collection(request, database, collection, creates=False)
-        near = None if info is None else info.options.get("near")
+        rule = None if info is None else distribution_in_layout(info.options, layout).rule
         covered = [
-            ProcessedRange(span.lo, span.hi - 1, near, share.after, share.is_last, share.keys)
+            ProcessedRange(span.lo, span.hi - 1, rule, share.after, share.is_last, share.keys)
             for span, share in zip(shard_hash_ranges(len(shares)), shares, strict=True)
         ]
         key = request.idempotency and request.idempotency._replace(key=remainder_key(request.idempotency.key, layout))

@@ -56,6 +56,7 @@ class SplitGroupReporter:
         shard_count: int,
         is_scoped: bool,
         scan_factor: int,
+        *placing: int,
     ) -> CopyStep | None:
         """Return the step of the copy after a cursor, or None if the change log has lost what follows.
 
@@ -70,7 +71,7 @@ class SplitGroupReporter:
             return None
         with closing(export):
             return await wait_despite_cancellation(
-                self._node.executors.run_query(export.read_step, cursor, shard_count, is_scoped, scan_factor)
+                self._node.executors.run_query(export.read_step, cursor, shard_count, is_scoped, scan_factor, placing)
             )
 
     async def _get_current_machine(self, request: Request) -> DatabaseMachine:

@@ -13,6 +13,7 @@ from raftdoc.database.catalog.databases import validate_database_options
 from raftdoc.database.descriptions import DESCRIPTION_WAIT_NS, SplitInfo
 from raftdoc.database.resharding.disk_space import SplitSpaceChecker
 from raftdoc.database.resharding.rpcs import MOVING_COUNT
+from raftdoc.database.rpcs import COLLECTIONS
 from raftdoc.errors import (
     TRANSIENT_ERRORS,
     Conflict,
@@ -50,6 +51,8 @@ class SplitService:
     async def set_shard_count(self, request: Request, database: str, parts: object) -> Outcome:
         """Start a split into `parts` shards. "auto" turns automatic splits on, and a number turns them off.
 
+        The current number starts a split only if a collection has a shard key, because otherwise nothing would change.
+
         Raises:
             InvalidRequest: the number is not valid.
             Conflict: the database is being restored, or is being split into a different number of shards.
@@ -62,7 +65,8 @@ class SplitService:
             else validate_database_options({"parts": parts}, others=f' or "{AUTO_SHARD_COUNT}"').get("parts", 1)
         )
         record = await self._get_record(request, database)
-        if not count or (count == max(1, len(record.parts)) and record.resharding.split is None):
+        is_reached = count == max(1, len(record.parts)) and record.resharding.split is None
+        if not count or (is_reached and not (record.parts and await self._has_shard_keys(request, record))):
             command = commands.set_auto_split(record.group, is_auto=not count, idempotency=request.idempotency)
         elif count > 1:
             return await self._start_split(request, record, count)
@@ -155,6 +159,11 @@ class SplitService:
         if lack := await self._space.describe_shortage(record, placements, earlier):
             command = commands.advance_split(group, 0, "cancelled", f"there is no room for it: {lack}")
             await self._write_to_catalog(self._dispatcher.internal_request(request.deadline_ns), record.name, command)
+
+    async def _has_shard_keys(self, request: Request, record: DatabaseRecord) -> bool:
+        own = self._dispatcher.internal_request(request.deadline_ns)
+        infos = await self._dispatcher.dispatch_to_group(record.group, COLLECTIONS, own, record.name, None)
+        return any("shard_key" in info.options for info in infos)
 
     async def _get_record(self, request: Request, database: str) -> DatabaseRecord:
         record = await self._placements.fetch_record(database, deadline_ns=request.deadline_ns, is_doubted=True)

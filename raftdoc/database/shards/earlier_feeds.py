@@ -24,6 +24,7 @@ from raftdoc.database.changes.token import (
     list_first_hashes,
     sharded_epoch_of,
 )
+from raftdoc.database.rpcs import COLLECTIONS
 from raftdoc.errors import Compacted, DatabaseReplaced
 from raftdoc.ids import GroupId
 from raftdoc.routing.dispatcher import RpcDispatcher
@@ -101,9 +102,18 @@ class RetiredLayoutFeeds:
         marks = combine_watermarks(since.marks, [each.watermark for each in (now[1:] or now)])
         watermark = next((mark for _, mark in marks if mark is not None), None)
         if watermark is not None:
+            if len(since.marks) > 1:
+                await self._check_marks_comparable(request, record, number)
             watermark = INITIAL_ID_WATERMARK if is_in_id_order(watermark) else INITIAL_WATERMARK
         shards = [FeedPosition(entry_end_position(index), watermark) for index in layout.starts]
         return combine_positions((FeedPosition(now[0].position, now[0].watermark), *shards), marks if watermark else ())
+
+    async def _check_marks_comparable(self, request: Request, record: DatabaseRecord, number: int) -> None:
+        """Raise Compacted if a layout has placed a collection in another way than the one before it."""
+        own = self._dispatcher.internal_subrequest(request)
+        infos = await self._dispatcher.dispatch_to_group(record.group, COLLECTIONS, own, record.name, None)
+        if any(info.options.get("placed_by_split") == number for info in infos):
+            raise Compacted(0, 0, "the database was split twice before all documents were sent: begin again")
 
     async def _read_group_batches(
         self,

@@ -15,12 +15,12 @@ import orjson
 
 from raftdoc.database.writes.bulk import chunk_key
 from raftdoc.document import DocumentId
-from raftdoc.document.shard_hash import hash_of
 from raftdoc.document.value import id_from_stored_value
 from raftdoc.ids import GroupId
 from raftdoc.statemachine.documents.update_steps import STALE_MATCH_CODES, StepResult
 from raftdoc.statemachine.idempotency.records import RecordSource
 from raftdoc.statemachine.outcome import Idempotency, IdempotencyRecord, Outcome
+from raftdoc.statemachine.shards.service import Distribution
 
 _DUMMY_FINGERPRINT: Final = b"\0" * 16
 
@@ -73,15 +73,17 @@ class ProcessedRange(NamedTuple):
 
     first_hash: int
     last_hash: int
-    near: str | None
+    rule: str | None
+    """The `Distribution.rule` of the collection in that group."""
     after: bytes | None
     is_last: bool
     left: Sequence[bytes]
     """The id keys of the documents that still had to be retried."""
 
-    def contains(self, key: bytes) -> bool:
-        is_passed = self.is_last or (self.after is not None and key <= self.after)
-        return is_passed and key not in self.left and self.first_hash <= hash_of(key, self.near) <= self.last_hash
+    def contains(self, key: bytes, document: bytes) -> bool:
+        if not (self.is_last or (self.after is not None and key <= self.after)) or key in self.left:
+            return False
+        return self.first_hash <= Distribution.from_rule(self.rule).hash_of(key, document) <= self.last_hash
 
 
 def encode_progress(shares: Iterable[ResumeState]) -> bytes:

@@ -259,7 +259,7 @@ class UpdateTargetSearch:
                 yield None
                 continue
             key, body = row.position.id_key, row.to_json()
-            if plan.spec.covered and any(earlier.contains(key) for earlier in plan.spec.covered):
+            if plan.spec.covered and any(earlier.contains(key, body) for earlier in plan.spec.covered):
                 continue
             document = None if plan.runs_in_state_machine or plan.sorts_by_metadata else row.document
             found = MatchedDocument(key, 0, body, plan.estimate_effort(body), document)

@@ -40,7 +40,7 @@ class PreSplitAttempt(NamedTuple):
     """The statuses in the groups that have a record for the key. There is at least one."""
     is_on_primary: bool = False
     near: str | None = None
-    """The `near` by which the request was divided, which may be empty, or None if that was not recorded."""
+    """The `Distribution.rule` by which the request was divided, which may be empty, or None if it was not recorded."""
     collection_id: int | None = None
     """The collection that the request was divided for, if `near` was recorded."""
 

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Final
+from typing import Any, Final
 
+from raftdoc.document.shard_hash import hash_of_place
 from raftdoc.limits import ENTRY_WORK_BYTES_MAX
 from raftdoc.statemachine.claims.keys import compute_value_keys
 from raftdoc.statemachine.claims.table import NO_TICKET, ClaimEntry, ClaimTable
 from raftdoc.statemachine.collection import DOCUMENT_HEADER, Collection
-from raftdoc.statemachine.commands.claims import ClaimTableRef, ClaimUpdate, KeyHolding, KeyPossession, ListedClaim
+from raftdoc.statemachine.commands.claims import ClaimTableRef, ClaimUpdate, KeyPossession, ListedClaim
 from raftdoc.statemachine.commands.ops import Command
 from raftdoc.statemachine.database_slice import DatabaseSlice
 from raftdoc.statemachine.effort import DOCUMENT_EFFORT, INDEX_ENTRY_EFFORT, PARSED_BYTES_PER_US, estimate_element_count
@@ -18,7 +19,7 @@ from raftdoc.statemachine.outcome import OK, Outcome
 from raftdoc.statemachine.refusal import RetryableConflict
 from raftdoc.statemachine.shards.service import DEFAULT_DISTRIBUTION, MOVED, distribution_of
 from raftdoc.statemachine.staging import StagedWrites
-from raftdoc.statemachine.transactions.locks import lock_of
+from raftdoc.statemachine.transactions.locks import DEADLINE_BYTES, lock_of
 from raftdoc.statemachine.transactions.prepare import is_ended_or_expired, record_ended
 
 DOCUMENTS_PER_KEY_MAX: Final = 1000
@@ -47,13 +48,20 @@ def take_claims(target: DatabaseSlice, command: Command) -> Outcome:
     return Outcome(OK, data=tuple(refused), time_ms=staged.time_ms)
 
 
-def add_copied_claims(target: DatabaseSlice, ref: ClaimTableRef, holdings: Sequence[KeyHolding]) -> None:
-    """Add claims for copied documents, which already have their keys. This shard must own the claims."""
+def add_copied_claims(target: DatabaseSlice, ref: ClaimTableRef, holdings: Sequence[Sequence[Any]]) -> None:
+    """Add claims for copied documents, which already have their keys. This shard must own the claims.
+
+    Each holding is a claim key and an id key, followed by the document's place if the collection has a shard key.
+    """
     _, _, table = _find_claim_table(target, ref)
-    staged, keys = target.staged, [table.prefix + key for key, _ in holdings]
+    staged, keys = target.staged, [table.prefix + key for key, *_ in holdings]
     staged.charge_effort(INDEX_ENTRY_EFFORT * len(keys))
-    for (key, owner), stored_key, stored in zip(holdings, keys, staged.get_many(keys), strict=True):
-        if stored is None and stored_key not in staged.changes:
+    for (key, owner, *place), stored_key, stored in zip(holdings, keys, staged.get_many(keys), strict=True):
+        if place:
+            # An id may have been copied under two values. Entries are removed by id and ticket, so those must differ.
+            ticket, take = place[0].to_bytes(len(NO_TICKET)), ClaimUpdate(key, owner, (), (), hash_of_place(place[0]))
+            _apply_claim_update(staged, table, ticket, take, is_shared=True)
+        elif stored is None and stored_key not in staged.changes:
             table.put(staged, key, (), [(owner, NO_TICKET)])
         else:
             _apply_claim_update(staged, table, NO_TICKET, ClaimUpdate(key, owner), is_shared=True)
@@ -74,7 +82,7 @@ def _apply_claim_update(
             in_the_way = [entry for entry in new if entry[1] != ticket and entry[:2] not in take.beside]
             if in_the_way:
                 return in_the_way
-        elif len(new) >= DOCUMENTS_PER_KEY_MAX and ticket != NO_TICKET:
+        elif len(new) >= DOCUMENTS_PER_KEY_MAX and any(ticket[:DEADLINE_BYTES]):
             return new
         new.append(own)
     table.put(staged, take.key, old, new)

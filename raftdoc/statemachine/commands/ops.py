@@ -249,7 +249,7 @@ class Op(IntEnum):
     """`as_of` is an index in the primary shard's log, and `collections` is [[name, `CollectionDescription` or nil]]."""
     SETTLE = OpSpec(44, "as_of collections")
     REGISTER_KEY = OpSpec(45, "collection_id is_deletion near", defaults=(False, None))
-    """`collection_id` is 0 if the collection does not exist. `near` is the collection's option, or empty.
+    """`collection_id` is 0 if the collection does not exist. `near` is its `Distribution.rule`, or empty.
 
     Only the leader reads `is_deletion`: see `reclaiming`.
     """
@@ -294,6 +294,8 @@ class Op(IntEnum):
     missing. `previous` is the log index of the RESHAPE that it must directly follow, or nil."""
     OPEN_SHARD = OpSpec(98, "retirements epoch leases")
     """`epoch` is the primary shard's epoch, and `leases` is [[name, epoch]]."""
+    PLACE_KEYS = OpSpec(110, "split is_late")
+    """`split` is the first of the split's new groups, which is higher for each later split."""
     FREEZE = OpSpec(99, "ticket")
     THAW = OpSpec(100, "ticket is_cancelled")
     RETIRE = OpSpec(101, "ticket layout", OpTrait.OWN_ENTRY)

@@ -7,6 +7,7 @@ from typing import Any
 
 from raftdoc.document.shard_hash import HashRange
 from raftdoc.ids import GroupId, Index, NodeId
+from raftdoc.levels import Feature
 from raftdoc.statemachine.commands.envelope import encode
 from raftdoc.statemachine.commands.ops import Op
 from raftdoc.statemachine.commands.shards import CollectionDescription
@@ -62,6 +63,14 @@ def open_shard(retirements: Sequence[Sequence[Any]], epoch: int, leases: Sequenc
 
 
 # An old group -------------------------------------------------------------------------------------
+
+
+def place_keys(split: GroupId, *, is_late: bool) -> bytes:
+    """Have the primary shard decide, once for each split, which collections the split places by their new shard keys.
+
+    `is_late`: the copy may have begun without this command, so none are. Outcome: ok, data = their ids; locked.
+    """
+    return encode(Op.PLACE_KEYS, None, split, is_late, needs=Feature.SHARD_KEYS)
 
 
 def freeze(ticket: int) -> bytes:

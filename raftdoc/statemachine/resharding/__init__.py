@@ -4,7 +4,7 @@
     export     reads the next step of the copy from an old group
     filling    FILL, COPY_IN and OPEN_SHARD, in a new shard
     shaping    SHAPE and RESHAPE, which give a new shard its collections and indexes
-    retiring   FREEZE, THAW and RETIRE, in an old group
+    retiring   PLACE_KEYS, FREEZE, THAW and RETIRE, in an old group
     inventory  a stored list of a group's collections at the end of a layout
     reads      the coordinator's read interface to a group: `DatabaseMachine.splits`
     survey     a summary of one group's state, for the coordinator

@@ -7,18 +7,23 @@ twice, or after a later step was lost.
 The scan has its own budget, STEP_BYTES or a third of the step, so writers cannot starve it. A document that is inserted
 above the watermark is left to the scan, and its size moves from the log's budget to the scan's. So as long as the copy
 keeps up with the log, the scan gains in each step, even against writers that append to a collection.
+
+With a shard key, a document goes to its place, and its binding to its home. The old group may have had the id under
+another value, so a logged delete goes to every new shard that does not get the current version.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Container, Mapping
 from dataclasses import dataclass, field
 from functools import cached_property
 from typing import Any, Final, NamedTuple
 
 import msgpack
 
-from raftdoc.document.shard_hash import hash_of, shard_of
+from raftdoc.document.shard_hash import hash_of, hash_of_place, place_of, shard_of
+from raftdoc.document.shard_keys import read_shard_value
+from raftdoc.errors import InvalidDocument
 from raftdoc.ids import Index
 from raftdoc.limits import DOCUMENT_BYTES_CEILING, KIB, MIB
 from raftdoc.statemachine.changes.log import LoggedChange, decode_change
@@ -26,7 +31,7 @@ from raftdoc.statemachine.changes.retention import entry_end_position
 from raftdoc.statemachine.claims.keys import compute_claims
 from raftdoc.statemachine.claims.table import CLAIM_KEY_BYTES
 from raftdoc.statemachine.collection import DOCUMENT_HEADER, Collection, revision_of
-from raftdoc.statemachine.commands.claims import KeyHolding
+from raftdoc.statemachine.commands.bindings import Places
 from raftdoc.statemachine.resharding.state import ALL_SCANNED, CopyCursor, stays_in_primary
 from raftdoc.statemachine.shards.service import distribution_of
 from raftdoc.storage.engine import EngineSnapshot
@@ -64,7 +69,7 @@ class CopyStep(NamedTuple):
     """One msgpack share for each new shard. It contains the documents, [[collection id, [id key, stored value or nil,
     ...]]]; their claims, [[table, claims]]; and the claim tables that the old group has. A table is a collection id and
     a table id. A scoped share has only the tables of the step's collections, followed by a list of those collections:
-    [[id, name]].
+    [[id, name]]. If there are bindings, they follow: [[collection id, [id key, place or nil, ...]]].
     """
     change_count: int
     """The number of changes that the step read."""
@@ -91,6 +96,8 @@ class _StepDocuments:
     values: dict[int, dict[bytes, bytes | None]] = field(default_factory=dict)
     """The stored values by collection id and id key. None means that the document does not exist."""
     collections: dict[int, Collection] = field(default_factory=dict)
+    deleted: set[tuple[int, bytes]] = field(default_factory=set)
+    """The collection id and id key of the logged deletes in collections with a shard key."""
     byte_count: int = 0
     deferred_bytes: int = 0
     """The size of the inserts that were left to the scan."""
@@ -139,16 +146,21 @@ class SplitExport:
         self._log_bytes = log_bytes
         self._is_sharded = is_sharded
 
-    def read_step(self, since: CopyCursor, shard_count: int, is_scoped: bool, scan_factor: int = 1) -> CopyStep:
+    def read_step(
+        self, since: CopyCursor, shard_count: int, is_scoped: bool, scan_factor: int = 1, placing: Container[int] = ()
+    ) -> CopyStep:
         """Return the step that follows a cursor. The change log must still have all changes after the cursor.
 
         `is_scoped` selects the share format of cluster version 4. See `CopyStep`. `scan_factor`
-        multiplies STEP_BYTES.
+        multiplies STEP_BYTES. `placing` has the ids of the collections that the split places by their new shard keys.
+
+        Raises:
+            InvalidDocument: a document from before its collection had a shard key has an invalid value.
         """
         found = _StepDocuments(scan_bytes=STEP_BYTES * scan_factor)
         position = self._collect_changes(since, found)
         watermark = ALL_SCANNED if since.watermark == ALL_SCANNED else self._scan_documents(since.watermark, found)
-        shares = self._partition_by_shard(found, shard_count, is_scoped=is_scoped)
+        shares = self._partition_by_shard(found, shard_count, placing, is_scoped=is_scoped)
         sizes = (found.read_bytes, self._log_bytes) if is_scoped else ()
         return CopyStep(CopyCursor(position, watermark, self._index), shares, found.change_count, *sizes)
 
@@ -191,6 +203,9 @@ class SplitExport:
             if change.operation == "insert":
                 found.deferred_bytes += _charged_bytes(collection, change.id_key, change.document)
             return True
+        if change.document is None and collection.shard_key is not None:
+            found.deleted.add((collection.id, change.id_key))
+            return found.add(collection, change.id_key, self._snapshot.get(key))
         if found.revisions.get(key, 0) > change.revision:
             return True
         value = self._snapshot.get(key)
@@ -214,19 +229,47 @@ class SplitExport:
                     return watermark
         return ALL_SCANNED
 
-    def _partition_by_shard(self, found: _StepDocuments, shard_count: int, *, is_scoped: bool) -> tuple[bytes, ...]:
+    def _partition_by_shard(
+        self, found: _StepDocuments, shard_count: int, placing: Container[int], *, is_scoped: bool
+    ) -> tuple[bytes, ...]:
         shares: list[dict[int, list[bytes | None]]] = [{} for _ in range(shard_count)]
+        bindings: list[dict[int, list[bytes | int | None]]] = [{} for _ in range(shard_count)]
+        places: dict[int, dict[bytes, int | None]] = {}
         for id_, documents in found.values.items():
-            near = distribution_of(found.collections[id_].options).near
-            for id_key, value in documents.items():
-                shares[shard_of(hash_of(id_key, near), shard_count)].setdefault(id_, []).extend((id_key, value))
+            collection = found.collections[id_]
+            if collection.bindings is None and id_ not in placing:
+                near = distribution_of(collection.options).near
+                for id_key, value in documents.items():
+                    shares[shard_of(hash_of(id_key, near), shard_count)].setdefault(id_, []).extend((id_key, value))
+                continue
+            places[id_] = {id_key: _find_place(collection, value) for id_key, value in documents.items()}
+            for id_key, place in places[id_].items():
+                bindings[shard_of(hash_of(id_key), shard_count)].setdefault(id_, []).extend((id_key, place))
+                own = None if place is None else shard_of(hash_of_place(place), shard_count)
+                for shard in range(shard_count) if own is None or (id_, id_key) in found.deleted else (own,):
+                    shares[shard].setdefault(id_, []).extend((id_key, documents[id_key] if shard == own else None))
         collections = found.collections if is_scoped else self._moving_collections
         tables = [(id_, table.table_id) for id_, each in collections.items() for table in compute_claims(each, ())]
         common = (tables, [(id_, each.name) for id_, each in collections.items()]) if is_scoped else (tables,)
-        claims = _compute_shard_claims(found, shard_count)
+        claims = _compute_shard_claims(found, shard_count, places)
         return tuple(
-            [msgpack.packb(([*share.items()], its, *common)) for share, its in zip(shares, claims, strict=True)]
+            [
+                msgpack.packb(([*share.items()], its, *common, *([[*bound.items()]] if bound else [])))
+                for share, its, bound in zip(shares, claims, bindings, strict=True)
+            ]
         )
+
+
+def _find_place(collection: Collection, stored: bytes | None) -> int | None:
+    if stored is None:
+        return None
+    assert collection.shard_key is not None, collection.name
+    if (value := read_shard_value(stored[DOCUMENT_HEADER.size :], collection.shard_key)) is None:
+        raise InvalidDocument(
+            f"a document of {collection.name} has an invalid value of the shard key {collection.shard_key}: "
+            "change or delete it, and begin the split again"
+        )
+    return place_of(value)
 
 
 def _charged_bytes(collection: Collection, id_key: bytes, document: bytes) -> int:
@@ -242,12 +285,14 @@ def _charged_bytes(collection: Collection, id_key: bytes, document: bytes) -> in
         if definition.rejects_duplicates and definition.state != "failed"
     )
     claim_count = array_index_count and array_index_count * document.count(b",")
-    return DOCUMENT_OVERHEAD_BYTES + len(id_key) + len(document) + claim_count * (CLAIM_BYTES + len(id_key))
+    # With a shard key, a binding repeats the id key.
+    key_bytes = len(id_key) * (2 if collection.shard_key else 1)
+    return DOCUMENT_OVERHEAD_BYTES + key_bytes + len(document) + claim_count * (CLAIM_BYTES + len(id_key))
 
 
-def _compute_shard_claims(found: _StepDocuments, shard_count: int) -> list[list[Any]]:
+def _compute_shard_claims(found: _StepDocuments, shard_count: int, places: Mapping[int, Places]) -> list[list[Any]]:
     """Return the claims that each new shard must store for a step's documents. Extra claims are harmless."""
-    claims: list[dict[tuple[int, int], list[KeyHolding]]] = [{} for _ in range(shard_count)]
+    claims: list[dict[tuple[int, int], list[tuple[Any, ...]]]] = [{} for _ in range(shard_count)]
     for id_, documents in found.values.items():
         if not any(index.definition.rejects_duplicates for index in found.collections[id_].indexes):
             continue
@@ -255,5 +300,6 @@ def _compute_shard_claims(found: _StepDocuments, shard_count: int) -> list[list[
         for table, holdings in compute_claims(found.collections[id_], bodies).items():
             for holding in holdings:
                 its = claims[shard_of(hash_of(holding[0]), shard_count)]
-                its.setdefault((id_, table.table_id), []).append(holding)
+                place = places[id_][holding[1]] if id_ in places else None
+                its.setdefault((id_, table.table_id), []).append(holding if place is None else (*holding, place))
     return [[*each.items()] for each in claims]

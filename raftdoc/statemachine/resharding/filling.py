@@ -15,7 +15,7 @@ from raftdoc.statemachine.commands import ChangesAction
 from raftdoc.statemachine.commands.claims import ClaimTableRef
 from raftdoc.statemachine.commands.ops import Command
 from raftdoc.statemachine.database_slice import REVISIONS_BEGIN_META_NAME, DatabaseSlice, dropped_documents_name
-from raftdoc.statemachine.effort import DOCUMENT_EFFORT
+from raftdoc.statemachine.effort import DOCUMENT_EFFORT, INDEX_ENTRY_EFFORT
 from raftdoc.statemachine.fencing.output_leases import inherit_epochs
 from raftdoc.statemachine.indexes.batches import try_add_batch
 from raftdoc.statemachine.indexes.maintenance import retry_skipped_documents, tolerates_duplicates, update_indexes
@@ -29,6 +29,7 @@ from raftdoc.statemachine.resharding.state import (
     SplitParticipation,
     SplitStage,
 )
+from raftdoc.statemachine.shards.bindings import store_binding
 from raftdoc.statemachine.shards.service import ShardRole, distribution_of
 
 SCHEMA_MISMATCH: Final = "unshaped"
@@ -56,7 +57,8 @@ def store_copied_documents(target: DatabaseSlice, command: Command) -> Outcome:
     ):
         return Outcome(OUTDATED, time_ms=time_ms)
     # From cluster version 4 on, a share lists the collections of its step, and only these are checked.
-    batches, claims, tables, *scope = msgpack.unpackb(command.share, use_list=False)
+    batches, claims, tables, *rest = msgpack.unpackb(command.share, use_list=False)
+    scope, bindings = rest[:1], rest[1] if rest[1:] else ()
     collections = _find_collections(target, *scope) if scope else [*target.collections().values()]
     own_tables = required_claim_tables(collections).keys()
     needed_ids = [id_ for id_, _ in (scope[0] if scope else batches)]
@@ -73,6 +75,11 @@ def store_copied_documents(target: DatabaseSlice, command: Command) -> Outcome:
             and dropped_documents_name(id_) not in target.dropped
         ):
             _store_copies(target, collection, items[::2], items[1::2])
+    for id_, items in bindings:
+        if id_ in names and (collection := target.collection(names[id_])) is not None:
+            target.staged.charge_effort(INDEX_ENTRY_EFFORT * len(items) // 2)
+            for id_key, place in zip(items[::2], items[1::2], strict=True):
+                store_binding(target.staged, collection, id_key, place)
     for (id_, table_id), holdings in claims:
         if (id_, table_id) in own_tables:
             add_copied_claims(target, ClaimTableRef(names[id_], id_, table_id), holdings)

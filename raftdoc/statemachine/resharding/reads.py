@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 from raftdoc.ids import Index
 from raftdoc.statemachine.database_slice import REPLACED_MARK
 from raftdoc.statemachine.database_state import DatabaseState, should_evict_records
@@ -10,7 +12,7 @@ from raftdoc.statemachine.resharding.export import SplitExport
 from raftdoc.statemachine.resharding.inventory import decode_inventory, encode_inventory, inventory_name
 from raftdoc.statemachine.resharding.state import SplitStage
 from raftdoc.statemachine.resharding.survey import GroupSurvey, ModificationTracker, SurveySource
-from raftdoc.statemachine.shards.service import distribution_of
+from raftdoc.statemachine.shards.service import distribution_from_dict, distribution_of
 
 
 class SplitReads:
@@ -54,17 +56,17 @@ class SplitReads:
         assert stored is not None, (state.keys.group, layout)
         return stored
 
-    def near_options(self) -> dict[tuple[str, int], str]:
-        """Return the `near` options by collection name and id. A retired shard uses its state at the switch."""
+    def list_placement_options(self) -> dict[tuple[str, int], dict[str, Any]]:
+        """Return the options of the collections that have `near` or a shard key, by name and id.
+
+        A retired shard uses its state at the switch.
+        """
         own = self._state.participation
         if own.stage == SplitStage.RETIRED:
             infos = [each.info for each in decode_inventory(self.inventory(own.layout - 1))]
-            return {(info.name, info.id): info.options["near"] for info in infos if "near" in info.options}
-        return {
-            (name, each.id): near
-            for name, each in self._state.collections.items()
-            if (near := distribution_of(each.options).near)
-        }
+        else:
+            infos = [each.info() for each in self._state.collections.values() if distribution_of(each.options).rule]
+        return {(info.name, info.id): info.options for info in infos if distribution_from_dict(info.options).rule}
 
     def open_export(self, position: int) -> SplitExport | None:
         """Return a snapshot of the current state for a split's copy. The caller must close it.

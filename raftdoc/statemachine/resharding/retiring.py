@@ -1,4 +1,4 @@
-"""Handlers for the commands that freeze, thaw and retire an old group. Each may arrive late."""
+"""Handlers for the commands that prepare, freeze, thaw and retire an old group. Each may arrive late."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from typing import Final
 import orjson
 
 from raftdoc.levels import Feature
-from raftdoc.query.collections.options import to_unsharded_options
+from raftdoc.query.collections.options import to_unsharded_options, without_key_state
 from raftdoc.statemachine.collection import Collection
 from raftdoc.statemachine.commands import encode_collection_options
 from raftdoc.statemachine.commands.ops import Command
@@ -32,6 +32,23 @@ COLLECTION_EFFORT: Final = 25
 """The effort to list one collection in an inventory, or to drop it: see `statemachine.effort`."""
 SWEPT_COLLECTIONS_MAX: Final = 128
 """How many collections of a retired shard one SWEEP drops. That takes a few milliseconds."""
+
+
+def place_keys(target: DatabaseSlice, command: Command) -> Outcome:
+    own, service, time_ms = target.participation, target.service, target.staged.time_ms
+    if (command.split,) > own.placing[:1]:
+        waiting = [each for each in target.collections().values() if each.shard_key and each.bindings is None]
+        # Safety: until a shard has the key, a value can change there, which would leave a copy in the wrong new shard.
+        if service is not None and not service.unsettled.keys().isdisjoint([each.name for each in waiting]):
+            raise RetryableConflict(Outcome(LOCKED, time_ms=time_ms))
+        ids = [] if command.is_late else sorted([each.id for each in waiting])
+        target.set_participation(own := own._replace(placing=(command.split, *ids)))
+    return Outcome(OK, data=own.placing[1:], time_ms=time_ms)
+
+
+def placed_options(collection: Collection, layout: int) -> bytes:
+    """Return the options of a collection whose new shard key places its documents from this layout on."""
+    return encode_collection_options(without_key_state(orjson.loads(collection.options)) | {"placed_by_split": layout})
 
 
 def freeze(target: DatabaseSlice, command: Command) -> Outcome:
@@ -78,13 +95,21 @@ def retire(target: DatabaseSlice, command: Command) -> Outcome:
             staged.charge_effort(COLLECTION_EFFORT * len(target.collections()))
             with _without_change_logging(target):
                 _become_primary(target)
-        target.set_participation(own)
+        _finish_placing(target, own.placing[1:], layout)
+        target.set_participation(own._replace(placing=own.placing[:1]))
     if own.layout != layout:
         return Outcome(OUTDATED, time_ms=staged.time_ms)
     assert own.retirement is not None, own
     return Outcome(
         OK, data=(tuple(own.retirement), staged.revisions_above, lease_epochs_of(target)), time_ms=staged.time_ms
     )
+
+
+def _finish_placing(target: DatabaseSlice, ids: Sequence[int], layout: int) -> None:
+    for name in sorted([name for name, each in target.collections().items() if each.id in ids]) if ids else ():
+        collection = target.collection(name)
+        assert collection is not None, name
+        collection.set_options(placed_options(collection, layout))
 
 
 def _release_change_log(target: DatabaseSlice) -> None:

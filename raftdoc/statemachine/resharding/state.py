@@ -93,9 +93,13 @@ class SplitParticipation(NamedTuple):
     """During filling, every collection with a lower id either exists here or has been dropped."""
     opened: Index = Index(0)
     """The index of the entry at which this new shard started serving."""
+    placing: tuple[int, ...] = ()
+    """In the primary shard: the last split that has sent PLACE_KEYS, followed by the ids of the collections that it
+    places by their new shard keys.
+    """
 
     def encode(self) -> bytes:
-        encoded: bytes = msgpack.packb((int(self.stage), *self[1:]))
+        encoded: bytes = msgpack.packb((int(self.stage), *(self[1:] if self.placing else self[1:-1])))
         return encoded
 
     @classmethod

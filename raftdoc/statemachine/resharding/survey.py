@@ -15,7 +15,7 @@ from raftdoc.ids import Index
 from raftdoc.statemachine.collection import Collection
 from raftdoc.statemachine.commands import CollectionDescription
 from raftdoc.statemachine.indexes.records import CollectionIndex
-from raftdoc.statemachine.resharding.retiring import unsharded_options
+from raftdoc.statemachine.resharding.retiring import placed_options, unsharded_options
 from raftdoc.statemachine.resharding.state import SplitParticipation, stays_in_primary
 from raftdoc.statemachine.shards.handlers import describe_collection
 from raftdoc.statemachine.shards.service import ShardRole
@@ -123,6 +123,8 @@ class SurveySource(NamedTuple):
             assert described is not None, name
             if stays_in_primary(collection, is_sharded=self.service is not None):
                 described = (*described[:2], unsharded_options(collection), *described[3:])
+            elif collection.id in (own := self.header.participation).placing[1:]:
+                described = (*described[:2], placed_options(collection, own.layout + 1), *described[3:])
             shapes.append((name, described))
         return tuple(shapes)
 

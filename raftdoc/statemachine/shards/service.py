@@ -197,6 +197,11 @@ def distribution_from_dict(options: Mapping[str, Any]) -> Distribution:
     return Distribution(options.get("near"), options.get("whole", False), shard_key)
 
 
+def distribution_in_layout(options: Mapping[str, Any], layout: int) -> Distribution:
+    """Return the distribution that a collection with these options had in an earlier layout."""
+    return DEFAULT_DISTRIBUTION if layout < options.get("placed_by_split", 0) else distribution_from_dict(options)
+
+
 def load_shard_role(engine: Engine, keys: GroupKeys) -> ShardRole | None:
     """Return a group's stored role, or None if its database is unsharded."""
     stored = engine.get(keys.meta_key(SHARD_ROLE_META_NAME))

@@ -76,7 +76,7 @@ async def test_an_idle_database_is_frozen_once_after_two_complete_rounds() -> No
     rig = SplitHarness()
     rig.groups[1].run_one(commands.set_changes(ChangesAction.KEEP, keep_ms=90_000))
     await rig.split()
-    steps = "THAW SET_CHANGES survey export survey export survey STEP_SPLIT"
+    steps = "THAW PLACE_KEYS SET_CHANGES survey export survey export survey STEP_SPLIT"
     steps += " FREEZE survey export STEP_SPLIT RETIRE END_SPLIT"
     assert rig.call_names(CATALOG_GROUP, 1) == steps.split()
     assert rig.call_names(2).count("RESHAPE") == 2
@@ -274,7 +274,7 @@ async def test_a_step_with_a_new_collection_is_resent_after_a_schema_update() ->
     rig = SplitHarness()
     rig.before["export"] = on_nth_call(lambda: rig.groups[1].run_one(put("a", "users")))
     await rig.split()
-    assert rig.call_names(2)[:6] == ["FILL", "RESHAPE", "survey", "COPY_IN", "RESHAPE", "COPY_IN"]
+    assert rig.call_names(2)[1:7] == ["FILL", "RESHAPE", "survey", "COPY_IN", "RESHAPE", "COPY_IN"]
     assert rig.call_names(1).count("export") == 3
 
 
@@ -429,7 +429,7 @@ async def test_a_coordinator_starts_over_when_the_ticket_has_changed_during_its_
     steps = commands.advance_split(G1, 1, "frozen"), commands.advance_split(G1, 2, "copying")
     rig.before["export"] = on_nth_call(lambda: [*map(rig.shop.run_one, steps)])
     await rig.split()
-    assert (rig.call_names(1)[3:6], len(rig.notes)) == (["export", "survey", "THAW"], 2)
+    assert (rig.call_names(1)[4:7], len(rig.notes)) == (["export", "survey", "THAW"], 2)
 
 
 async def test_a_deposed_coordinator_does_not_cancel_a_split() -> None:
@@ -562,7 +562,7 @@ async def test_a_hold_ends_when_the_log_is_drained_although_the_scan_continues(m
     rig.before["export"] = on_nth_call(lambda: rig.groups[1].run(put("a"), put("a")), 1)
     monkeypatch.setattr(export, "STEP_CHANGES_MAX", 1)
     await rig.split()
-    assert rig.call_names(1)[4:9] == ["export", HOLD, "export", LET_GO, "export"]
+    assert rig.call_names(1)[5:10] == ["export", HOLD, "export", LET_GO, "export"]
 
 
 async def test_writes_are_not_held_while_the_copy_gains_on_a_long_backlog(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -14,6 +14,7 @@ from raftdoc.database.resharding.disk_space import SplitSpaceChecker
 from raftdoc.database.resharding.layouts import LayoutHistory
 from raftdoc.database.resharding.rpcs import INVENTORY, MOVING_COUNT, STORED_BYTES
 from raftdoc.database.resharding.splits import AUTO_SPLIT_COOLDOWN_MS, SplitService
+from raftdoc.database.rpcs import COLLECTIONS
 from raftdoc.errors import Conflict, InvalidRequest, LimitReached, NoLeader, NotFound, Unavailable
 from raftdoc.ids import CATALOG_GROUP
 from raftdoc.limits import NS_PER_MS
@@ -46,6 +47,7 @@ class SplitRequestHarness(SplitHarness):
         self.lacks: list[str] = []
         self.need: tuple[int, str] | None = None
         self.after[STORED_BYTES.name] = lambda group, _: {1: 100, 2: 20, 3: 70}.get(group, 8)
+        self.after[COLLECTIONS.name] = lambda *_: []
         self.splits, self.space = SplitService(self.services, self, 100), SplitSpaceChecker(self.services, self)
         monkeypatch.setattr(splits, "place_new_groups", lambda _, __, count, *___: [((N1,), N1)] * count)
         monkeypatch.setattr(splits, "recommend_shard_count", lambda *_: self.need)

@@ -1,9 +1,10 @@
-"""A keyed collection agrees with a model while requests are duplicated and repeated, and nodes fail."""
+"""A keyed collection agrees with a model while requests are duplicated and repeated, nodes fail and shards split."""
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from random import Random
 from typing import Any
 
@@ -12,7 +13,7 @@ import pytest
 from raftdoc.errors import DuplicateKey, NotFound, RaftdocError, UpdateRefused
 from raftdoc.routing.requests import Request
 from raftdoc.statemachine.documents.update_steps import BulkMode
-from tests.database.shards.keyed import INCREMENT, Desk, delete_item, increment_item, insert_item, with_fresh_key
+from tests.database.shards.keyed import INCREMENT, KEYED, Desk, delete_item, increment_item, insert_item, with_fresh_key
 from tests.database.virtual_time import let_pass
 from tests.database.world import InProcessCluster
 
@@ -151,6 +152,14 @@ class Run:
             await let_pass(self.random.uniform(0, 2))
             await self.world.start(node)
 
+    async def split_repeatedly(self) -> None:
+        while True:
+            await let_pass(self.random.uniform(0, 2))
+            parts = self.random.choice([2, 3, 3, 4])
+            with suppress(RaftdocError, TimeoutError):
+                desk = Desk(self.world, self.random.choice(sorted(self.world.processes)))
+                await asyncio.wait_for(desk.store.set_shard_count(self.world.request(), "desk", parts), 5)
+
 
 def by_u(document: dict[str, Any]) -> int:
     return int(document["u"])
@@ -169,10 +178,18 @@ async def bulk_codes(desk: Desk, items: list[Any]) -> list[str]:
 )
 async def test_keyed_collection_agrees_with_its_model(seed: int) -> None:
     async with InProcessCluster(3 + seed % 2) as world:
-        desk, run = await Desk(world).create(3), Run(world, seed)
+        # The collection starts without shards, placed by id in shards, or placed by its key.
+        parts, options = [(1, KEYED), (3, {}), (3, KEYED)][seed % 3]
+        desk, run = await Desk(world).create(parts, options), Run(world, seed)
+        await desk.store.set_collection_options(*desk.target, KEYED)
         await desk.store.create_index(*desk.target, {"name": "u", "fields": {"u": 1}, "unique": True})
-        faults = asyncio.ensure_future(run.disturb())
+        faults = asyncio.gather(run.disturb(), run.split_repeatedly())
         try:
             await run.run(80)
         finally:
             faults.cancel()
+            with suppress(asyncio.CancelledError):
+                await faults
+        for process in world.processes.values():
+            record = process.database.record_of("desk")
+            assert record is None or "differs" not in record.resharding.note

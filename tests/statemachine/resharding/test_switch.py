@@ -111,14 +111,14 @@ def test_a_retired_shard_stays_retired_and_keeps_its_inventory(level: int, monke
     monkeypatch.setattr(retiring, "SWEPT_COLLECTIONS_MAX", 1)
     shard = old_shard(level)
     shard.run_one(commands.sweep(1))
-    nears = {("lines", shard.machine.collection("lines").id): "order"}
-    assert shard.machine.splits.near_options() == nears
+    nears = {("lines", shard.machine.collection("lines").id): {"near": "order"}}
+    assert shard.machine.splits.list_placement_options() == nears
     # From cluster version 4, the collections are removed by later sweeps instead of by RETIRE.
     efforts, left = [], []
     for command in (commands.retire(1, 2), commands.sweep(99), commands.sweep(99)):
         efforts.append(effort(shard, command) // COLLECTION_EFFORT)
         left.append(len(shard.machine.digest().keys() & {"lines", "orders"}))
-        assert (inventory_counts(shard, 1), shard.machine.splits.near_options()) == (
+        assert (inventory_counts(shard, 1), shard.machine.splits.list_placement_options()) == (
             {"lines": 0, "orders": 1},
             nears,
         )
