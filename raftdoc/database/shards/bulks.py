@@ -26,9 +26,10 @@ from raftdoc.database.transactions.bulks import CrossShardBulks
 from raftdoc.database.writes.bulk import choose_reported_error
 from raftdoc.database.writes.bulk_writes import Bulk, BulkResult, R
 from raftdoc.database.writes.group_bulks import GroupBulks
+from raftdoc.database.writes.predecessors import remainder_key
 from raftdoc.database.writes.primary_shard import PrimaryShard
 from raftdoc.document import DocumentId, id_key
-from raftdoc.errors import Moved, RaftdocError
+from raftdoc.errors import KeyExpired, Moved, RaftdocError
 from raftdoc.ids import GroupId
 from raftdoc.routing.directory import ClusterDirectory
 from raftdoc.routing.outcomes import mark_errors_not_applied
@@ -45,7 +46,11 @@ T = TypeVar("T")
 
 
 class _NeedsTransactions(Exception):
-    """An atomic or ordered bulk spans several groups, or a retry of the bulk might be divided differently."""
+    """The documents of an atomic or ordered bulk are in several groups."""
+
+
+class _NeedsBindings(_NeedsTransactions):
+    """A bulk does more than insert into a collection with a shard key, so a retry might be divided differently."""
 
 
 class ShardedBulks:
@@ -71,6 +76,8 @@ class ShardedBulks:
         await self._primary.prepare_bulk(request, bulk.database, bulk.collection, ids, creates=creates)
         try:
             answers = await self._write_shares(request, bulk, ids, bodies)
+        except _NeedsBindings:
+            return await self._write_keyed(request, bulk)
         except _NeedsTransactions:
             return await bulk.run_as_operations(self._joined.write, request)
         done = [answer for _, answer in answers if isinstance(answer, BulkResult)]
@@ -88,6 +95,21 @@ class ShardedBulks:
                 results[position] = result
         is_replayed = len(done) == len(answers) and all(answer.replayed for answer in done)
         return BulkResult(results, is_replayed, min(answer.time_ms for answer in done))
+
+    async def _write_keyed(self, request: Request, bulk: Bulk[Any, R]) -> BulkResult[R]:
+        """Run a bulk as transactions, even if its key was registered before a split placed its collection."""
+        try:
+            return await bulk.run_as_operations(self._joined.write, request)
+        except KeyExpired:
+            key = request.idempotency
+            if key is None or not await self._primary.is_registered_for(request, bulk.database, bulk.collection):
+                raise
+        # No old shard has a record, or the bulk would have been sent there. So all of it is left for the new ones.
+        rest = replace(request, idempotency=key._replace(key=remainder_key(key.key, 0)), is_key_fresh=False)
+        try:
+            return await bulk.run_as_operations(self._joined.write, rest)
+        finally:
+            request.merge_metadata(rest)
 
     async def _write_shares(
         self, request: Request, bulk: Bulk[Any, R], ids: Sequence[DocumentId], bodies: Sequence[bytes]
@@ -170,7 +192,7 @@ class ShardedBulks:
             return await self._placements.partition_ids(bulk.database, bulk.collection, ids), ()
         uses = await list_bulk_id_uses(bulk, shard_key)
         if not all(use.is_insert_only for use in uses.values()):
-            raise _NeedsTransactions
+            raise _NeedsBindings
         located = await self._primary.locator.locate_writes(request, bulk.database, bulk.collection, shard_key, uses)
         pieces: dict[GroupId, list[int]] = {}
         async for position, id in iter_cooperatively(enumerate(ids)):

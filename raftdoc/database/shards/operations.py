@@ -330,6 +330,12 @@ class ShardedOperations:
         statuses, missing, silence = _classify_lookups(key, answers)
         done = [request_status for request_status in statuses if not is_key_registration(request_status.outcome.data)]
         if not done:
+            if statuses and record.layout and silence is None:
+                # The key was only registered before a split, and the new shards may have executed the whole bulk.
+                with suppress_missing("request"):
+                    return (await self._collect_request_status(request, record, remainder_key(key, 0)))._replace(
+                        key=key
+                    )
             raise silence or missing
         # Several groups can have a record of the key: if the collection was dropped, an earlier attempt or a retry may
         # have been routed to another group. Prefer the record of the group that executed the write.

@@ -273,6 +273,13 @@ class PrimaryShard:
             key = key._replace(begun_ms=outcome.time_ms)
         return KeyRecord(registered or 0, is_same, is_same or near_then == (distribution.rule or ""), key)
 
+    async def is_registered_for(self, request: Request, database: str, collection: str) -> bool:
+        """Return whether a request's key is registered for the collection that has this name now."""
+        info = await self.refresh_collection(request, database, collection, creates=False)
+        status = await self._get_key_status(request, database)
+        data = None if status is None else status.outcome.data
+        return info is not None and isinstance(data, dict) and data.get(REGISTERED_FIELD) == info.id
+
     def _build_registration(
         self, request: Request, collection_id: int, key: Idempotency, near: str | None = None
     ) -> bytes:

@@ -12,7 +12,8 @@ from raftdoc.database.changes import batches
 from raftdoc.database.resharding.copying import SplitCopier
 from raftdoc.database.updates.plan import UpdateSpec
 from raftdoc.errors import Compacted, DuplicateKey
-from tests.database.resharding.shop import NAME, ShopFixture, encode_document
+from raftdoc.statemachine.documents.update_steps import BulkMode
+from tests.database.resharding.shop import NAME, ShopFixture, encode_document, increment_item
 from tests.database.resharding.test_feeds import SplitFeedReader
 
 KEYED: dict[str, object] = {"shard_key": "of"}
@@ -137,6 +138,18 @@ async def test_requests_that_the_switch_interrupts_change_each_document_once(
         for each in await shop.database.create_documents(shop.request("0"), NAME, "orders", items, atomic=False)
     )
     assert len(await shop.find(filter={"n": None})) == 40 * (last + 1)
+
+
+async def test_bulk_that_was_only_registered_before_its_collection_was_placed_runs_once(shop: ShopFixture) -> None:
+    ids = await create(shop, 3, 6, is_new=True)
+    await shop.database.components.primary.register_key(shop.request("k"), NAME, "orders")
+    await shop.split(3)
+    for _ in range(2):
+        await shop.database.write_bulk(
+            shop.request("k"), NAME, "orders", [*map(increment_item, ids)], mode=BulkMode.UNORDERED, bytes_max=1000
+        )
+    assert len(await shop.find(filter={"n": 1})) == len(ids)
+    assert (await shop.database.get_request_status(shop.request(), NAME, "k")).is_finished
 
 
 async def begin_snapshot(shop: ShopFixture, monkeypatch: pytest.MonkeyPatch) -> SplitFeedReader:

@@ -33,7 +33,7 @@ class Run:
 
     async def send(self, act: Act, build_request: Callable[[], Request]) -> object:
         """Send a request until it has a definite result, which may be the class of an error."""
-        while True:
+        for _ in range(40):
             node = self.random.choice(sorted(self.world.processes))
             process, desk = self.world.processes[node], Desk(self.world, node, build_request())
             if self.random.random() < 0.2:
@@ -50,6 +50,8 @@ class Run:
             except RaftdocError as error:
                 if not error.retryable and error.outcome != "unknown":
                     raise
+                last = error
+        raise AssertionError("the request never has a definite result") from last
 
     async def write(self, act: Act) -> object:
         build_request = with_fresh_key(self.world)
