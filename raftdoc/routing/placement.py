@@ -272,4 +272,6 @@ class PlacementResolver:
 def to_query_shards(placements: Sized, distribution: Distribution) -> CollectionShards:
     """Describe the shards of a collection in the form that the query engine uses."""
     count = len(placements)
-    return CollectionShards(count, partial(distribution.shard_of, shard_count=count), distribution.shard_key)
+    return CollectionShards(
+        count, partial(distribution.shard_of, shard_count=count), distribution.shard_key, distribution.near
+    )

@@ -436,15 +436,16 @@ class DatabaseMachine:
         state = self._state
         return count_bytes(state.collections.values()) if state.counted_bytes is None else state.counted_bytes
 
-    def constrained_fields(self, name: str) -> list[set[str]] | None:
+    def constrained_fields(self, name: str, shard_key: str | None = None) -> list[set[str]] | None:
         """Return the top-level fields that each index of a collection covers.
 
-        Return None if other fields could also affect whether the collection accepts a document.
+        Return None if other fields could also affect whether the collection accepts a document. That includes its shard
+        key, unless the caller names it, and so vouches that it is unchanged.
         """
         collection = self._state.collections.get(name)
         if collection is None or collection.rules is not None or collection.is_view or collection.is_capped:
             return None
-        if collection.shard_key is not None:
+        if collection.shard_key not in (None, shard_key):
             return None
         definitions = [index.definition for index in collection.indexes]
         if any(index.partial is not None or not index.kind.keys_are_values for index in definitions):

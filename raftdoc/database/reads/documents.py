@@ -14,7 +14,7 @@ from raftdoc.access.grants import Verb
 from raftdoc.auth.permissions import follows_files, row_filter_of
 from raftdoc.cluster.diagnostics.index_uses import IndexUsageTracker
 from raftdoc.database.chunk_access import ChunkAccess
-from raftdoc.database.reads.sole_shard import find_sole_shard
+from raftdoc.database.reads.sole_shard import find_sole_shard, needs_other_indexes
 from raftdoc.database.rpcs import GET
 from raftdoc.document import DocumentId, JsonValue, id_key, id_to_json_value
 from raftdoc.errors import (
@@ -239,7 +239,8 @@ class DocumentReads:
             and record.parts
         ):
             distribution = self._placements.distribution(database, collection)
-            group = find_sole_shard(record, distribution, read)
+            is_padded = distribution.near is not None and needs_other_indexes(request, distribution, read)
+            group = None if is_padded else find_sole_shard(record, distribution, read)
             replica = None if group is None else self._directory.group_replica(group)
         if replica is None:
             return None

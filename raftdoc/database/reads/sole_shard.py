@@ -24,7 +24,7 @@ from raftdoc.query.reads.requests import AggregateQuery, DistinctQuery, GetManyQ
 from raftdoc.query.reads.search_inputs import needs_search_inputs
 from raftdoc.query.reads.selection import Selection
 from raftdoc.query.sharded.lists import split_get_many
-from raftdoc.query.sharded.targets import target_shards
+from raftdoc.query.sharded.targets import find_near_prefix, target_shards
 from raftdoc.query.spec_size import SHORT_QUERY_LIMITS
 from raftdoc.read_sets.collations import is_collated
 from raftdoc.read_sets.dependencies import own_collection_filter
@@ -56,6 +56,17 @@ def find_sole_shard(record: DatabaseRecord, distribution: Distribution, read: Pr
     else:
         return None
     return None if others else record.parts[first]
+
+
+def needs_other_indexes(request: Request, distribution: Distribution, read: PreparedRead[Any]) -> bool:
+    """Return whether a read that a prefix of its ids has sent to one shard must record an index for the others.
+
+    A transaction's check cannot have a regex, so it may go to all shards.
+    """
+    selection = getattr(read.query, "selection", read.query)
+    if distribution.near is None or not request.needs_token or not isinstance(selection, Selection):
+        return False
+    return find_near_prefix(selection.filter, distribution.near) is not None
 
 
 def find_claimable_filter(request: Request, read: PreparedRead[Any]) -> JsonValue:

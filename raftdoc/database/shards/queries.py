@@ -26,7 +26,12 @@ from raftdoc.database.reads.memory_breaker import may_use_much_memory
 from raftdoc.database.reads.pinned_snapshots import PinnedSnapshot
 from raftdoc.database.reads.queries import QueryRunner, documents_needed_by
 from raftdoc.database.reads.results import QueryResultStore
-from raftdoc.database.reads.sole_shard import find_claimable_filter, find_sole_shard, may_join_in_shard
+from raftdoc.database.reads.sole_shard import (
+    find_claimable_filter,
+    find_sole_shard,
+    may_join_in_shard,
+    needs_other_indexes,
+)
 from raftdoc.database.rpcs import ShardQueryShare
 from raftdoc.database.shards.pending import (
     GroupPendingWrites,
@@ -172,6 +177,10 @@ class ShardedQueries:
             clear_frames(error.__traceback__)
             raise
         finally:
+            if subrequest.indexes and needs_other_indexes(
+                request, self._placements.distribution(database, collection), work
+            ):
+                self._record_unqueried_groups(subrequest, database, subrequest.indexes[-1][0], [collection])
             if subrequest is not request:
                 request.merge_metadata(subrequest)
 

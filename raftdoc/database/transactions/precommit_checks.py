@@ -62,14 +62,19 @@ class PrecommitChecks:
     def constrained_fields(
         self, request: Request, database: str, collection: str, id: DocumentId
     ) -> list[set[str]] | None:
-        """Return `DatabaseMachine.constrained_fields` according to the local replica, or None if there is none."""
+        """Return `DatabaseMachine.constrained_fields` according to the local replica, or None if there is none.
+
+        The result includes the shard key by which this node places documents. A change of it has to be tried.
+        """
         replica = self._directory.database_replica(database) or self._placements.local_replica(
             request, database, collection, id
         )
         if replica is None:
             return None
         request.indexes = ((replica.group, replica.machine.applied_index),)
-        return database_machine(replica).constrained_fields(collection)
+        shard_key = self._placements.shard_key(database, collection)
+        fields = database_machine(replica).constrained_fields(collection, shard_key)
+        return fields if fields is None or shard_key is None else [*fields, {shard_key}]
 
     def are_keys_free(
         self,

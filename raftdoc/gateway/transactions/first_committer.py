@@ -16,7 +16,7 @@ from raftdoc.database.store import get_document_or_none
 from raftdoc.database.transactions.spec import TransactionCheck
 from raftdoc.document import check_id
 from raftdoc.document.key import decode_key
-from raftdoc.errors import Conflict, NotFound
+from raftdoc.errors import Conflict, Moved, NotFound, Resharded
 from raftdoc.gateway.protocol.failures import CommandRefused
 from raftdoc.gateway.request.command import MongoCommand
 from raftdoc.gateway.transactions.open_transactions import (
@@ -52,8 +52,13 @@ async def protect_documents(
 
     async def check_write(write: BufferedWrite) -> None:
         request, id, key = command.build_step_request(), write.item.id, write.key
+        if is_keyed:
+            # The document's own shard key saves the lookup of its id. That shard reports `moved` if it is gone.
+            request.shard = database.find_shard(transaction.database, collection, key, write.before)
         try:
             stored = await get_document_or_none(database, request, transaction.database, collection, id)
+        except (Moved, Resharded):
+            stored = None
         except NotFound as error:
             raise write_conflict_error(error) from None
         if stored is None or stored.body != write.before or not transaction.is_read_from_own_database(request):
@@ -69,6 +74,7 @@ async def protect_documents(
     assert snapshot is not None, transaction.key
     snapshot.record_writes(documents)
     transaction.on_stop.append(database.open_documents.add(command.database, documents, lambda: transaction.is_writing))
+    is_keyed = snapshot.is_sharded and database.shard_key_of(transaction.database, collection) is not None
     changes = [write for write in writes if write.before is not None]
     # A task for each document pays only if the reads may go to other nodes. It also lets other requests run.
     is_inline = isinstance(snapshot.at, PinnedSnapshot) and len(changes) <= CONCURRENT_READS_MAX

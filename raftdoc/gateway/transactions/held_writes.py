@@ -405,7 +405,11 @@ class TransactionWriteBuffer:
             if list in map(type, values) or any(map(is_object, values)):
                 return None
             all_changed |= changed
-        return all_changed
+        return (
+            None
+            if request.shard and self._database.shard_key_of(command.database, collection) in all_changed
+            else all_changed
+        )
 
     def _find_shard(self, command: MongoCommand, collection: str, write: BufferedWrite) -> GroupId | None:
         return self._database.find_shard(command.database, collection, write.key, write.before or write.after)

@@ -275,11 +275,11 @@ def _stored_regex_interval(node: Regex) -> Interval:
 
 
 def _regex_prefix_interval(node: Regex) -> Interval:
-    text = "" if "i" in node.pattern.options else _required_prefix(node)
+    text = "" if "i" in node.pattern.options else required_prefix(node)
     return prefix_interval(b"\x30" + text.encode()) if text else interval_around_key(b"\x30")
 
 
-def _required_prefix(node: Regex) -> str:
+def required_prefix(node: Regex) -> str:
     """Return literal text with which every match begins, if case is not ignored. It may be empty."""
     source = node.pattern.source
     prefix = _REGEX_PREFIX_PATTERN.match(source)
@@ -291,7 +291,7 @@ def _required_prefix(node: Regex) -> str:
 def caseless_prefix_conjunction(node: Regex) -> Conjunction:
     """Return the condition of a case-insensitive regex, with a range for each spelling of its first ASCII letters."""
     spellings = [""]
-    for character in _required_prefix(node) if node.pattern.backtracker is None else "":
+    for character in required_prefix(node) if node.pattern.backtracker is None else "":
         cases = {character.lower(), character.upper(), *_NON_ASCII_CASES.get(character.lower(), "")}
         if not character.isascii() or len(spellings) * len(cases) > CASELESS_RANGES_MAX:
             break

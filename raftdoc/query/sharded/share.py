@@ -110,6 +110,7 @@ class CollectionShards:
     shard_of: Callable[[bytes], int]
     """Returns the shard of a document, by its id key, or with `shard_key` by the key of that field's value."""
     shard_key: str | None = None
+    near: str | None = None
 
 
 @dataclass(frozen=True, slots=True)

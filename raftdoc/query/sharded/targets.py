@@ -4,10 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+from raftdoc.document.key import ascending_key
 from raftdoc.limits import FILTER_VALUES_MAX
-from raftdoc.query.filters.ast import All, And, Compare, FilterNode, In
+from raftdoc.query.filters.ast import All, And, Compare, FilterNode, In, Regex
+from raftdoc.query.filters.fields import iter_conjuncts
 from raftdoc.query.filters.filter import Filter
-from raftdoc.query.plans.bounds import conjunction_of
+from raftdoc.query.plans.bounds import conjunction_of, required_prefix
 from raftdoc.query.sharded.share import CollectionShards
 
 ID_PATH = ("_id",)
@@ -22,8 +24,8 @@ def target_shards(filter: Filter, shards: CollectionShards) -> list[int]:
 
 
 def candidate_shard_sets(filter: Filter, shards: CollectionShards) -> Iterator[list[int]]:
-    """Yield the shards for each condition that names ids, and finally all shards. Each choice covers every matching
-    document.
+    """Yield the shards for each condition that names ids, then for a prefix of `near` ids, and finally all shards. Each
+    choice covers every matching document.
     """
     for node in _find_id_conditions(filter.root, ID_PATH if shards.shard_key is None else (shards.shard_key,)):
         found: set[int] = set()
@@ -33,7 +35,27 @@ def candidate_shard_sets(filter: Filter, shards: CollectionShards) -> Iterator[l
             if len(found) == shards.count:
                 break
         yield sorted(found) or [0]
+    if shards.near is not None and (prefix := find_near_prefix(filter, shards.near)) is not None:
+        yield [shards.shard_of(ascending_key(prefix))]
     yield list(range(shards.count))
+
+
+def find_near_prefix(filter: Filter, near: str) -> str | None:
+    """Return the text, up to and including the first `near`, with which the id of every match begins, or None."""
+    on_id = [node for node in iter_conjuncts(filter.root) if isinstance(node, Regex | Compare) and node.path == ID_PATH]
+    bounds = [(node.op, node.value) for node in on_id if isinstance(node, Compare) and type(node.value) is str]
+    for node in on_id:
+        if isinstance(node, Regex):
+            start = "" if "i" in node.pattern.options else required_prefix(node)
+        else:
+            start = node.value if node.op in ("$gt", "$gte") and type(node.value) is str else ""
+        head, found, _ = start.partition(near)
+        # Every string from `head + near` on that is less than `stop` begins with it.
+        stop = head + chr(ord(near) + 1)
+        is_closed = any((op == "$lt" and end <= stop) or (op == "$lte" and end < stop) for op, end in bounds)
+        if found and (is_closed or isinstance(node, Regex)):
+            return head + near
+    return None
 
 
 def _split_long_in_list(node: FilterNode) -> Iterator[FilterNode]:

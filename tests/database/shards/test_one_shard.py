@@ -12,6 +12,9 @@ from bson import Int64
 
 from raftdoc.database.transactions.spec import TransactionCheck
 from raftdoc.errors import TransactionConflict
+from raftdoc.query.reads.answers import make_find_work
+from raftdoc.query.reads.prepared import PreparedRead
+from raftdoc.query.reads.requests import parse_find
 from raftdoc.statemachine.transactions.checks import unchanged_check
 from tests.database.shards.costs import SHARD_COUNTS, Cost, MeteredDatabase, metered_database
 from tests.database.shards.test_queries import run_query
@@ -51,6 +54,8 @@ READS: list[tuple[dict[str, Any], dict[str, int]]] = [
     ({"find": "users", "filter": {"_id": "ada"}, "projection": {"email": 1}}, {}),
     ({"find": "orders", "filter": ORDERS_OF_ADA, "sort": {"friend": -1}, "skip": 1, "limit": 3}, {}),
     ({"distinct": "orders", "key": "friend", "query": ORDERS_OF_ADA}, {}),
+    ({"find": "orders", "filter": {"_id": {"$gte": "bob/", "$lt": "bob0"}}}, {}),
+    ({"count": "orders", "query": {"_id": {"$regex": "^bob/[1-3]"}}}, WHOLE_QUERY),
     ({"count": "sizes", "query": {"colour": 1}}, {}),
     (join("sizes", {}, "colours", "colour"), WHOLE_QUERY),
     (join("orders", ORDERS_OF_ADA, "users", "user"), WHOLE_QUERY),
@@ -77,7 +82,15 @@ async def test_read_of_one_shard_asks_no_other(shard_count: int) -> None:
 async def test_every_node_returns_the_results_of_an_unsharded_database(old: tuple[str, ...]) -> None:
     # The division fails in a shard that takes the friends that it lacks for missing.
     divide = {"$set": {"share": {"$divide": [1, {"$size": "$joined"}]}}}
+    ranges = [
+        {"$gte": "ada/", "$lt": "bob0"},
+        {"$gt": "ada/"},
+        {"$lt": "bob0"},
+        {"$regex": "^ada/|^bob/"},
+        {"$regex": "^ADA/|bob", "$options": "i"},
+    ]
     leaving = [
+        *({"find": "orders", "filter": {"_id": each}} for each in ranges),
         join("orders", ORDERS_OF_ADA, "users", "friend"),
         join("orders", ORDERS_OF_ADA, "users", "friend", divide),
         join("orders", ORDERS_OF_ADA, "colours", "user"),
@@ -89,6 +102,15 @@ async def test_every_node_returns_the_results_of_an_unsharded_database(old: tupl
             expected = without_times(await shop.run("one", **command))
             for node in shop.world.ids:
                 assert without_times(await shop.run("shop", node, **command)) == expected, (node, command)
+
+
+async def test_token_of_a_read_by_a_prefix_of_ids_covers_all_shards() -> None:
+    async with loaded_shop(4) as shop:
+        database, request = shop.world.database("n1"), shop.world.request()
+        read = PreparedRead.from_request(parse_find({"filter": {"_id": {"$regex": "^ada/"}}}), make_find_work)
+        assert database.query_fast_path(request, "shop", "orders", read, None) is None
+        await database.run_query(request, "shop", "orders", read, max_time_ms=None)
+        assert {*dict(request.indexes)} == {*shop.record.parts}
 
 
 async def test_token_of_a_read_by_claim_covers_all_shards() -> None:
