@@ -46,7 +46,7 @@ def find_near_prefix(filter: Filter, near: str) -> str | None:
     bounds = [(node.op, node.value) for node in on_id if isinstance(node, Compare) and type(node.value) is str]
     for node in on_id:
         if isinstance(node, Regex):
-            start = "" if "i" in node.pattern.options else required_prefix(node)
+            start = "" if "i" in node.pattern.options else node.pattern.prefix or required_prefix(node)
         else:
             start = node.value if node.op in ("$gt", "$gte") and type(node.value) is str else ""
         head, found, _ = start.partition(near)

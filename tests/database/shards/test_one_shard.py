@@ -56,6 +56,7 @@ READS: list[tuple[dict[str, Any], dict[str, int]]] = [
     ({"distinct": "orders", "key": "friend", "query": ORDERS_OF_ADA}, {}),
     ({"find": "orders", "filter": {"_id": {"$gte": "bob/", "$lt": "bob0"}}}, {}),
     ({"count": "orders", "query": {"_id": {"$regex": "^bob/[1-3]"}}}, WHOLE_QUERY),
+    ({"count": "orders", "query": {"_id": {"$regex": r"^bob\/"}}}, {}),
     ({"count": "sizes", "query": {"colour": 1}}, {}),
     (join("sizes", {}, "colours", "colour"), WHOLE_QUERY),
     (join("orders", ORDERS_OF_ADA, "users", "user"), WHOLE_QUERY),
