@@ -308,7 +308,9 @@ class UpdatePlan:
     @property
     def is_change_cheap(self) -> bool:
         """Like `is_filter_cheap`, for the change."""
-        return self.runs_in_state_machine or (isinstance(self.spec.update, list) and can_run_inline(self.spec.update))
+        update = self.spec.update
+        # Each further stage of a pipeline can multiply the size of the document.
+        return self.runs_in_state_machine or (isinstance(update, list) and len(update) == 1 and can_run_inline(update))
 
     @cached_property
     def is_entirely_cheap(self) -> bool:

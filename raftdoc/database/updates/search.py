@@ -241,8 +241,10 @@ class UpdateTargetSearch:
         batch, after = yield from self._fill_batch(rows, bounds, counters)
         if ids.ranges and self._counters is not None:
             self._counters.documents_examined += counters.documents_examined
-        for found, (_, revision, _) in zip(batch, reader.iter_versions([each.key for each in batch]), strict=True):
-            found.revision = revision
+        for number, (_, revision, _) in enumerate(reader.iter_versions([each.key for each in batch])):
+            batch[number].revision = revision
+            if number and not number % STEPS_MAX:
+                yield None
         yield batch, after
 
     def _fill_batch(self, rows: Rows, bounds: CommandLimits, counters: QueryCounters) -> Generator[None, None, Batch]:

@@ -121,3 +121,9 @@ async def test_a_command_with_the_precomputed_document_omits_the_update(world: I
         wanted = UpdateSpec(filter={"_id": {"$lt": 1}}, update=update, multi=multi, bytes_max=16 * MIB)
         changed = await world.database("n1").change_documents(world.request(timeout_ms=120_000), "shop", "c", wanted)
         assert changed.modified == 1
+
+
+def test_pipeline_that_can_grow_exponentially_is_not_computed_on_the_event_loop() -> None:
+    triple = {"$set": {"a": ["$a"] * 3}}
+    plans = [UpdatePlan(UpdateSpec(filter={}, update=[triple] * count), 0) for count in (1, 8)]
+    assert [plan.is_change_cheap for plan in plans] == [True, False]
