@@ -28,6 +28,9 @@ def candidate_shard_sets(filter: Filter, shards: CollectionShards) -> Iterator[l
     choice covers every matching document.
     """
     for node in _find_id_conditions(filter.root, ID_PATH if shards.shard_key is None else (shards.shard_key,)):
+        if type(node) is Compare and type(node.value) in (str, int):
+            yield [shards.shard_of(ascending_key(node.value))]
+            continue
         found: set[int] = set()
         for piece in _split_long_in_list(node):
             (condition,) = conjunction_of(piece).conditions

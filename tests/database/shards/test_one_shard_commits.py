@@ -74,6 +74,25 @@ async def test_all_nodes_report_the_same_outcome_of_a_commit(order: str, names: 
         assert len(await shop.run(find="orders")) == (len(names) if is_applied else 0)
 
 
+@pytest.mark.parametrize("is_applied", [True, False])
+async def test_commit_is_recovered_before_the_upgrade_is_finished(is_applied: bool) -> None:
+    async with metered_database(3, COLLECTIONS, 3, old=["n3"]) as shop:
+        commit = await begin(shop, 1, ["ada"])
+        nodes = ["n1", "n2"] if is_applied else ["n2", "n1"]
+        codes = {(await shop.send("admin", node, **commit)).get("code") for node in nodes}
+        assert codes == {None if is_applied else NO_SUCH_TRANSACTION}
+
+
+async def test_transaction_that_begins_on_two_nodes_commits_on_neither() -> None:
+    async with metered_database(3, COLLECTIONS, 3) as shop:
+        for node in ("n1", "n2"):
+            await shop.run("admin", node, hello=1, client=NODE_JS)
+        commit = await begin(shop, 1, ["ada"])
+        insert = {"insert": "orders", "documents": [{"_id": "bob/1"}], "startTransaction": True}
+        assert (await shop.send("shop", "n2", **insert, **in_transaction(1)))["code"] == NO_SUCH_TRANSACTION
+        assert (await shop.send("admin", **commit))["code"] == NO_SUCH_TRANSACTION
+
+
 async def test_rejected_commit_is_not_taken_for_applied_after_its_fence_and_a_split() -> None:
     async with metered_database(3, COLLECTIONS, 3) as shop:
         commit = await begin(shop, 1, ["ada"])
