@@ -18,7 +18,6 @@ import pytest
 from pymongo.errors import OperationFailure
 
 from raftdoc.database.transactions import turns
-from raftdoc.gateway.transactions import write_set
 from raftdoc.statemachine.changes import filter_index
 from tests.database.world import InProcessCluster
 
@@ -130,7 +129,6 @@ async def test_committed_transactions_match_plain_commands_run_in_commit_order(
     world: InProcessCluster, client: Any, monkeypatch: pytest.MonkeyPatch, parts: int
 ) -> None:
     # Enable the optimizations for large transactions from the first step.
-    monkeypatch.setattr(write_set, "TESTED_DOCUMENTS_MAX", 0)
     monkeypatch.setattr(filter_index, "HASHED_FILTERS_MIN", 1)
     monkeypatch.setattr(turns, "WAIT_NS_MAX", 0)
     for name in ("shop", "twin"):

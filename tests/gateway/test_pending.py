@@ -181,7 +181,6 @@ async def run_call(collection: Any, call: tuple[str, list[Any]], session: Any = 
 async def test_commands_return_the_same_results_inside_and_outside_a_transaction(
     client: Any, monkeypatch: pytest.MonkeyPatch, partial: dict[str, Any], bound: str | None
 ) -> None:
-    monkeypatch.setattr(write_set, "TESTED_DOCUMENTS_MAX", 0)
     if bound == "paths":
         monkeypatch.setattr(write_set, "INDEXED_PATHS_MAX", 1)
     if bound == "chunks":

@@ -18,7 +18,6 @@ from pymongo.errors import BulkWriteError, DuplicateKeyError, OperationFailure
 
 from raftdoc.gateway.server import GatewayServer
 from raftdoc.gateway.settings import GatewaySettings
-from raftdoc.gateway.transactions.write_set import TESTED_DOCUMENTS_MAX
 from raftdoc.gateway.writes import sharded_chunks
 from raftdoc.ids import NodeId
 from raftdoc.telemetry.metrics import Registry
@@ -479,7 +478,7 @@ async def test_a_transaction_with_many_writes_needs_only_the_shards_of_its_docum
                 for id in range(200)
                 if database._placements.document_placement("spread", "orders", id).group not in lost
             ]
-            assert len(ids) > TESTED_DOCUMENTS_MAX
+            assert len(ids) > 4
             async with await session.start_transaction():
                 await orders.insert_many([{"_id": id} for id in ids], session=session)
             assert len(await orders.find({"_id": {"$in": ids}}).to_list()) == len(ids)

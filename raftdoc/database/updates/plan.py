@@ -619,8 +619,9 @@ class UpdatePlan:
     def _apply_update(self, document: dict[str, JsonValue], *, is_insert: bool) -> dict[str, JsonValue]:
         assert self._update is not None
         bytes_max = json_bytes_max(self.spec.bytes_max)
+        filter = self._placing if self._update.uses_position else None
         return self._update.apply(
-            document, filter=self._placing, context=self.context, is_insert=is_insert, bytes_max=bytes_max
+            document, filter=filter, context=self.context, is_insert=is_insert, bytes_max=bytes_max
         )
 
 

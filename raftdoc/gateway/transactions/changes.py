@@ -91,6 +91,8 @@ def make_shared_search(plans: Sequence[UpdatePlan], query: FindQuery) -> ReadWor
 
     def work(reader: DocumentReader, context: EvaluationContext) -> ReadSteps[FindResult]:
         counters, searches = QueryCounters(budget=context.budget), list[Plan]()
+        if context.budget.plans is not None:
+            context.budget.plans.forbid_trials()
         if reader.row_filter is not None:
             yield from context.budget.leave_event_loop()
             yield from make_find_work(query)(reader, context)

@@ -25,7 +25,7 @@ from raftdoc.statemachine.documents import update_steps
 INDEXED_PATHS_MAX: Final = 8
 """How many paths of one collection get a lookup index."""
 TESTED_DOCUMENTS_MAX: Final = 2
-"""Testing this many documents costs about as much as updating one more lookup index."""
+"""Testing this many candidates against a filter costs less than updating another lookup index."""
 BYTES_PER_KEY: Final = 64
 """Limits the size of a lookup index to about one value per this many bytes of a document.
 
@@ -165,13 +165,16 @@ class WriteSet:
         if "_id" in required:
             return [key for key in required["_id"] if key in self.documents]
         candidates: Set[bytes] = self.documents.keys()
-        for path, values in required.items():
-            if len(candidates) > TESTED_DOCUMENTS_MAX and len(self._indexes) < INDEXED_PATHS_MAX:
-                self._indexes.setdefault(path, _PathIndex())
-            if candidates and (index := self._indexes.get(path)) is not None:
+        indexes = self._indexes
+        # Begin with the most selective path. The indexes of the others then rarely need an update.
+        for path in sorted(required, key=lambda path: -len(indexes[path].documents) if path in indexes else 0):
+            if path in indexes or len(indexes) < INDEXED_PATHS_MAX:
+                index = indexes[path] = indexes.get(path) or _PathIndex()
                 yield from self._update_path_index(path, index)
-                found = [index.others, *[index.documents[value] for value in values & index.documents.keys()]]
+                found = [index.others, *[index.documents[value] for value in required[path] & index.documents.keys()]]
                 candidates = set[bytes]().union(*[candidates & keys for keys in found])
+                if len(candidates) <= TESTED_DOCUMENTS_MAX:
+                    break
         return candidates
 
     def _update_path_index(self, path: str, index: _PathIndex) -> Iterator[None]:

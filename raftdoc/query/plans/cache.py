@@ -249,6 +249,10 @@ class PlanReuse:
                 _store(entry._replace(work_max=0))
         return plans
 
+    def forbid_trials(self) -> None:
+        """Call this before a request runs several queries, because a trial judges the work of the whole request."""
+        self._allows_trials = False
+
     def replan_if_misjudged(
         self, start: Callable[[], Generator[T | None, None, None]], budget: QueryBudget
     ) -> Generator[T | None, None, None]:
