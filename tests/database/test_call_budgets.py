@@ -12,7 +12,7 @@ from __future__ import annotations
 import asyncio
 import sys
 from collections import Counter
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
 from contextlib import asynccontextmanager, contextmanager
 from functools import partial
 from itertools import count
@@ -53,6 +53,8 @@ MODULE_BUDGETS = {"update_by_id": 122}
 """The modules that a request may pass through."""
 DOCUMENT_BUDGETS = {"insert_many": 8.2, "build_index": 0.3, "find_many": 3.6, "read_all": 3.4, "find_by_ids": 5.2}
 """The calls that each further document may add to these methods of `Clients`."""
+TRANSACTION_LINE_BUDGET = 1
+"""The calls that each further update by filter may add to a bulk in a transaction, without its commit."""
 BULK_DOCUMENTS = 400
 SAMPLE_COUNT = 11
 """The median sample counts, because a few fill caches or start together with periodic work."""
@@ -137,6 +139,18 @@ class Clients:
         await self.find_by_id(startTransaction=True, **options)
         await self.update_by_id(**options)
         await self._command("admin", commitTransaction=1, **options)
+
+    async def begin_with_writes(self, count: int) -> dict[str, Any]:
+        """Begin a transaction with one statement for each write, and return the options of its commands."""
+        options = {"txnNumber": next(self._numbers), "autocommit": False}
+        await self.find_by_id(startTransaction=True, **options)
+        for day in range(count):
+            await self.update_days([day], **options)
+        return options
+
+    async def update_days(self, days: Sequence[int], **options: Any) -> None:
+        updates = [{"q": {"customer": "ada", "day": day}, "u": {"$inc": {"version": 1}}} for day in days]
+        assert (await self._command(update="history", updates=updates, **options))["nModified"] == len(days)
 
     async def insert_many(self, count: int) -> None:
         documents = [
@@ -241,3 +255,23 @@ async def test_common_requests_stay_within_their_call_budgets(monkeypatch: pytes
             if name in MODULE_BUDGETS and len(calls) > MODULE_BUDGETS[name]:
                 over_budget.append(f"{name}: {len(calls)} modules, budget {MODULE_BUDGETS[name]}: {sorted(calls)}")
         assert not over_budget, "\n".join(over_budget)
+
+
+async def test_statement_in_a_transaction_costs_no_more_after_many_others(monkeypatch: pytest.MonkeyPatch) -> None:
+    async with loaded_clients(monkeypatch) as clients:
+        costs = []
+        for count in (4, 40):
+            options = await clients.begin_with_writes(count)
+            # The group advances, as it does all the time with concurrent clients.
+            await clients.http_put()
+            costs.append((await count_calls_by_module(partial(clients.update_days, [49], **options))).total())
+        assert costs[1] <= costs[0], costs
+
+
+async def test_line_of_a_bulk_in_a_transaction_stays_within_its_call_budget(monkeypatch: pytest.MonkeyPatch) -> None:
+    async with loaded_clients(monkeypatch) as clients:
+        costs = []
+        for size in (5, 10, 20):
+            send = partial(clients.update_days, range(size), **await clients.begin_with_writes(0))
+            costs.append((await count_calls_by_module(send)).total())
+        assert (costs[2] - costs[1]) / 10 <= TRANSACTION_LINE_BUDGET

@@ -47,6 +47,6 @@ async def test_the_fast_path_returns_the_batches_of_the_general_path(
         for cursor in [{}, {"batchSize": 0}, {"batchSize": 11}, {"batchSize": 12}]
     ]
     fast = [await read_batches(orders.database, command) for command in commands]
-    monkeypatch.setattr(reads, "_can_start_inline", lambda _command: False)
+    monkeypatch.setattr(reads, "_has_no_lookups", lambda _command: False)
     for command, found in zip(commands, fast, strict=True):
         assert found == await read_batches(orders.database, command), command

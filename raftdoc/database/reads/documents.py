@@ -226,7 +226,7 @@ class DocumentReads:
 
         The caller must take its snapshot before its next `await`.
         """
-        if request.consistency != "linearizable" or request.at or request.snapshot is not None:
+        if request.consistency != "linearizable" or request.snapshot is not None:
             return None
         if request.caller is not None and follows_files(request, Verb.READ, database, collection):
             return None

@@ -310,6 +310,21 @@ class SnapshotPinner:
                 state.close()
 
 
+def try_get_plain_state(snapshot: object, collections: Sequence[str]) -> PinnedState | None:
+    """Return the state of a snapshot that is pinned in an unsharded database, if it can read these collections."""
+    if not isinstance(snapshot, PinnedSnapshot) or len(snapshot.after) > 1 or not snapshot.is_exact:
+        return None
+    state = snapshot.after[0]
+    if not database_machine(state.replica).is_plain or not state.source.collections.keys() >= set(collections):
+        return None
+    try:
+        for name in collections:
+            state.check_readable(name)
+    except Compacted:
+        return None
+    return None if state.list_unfinished_commits() else state
+
+
 async def await_read_barriers(reads: DocumentReads, request: Request, database: str, shards: Sequence[Replica]) -> None:
     """Wait until local replicas have applied all that their groups had committed at the time of this call."""
 

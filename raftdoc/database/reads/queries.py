@@ -23,7 +23,7 @@ from raftdoc.database.reads.columns import ColumnarLibraryLoader
 from raftdoc.database.reads.documents import DocumentReads
 from raftdoc.database.reads.earlier_states import RecentStateCache
 from raftdoc.database.reads.memory_breaker import MemoryCircuitBreaker, may_use_much_memory
-from raftdoc.database.reads.pinned_snapshots import IS_PINNED, PinnedSnapshot
+from raftdoc.database.reads.pinned_snapshots import IS_PINNED, PinnedSnapshot, PinnedState
 from raftdoc.database.reads.sole_shard import confine_joins
 from raftdoc.document import JsonValue, check_id, format_id
 from raftdoc.document.key import decode_key
@@ -115,7 +115,7 @@ class QueryRunner:
         max_time_ms: int | None,
         body: JsonValue = None,
         takes_default: bool = False,
-        machine: DatabaseMachine | None = None,
+        machine: DatabaseMachine | PinnedState | None = None,
     ) -> ResultT:
         """Run `work` against the current state of a collection, and return its result.
 

@@ -22,6 +22,7 @@ from raftdoc.access.issuers import limit_for
 from raftdoc.cluster.services import NodeServices
 from raftdoc.database import rpcs
 from raftdoc.database.reads.documents import DocumentReads
+from raftdoc.database.reads.pinned_snapshots import PinnedState, try_get_plain_state
 from raftdoc.database.reads.queries import QueryRunner
 from raftdoc.errors import AccessDenied, InvalidCursor, OverBudget, RaftdocError
 from raftdoc.ids import GroupId
@@ -153,15 +154,24 @@ class QueryResultStore:
         """Fast path of a query that is cheap enough for the event loop, on a leader with a lease.
 
         It skips the lookup of a node, a view and a collation, and runs the query's first slice without a task. Return
-        None if the fast path does not apply.
+        None if the fast path does not apply. It also serves a snapshot that is pinned in an unsharded database.
         """
         if work.value.pending is not None or not work.can_run_inline:
             return None
-        machine = self._reads.try_get_leader_machine(request, database, collection, work)
-        if machine is None:
+        pinned = (
+            try_get_plain_state(request.at, [collection, *getattr(work.query, "joined", ())]) if request.at else None
+        )
+        if request.at and pinned is None:
             return None
+        machine = self._reads.try_get_leader_machine(request, database, collection, work)
+        if machine is None or (pinned is not None and pinned.replica.machine is not machine):
+            return None
+        if pinned is not None:
+            request.indexes = ((pinned.replica.group, pinned.source.applied_index),)
         request.last_read = collection, work.value.body.get("pipeline")
-        query: Coroutine[Any, None, Any] = self.query_here(request, database, collection, work, max_time_ms, machine)
+        query: Coroutine[Any, None, Any] = self.query_here(
+            request, database, collection, work, max_time_ms, pinned or machine
+        )
         return start_eagerly(query)
 
     def query_for_peer(self, request: Request, *arguments: Any) -> MaybeAwaitable[Any]:
@@ -176,7 +186,7 @@ class QueryResultStore:
         collection: str,
         work: ReadWork[ResultT],
         max_time_ms: int | None,
-        machine: DatabaseMachine | None = None,
+        machine: DatabaseMachine | PinnedState | None = None,
     ) -> Coroutine[Any, None, ResultT | FindResult]:
         """Run a query on the local replica. If the query is paged, retain the documents after the first page.
 
@@ -193,7 +203,7 @@ class QueryResultStore:
         collection: str,
         work: PreparedRead[FindResult],
         max_time_ms: int | None,
-        machine: DatabaseMachine | None,
+        machine: DatabaseMachine | PinnedState | None,
     ) -> FindResult:
         self.evict_if_full()
         answer = await self._queries.run(request, database, collection, work, max_time_ms=max_time_ms, machine=machine)

@@ -225,14 +225,14 @@ class ReadCommands:
                 elif command.size <= QUERY_PARSED_AT_ONCE_BYTES_MAX and (parsed := _parse_if_keyed(filter_, limit)):
                     found = await pending.find_by_key(transaction, request, collection, parsed, takes_any=limit == 1)
         if found is None:
-            return await self._find(command, collection, filter_, None, limit)
+            return await maybe_await(self._start_find(command, collection, filter_, None, limit))
         return _build_single_batch_response(command.namespace(collection), await self.convert_to_batch(command, found))
 
     def _start_find(
         self, command: MongoCommand, collection: str, filter_: JsonValue, projection: JsonValue, limit: int
     ) -> CommandResult:
         """Fast path of `_find`. It needs no task and no cursor if the first slice reads the whole result."""
-        if not _can_start_inline(command):
+        if not self._can_start_inline(command, collection):
             return self._find(command, collection, filter_, projection, limit)
         sort = command.get_json("sort") if "sort" in command.body else None
         body, size = _build_find_body(command, filter_, sort, projection), _parse_find_size(command, limit)
@@ -245,7 +245,16 @@ class ReadCommands:
             is_last = started.after is None or size.is_single or len(started.documents) == limit
             if is_last and (batch := self._converter.try_convert_inline(started.documents)) is not None:
                 return _build_single_batch_response(command.namespace(collection), batch)
+        if started is None and command.is_in_transaction:
+            # A later page may have to see buffered writes, for which the request must state its collation.
+            return self._find(command, collection, filter_, projection, limit)
         return self._open_find_cursor(command, collection, request, size, started)
+
+    def _can_start_inline(self, command: MongoCommand, collection: str) -> bool:
+        """Return whether a read can be parsed on the event loop, and needs no lookup before it runs."""
+        if command.is_in_transaction and (transaction := self._transactions.get_for_running_command(command)):
+            return _has_no_lookups(command) and transaction.reads_only_snapshot([collection])
+        return _has_no_lookups(command)
 
     def _start_query(
         self,
@@ -260,6 +269,8 @@ class ReadCommands:
         asked = PreparedRead.from_request(request, work)
         if paging is not None:
             asked = asked.with_paging(paging)
+        if command.is_in_transaction and (transaction := self._transactions.get_for_running_command(command)):
+            return self._pending.start_query(transaction, command.request, collection, asked)
         return self._database.query_fast_path(command.request, command.database, collection, asked, max_time_ms=None)
 
     async def _find(
@@ -463,7 +474,7 @@ class ReadCommands:
     def _start_pipeline(self, command: MongoCommand, collection: str, pipeline: list[Any]) -> CommandResult | None:
         """Fast path of `_aggregate`, like `_start_find`. Return None if it does not apply."""
         # A brief pipeline has none of the stages that the gateway runs itself.
-        if not (_can_start_inline(command) and can_run_inline(pipeline, INLINE_STAGE_OPERATORS)):
+        if not (self._can_start_inline(command, collection) and can_run_inline(pipeline, INLINE_STAGE_OPERATORS)):
             return None
         size = _parse_batch_size(command.cursor_options())
         request = requests.parse_aggregate({"pipeline": pipeline})
@@ -636,9 +647,8 @@ def _are_few_plain_scalars(values: list[Any]) -> bool:
     return len(values) <= INLINE_SCALARS_MAX and {dict, list}.isdisjoint(map(type, values))
 
 
-def _can_start_inline(command: MongoCommand) -> bool:
-    """Return whether a read can be parsed on the event loop, and needs no lookup before it runs."""
-    if command.is_in_transaction or command.reads_snapshot or command.size > QUERY_PARSED_AT_ONCE_BYTES_MAX:
+def _has_no_lookups(command: MongoCommand) -> bool:
+    if command.reads_snapshot or command.size > QUERY_PARSED_AT_ONCE_BYTES_MAX:
         return False
     return OPTIONS_NEEDING_LOOKUP.isdisjoint(command.body)
 
@@ -651,8 +661,12 @@ def _parse_if_keyed(filter_: Body, limit: int) -> Filter | None:
 
 
 def _is_check_for_chunks(command: MongoCommand, collection: str) -> bool:
-    is_plain = _can_start_inline(command) and {"sort", "skip", "batchSize"}.isdisjoint(command.body)
-    return is_plain and follows_files(command.request, Verb.READ, command.database, collection)
+    is_plain = _has_no_lookups(command) and {"sort", "skip", "batchSize"}.isdisjoint(command.body)
+    return (
+        is_plain
+        and not command.is_in_transaction
+        and follows_files(command.request, Verb.READ, command.database, collection)
+    )
 
 
 def _build_find_body(

@@ -131,10 +131,11 @@ class TransactionWriteBuffer:
             RaftdocError: the write would fail.
         """
         await self._begin_statement(transaction, command)
+        if wanted.following and transaction.unchecked and transaction.unchecked.statement_count > 1:
+            await yield_to_others()
         plans = await self._build_plans(transaction, command, collection, wanted)
         computed: list[ComputedStatement] = []
         if len(plans) > 1:
-            await yield_to_others()
             # An error of the shared search may belong to any of the statements.
             with suppress(InvalidRequest):
                 computed = await self._compute(transaction, command, collection, plans)

@@ -14,7 +14,7 @@ commit's idempotency key (`commands.commits`).
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from itertools import islice
@@ -238,6 +238,10 @@ class OpenTransaction:
         self.has_driver = None
         while self.on_stop:
             self.on_stop.pop()()
+
+    def reads_only_snapshot(self, collections: Iterable[str]) -> bool:
+        """Return whether a query of these collections has no buffered writes to see, and no check to record."""
+        return self.snapshot is not None and bool(self.snapshot.at) and self.written.keys().isdisjoint(collections)
 
     def is_read_from_own_database(self, read: Request) -> bool:
         """Return whether a read was served by this transaction's database, and by no other."""

@@ -54,7 +54,7 @@ from raftdoc.query.reads.requests import ReadRequest
 from raftdoc.read_sets.dependencies import ReadSetEntry, derive_read_set, uses_synonyms
 from raftdoc.read_sets.equalities import required_keys
 from raftdoc.read_sets.projections import ReadProjection
-from raftdoc.routing.fast_path import maybe_await
+from raftdoc.routing.fast_path import MaybeAwaitable, maybe_await
 from raftdoc.routing.requests import Request
 from raftdoc.statemachine.draft import DraftOrder
 
@@ -189,6 +189,21 @@ class TransactionReader:
             return None
         return VisibleDocument(None, 0, key) if found is None else VisibleDocument(found.body, found.revision, key)
 
+    def start_query(
+        self, transaction: OpenTransaction, request: Request, collection: str, work: PreparedRead[T]
+    ) -> MaybeAwaitable[T] | None:
+        """Fast path of `prepare_read` and `query`, which applies if `reads_only_snapshot`. Otherwise return None."""
+        names, pipeline = [collection, *getattr(work.query, "joined", ())], work.value.body.get("pipeline")
+        if transaction.snapshot is None or not transaction.reads_only_snapshot(names) or uses_synonyms(pipeline):
+            return None
+        request.at = transaction.snapshot.at
+        started = self._database.query_fast_path(request, transaction.database, collection, work, max_time_ms=None)
+        if started is None:
+            request.at = ()
+        else:
+            transaction.snapshot.freeze_as_it_is()
+        return started
+
     async def query(
         self,
         transaction: OpenTransaction,
@@ -201,7 +216,10 @@ class TransactionReader:
         if transaction.snapshot is not None:
             with translate_snapshot_errors(), translate_pending_write_errors():
                 request.at, name = await transaction.snapshot.freeze(request), transaction.database
-                return await self._database.run_without_views(request, name, collection, work, max_time_ms=None)
+                started = self._database.query_fast_path(request, name, collection, work, max_time_ms=None)
+                if started is None:
+                    started = self._database.run_without_views(request, name, collection, work, max_time_ms=None)
+                return await maybe_await(started)
         phase, latest = transaction.read_phase, list[TransactionRead]()
         run = partial(self._query_and_record, transaction, request, collection, search, work, latest)
         if phase is None:

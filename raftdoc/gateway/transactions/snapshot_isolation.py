@@ -162,6 +162,12 @@ class TransactionSnapshot:
         self._unwritten -= documents
         self.reads_at_risk -= documents
 
+    def freeze_as_it_is(self) -> None:
+        """Like `freeze`, for a query that the current snapshot is known to serve."""
+        if self._has_written:
+            self.reads_at_risk |= self._unwritten
+        self._reads = None
+
     def fix_at(self, at: Snapshot) -> None:
         self.at, self._reads = at, None
 
