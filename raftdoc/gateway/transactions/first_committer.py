@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from raftdoc.database.database import Database
-from raftdoc.database.reads.pinned_snapshots import PinnedSnapshot
+from raftdoc.database.reads.pinned_snapshots import try_get_plain_state
 from raftdoc.database.store import get_document_or_none
 from raftdoc.database.transactions.spec import TransactionCheck
 from raftdoc.document import check_id
@@ -27,7 +27,10 @@ from raftdoc.gateway.transactions.open_transactions import (
 )
 from raftdoc.gateway.transactions.other_shards import Duplicate
 from raftdoc.gateway.transactions.write_set import BufferedWrite, WriteSet
+from raftdoc.routing.directory import database_machine
 from raftdoc.routing.fan_out import fan_out
+from raftdoc.routing.requests import Request
+from raftdoc.statemachine.outcome import StoredDocument
 from raftdoc.statemachine.transactions.checks import revision_check
 
 CONCURRENT_READS_MAX: Final = 64
@@ -50,7 +53,7 @@ async def protect_documents(
         CommandRefused: another client has changed or deleted one of the documents since the snapshot.
     """
 
-    async def check_write(write: BufferedWrite) -> None:
+    async def check_write(write: BufferedWrite) -> Request:
         request, id, key = command.build_step_request(), write.item.id, write.key
         if is_keyed:
             # The document's own shard key saves the lookup of its id. That shard reports `moved` if it is gone.
@@ -61,14 +64,19 @@ async def protect_documents(
             stored = None
         except NotFound as error:
             raise write_conflict_error(error) from None
-        if stored is None or stored.body != write.before or not transaction.is_read_from_own_database(request):
+        compare(write, stored, request, is_own=transaction.is_read_from_own_database(request))
+        if transaction.unchecked is not None:
+            transaction.unchecked.reached.update(request.indexes)
+        return request
+
+    def compare(write: BufferedWrite, stored: StoredDocument | None, request: Request, *, is_own: bool) -> None:
+        id, key = write.item.id, write.key
+        if stored is None or stored.body != write.before or not is_own:
             transaction.failed_checks = [TransactionCheck(collection, id, revision_check(key, 0))]
             raise write_conflict_error(
                 Conflict(f"another client has written the same document in {collection} since the snapshot")
             )
         transactions.record_revision(transaction, collection, id, key, stored.revision, request)
-        if transaction.unchecked is not None:
-            transaction.unchecked.reached.update(request.indexes)
 
     documents, snapshot = {(collection, write.key) for write in writes}, transaction.snapshot
     assert snapshot is not None, transaction.key
@@ -76,11 +84,16 @@ async def protect_documents(
     transaction.on_stop.append(database.open_documents.add(command.database, documents, lambda: transaction.is_writing))
     is_keyed = snapshot.is_sharded and database.shard_key_of(transaction.database, collection) is not None
     changes = [write for write in writes if write.before is not None]
-    # A task for each document pays only if the reads may go to other nodes. It also lets other requests run.
-    is_inline = isinstance(snapshot.at, PinnedSnapshot) and len(changes) <= CONCURRENT_READS_MAX
-    count = 1 if is_inline else CONCURRENT_READS_MAX
-    for start in range(0, len(changes), count):
-        await fan_out(map(check_write, changes[start : start + count]))
+    if 1 < len(changes) <= CONCURRENT_READS_MAX:
+        request = await check_write(changes.pop(0))
+        # That read has brought the local replica up to date. If it has not, the commit finds the conflict.
+        if (state := try_get_plain_state(snapshot.at, [collection])) is not None:
+            get = database_machine(state.replica).get
+            for write in changes:
+                compare(write, get(collection, write.key), request, is_own=True)
+            return
+    for start in range(0, len(changes), CONCURRENT_READS_MAX):
+        await fan_out(map(check_write, changes[start : start + CONCURRENT_READS_MAX]))
 
 
 async def check_new_ids(

@@ -240,8 +240,10 @@ class OpenTransaction:
             self.on_stop.pop()()
 
     def reads_only_snapshot(self, collections: Iterable[str]) -> bool:
-        """Return whether a query of these collections has no buffered writes to see, and no check to record."""
-        return self.snapshot is not None and bool(self.snapshot.at) and self.written.keys().isdisjoint(collections)
+        """Return whether a query of these collections has no buffered writes to see, and nothing to record."""
+        return (
+            self.snapshot is not None and not self.snapshot.is_sharded and self.written.keys().isdisjoint(collections)
+        )
 
     def is_read_from_own_database(self, read: Request) -> bool:
         """Return whether a read was served by this transaction's database, and by no other."""

@@ -149,7 +149,10 @@ class TransactionReader:
         if (got := await self._get_by_id(transaction, request, collection, id, filter)) is None:
             return None
         text = got.text
-        if filter and not (text and await self._database.aside_if_large(len(text), filter.matches_json, text)):
+        is_match = filter is None
+        if filter is not None and text is not None:
+            is_match = await self._database.aside_if_large(len(text), filter.matches_json, text)
+        if not is_match:
             if got.revision is None:
                 return []
             # The check of a query holds for as long as the document does not match, even if it changes.
@@ -196,7 +199,10 @@ class TransactionReader:
         names, pipeline = [collection, *getattr(work.query, "joined", ())], work.value.body.get("pipeline")
         if transaction.snapshot is None or not transaction.reads_only_snapshot(names) or uses_synonyms(pipeline):
             return None
-        request.at = transaction.snapshot.at
+        # Safety: without an `at`, the query would read the present.
+        if not (at := transaction.snapshot.at):
+            return None
+        request.at = at
         started = self._database.query_fast_path(request, transaction.database, collection, work, max_time_ms=None)
         if started is None:
             request.at = ()
