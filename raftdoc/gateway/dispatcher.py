@@ -43,6 +43,7 @@ from raftdoc.gateway.commands.replica_sets import ReplicaSetCommands
 from raftdoc.gateway.commands.search_indexes import SearchIndexCommands
 from raftdoc.gateway.commands.server_info import ServerInfoCommands
 from raftdoc.gateway.commands.sessions import SessionCommands
+from raftdoc.gateway.commands.sharding import ShardingCommands
 from raftdoc.gateway.commands.writes import WriteCommands
 from raftdoc.gateway.monitoring.profiler import Profiler, targets_profiler
 from raftdoc.gateway.monitoring.server_status import ServerStatusCommands
@@ -151,6 +152,7 @@ class CommandDispatcher:
         self.redirect = greetings.build_failure_response
         self.profiler = Profiler(database)
         reads = ReadCommands(database, settings, self.cursors, parser, self.transactions, self.usage)
+        indexes = IndexCommands(database, self.transactions, self.cursors)
         rows = {
             **greetings.command_specs(),
             **ServerInfoCommands(database, settings, lambda: self._rows).command_specs(),
@@ -170,7 +172,8 @@ class CommandDispatcher:
             **CatalogCommands(database, self.cursors).command_specs(),
             **CollectionCommands(database, self.transactions, CollectionMover(database, random, reads)).command_specs(),
             **MaintenanceCommands(database).command_specs(),
-            **IndexCommands(database, self.transactions, self.cursors).command_specs(),
+            **indexes.command_specs(),
+            **ShardingCommands(database, indexes).command_specs(),
             **SearchIndexCommands(database).command_specs(),
         }
         self._rows = _add_common_fields(rows)
@@ -624,7 +627,9 @@ def _audited_namespaces(command: MongoCommand) -> list[tuple[str, str | None]]:
         with suppress(CommandRefused):
             return [*dict.fromkeys(namespaces_of(command))]
     named = command.body[command.name]
-    if command.name in ("renameCollection", "dataSize") and isinstance(named, str):
+    if command.name in ("renameCollection", "dataSize", "shardCollection", "shardcollection") and isinstance(
+        named, str
+    ):
         with suppress(CommandRefused):
             return [parse_namespace(named)]
     return [(command.database, named if isinstance(named, str) else None)]

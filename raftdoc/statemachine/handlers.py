@@ -235,6 +235,7 @@ CATALOG_HANDLERS: Final[Mapping[int, Handler[CatalogSlice]]] = {
     Op.STEP_SPLIT: splits.advance_split,
     Op.END_SPLIT: splits.end_split,
     Op.SET_AUTO_SPLIT: splits.set_auto_split,
+    Op.QUEUE_SPLIT: splits.queue_split,
     Op.ARCHIVE_LAYOUT: splits.archive_layout,
     Op.FORGET_LAYOUT: splits.forget_layout,
     Op.RAISE_LEVEL: catalog.raise_cluster_version,

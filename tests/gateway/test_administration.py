@@ -152,7 +152,10 @@ async def test_the_commands_cover_all_nodes_and_shards() -> None:
 
 
 async def test_a_stored_collection_in_config_is_not_hidden(client: Any) -> None:
-    assert await client.config.settings.find().to_list() == [{"_id": "autosplit", "enabled": False}]
+    assert await client.config.settings.find().to_list() == [
+        {"_id": "autosplit", "enabled": False},
+        {"_id": "balancer", "stopped": True},
+    ]
     await client.config.settings.insert_one({"_id": "theme"})
     assert await client.config.settings.find().to_list() == [{"_id": "theme"}]
 

@@ -232,6 +232,7 @@ EXAMPLES = [
     (resharding.advance_split(GroupId(3), 2, "frozen"), [88, 5, None, 3, 2, "frozen", ""]),
     (resharding.end_split(GroupId(3), 2, [7], [4], ended_ms=5, keep_ms=6), [89, 5, None, 3, 2, [7], [4], 5, 6]),
     (resharding.set_auto_split(GroupId(3), is_auto=True), [90, 5, None, 3, True]),
+    (resharding.queue_split(GroupId(3), 2, 4), [125, 6, None, 3, 2, 4]),
     (resharding.forget_layout(GroupId(3), 0), [91, 5, None, 3, 0]),
     (resharding.archive_layout(GroupId(3), 0, 9), [95, 5, None, 3, 0, 9]),
     (

@@ -85,9 +85,11 @@ class SplitCoordinator:
         ]
         self._no_split_index = None if any(record.resharding.split for record in records) else applied_index
         for record in records:
-            if record.group not in self._busy and (has_chores or record.resharding.split):
+            if record.group not in self._busy and (
+                has_chores or record.resharding.split or record.resharding.queued_count
+            ):
                 self._busy.add(record.group)
-                work = self._check_auto_split if record.resharding.split is None else self._drive_split
+                work = self._start_due_split if record.resharding.split is None else self._drive_split
                 self._begin(self._run_task(work, record))
 
     async def _run_task(
@@ -96,6 +98,9 @@ class SplitCoordinator:
         with self._attempt("splitting the database", record.group):
             await work(record)
         self._busy.discard(record.group)
+        if record.resharding.split:
+            # Check for a queued split in the next poll.
+            self._no_split_index = None
 
     def _is_catalog_leader(self) -> bool:
         return self._directory.is_current and self._node.replicas[CATALOG_GROUP].is_leader
@@ -302,8 +307,10 @@ class SplitCoordinator:
 
     # Between splits ---------------------------------------------------------------------------------
 
-    async def _check_auto_split(self, record: DatabaseRecord) -> None:
-        if record.resharding.is_auto:
+    async def _start_due_split(self, record: DatabaseRecord) -> None:
+        if record.resharding.queued_count:
+            await self._splits.start_queued_split(record, self._deadline_ns())
+        elif record.resharding.is_auto:
             await self._splits.split_if_needed(record, self._deadline_ns())
 
 

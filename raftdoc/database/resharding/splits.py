@@ -23,16 +23,19 @@ from raftdoc.errors import (
     Unavailable,
 )
 from raftdoc.ids import CATALOG_GROUP, GroupId, NodeId
+from raftdoc.levels import Feature
 from raftdoc.placement.placement import place_new_groups
 from raftdoc.placement.read_replicas import predict_hosts
 from raftdoc.placement.splitting import recommend_shard_count
 from raftdoc.routing.outcomes import check_outcome
 from raftdoc.routing.requests import Request
 from raftdoc.statemachine import commands
-from raftdoc.statemachine.catalog.records import DatabaseRecord
+from raftdoc.statemachine.catalog.records import RESTORING_OPTION, DatabaseRecord
+from raftdoc.statemachine.commands.resharding import queue_split
 from raftdoc.statemachine.outcome import Outcome
 
 AUTO_SHARD_COUNT: Final = "auto"
+NEW_KEY_REASON: Final = "a collection was sharded"
 AUTO_SPLIT_COOLDOWN_MS: Final = 10 * 60 * 1000
 """After a split ends or is cancelled, no automatic split starts for this long, so that the load figures can settle."""
 
@@ -66,7 +69,7 @@ class SplitService:
         )
         record = await self._get_record(request, database)
         is_reached = count == max(1, len(record.parts)) and record.resharding.split is None
-        if not count or (is_reached and not (record.parts and await self._has_shard_keys(request, record))):
+        if not count or (is_reached and not (record.parts and await self._has_option(request, record, "shard_key"))):
             command = commands.set_auto_split(record.group, is_auto=not count, idempotency=request.idempotency)
         elif count > 1:
             return await self._start_split(request, record, count)
@@ -76,6 +79,35 @@ class SplitService:
         else:
             raise Conflict(f"{database} is being split: cancel that to keep one group")
         return await self._write_to_catalog(request, database, command)
+
+    async def request_split(self, request: Request, database: str, count: int, *, has_new_key: bool) -> None:
+        """Split an unsharded database into `count` shards, or a sharded one again if a collection `has_new_key`.
+
+        A running split may not place that key, so another one is queued behind it. Raises as `set_shard_count` does.
+        """
+        record = await self._get_record(request, database)
+        if record.resharding.split is None:
+            if record.parts and not has_new_key:
+                return
+            try:
+                if (await self._start_split(request, record, len(record.parts) or count, NEW_KEY_REASON)).created:
+                    return
+            except Conflict:
+                # Unless the database is being restored, another split has begun meanwhile.
+                if RESTORING_OPTION in record.options:
+                    raise
+        if self._directory.cluster_version >= Feature.SHARD_KEYS and (has_new_key or not record.parts):
+            await self._write_to_catalog(request, database, queue_split(record.group, 0, count))
+
+    async def start_queued_split(self, record: DatabaseRecord, deadline_ns: int) -> None:
+        """Start the split that `request_split` has queued, or withdraw it if the last one has done its work."""
+        request, history = self._dispatcher.internal_request(deadline_ns), record.resharding
+        # The next check tries again.
+        with suppress(LimitReached, Conflict):
+            if not record.parts or await self._has_option(request, record, "awaits_split"):
+                await self._start_split(request, record, len(record.parts) or history.queued_count, NEW_KEY_REASON)
+            else:
+                await self._write_to_catalog(request, record.name, queue_split(record.group, history.ticket, 0))
 
     async def cancel(self, request: Request, database: str) -> Outcome:
         """Cancel the split of a database, which keeps its current shards.
@@ -160,10 +192,11 @@ class SplitService:
             command = commands.advance_split(group, 0, "cancelled", f"there is no room for it: {lack}")
             await self._write_to_catalog(self._dispatcher.internal_request(request.deadline_ns), record.name, command)
 
-    async def _has_shard_keys(self, request: Request, record: DatabaseRecord) -> bool:
+    async def _has_option(self, request: Request, record: DatabaseRecord, option: str) -> bool:
+        """Return whether any collection of a database has an option."""
         own = self._dispatcher.internal_request(request.deadline_ns)
         infos = await self._dispatcher.dispatch_to_group(record.group, COLLECTIONS, own, record.name, None)
-        return any("shard_key" in info.options for info in infos)
+        return any(option in info.options for info in infos)
 
     async def _get_record(self, request: Request, database: str) -> DatabaseRecord:
         record = await self._placements.fetch_record(database, deadline_ns=request.deadline_ns, is_doubted=True)

@@ -13,6 +13,7 @@
     sessions     killSessions, endSessions and related commands
     catalog      lists and describes databases and collections; dropDatabase
     collections  create, collMod, drop, renameCollection, convertToCapped
+    sharding     shardCollection, enableSharding, the balancer
     moves        renameCollection across databases
     indexes      creates, lists and drops indexes
     index_builds   waits for index builds
@@ -20,7 +21,7 @@
     search_indexes createSearchIndexes and related commands
     operations   currentOp, killOp
     maintenance  validate, compact, dataSize, the plan cache
-    report_stages  $indexStats, $planCacheStats, $listSessions
+    report_stages  $indexStats, $planCacheStats, $listSessions, $shardedDataDistribution
     computed_collections  reads of system.profile, and of the collections in `config` that describe the cluster
     buckets      system.buckets.*: time series for mongodump and mongorestore
     replica_sets replSetGetStatus and related commands

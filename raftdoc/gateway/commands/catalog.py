@@ -21,7 +21,7 @@ from raftdoc.errors import (
 )
 from raftdoc.errors.mongo_codes import TYPE_MISMATCH
 from raftdoc.gateway.codec.values import bson_to_json
-from raftdoc.gateway.monitoring.collection_stats import build_collection_stats, estimate_index_bytes
+from raftdoc.gateway.monitoring.collection_stats import build_collection_stats, build_shard_stats, estimate_index_bytes
 from raftdoc.gateway.options.collection_options import format_collection_options
 from raftdoc.gateway.options.field_types import NUMBER, coerce_to_int64
 from raftdoc.gateway.protocol.failures import (
@@ -213,7 +213,9 @@ class CatalogCommands:
         collection = command.collection_name()
         asked = {"storageStats": {"scale": command.body.get("scale")}}
         stats = await build_collection_stats(self._database, command, collection, asked)
-        return {"ns": stats["ns"], **stats["storageStats"], "ok": 1.0}
+        rows = await build_shard_stats(self._database, command, collection, stats)
+        shards = {"sharded": True, "shards": {row["shard"]: row["storageStats"] for row in rows}} if rows else {}
+        return {"ns": stats["ns"], **stats["storageStats"], **shards, "ok": 1.0}
 
 
 async def count_indexes(database: Database, command: MongoCommand, collection: str) -> int:

@@ -78,18 +78,10 @@ class CollectionCommands:
                 transaction.keeps_order[collection] = keeps_insertion_order(initial)
                 return {"ok": 1.0}
         if found is None and await create_collection(self._database, command, collection, options):
-            await self._create_time_series_index(command, collection, options.get("time_series", {}))
+            await create_time_series_index(self._database, command, collection, options.get("time_series", {}))
         elif found is None or not _has_options(found, wanted, is_order_given="insertion_order" in options):
             raise CommandRefused(f"Collection {command.namespace(collection)} already exists.", NAMESPACE_EXISTS)
         return {"ok": 1.0}
-
-    async def _create_time_series_index(
-        self, command: MongoCommand, collection: str, series: Mapping[str, str]
-    ) -> None:
-        """Create the index that MongoDB gives a new time series."""
-        if "meta_field" in series:
-            index: dict[str, object] = {"fields": {series["meta_field"]: 1, series["time_field"]: 1}}
-            await self._database.create_index(command.build_step_request(), command.database, collection, index)
 
     async def modify(self, command: MongoCommand) -> Body:
         """Change the options of a collection or of an index. An empty validator removes the current one."""
@@ -198,6 +190,15 @@ async def create_collection(
         command,
         lambda: ensure_collection(database, command.build_step_request(), command.database, collection, options),
     )
+
+
+async def create_time_series_index(
+    database: Database, command: MongoCommand, collection: str, series: Mapping[str, str]
+) -> None:
+    """Create the index that MongoDB gives a new time series."""
+    if "meta_field" in series:
+        index: dict[str, object] = {"fields": {series["meta_field"]: 1, series["time_field"]: 1}}
+        await database.create_index(command.build_step_request(), command.database, collection, index)
 
 
 def _add_default_order(command: MongoCommand, collection: str, options: dict[str, object]) -> dict[str, object]:

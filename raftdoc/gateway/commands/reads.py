@@ -36,7 +36,7 @@ from raftdoc.gateway.commands.operations import (
 from raftdoc.gateway.commands.report_stages import OPTIONS_BY_REPORT_STAGE, run_report_stage
 from raftdoc.gateway.commands.search_indexes import LIST_STAGE, list_search_indexes
 from raftdoc.gateway.commands.tails import TailableBatchSource
-from raftdoc.gateway.monitoring.collection_stats import build_collection_stats
+from raftdoc.gateway.monitoring.collection_stats import build_collection_stats, build_shard_stats
 from raftdoc.gateway.monitoring.usage import CommandUsageStats
 from raftdoc.gateway.options.field_types import (
     BOOLEAN,
@@ -519,7 +519,8 @@ class ReadCommands:
             own = await build_collection_stats(
                 self._database, command, collection, pipeline[0][COLLECTION_STATS_STAGE], self._usage
             )
-            return await run_on_documents(self._database, command, [own], pipeline[1:])
+            rows = await build_shard_stats(self._database, command, collection, own) or [own]
+            return await run_on_documents(self._database, command, rows, pipeline[1:])
         if pipeline and LIST_STAGE in pipeline[0]:
             found = await list_search_indexes(self._database, command, collection, pipeline[0][LIST_STAGE])
             return await run_on_documents(self._database, command, found, pipeline[1:])

@@ -1,7 +1,8 @@
-"""The first stages of a pipeline that report on the server: $indexStats, $planCacheStats and $listSessions."""
+"""The first stages of a pipeline that report on the server, such as $indexStats and $listSessions."""
 
 from __future__ import annotations
 
+from contextlib import suppress
 from hashlib import sha256
 from typing import Any, Final
 
@@ -10,12 +11,14 @@ from bson.datetime_ms import DatetimeMS
 from bson.int64 import Int64
 
 from raftdoc.access.grants import Verb
+from raftdoc.auth.permissions import can_read_all
 from raftdoc.database.database import Database
 from raftdoc.errors import NotFound
 from raftdoc.errors.mongo_codes import FAILED_TO_PARSE, INVALID_NAMESPACE, TYPE_MISMATCH
 from raftdoc.gateway.codec.values import bson_to_json
 from raftdoc.gateway.commands.catalog import ID_INDEX
 from raftdoc.gateway.commands.maintenance import get_stored_collection
+from raftdoc.gateway.monitoring.collection_stats import read_shares
 from raftdoc.gateway.monitoring.usage import CommandUsageStats
 from raftdoc.gateway.options.field_types import check_known_fields, wrong_value_error
 from raftdoc.gateway.options.index_specifications import format_index
@@ -31,7 +34,9 @@ INDEX_STATS_STAGE: Final = "$indexStats"
 PLAN_CACHE_STAGE: Final = "$planCacheStats"
 SESSIONS_STAGE: Final = "$listSessions"
 LOCAL_SESSIONS_STAGE: Final = "$listLocalSessions"
+DISTRIBUTION_STAGE: Final = "$shardedDataDistribution"
 OPTIONS_BY_REPORT_STAGE: Final = {
+    DISTRIBUTION_STAGE: (),
     INDEX_STATS_STAGE: (),
     PLAN_CACHE_STAGE: ("allHosts",),
     SESSIONS_STAGE: ("allUsers", "users"),
@@ -56,6 +61,11 @@ async def run_report_stage(
         if collection is not None:
             raise CommandRefused(f"{name} must run on a database, with {{aggregate: 1}}", INVALID_NAMESPACE)
         return bson_to_json(_list_sessions(database, usage, command, options))
+    if name == DISTRIBUTION_STAGE:
+        if (command.database, collection) != (ADMIN_DATABASE, None):
+            raise CommandRefused(f"{name} must run on admin, with {{aggregate: 1}}", INVALID_NAMESPACE)
+        command.require_right(Verb.MONITOR)
+        return await _list_distributions(database, command)
     if name == SESSIONS_STAGE:
         if (command.database, collection) != ("config", "system.sessions"):
             raise CommandRefused(f"{name} must run on config.system.sessions", INVALID_NAMESPACE)
@@ -76,6 +86,28 @@ async def run_report_stage(
     # Reads by id are not counted, so this row has no `accesses`.
     id_rows = [] if "time_series" in info.options else [_format_index_row(command, ID_INDEX)]
     return bson_to_json([*id_rows, *await _list_index_stats(database, command, collection)])
+
+
+async def _list_distributions(database: Database, command: MongoCommand) -> list[Body]:
+    """Return the documents and bytes in each shard, for the sharded collections that the caller may read entirely."""
+    rows = []
+    for name in [info.name for info in await database.list_databases(command.build_step_request()) if info.parts]:
+        # The database may be dropped meanwhile.
+        with suppress(NotFound):
+            for each in await database.list_collections(command.build_step_request(), name):
+                is_readable = can_read_all(command.request, name, each.name)
+                shares = await read_shares(database, command.with_database(name), each.name) if is_readable else {}
+                shards = [
+                    {
+                        "shardName": shard,
+                        "numOwnedDocuments": info.document_count,
+                        "ownedSizeBytes": info.document_bytes,
+                    }
+                    | {"numOrphanedDocs": 0, "orphanedSizeBytes": 0}
+                    for shard, info in shares.items()
+                ]
+                rows += [{"ns": f"{name}.{each.name}", "shards": shards}] if shards else []
+    return rows
 
 
 async def _resolve_view(database: Database, command: MongoCommand, collection: str, stage: str) -> str:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Awaitable
+from dataclasses import replace
 from typing import Any, Final
 
 from raftdoc.access.grants import Verb
@@ -14,8 +16,12 @@ from raftdoc.gateway.options.field_types import wrong_value_error
 from raftdoc.gateway.protocol.failures import NAMESPACE_NOT_FOUND, UNKNOWN_FIELD, CommandRefused
 from raftdoc.gateway.request.command import MongoCommand, parse_integer
 from raftdoc.gateway.request.listed_indexes import visible_indexes
+from raftdoc.gateway.topology.sharded_cluster import shard_name
+from raftdoc.ids import GroupId
 from raftdoc.query.expressions.calendar import tagged_date
 from raftdoc.query.indexes.definition import ID_INDEX_NAME, IndexDefinition
+from raftdoc.routing.fan_out import fan_out
+from raftdoc.statemachine.outcome import CollectionInfo
 
 STATS_SECTIONS: Final = frozenset({"count", "storageStats", "latencyStats", "queryExecStats"})
 """The sections that a client may request.
@@ -28,7 +34,7 @@ NOT_AN_OBJECT_ERROR_CODE: Final = 5447000
 async def build_collection_stats(
     database: Database, command: MongoCommand, collection: str, asked: Any, usage: CommandUsageStats | None = None
 ) -> dict[str, Any]:
-    """Return the single output document of `$collStats` as JSON. Latencies require `usage`.
+    """Return the statistics of a whole collection, in the format of `$collStats`, as JSON. Latencies require `usage`.
 
     Raises:
         CommandRefused: there is no such collection, or an option is not valid.
@@ -76,6 +82,52 @@ async def build_collection_stats(
     if "count" in asked:
         stats["count"] = count
     return stats
+
+
+async def build_shard_stats(
+    database: Database, command: MongoCommand, collection: str, whole: dict[str, Any]
+) -> list[dict[str, Any]]:
+    """Divide the statistics of a collection into those of its shards. Return none if the collection is not spread.
+
+    Latencies are not measured by shard, so only the first shard has them.
+    """
+    shares = await read_shares(database, command, collection) if whole.keys() & {"count", "storageStats"} else {}
+    rows = []
+    for shard, info in shares.items():
+        row = {name: value for name, value in whole.items() if name != "latencyStats" or not rows} | {"shard": shard}
+        if "count" in row:
+            row["count"] = info.document_count
+        if "storageStats" in row:
+            row["storageStats"] = _build_shard_storage(row["storageStats"], info)
+        rows.append(row)
+    return rows
+
+
+async def read_shares(database: Database, command: MongoCommand, collection: str) -> dict[str, CollectionInfo]:
+    """Return each shard's part of a collection, by the shard's name. Return none if the collection is not spread."""
+
+    def read(shard: GroupId) -> Awaitable[list[CollectionInfo]]:
+        return database.list_collections(
+            replace(command.build_step_request(), shard=shard), command.database, collection
+        )
+
+    record = database.record_of(command.database)
+    shards = () if record is None else record.parts
+    return {
+        shard_name(command.database, shard): info
+        for shard, infos in zip(shards, await fan_out(map(read, shards)), strict=True)
+        for info in infos
+        if "whole" not in info.options and "view_on" not in info.options
+    }
+
+
+def _build_shard_storage(whole: dict[str, Any], info: CollectionInfo) -> dict[str, Any]:
+    """Return one shard's `storageStats`. The estimated index sizes are divided by the numbers of documents."""
+    count, size = info.document_count, info.document_bytes // whole["scaleFactor"]
+    indexes = {name: each * count // max(1, whole["count"]) for name, each in whole.get("indexSizes", {}).items()}
+    stats = whole | {"count": count, "size": size, "avgObjSize": info.document_bytes // max(1, count)}
+    stats |= {"storageSize": size, "totalSize": size + sum(indexes.values())}
+    return stats | {"totalIndexSize": sum(indexes.values()), "indexSizes": indexes} if indexes else stats
 
 
 async def estimate_index_bytes(database: Database, command: MongoCommand) -> int | None:

@@ -10,6 +10,7 @@ collection_options, time_series
 collations   converts collations between MongoDB's form and raftdoc's
 variables    substitutes the variables of `let`
 index_names  the index names that drivers derive from fields
+shard_keys            the keys of `shardCollection`
 index_specifications  converts the options and keys of indexes, in both directions
 text_indexes          converts the options that are specific to text indexes
 search_indexes        the definitions of search indexes

@@ -16,6 +16,7 @@ class IgnoredOption(NamedTuple):
     reason: str
 
 
+SHARD_COLLECTION_NAMES: Final = ("shardCollection", "shardcollection")
 IGNORED_OPTIONS: Final[Mapping[str, IgnoredOption]] = MappingProxyType(
     {
         "$clusterTime": IgnoredOption((), "every read sees all writes that were acknowledged"),
@@ -43,6 +44,9 @@ IGNORED_OPTIONS: Final[Mapping[str, IgnoredOption]] = MappingProxyType(
         "idIndex": IgnoredOption(("create",), "every collection is in the order of its `_id`"),
         "indexOptionDefaults": IgnoredOption(("create",), "everything is stored in one way"),
         "noCursorTimeout": IgnoredOption(("find",), "a cursor closes after 10 idle minutes"),
+        "numInitialChunks": IgnoredOption(SHARD_COLLECTION_NAMES, "each shard has one range of hashes"),
+        "presplitHashedZones": IgnoredOption(SHARD_COLLECTION_NAMES, "likewise"),
+        "primaryShard": IgnoredOption(("enableSharding", "enablesharding"), "each database has its own shards"),
         "serializationContext": IgnoredOption((), "it is for routers of MongoDB"),
         "showPrivileges": IgnoredOption(("connectionStatus",), "rights are shown by `raftdoc user`"),
         "stayTemp": IgnoredOption(("renameCollection",), "no collection is temporary"),

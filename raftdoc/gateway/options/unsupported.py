@@ -54,7 +54,18 @@ COMMAND_ALTERNATIVES: Final[Mapping[str, str]] = MappingProxyType(
         "planCacheSetFilter": "choose the index of a query with hint",
         "fsyncUnlock": "writes cannot be stopped: take a backup, which is consistent without a lock",
         "logRotate": "a node logs to standard error, so rotate the log in its service manager",
-        "shardCollection": "a database is sharded when it is created, with the option parts",
+        **dict.fromkeys(
+            ("split", "moveChunk", "moveRange", "mergeChunks"),
+            "shards have equal ranges of hashes: change their number with raftdoc cluster split",
+        ),
+        **dict.fromkeys(
+            ("reshardCollection", "refineCollectionShardKey", "unshardCollection"),
+            "a shard key cannot be changed: copy the documents to a new collection",
+        ),
+        **dict.fromkeys(
+            ("addShard", "removeShard", "movePrimary", "addShardToZone", "updateZoneKeyRange"),
+            "the cluster places the shards on its nodes: manage those with raftdoc cluster",
+        ),
     }
 )
 """The alternatives to unsupported commands."""

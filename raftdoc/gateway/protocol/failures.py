@@ -219,7 +219,7 @@ WRITE_LIST_FIELDS: Final = ("documents", "updates", "deletes", "ops", "index")
 """The fields that hold the list of writes of a command."""
 CATALOG_COMMANDS: Final = frozenset(
     {"create", "collMod", "drop", "renameCollection", "createIndexes", "dropIndexes", "deleteIndexes", "dropDatabase"}
-    | {"convertToCapped", "cloneCollectionAsCapped"}
+    | {"convertToCapped", "cloneCollectionAsCapped", "shardCollection", "shardcollection"}
     | {"createUser", "updateUser", "dropUser", "grantRolesToUser", "revokeRolesFromUser"}
     | {"createRole", "updateRole", "dropRole"}
 )

@@ -1,7 +1,7 @@
 """Describes the cluster in the form of MongoDB's system collections, which `sh.status()` reads.
 
 A MongoDB shard is a replica set, so each Raft group of a database appears as one shard. Each shard of a sharded
-collection has exactly one chunk, which is its range of id hashes.
+collection has exactly one chunk, which is its range of hashes.
 """
 
 from __future__ import annotations
@@ -50,7 +50,7 @@ class EmulatedShardedCluster:
         addresses, shards = self._set.member_addresses(), []
         for info in await self._get_databases(command):
             for group, replicas in [(info.group, info.replicas), *[(each.group, each.replicas) for each in info.parts]]:
-                name = _shard_name(info, group)
+                name = shard_name(info.name, group)
                 hosts = ",".join([addresses.get(node_of_process(node), node) for node in replicas])
                 shards.append({"_id": name, "host": f"{name}/{hosts}", "state": 1})
         return shards
@@ -70,38 +70,40 @@ class EmulatedShardedCluster:
 
     async def _list_settings(self, command: MongoCommand) -> list[Body]:
         splits_automatically = any(info.is_auto for info in await self._get_databases(command))
-        return [{"_id": "autosplit", "enabled": splits_automatically}]
+        return [{"_id": "autosplit", "enabled": splits_automatically}, {"_id": "balancer", "stopped": True}]
 
     async def _list_databases(self, command: MongoCommand) -> list[Body]:
         return [
-            {"_id": info.name, "primary": _shard_name(info, info.group), "partitioned": bool(info.parts)}
+            {"_id": info.name, "primary": shard_name(info.name, info.group), "partitioned": bool(info.parts)}
             for info in await self._get_databases(command)
         ]
 
     async def _list_collections(self, command: MongoCommand) -> list[Body]:
         found = await self._find_sharded_collections(command)
-        return [{"_id": namespace, "key": {"_id": "hashed"}, "unique": False} for namespace, _ in found]
+        return [{"_id": namespace, "key": {field: "hashed"}, "unique": False} for namespace, field, _ in found]
 
     async def _list_chunks(self, command: MongoCommand) -> list[Body]:
         return [
             {
                 "_id": f"{namespace}-{shard.group}",
                 "ns": namespace,
-                "min": {"_id": _format_hash_bound(hashes.lo)},
-                "max": {"_id": _format_hash_bound(hashes.hi)},
-                "shard": _shard_name(info, shard.group),
+                "min": {field: _format_hash_bound(hashes.lo)},
+                "max": {field: _format_hash_bound(hashes.hi)},
+                "shard": shard_name(info.name, shard.group),
             }
-            for namespace, info in await self._find_sharded_collections(command)
+            for namespace, field, info in await self._find_sharded_collections(command)
+            if info.parts
             for shard, hashes in zip(info.parts, shard_hash_ranges(len(info.parts)), strict=True)
         ]
 
     async def _list_set_config(self, _command: MongoCommand) -> list[Body]:
         return [self._set.config()]
 
-    async def _find_sharded_collections(self, command: MongoCommand) -> list[tuple[str, DatabaseInfo]]:
+    async def _find_sharded_collections(self, command: MongoCommand) -> list[tuple[str, str, DatabaseInfo]]:
+        """Return the namespace, the shard key and the database of each collection that is spread, or will be."""
         found = []
         for info in await self._get_databases(command):
-            if not info.parts:
+            if not info.parts and (info.split is None or info.split.state == "cancelled"):
                 continue
             try:
                 collections = await self._database.list_collections(command.build_step_request(), info.name)
@@ -109,15 +111,15 @@ class EmulatedShardedCluster:
                 # The database has just been dropped.
                 continue
             found += [
-                (f"{info.name}.{each.name}", info)
+                (f"{info.name}.{each.name}", each.options.get("shard_key", "_id"), info)
                 for each in collections
                 if not each.options.get("whole") and "view_on" not in each.options
             ]
         return found
 
 
-def _shard_name(info: DatabaseInfo, group: GroupId) -> str:
-    return f"{info.name}-{group}"
+def shard_name(database: str, group: GroupId) -> str:
+    return f"{database}-{group}"
 
 
 def _format_hash_bound(bound: int) -> object:

@@ -73,11 +73,16 @@ class ReshardingState(NamedTuple):
     """When the last split completed or was cancelled."""
     has_failed: bool = False
     """Whether the last split was cancelled."""
+    queued_count: int = 0
+    """Not 0 if another split is to follow, for shard keys that the current one does not place. It keeps the number of
+    shards, or creates this many if there are none.
+    """
 
     def to_stored_fields(self) -> tuple[Any, ...]:
         """Return the fields in stored form. A layout without an archive uses the format of cluster version 3."""
         layouts: Any = tuple([each if each.is_archived else each[:-1] for each in self.layouts])
-        return self._replace(layouts=layouts)
+        fields = self._replace(layouts=layouts)
+        return fields if self.queued_count else fields[:-1]
 
     @classmethod
     def decode(cls, fields: Sequence[Any]) -> ReshardingState:

@@ -74,7 +74,11 @@ def begin_split(target: CatalogSlice, known: DatabaseRecord, command: Command) -
         )
     split = RunningSplit(parts, "copying", target.staged.time_ms, command.reason)
     history = history._replace(
-        split=split, ticket=history.ticket + 1, is_auto=history.is_auto and bool(command.reason), note=""
+        split=split,
+        ticket=history.ticket + 1,
+        is_auto=history.is_auto and bool(command.reason),
+        note="",
+        queued_count=0,
     )
     target.set_database(known._replace(resharding=history))
     return Outcome(OK, created=True)
@@ -92,6 +96,8 @@ def advance_split(target: CatalogSlice, known: DatabaseRecord, command: Command)
         return _build_conflict(f"the split of {known.name} cannot be {state} any more: it is {split.state}")
     ticket = history.ticket + (state == "frozen")
     history = history._replace(split=split._replace(state=state), ticket=ticket, note=command.note)
+    if not command.ticket:
+        history = history._replace(queued_count=0)
     target.set_database(known._replace(resharding=history))
     return Outcome(OK, data=ticket)
 
@@ -118,6 +124,14 @@ def end_split(target: CatalogSlice, known: DatabaseRecord, command: Command) -> 
 @_with_open_database
 def set_auto_split(target: CatalogSlice, known: DatabaseRecord, command: Command) -> Outcome:
     target.set_database(known._replace(resharding=known.resharding._replace(is_auto=command.is_auto)))
+    return Outcome(OK)
+
+
+@_with_open_database
+def queue_split(target: CatalogSlice, known: DatabaseRecord, command: Command) -> Outcome:
+    # Safety: a late withdrawal must not remove a request that was queued behind a later split.
+    if command.shard_count or command.ticket == known.resharding.ticket:
+        target.set_database(known._replace(resharding=known.resharding._replace(queued_count=command.shard_count)))
     return Outcome(OK)
 
 

@@ -378,6 +378,7 @@ class Op(IntEnum):
     END_SPLIT = OpSpec(89, "group ticket ends starts retired_ms keep_ms", OpTrait.CATALOG)
     """`ends` has the last log index of each old group, and `starts` has the first log index of each new group."""
     SET_AUTO_SPLIT = OpSpec(90, "group is_auto", OpTrait.CATALOG)
+    QUEUE_SPLIT = OpSpec(125, "group ticket shard_count", OpTrait.CATALOG)
     FORGET_LAYOUT = OpSpec(91, "group layout", OpTrait.CATALOG)
     ARCHIVE_LAYOUT = OpSpec(95, "group layout expires_ms", OpTrait.CATALOG)
     CHANGE_POLICY = OpSpec(92, "group change", OpTrait.CATALOG)

@@ -167,6 +167,11 @@ def set_auto_split(group: GroupId, *, is_auto: bool, idempotency: Idempotency | 
     return encode(Op.SET_AUTO_SPLIT, idempotency, group, is_auto)
 
 
+def queue_split(group: GroupId, ticket: int, shard_count: int) -> bytes:
+    """Set `ReshardingState.queued_count`. Only 0 needs the current ticket. Outcome: ok; database_not_found."""
+    return encode(Op.QUEUE_SPLIT, None, group, ticket, shard_count, needs=Feature.SHARD_KEYS)
+
+
 def archive_layout(group: GroupId, layout: int, expires_ms: int) -> bytes:
     """Record that the primary shard has all idempotency records of a layout. Outcome: ok; database_not_found."""
     return encode(Op.ARCHIVE_LAYOUT, None, group, layout, expires_ms)

@@ -11,6 +11,7 @@ from raftdoc.statemachine import commands
 from raftdoc.statemachine.catalog import splits
 from raftdoc.statemachine.catalog.layouts import PastLayout, ReshardingState, RunningSplit
 from raftdoc.statemachine.catalog.records import LOST_SHARDS_FIELD, RESTORING_OPTION, DatabaseRecord
+from raftdoc.statemachine.commands.resharding import queue_split
 from tests.statemachine.catalog.test_membership import G1, MembershipCatalog, create_database_command
 
 N1 = NodeId("n1")
@@ -114,6 +115,21 @@ def test_only_an_automatic_split_leaves_automatic_splits_on(is_auto: bool, reaso
     shop.run_one(commands.set_auto_split(G1, is_auto=is_auto))
     history = shop.split_until("copying", reason).record.resharding
     assert history == ReshardingState(is_auto and bool(reason), 1, RunningSplit((2, 3), "copying", 1000, reason))
+
+
+def test_a_queued_split_stays_until_it_begins_or_is_withdrawn_in_time() -> None:
+    shop = SplitCatalog()
+    shop.run_one(queue_split(G1, 0, 4))
+    assert shop.split_until("copying").record.resharding.queued_count == 0
+    for withdrawal, left in (
+        (queue_split(G1, 0, 0), 4),
+        (queue_split(G1, 1, 0), 0),
+        (commands.advance_split(G1, 1, "cancelled"), 4),
+        (commands.advance_split(G1, 0, "cancelled"), 0),
+    ):
+        shop.run_one(queue_split(G1, 0, 4))
+        shop.run_one(withdrawal)
+        assert shop.record.resharding.queued_count == left
 
 
 def test_a_retired_layout_is_archived_once_and_forgotten_once() -> None:
