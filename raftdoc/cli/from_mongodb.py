@@ -34,7 +34,7 @@ def copy(arguments: argparse.Namespace, until_signal: Callable[[], asyncio.Event
     from raftdoc.tools.mongodb.source import open_source
 
     address = parse_address(arguments.database, arguments.name, _read_password(arguments.source_password_file))
-    job = MigrationJob(arguments.parts or 1, arguments.skip_misfits, None if arguments.once else until_signal)
+    job = MigrationJob(arguments.parts, arguments.skip_misfits, None if arguments.once else until_signal)
 
     async def copy_to(target: MigrationTarget, progress: Progress) -> int:
         async with open_source(address) as source:

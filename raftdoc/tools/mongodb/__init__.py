@@ -4,6 +4,7 @@
     follower       keeps the new database in sync with its source
     comparison     compares the two while the source is being written to
     time_series    reconciles time series by ranges of time
+    shard_keys     gives the finished copy the shard keys of a sharded source
     source         reads a running MongoDB
     change_stream  reads and resumes its change stream
     driver_errors  retries and translates the driver's errors

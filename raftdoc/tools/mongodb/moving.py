@@ -19,6 +19,7 @@ from raftdoc.tools.mongodb.documents import extract_key
 from raftdoc.tools.mongodb.follower import CATCH_UP_S, MongoCopyCheckpoint, MongoFollower, scan, select_compatible
 from raftdoc.tools.mongodb.forms import is_time_series, is_view, with_time_index
 from raftdoc.tools.mongodb.misfits import IncompatibilityReport
+from raftdoc.tools.mongodb.shard_keys import apply_keys, read_sharding, select_keys
 from raftdoc.tools.mongodb.source import MongoSource
 from raftdoc.tools.mongodb.target import MigrationTarget, reject_failed_indexes
 from raftdoc.tools.mongodb.time_series import has_bucket_events, reconcile_time_series, reject_duplicates
@@ -47,7 +48,8 @@ class MigrationTuning(NamedTuple):
 
 
 class MigrationJob(NamedTuple):
-    parts: int
+    parts: int | None
+    """The number of shards, or None for as many as the source has."""
     skips_misfits: bool
     follow_until: Callable[[], asyncio.Event] | None
     """Called when the user may switch; the copy follows until the event is set. None if the writes have stopped."""
@@ -58,7 +60,7 @@ async def check_compatibility(source: MongoSource, progress: Progress) -> bool:
     """Report what would not fit, and return whether everything does."""
     misfits = IncompatibilityReport(are_skipped=True)
     await source.identify()
-    await _survey_source(source, misfits, progress)
+    select_keys(await read_sharding(source), await _survey_source(source, misfits, progress))
     try:
         await (await source.open_stream(None)).close()
     except ChangeStreamsUnsupported:
@@ -76,7 +78,9 @@ async def migrate_database(job: MigrationJob, source: MongoSource, target: Migra
         RaftdocError: from the cluster.
     """
     async with target.new:
-        follower = await _start_or_resume(job, source, target, progress)
+        origin, sharding = await source.identify(), await read_sharding(source)
+        state = MongoCopyCheckpoint(f"mongodb {origin} {source.address.database}", job.parts or sharding.shard_count)
+        follower = await _start_or_resume(job, state, source, target, progress)
         await _copy_and_compare(follower, job.tuning)
         if job.follow_until is not None:
             await _prepare_switch(follower, job.tuning)
@@ -92,6 +96,7 @@ async def migrate_database(job: MigrationJob, source: MongoSource, target: Migra
         target.new.reject_later_writes(await follower.find_later_writes())
         await target.new.publish()
         target.new.reject_later_writes(await follower.find_later_writes())
+        await apply_keys(target, select_keys(sharding, follower.collections), state.parts)
         return count
 
 
@@ -100,8 +105,10 @@ def _print_message(text: str) -> None:
     print_best_effort(text)
 
 
-async def _survey_source(source: MongoSource, misfits: IncompatibilityReport, progress: Progress) -> None:
-    """Read everything once, and report what does not fit."""
+async def _survey_source(
+    source: MongoSource, misfits: IncompatibilityReport, progress: Progress
+) -> dict[str, StoredCollection]:
+    """Read everything once, report what does not fit, and return the collections that do."""
     address, listed = source.address, await source.list_collections()
     if not listed:
         raise CannotRun(f"there is no collection in {address}: name the database in the URI, as in mongodb://HOST/shop")
@@ -113,6 +120,7 @@ async def _survey_source(source: MongoSource, misfits: IncompatibilityReport, pr
         f"{format_count(len(collections) - view_count, 'collection')}, {format_count(view_count, 'view')}, "
         f"{index_count} {'index' if index_count == 1 else 'indexes'}. Users and roles are not copied"
     )
+    return {each.name: each for each in collections}
 
 
 async def _survey_documents(
@@ -136,22 +144,21 @@ async def _survey_documents(
 
 
 async def _start_or_resume(
-    job: MigrationJob, source: MongoSource, target: MigrationTarget, progress: Progress
+    job: MigrationJob, state: MongoCopyCheckpoint, source: MongoSource, target: MigrationTarget, progress: Progress
 ) -> MongoFollower:
-    """Return the follower of an interrupted copy, or of a new one."""
+    """Return the follower of an interrupted copy, or of a new one that starts from `state`."""
     misfits = IncompatibilityReport(are_skipped=job.skips_misfits)
 
     async def create_follower(state: MongoCopyCheckpoint) -> MongoFollower:
         stream = await _open_stream(job, source, state.token)
         return MongoFollower(source, stream, target, state, misfits, progress, job.tuning.catch_up_s)
 
-    state = MongoCopyCheckpoint(f"mongodb {await source.identify()} {source.address.database}", job.parts)
     note = await target.load_checkpoint(state.source)
     if (probe := await _open_stream(job, source, None)) is not None:
         await probe.close()
     if note is not None:
         left = MongoCopyCheckpoint(**note)
-        if left.parts != job.parts:
+        if left.parts != state.parts:
             raise CannotRun(f"{target.new.stored_name} was begun with --parts {left.parts}: give that, or delete it")
         # Without a token, the changes since the interruption are unknown.
         if (left.token is None) == (probe is None):
@@ -165,7 +172,7 @@ async def _start_or_resume(
         print_error("MongoDB does not have the changes since the interruption: the copy starts again")
     await _survey_source(source, misfits, progress)
     misfits.check()
-    await target.new.create(0, state._asdict(), [], job.parts)
+    await target.new.create(0, state._asdict(), [], state.parts)
     # The stream starts only now, so the oplog need not outlast the survey.
     follower = await create_follower(state)
     await follower.resume()

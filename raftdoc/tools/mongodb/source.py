@@ -11,6 +11,7 @@ Two guarantees make a faithful copy possible:
 from __future__ import annotations
 
 import asyncio
+import re
 import warnings
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Collection, Mapping
 from contextlib import aclosing, asynccontextmanager
@@ -219,6 +220,25 @@ class MongoSource:
                 has_indexes = "viewOn" not in listed.options and not listed.name.startswith("system.")
                 found.append(await retry(partial(self._with_indexes, listed)) if has_indexes else listed)
         return sorted(found, key=lambda each: each.name)
+
+    async def fetch_shard_keys(self) -> tuple[int, dict[str, object]] | None:
+        """Return the number of shards, and the key of each sharded collection. Return None if the user may not know."""
+        if not self.is_sharded:
+            return 0, {}
+        config = self._client.get_database(
+            "config", LOSSLESS_CODEC_OPTIONS, ReadPreference.PRIMARY, read_concern=ReadConcern("majority")
+        )
+        prefix = f"{self.address.database}."
+        # The key of a time series names the fields of its buckets. An unsplittable collection is not sharded.
+        wanted = {"_id": {"$regex": f"^{re.escape(prefix)}"}, "timeseriesFields": None, "unsplittable": {"$ne": True}}
+        try:
+            found = await retry(lambda: config.collections.find(wanted, {"key": 1}).to_list())
+            shard_count = await retry(partial(config.shards.count_documents, {}))
+        except OperationFailure as error:
+            if error.code != UNAUTHORIZED:
+                raise
+            return None
+        return shard_count, {each["_id"].removeprefix(prefix): each["key"] for each in found}
 
     async def has_buckets(self, name: str) -> bool:
         """Return whether a time series is stored in a collection `system.buckets.NAME`."""

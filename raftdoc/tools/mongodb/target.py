@@ -9,7 +9,7 @@ from typing import Any, Final
 
 import orjson
 
-from raftdoc.client.call import encode_path_segment
+from raftdoc.client.call import build_path, encode_path_segment
 from raftdoc.client.client import AsyncClient
 from raftdoc.client.options import CallOptions
 from raftdoc.document import encode_json
@@ -67,6 +67,18 @@ class MigrationTarget:
         """Create a collection without its validator and indexes, which are added after the documents."""
         await self.new.sync_definitions(
             [collection._replace(options=select_creation_time_options(collection.options), indexes=[])]
+        )
+
+    async def set_shard_key(self, name: str, field: str) -> None:
+        """Give a collection of the published copy a key."""
+        await self._patch(build_path("dbs", self.new.name, "collections", name), {"shard_key": field})
+
+    async def start_split(self, shard_count: int) -> None:
+        await self._patch(build_path("dbs", self.new.name), {"parts": shard_count})
+
+    async def _patch(self, path: str, body: dict[str, Any]) -> None:
+        await self._client.call(
+            "PATCH", path, _CALL_OPTIONS, body=orjson.dumps(body), is_write=True, database=self.new.name
         )
 
     async def drop(self, name: str) -> None:

@@ -91,6 +91,8 @@ class FakeMongoDB:
         """The oplog is truncated before this time."""
         self.idle_shard_time: int | None = None
         """Behind a `mongos`, the time of the shard that gets no writes."""
+        self.shard_keys: dict[str, Document] = {}
+        """The keys of the sharded collections."""
         self.router_time = 0
         """The cluster time known to this `mongos`. The application writes through a different one."""
         self.counts: Counter[str] = Counter()
@@ -174,9 +176,10 @@ class FakeMongoDB:
 
     # The driver's client ------------------------------------------------------------------------------
 
-    def get_database(self, name: str, codec: object, read_preference: object, read_concern: Any) -> _Database:
-        assert (name, read_preference, read_concern.level) == (DATABASE, ReadPreference.PRIMARY, "majority")
-        return _Database(self)
+    def get_database(self, name: str, codec: object, read_preference: object, read_concern: Any) -> Any:
+        assert name in (DATABASE, "config")
+        assert (read_preference, read_concern.level) == (ReadPreference.PRIMARY, "majority")
+        return _Database(self) if name == DATABASE else _Config(self)
 
     def start_session(self, *, causal_consistency: bool) -> _Session:
         assert causal_consistency
@@ -325,6 +328,24 @@ class _Database:
         if name not in self._server.state:
             raise OperationFailure("ns does not exist", 26)
         return _Cursor(self._server, "", self._server.state[name].indexes)
+
+
+class _Config:
+    """The collections `collections` and `shards` of `config`, in a cluster of three shards."""
+
+    def __init__(self, server: FakeMongoDB) -> None:
+        self._server = server
+        self.collections = self.shards = self
+
+    def find(self, filter_: Document, projection: Document) -> Self:
+        return self
+
+    async def to_list(self) -> list[Document]:
+        await self._server.on_request("config")
+        return [{"_id": f"{DATABASE}.{name}", "key": key} for name, key in self._server.shard_keys.items()]
+
+    async def count_documents(self, filter_: Document) -> int:
+        return 3
 
 
 class _Collection:

@@ -77,7 +77,7 @@ class CopyScenario:
         *,
         is_once: bool = False,
         skips_misfits: bool = False,
-        parts: int = 1,
+        parts: int | None = None,
         switched: asyncio.Event | None = None,
         tuning: MigrationTuning = FAST,
     ) -> int:
@@ -255,6 +255,37 @@ async def test_a_copy_through_mongos_never_waits_for_an_idle_shard(scene: CopySc
     assert (mongodb.counts["periodic no-op"], mongodb.counts["open streams"]) == (0, 1)
     assert mongodb.counts["shardingState"] == 0, "mongos does not have this command"
     assert mongodb.counts["linearizable"] < 9, "the barriers do not grow with the collections"
+
+
+async def test_the_copy_gets_each_shard_key_that_it_can_have(
+    scene: CopyScenario, capsys: pytest.CaptureFixture[str]
+) -> None:
+    mongodb = scene.mongodb
+    mongodb.make_sharded()
+    mongodb.shard_keys = {"a": {"of": 1, "at": 1}, "b": {"_id": "hashed"}, "c": {"of.city": 1}, "d": {"tags": 1}}
+    for name in "abcd":
+        mongodb.insert(name, {"_id": 1, "of": 7, "tags": [1]})
+    await scene.copy()
+    await scene.assert_equal()
+    assert [each["options"].get("shard_key") for each in (await scene._read(""))["collections"]] == ["of", *[None] * 3]
+    output, errors = capsys.readouterr()
+    assert "a split places" in output
+    assert "c is placed by _id" in errors
+    assert "d may lack the shard key tags" in errors
+
+
+async def test_a_user_who_may_not_read_the_shard_keys_is_warned(
+    scene: CopyScenario, capsys: pytest.CaptureFixture[str]
+) -> None:
+    def deny_config(request: str, _collection: str) -> None:
+        if request == "config":
+            raise OperationFailure("not authorized", 13)
+
+    scene.mongodb.make_sharded()
+    scene.mongodb.insert("a", {"_id": 1})
+    scene.mongodb.before = deny_config
+    await scene.copy()
+    assert "clusterMonitor" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize("twin", [3, 1, 2.0])

@@ -69,8 +69,16 @@ def test_migrations_orphans_and_changed_shard_keys_leave_one_copy_of_each_docume
         orders.update_one({"_id": 0, "region": -9}, {"$set": {"region": 9}})
         orders.delete_many({"region": -4})
         copy.switch()
-        copy.wait_for_exit_code(0)
+        assert "a split places the documents" in copy.wait_for_exit_code(0)
     assert pair.copied_contents() == contents(pair.source)
+    assert pair.node.driver.config.collections.find_one({"_id": f"{pair.name}.orders"})["key"] == {"region": "hashed"}
+
+
+def test_a_nested_key_is_reported_and_its_collection_is_placed_by_id(pair: SourceAndTarget) -> None:
+    pair.source.client.admin.command("shardCollection", pair.source.orders.full_name, key={"to.city": "hashed"})
+    for option in ("--dry-run", "--once"):
+        assert "orders is placed by _id" in pair.copy(option).wait_for_exit_code(0)
+    assert len(pair.node.driver[pair.name].command("collStats", "orders")["shards"]) == 2
 
 
 def test_an_id_on_two_shards_does_not_fit(pair: SourceAndTarget) -> None:
