@@ -92,7 +92,7 @@ async def build_shard_stats(
     Latencies are not measured by shard, so only the first shard has them.
     """
     shares = await read_shares(database, command, collection) if whole.keys() & {"count", "storageStats"} else {}
-    rows = []
+    rows: list[dict[str, Any]] = []
     for shard, info in shares.items():
         row = {name: value for name, value in whole.items() if name != "latencyStats" or not rows} | {"shard": shard}
         if "count" in row:
