@@ -199,6 +199,8 @@ class Feature:
     """A guarded command can limit the size of documents for the user of an issuer, and carry the time of `$$NOW`."""
     ACCESS_RULES: Final = 6
     """Grants can have `when`, narrow verbs and lookups. A forbidden write of a readable document is denied."""
+    ISSUER_OPTIONS: Final = 6
+    """An issuer can have a size limit, several URLs, a URL for its keys, longer signed URLs, and banned users."""
     DATED_RIGHTS: Final = 6
     """The index token of a read under a row filter has the catalog's index, which shows if its grants are outdated."""
     IMPLICIT_SECRETS: Final = 6

@@ -119,6 +119,8 @@ FILE_NAME_BYTES_MAX: Final = 1024
 """A file name has to fit into an index."""
 FILE_BYTES_MAX: Final = 1 << 42
 SIGNED_URL_MS_DEFAULT: Final = 15 * 60 * 1000
+SIGNED_URLS_MAX: Final = 200
+"""In one request. Each download costs a read."""
 SIGNED_URL_MS_MAX: Final = 7 * 24 * 3600 * 1000
 """How long a signed URL can be valid. A leaked URL cannot be revoked without its signer's credential."""
 FILE_UPLOADS_MAX: Final = 256
@@ -534,8 +536,8 @@ HTTP_LINGER_S_MAX: Final = 2
 """After rejecting a request in mid-body, keep reading for this long, so that the client receives the response."""
 CURSOR_BYTES_MAX: Final = 15 * KIB
 """The length of a feed token with the longest ids of two shards. The cursor of a list can be longer."""
-HTTP_TOKEN_HEADER_BYTES_MAX: Final = 16 * KIB
-"""Maximum length of the `Last-Event-ID` header, into which every feed token must fit."""
+HTTP_TOKEN_HEADER_BYTES_MAX: Final = 32 * KIB
+"""Maximum length of `Last-Event-ID` and `Authorization`. A JWT of Entra ID with 200 groups has about 12 KiB."""
 
 # MongoDB's protocol -----------------------------------------------------------------------------
 MONGO_MESSAGE_BYTES_MAX: Final = 48_000_000

@@ -48,6 +48,8 @@ class Caller:
     """The name of the issuer, if the caller is one of its users or a visitor. Empty for a local user."""
     document_bytes_max: int | None = None
     """The issuer's limit of a document's size, if any."""
+    signed_url_ms_max: int = 0
+    """How long its issuer lets a signed URL last, even beyond the token."""
     account: str = field(init=False)
     """Whom usage is counted for: a local user, or `ISSUER:` for all users of an issuer together.
 

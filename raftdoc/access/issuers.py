@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import ipaddress
 import re
+from bisect import bisect_left
 from collections.abc import Mapping
 from typing import Any, Final, NamedTuple
 from urllib.parse import urlsplit
@@ -21,16 +22,21 @@ import orjson
 from raftdoc.access.quotas import LIMIT_MAX, USER_LIMITS, Quota, parse_quota_change
 from raftdoc.access.roles import parse_roles
 from raftdoc.errors import InvalidName, InvalidRequest, format_for_message, invalid_field_error
-from raftdoc.limits import KIB
+from raftdoc.limits import KIB, SIGNED_URL_MS_MAX
+from raftdoc.primitives.durations import format_duration, parse_duration
 from raftdoc.primitives.shared_budget import remove_reserve
 
 ANONYMOUS_ISSUER: Final = "anonymous"
 VISITOR_NAME: Final = f"{ANONYMOUS_ISSUER}:visitor"
 """All visitors are one user. Only their `user_quota` is counted by address."""
 
-PROVIDER_FIELDS: Final = ("issuer", "audience", "jwks")
-ISSUER_FIELDS: Final = (*PROVIDER_FIELDS, "roles", "quota", "user_quota", "document_bytes_max")
+PROVIDER_FIELDS: Final = ("issuer", "audience", "jwks", "jwks_uri", "signed_urls_for", "banned")
 AUDIENCES_MAX: Final = 16
+URLS_MAX: Final = 256
+BANS_MAX: Final = 10_000
+TENANT_PLACEHOLDER: Final = "{tenantid}"
+"""In an issuer's URL, it stands for the claim `tid`. Entra ID describes its multi-tenant applications in this way."""
+VERSION_5_FIELD_COUNT: Final = 6
 STRING_CHARS_MAX: Final = 512
 
 DEFAULT_QUOTA: Final = Quota(requests_per_s=2000, connections=5000)
@@ -67,6 +73,14 @@ class Issuer(NamedTuple):
     """The keys given as `jwks`. If there are none, the keys come from the provider."""
     document_bytes_max: int = DEFAULT_DOCUMENT_BYTES_MAX
     """The size up to which its users may write documents, other than the chunks of files."""
+    other_urls: tuple[str, ...] = ()
+    """Further values of `iss`, with the same keys and the same users."""
+    keys_url: str = ""
+    """Where its keys are published. If empty, discovery finds that out."""
+    signed_url_ms_max: int = 0
+    """How long the URLs that its users sign may last, even beyond their tokens."""
+    banned: tuple[str, ...] | None = None
+    """The subjects whose tokens are rejected, sorted. None in a change keeps the bans that there are."""
 
     @staticmethod
     def from_fields(fields: tuple[Any, ...]) -> Issuer:
@@ -77,8 +91,23 @@ class Issuer(NamedTuple):
         )
 
     def to_fields(self) -> tuple[Any, ...]:
-        """Return the fields to encode. With the default limit, they are those of cluster version 5."""
-        return self[:-1] if self.document_bytes_max == DEFAULT_DOCUMENT_BYTES_MAX else self
+        """Return the fields to encode. If the newer ones have their defaults, they are those of cluster version 5."""
+        older = self[:VERSION_5_FIELD_COUNT]
+        return older if Issuer(*older) == self else self
+
+    @property
+    def urls(self) -> tuple[str, ...]:
+        return self.url, *self.other_urls
+
+    def has_url(self, url: str, tenant: object) -> bool:
+        """Return whether the claims `iss` and `tid` of a token name this issuer."""
+        if not isinstance(tenant, str):
+            return url in self.urls and TENANT_PLACEHOLDER not in url
+        return any(url == each.replace(TENANT_PLACEHOLDER, tenant) for each in self.urls)
+
+    def is_banned(self, subject: str) -> bool:
+        banned = self.banned or ()
+        return banned[(position := bisect_left(banned, subject)) : position + 1] == (subject,)
 
     @property
     def uses_discovery(self) -> bool:
@@ -86,7 +115,9 @@ class Issuer(NamedTuple):
 
     def to_json(self) -> dict[str, Any]:
         """Return the settings in the form that users write."""
-        fields: dict[str, Any] = {"issuer": self.url, "audience": [*self.audiences]} if self.url else {}
+        fields: dict[str, Any] = (
+            {"issuer": [*self.urls] if self.other_urls else self.url, "audience": [*self.audiences]} if self.url else {}
+        )
         if self.fixed_keys:
             fields["jwks"] = {"keys": [orjson.loads(key.jwk) for key in self.fixed_keys]}
         fields["roles"] = [*self.roles]
@@ -94,7 +125,9 @@ class Issuer(NamedTuple):
             fields[name] = {limit: getattr(quota, limit) for limit in USER_LIMITS}
         if self.document_bytes_max != DEFAULT_DOCUMENT_BYTES_MAX:
             fields["document_bytes_max"] = self.document_bytes_max
-        return fields
+        lifetime = self.signed_url_ms_max and format_duration(self.signed_url_ms_max)
+        optional = {"jwks_uri": self.keys_url, "signed_urls_for": lifetime, "banned": [*(self.banned or ())]}
+        return fields | {name: value for name, value in optional.items() if value}
 
 
 def parse_issuer_name(text: str) -> str:
@@ -151,15 +184,39 @@ def parse_issuer(name: str, body: Mapping[str, Any], fixed_keys: tuple[PublicKey
             detail = f"the issuer {name} stands for visitors without a token, so it has no {field}"
             raise InvalidRequest(detail, pointer=f"/{field}")
         return Issuer("", (), roles, quota, user_quota, (), bytes_max)
-    url, audience = body.get("issuer"), body.get("audience")
-    if not isinstance(url, str) or not _is_plain_string(url):
-        raise invalid_field_error("issuer", "the URL of the provider, exactly as in the claim iss", url)
-    if not fixed_keys and (not is_secure_url(url, allows_loopback=True) or "?" in url or "#" in url):
-        raise invalid_field_error("issuer", "an https URL without a query (http is allowed on loopback)", url)
-    audiences: list[Any] = audience if isinstance(audience, list) else [audience]
-    if not 1 <= len(audiences) <= AUDIENCES_MAX or not all(map(_is_plain_string, audiences)):
-        raise invalid_field_error("audience", f"a value of the claim aud, or a list of up to {AUDIENCES_MAX}", audience)
-    return Issuer(url, tuple(dict.fromkeys(audiences)), roles, quota, user_quota, fixed_keys, bytes_max)
+    urls = _parse_strings(body, "issuer", "the provider's URL, exactly as in the claim iss", URLS_MAX)
+    audiences = _parse_strings(body, "audience", "a value of the claim aud", AUDIENCES_MAX)
+    keys_url, lifetime_ms, banned = body.get("jwks_uri", ""), 0, body.get("banned")
+    if "jwks_uri" in body:
+        if fixed_keys or not _is_plain_string(keys_url) or not is_secure_url(keys_url, allows_loopback=True):
+            raise invalid_field_error("jwks_uri", "an https URL (http is allowed on loopback), without jwks", keys_url)
+    elif not fixed_keys and (not is_secure_url(urls[0], allows_loopback=True) or "?" in urls[0] or "#" in urls[0]):
+        raise invalid_field_error("issuer", "an https URL without a query (http is allowed on loopback)", urls[0])
+    if "signed_urls_for" in body:
+        lifetime_ms = parse_duration(
+            body["signed_urls_for"], "/signed_urls_for", least_ms=1000, most_ms=SIGNED_URL_MS_MAX
+        )
+    if banned is not None:
+        banned = (
+            () if banned == [] else tuple(sorted(_parse_strings(body, "banned", "a value of the claim sub", BANS_MAX)))
+        )
+    return Issuer(
+        urls[0], audiences, roles, quota, user_quota, fixed_keys, bytes_max, urls[1:], keys_url, lifetime_ms, banned
+    )
+
+
+def _parse_strings(body: Mapping[str, Any], name: str, what: str, count_max: int) -> tuple[str, ...]:
+    value = body.get(name)
+    values: list[Any] = value if isinstance(value, list) else [value]
+    if not 1 <= len(values) <= count_max or not all(map(_is_plain_string, values)):
+        raise invalid_field_error(name, f"{what}, or a list of up to {count_max}", value)
+    return tuple(dict.fromkeys(values))
+
+
+def parse_subject(text: str) -> str:
+    if not _is_plain_string(text):
+        raise InvalidRequest(f"a user must be named by the claim sub of its tokens, not {format_for_message(text)}")
+    return text
 
 
 def _is_plain_string(value: object) -> bool:

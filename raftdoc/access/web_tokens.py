@@ -49,6 +49,8 @@ class WebToken(NamedTuple):
     audiences: frozenset[str]
     authorized_party: object
     """The claim `azp`: the client to which the token was issued."""
+    tenant: object
+    """The claim `tid`."""
     subject: str
     expires_ms: int
     claims_json: bytes
@@ -90,12 +92,16 @@ def parse_web_token(text: str, now_ms: int) -> WebToken:
     # Not every provider gives these tokens their own type. Their events are named by URIs (RFC 8417).
     if isinstance(events := claims.get("events"), dict) and any(":" in name for name in events):
         raise _invalid("claim events shows that it reports a logout or another event, and is not meant for a login")
-    issuer, audience, subject = claims.get("iss"), claims.get("aud"), claims.get("sub")
+    issuer, subject = claims.get("iss"), claims.get("sub")
+    # Clerk's session tokens and Cognito's access tokens name only the client to which they were issued.
+    audience = claims.get("aud", claims.get("azp", claims.get("client_id")))
     audiences: list[Any] = audience if isinstance(audience, list) else [audience]
     if not isinstance(issuer, str) or not issuer:
         raise _invalid("issuer (iss) is missing, or is not a string")
     if not all(isinstance(each, str) for each in audiences):
-        raise _invalid("audience (aud) is missing, or is neither a string nor a list of strings")
+        raise _invalid(
+            "audience (aud, or else azp or client_id) is missing, or is neither a string nor a list of strings"
+        )
     if not isinstance(subject, str) or not 1 <= len(subject) <= SUBJECT_CHARS_MAX or not subject.isprintable():
         raise _invalid(f"subject (sub) must be a string of 1 to {SUBJECT_CHARS_MAX} printable characters")
     expires_ms = _read_time_ms(claims, "exp")
@@ -105,7 +111,15 @@ def parse_web_token(text: str, now_ms: int) -> WebToken:
         if name in claims and (ahead_ms := _read_time_ms(claims, name) - now_ms) > CLOCK_LEEWAY_MS:
             raise LoginRequired(f"the token is not valid yet: its {name} is {ahead_ms // 1000} s in the future")
     return WebToken(
-        algorithm, key_id, issuer, frozenset(audiences), claims.get("azp"), subject, expires_ms, claims_json
+        algorithm,
+        key_id,
+        issuer,
+        frozenset(audiences),
+        claims.get("azp"),
+        claims.get("tid"),
+        subject,
+        expires_ms,
+        claims_json,
     )
 
 

@@ -17,7 +17,7 @@ from raftdoc.api.dispatcher import Dispatcher
 from raftdoc.api.protocol.exchange import Call
 from raftdoc.api.protocol.known_header import CachedHeader
 from raftdoc.api.protocol.outbox import Outbox
-from raftdoc.api.protocol.responses import ResponseHeadCache
+from raftdoc.api.protocol.responses import NO_CACHE, OWN_CACHE_CONTROL, ResponseHeadCache
 from raftdoc.errors import MalformedHttp, RaftdocError
 from raftdoc.http.bodies import NO_BODY, BodyBuffer
 from raftdoc.http.fields import parse_header
@@ -338,7 +338,10 @@ class Connection(asyncio.Protocol):
 
     def _encode_response_head(self, status: int, fields: str) -> bytes:
         """Return the head of a response, without the first byte if `_probe_half_closed_client` has already sent it."""
-        head = f"{self._host.heads.for_status(status)}{fields}\r\n".encode()
+        first = self._host.heads.for_status(status)
+        if OWN_CACHE_CONTROL in fields and fields.startswith(OWN_CACHE_CONTROL):
+            first = first.removesuffix(NO_CACHE)
+        head = f"{first}{fields}\r\n".encode()
         return head.removeprefix(FIRST_BYTE) if self._is_begun else head
 
     def flush(self) -> None:

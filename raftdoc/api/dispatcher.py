@@ -32,7 +32,7 @@ from raftdoc.api.protocol.bodies import (
     wait_for_body_start,
     waits_for_continue,
 )
-from raftdoc.api.protocol.credentials import is_from_script, parse_credential
+from raftdoc.api.protocol.credentials import choose_challenge, is_from_script, parse_credential
 from raftdoc.api.protocol.errors import problem_response
 from raftdoc.api.protocol.exchange import (
     Call,
@@ -676,7 +676,10 @@ class Dispatcher:
             error.detail = f" {error.detail}".replace(f" {signer.quota_holder} ", " (the signer) ")[1:]
         request_id = call.request_id or self._assign_request_id(call)
         response = problem_response(
-            error, node=self._node, request_id=request_id, is_of_page=is_from_script(call.fields)
+            error,
+            node=self._node,
+            request_id=request_id,
+            challenge=choose_challenge(call.fields, is_of_page=is_from_script(call.fields)),
         )
         self._refusals.log_rejection(call, response.status, error)
         return response

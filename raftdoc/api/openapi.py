@@ -108,7 +108,7 @@ REQUEST_HEADERS: Final[dict[str, tuple[str, Schema]]] = {
 
 RESPONSE_HEADERS: Final[dict[str, tuple[str, Schema]]] = {
     "Raftdoc-Node": ("The node that answered.", {"type": "string"}),
-    "Cache-Control": ("Caches have to check the response each time.", {"const": "no-cache"}),
+    "Cache-Control": ("`no-cache`, except for the download of a signed URL.", {"type": "string"}),
     "X-Request-Id": ("The name of this request in the log: that of the caller, or a new one.", {"type": "string"}),
     "Raftdoc-Index": (
         "The state that this response includes: a token for Raftdoc-Min-Index, on any node.",

@@ -353,6 +353,11 @@ class Accounts:
         command = commands.set_issuer(name, settings, must_be_new=must_be_new, idempotency=key)
         return await self._set_record(request, command, "issuer", name)
 
+    async def set_ban(self, request: Request, issuer: str, subject: str, *, is_banned: bool) -> AccessChange:
+        """Reject the tokens and the signed URLs of one user of an issuer, or accept them again."""
+        command = commands.set_ban(issuer, subject, is_banned=is_banned, idempotency=self._router.catalog_key(request))
+        return await self._commit_change(request, command, {"issuer": issuer})
+
     async def drop_issuer(self, request: Request, name: str) -> AccessChange:
         return await self._drop_record(request, AccessKind.ISSUER, {"issuer": name})
 

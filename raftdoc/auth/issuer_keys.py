@@ -15,8 +15,8 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any, Final
 
-from raftdoc.access.issuers import PublicKey, is_secure_url
-from raftdoc.auth.signatures import parse_key_set
+from raftdoc.access.issuers import TENANT_PLACEHOLDER, Issuer, PublicKey, is_secure_url
+from raftdoc.auth.signatures import KEY_REQUIREMENTS, parse_key_set
 from raftdoc.errors import InvalidRequest, Unavailable, format_for_message
 from raftdoc.ids import CATALOG_GROUP, Index
 from raftdoc.limits import NS_PER_S
@@ -121,22 +121,25 @@ class IssuerKeyFetcher:
     async def _update_keys(self, record: IssuerRecord, state: _FetchState) -> None:
         with self._attempt("fetching the keys of an issuer", CATALOG_GROUP):
             try:
-                keys = await self._download_keys(record.settings.url)
+                keys = await self._download_keys(record.settings)
             except (Unavailable, InvalidRequest) as error:
                 if error.detail != state.error:
                     log.warning("cannot fetch the keys of an issuer issuer=%s reason=%s", record.name, error.detail)
                 state.error = error.detail
             else:
-                state.error = None
+                state.error = None if keys else f"the provider publishes no usable key: {KEY_REQUIREMENTS}"
                 if keys != record.keys:
                     await self._store_keys(record, keys)
         state.task = None
 
-    async def _download_keys(self, url: str) -> tuple[PublicKey, ...]:
+    async def _download_keys(self, settings: Issuer) -> tuple[PublicKey, ...]:
+        url = settings.keys_url or settings.url
         try:
             async with asyncio.timeout(FETCH_TIMEOUT_S):
-                metadata = await self._fetch_json(url.removesuffix("/") + DISCOVERY_PATH)
-                jwks = await self._fetch_json(_read_keys_url(url, metadata))
+                if not settings.keys_url:
+                    base = url.replace(TENANT_PLACEHOLDER, "common").removesuffix("/")
+                    url = _read_keys_url(url, await self._fetch_json(base + DISCOVERY_PATH))
+                jwks = await self._fetch_json(url)
         except TimeoutError:
             raise Unavailable(f"{url} did not respond within {FETCH_TIMEOUT_S} s") from None
         return await self._node.executors.run_password_hash(partial(parse_key_set, jwks, may_be_empty=True))
@@ -155,7 +158,9 @@ def _read_keys_url(url: str, metadata: object) -> str:
     fields = metadata if isinstance(metadata, dict) else {}
     issuer, keys_url = fields.get("issuer"), fields.get("jwks_uri")
     if issuer != url:
-        raise Unavailable(f"the provider calls itself {format_for_message(issuer)}, not {url!r}: they must be equal")
+        raise Unavailable(
+            f"the provider calls itself {format_for_message(issuer)}, not {url!r}: they must be equal, or give jwks_uri"
+        )
     # Safety: only a provider on this machine may direct a node to an HTTP server on this machine.
     if not isinstance(keys_url, str) or not is_secure_url(keys_url, allows_loopback=url.startswith("http:")):
         raise Unavailable(f"the provider's jwks_uri must be an https URL, not {format_for_message(keys_url)}")

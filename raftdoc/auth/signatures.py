@@ -26,6 +26,7 @@ KEYS_MAX: Final = 32
 """Maximum number of keys of an issuer. Providers publish two or three, and Microsoft about ten."""
 RSA_BITS: Final = range(2048, 8193)
 """Shorter keys are insecure (RFC 7518, 3.3), and longer ones are slow."""
+KEY_REQUIREMENTS: Final = f"it must be for signatures, and {', '.join(KEY_ALGORITHMS)}; RSA needs {RSA_BITS[0]} bits"
 LOADED_KEYS_MAX: Final = 256
 
 _PUBLIC_FIELDS: Final = ("kty", "kid", "alg", "crv", "n", "e", "x", "y")

@@ -59,11 +59,14 @@ class TokenVerifier:
         return self._verify(text, token, self._find_issuer(token), address, deadline_ns)
 
     def _find_issuer(self, token: WebToken) -> IssuerRecord:
-        records = [r for r in self._directory.catalog.access.issuers.values() if r.settings.url == token.issuer]
+        records = [
+            r for r in self._directory.catalog.access.issuers.values() if r.settings.has_url(token.issuer, token.tenant)
+        ]
         matches = [r for r in records if token.is_meant_for(r.settings.audiences)]
         if matches:
-            # Safety: every node must choose the same issuer, whatever the order of its records.
-            return min(matches, key=lambda record: record.name)
+            # Safety: every node must choose the same issuer, whatever the order of its records. One that names the
+            # tenant comes before one for all tenants.
+            return min(matches, key=lambda record: (token.issuer not in record.settings.urls, record.name))
         if self._node.replicas[CATALOG_GROUP].core.leader is None:
             raise NoLeader("this node does not know the token's issuer, but has lost the others: ask another one")
         if records:

@@ -696,6 +696,7 @@ class Database(PymongoHintsMixin):
     upload = _make_blocking_upload(AsyncDatabase.upload)
     file_info = _make_blocking(AsyncDatabase.file_info)
     signed_url = _make_blocking(AsyncDatabase.signed_url)
+    signed_urls = _make_blocking(AsyncDatabase.signed_urls)
     delete_file = _make_blocking(AsyncDatabase.delete_file)
 
     def transaction(self, function: Callable[[Transaction], T], *, isolation: Isolation = "serializable") -> T:
@@ -793,6 +794,8 @@ class ClusterMethods(PymongoHintsMixin):
     issuers = _make_blocking(AsyncClusterMethods.issuers)
     issuer = _make_blocking(AsyncClusterMethods.issuer)
     create_issuer = _make_blocking(AsyncClusterMethods.create_issuer)
+    ban_user = _make_blocking(AsyncClusterMethods.ban_user)
+    unban_user = _make_blocking(AsyncClusterMethods.unban_user)
     drop_issuer = _make_blocking(AsyncClusterMethods.drop_issuer)
 
 

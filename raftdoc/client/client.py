@@ -388,13 +388,15 @@ class AsyncClusterMethods(PymongoHintsMixin):
         self,
         name: str,
         *,
-        issuer: str | None = None,
+        issuer: str | Sequence[str] | None = None,
         audience: str | Sequence[str] | None = None,
         roles: RoleNames,
         jwks: Mapping[str, Any] | None = None,
         quota: UserQuota | None = None,
         user_quota: UserQuota | None = None,
         document_bytes_max: int | None = None,
+        jwks_uri: str | None = None,
+        signed_urls_for: str | None = None,
         replace: bool = False,
     ) -> AccessChange:
         """Accept the JWTs of the provider at the URL `issuer`.
@@ -413,8 +415,21 @@ class AsyncClusterMethods(PymongoHintsMixin):
             quota=quota,
             user_quota=user_quota,
             document_bytes_max=document_bytes_max,
+            jwks_uri=jwks_uri,
+            signed_urls_for=signed_urls_for,
         )
         return await self._create("issuers", name, settings, replace=replace)
+
+    async def ban_user(self, issuer: str, subject: str) -> AccessChange:
+        """Reject the tokens and the signed URLs of the issuer's user whose claim `sub` is `subject`."""
+        return parse_access_change(
+            await self._send_admin_request("PUT", build_path("issuers", issuer, "bans", subject))
+        )
+
+    async def unban_user(self, issuer: str, subject: str) -> AccessChange:
+        """Lift the ban of a user."""
+        path = build_path("issuers", issuer, "bans", subject)
+        return parse_access_change(await self._send_admin_request("DELETE", path))
 
     async def drop_issuer(self, name: str) -> AccessChange | None:
         """Delete an issuer, so that the cluster no longer accepts its tokens; return None if it did not exist."""

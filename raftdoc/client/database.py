@@ -255,6 +255,17 @@ class AsyncDatabase(PymongoHintsMixin):
         assert response.node is not None, "the call was batched"
         return response.node.url + response.member("path", str)
 
+    async def signed_urls(self, names: Sequence[str], *, expires_in: str | None = None) -> list[str]:
+        """Return a URL for the download of each file, from one request; see `signed_url`."""
+        body = {"names": to_list_checked(names, "signed_urls takes a list of names")}
+        terms, path = (
+            {} if expires_in is None else {"expires_in": expires_in},
+            build_path("dbs", self.name, "signed-urls"),
+        )
+        response = await self._caller.call("POST", path, self._options, database=self.name, body=encode(body | terms))
+        assert response.node is not None, "the call was batched"
+        return [response.node.url + each for each in response.member("paths", list)]
+
     async def keep_changes(self, keep: str | bool = True, *, old: bool | None = None) -> None:
         """Set how long the database retains its change history for `watch` and transactions, even without readers.
 

@@ -19,7 +19,7 @@ _FIELD_VALUE_BYTES: Final = bytes([0x09, *range(0x20, 0x7F), *range(0x80, 0x100)
 """The bytes that are allowed in a field value."""
 _EMPTY_SET: Final[frozenset[bytes]] = frozenset()
 _SINGLETON_FIELDS: Final = frozenset({b"content-length", b"host", b"transfer-encoding"})
-_LAST_EVENT_ID_PREFIX: Final = b"last-event-id:"
+_TOKEN_PREFIXES: Final = (b"last-event-id:", b"authorization:")
 _CONTENT_LENGTH_PATTERN: Final = re.compile(rb"\d{1,19}")
 _CONTENT_LENGTH_MAX: Final = 1 << 63
 _COMMON_FIELD_NAMES: Final = {
@@ -56,11 +56,8 @@ class Header(NamedTuple):
 
 def line_bytes_max(line: bytes | bytearray) -> int:
     """Return the maximum length of this header line, excluding its CRLF."""
-    return (
-        HTTP_TOKEN_HEADER_BYTES_MAX
-        if line[: len(_LAST_EVENT_ID_PREFIX)].lower() == _LAST_EVENT_ID_PREFIX
-        else HTTP_HEADER_BYTES_MAX
-    )
+    has_token = line[: len(_TOKEN_PREFIXES[0])].lower() in _TOKEN_PREFIXES
+    return HTTP_TOKEN_HEADER_BYTES_MAX if has_token else HTTP_HEADER_BYTES_MAX
 
 
 def parse_header(text: bytes) -> Header:

@@ -141,6 +141,8 @@ def _resolve_external_user(access: AccessState, identity: Identity) -> Caller:
         raise LoginRequired(f"the issuer {name} was changed or deleted")
     if identity.credential == "jwt" and all(key.digest != identity.token for key in record.keys):
         raise LoginRequired(f"the token's signature is by a key that the issuer {name} has withdrawn")
+    if record.settings.banned and record.settings.is_banned(identity.user.partition(":")[2]):
+        raise LoginRequired(f"the user {identity.user} is banned")
     grants, variables = access.grants_of_issuer(record)
     claims = orjson.loads(identity.claims_json) if variables and identity.claims_json else {}
     rights = Rights(identity.user, grants, claims={variable: look_up_claim(claims, variable) for variable in variables})
@@ -152,6 +154,7 @@ def _resolve_external_user(access: AccessState, identity: Identity) -> Caller:
         quota=settings.user_quota,
         issuer=name,
         document_bytes_max=settings.document_bytes_max,
+        signed_url_ms_max=settings.signed_url_ms_max,
     )
 
 

@@ -244,6 +244,7 @@ CATALOG_HANDLERS: Final[Mapping[int, Handler[CatalogSlice]]] = {
     Op.SET_ROLE: access_handlers.set_role,
     Op.ADD_TOKEN: access_handlers.add_token,
     Op.SET_ISSUER: access_handlers.set_issuer,
+    Op.SET_BAN: access_handlers.set_ban,
     Op.SET_ISSUER_KEYS: access_handlers.set_issuer_keys,
     Op.DROP_ACCESS: access_handlers.drop_access,
     Op.CHANGE_QUOTA: quotas.change_quota,

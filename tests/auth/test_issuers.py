@@ -85,6 +85,58 @@ async def test_claims_filter_reads_and_writes_on_every_node(locked: SendHttpRequ
     assert provider.fetch_count == 1
 
 
+@pytest.mark.parametrize(
+    ("settings", "accepted", "rejected"),
+    [
+        ({}, {"groups": [f"{number:036}" for number in range(200)]}, {"aud": "account", "azp": AUDIENCE}),
+        ({}, {"aud": None, "azp": AUDIENCE}, {"aud": None, "azp": "other"}),
+        ({}, {"aud": None, "client_id": AUDIENCE}, {"aud": None}),
+        ({"issuer": ["https://a.invalid", "a.invalid"]}, {"iss": "a.invalid"}, {"iss": "b.invalid"}),
+        (
+            {"issuer": "https://a.invalid/{tenantid}/v2.0"},
+            {"iss": "https://a.invalid/7/v2.0", "tid": "7"},
+            {"iss": "https://a.invalid/7/v2.0", "tid": "8"},
+        ),
+    ],
+    ids=["200 groups", "Clerk", "Cognito", "Google", "any tenant"],
+)
+async def test_tokens_of_real_providers_are_accepted(locked, provider, settings, accepted, rejected):
+    body = provider.settings("member", jwks_uri=f"{provider.url}/keys", **settings)
+    assert (await locked("PUT", "/v1/issuers/web", body, by="ada")).json() == {"created": False, "pending": []}
+    assert (await locked("GET", "/v1/me", by=provider.token(**accepted))).json()["user"] == "web:alice"
+    assert (await locked("GET", "/v1/me", by=provider.token(**rejected))).status == 401
+
+
+async def test_removed_tenant_loses_its_verified_tokens(locked, provider):
+    token = provider.token(iss="b")
+    for urls, status in (([provider.url, "b"], 200), ([provider.url], 401)):
+        await locked("PUT", "/v1/issuers/web", provider.settings("member", issuer=urls), by="ada")
+        assert (await locked("GET", "/v1/me", by=token)).status == status
+
+
+async def test_provider_without_a_usable_key_is_reported(locked, provider):
+    provider.keys = []
+    changed = await locked("PUT", "/v1/issuers/web", provider.settings("member"), by="ada")
+    assert "no usable key" in changed.json()["keys_error"]
+
+
+@pytest.mark.parametrize("node_count", [3])
+async def test_ban_stops_one_user_on_every_node_and_outlasts_new_settings(locked, provider):
+    eve, ban = provider.token("auth0|e/ve"), "/v1/issuers/web/bans/auth0%7Ce%2Fve"
+
+    async def list_statuses(token):
+        return {(await locked("GET", "/v1/me", by=token, on=node)).status for node in ("n1", "n2", "n3")}
+
+    assert await list_statuses(eve) == {200}
+    assert [(await locked("PUT", ban, by="ada")).status for _ in range(2)] == [201, 200]
+    await locked("PUT", "/v1/issuers/web", provider.settings("member"), by="ada")
+    assert (await list_statuses(eve), await list_statuses(provider.token())) == ({401}, {200})
+    assert (await locked("GET", "/v1/issuers/web", by="ada")).json()["banned"] == ["auth0|e/ve"]
+    assert (await locked("DELETE", ban, by=provider.token())).status == 403
+    await locked("DELETE", ban, by="ada")
+    assert await list_statuses(eve) == {200}
+
+
 # Tokens ---------------------------------------------------------------------------------------------
 
 
@@ -129,7 +181,7 @@ async def test_a_bad_token_is_a_401_that_names_the_cause(locked: SendHttpRequest
         assert (response.status, response.code) == (401, "login_required"), cause
         assert cause in response.json()["detail"]
         # Basic would make a browser show its own login dialog.
-        assert response["WWW-Authenticate"] == 'Bearer realm="raftdoc"'
+        assert response["WWW-Authenticate"] == 'Bearer realm="raftdoc", error="invalid_token"'
     for token in (
         provider.token(aud=["other", AUDIENCE], azp=AUDIENCE, nbf=now_s + 5),
         provider.token(aud=[AUDIENCE], azp="page", events={"concert": 2}),

@@ -14,6 +14,7 @@ import aiohttp
 import pytest
 import pytest_asyncio
 
+from raftdoc.api.protocol.signed_urls import choose_expiry
 from raftdoc.api.server import HttpServer, HttpSettings
 from raftdoc.client.client import AsyncClient
 from raftdoc.client.options import ClientOptions
@@ -176,6 +177,35 @@ async def test_the_url_of_an_issuers_user_has_the_claims_and_the_expiry_of_its_t
         assert (await shop("GET", hidden, on=node)).status == 404
     await shop("DELETE", "/v1/issuers/web", by="ada")
     assert (await shop("GET", signed["path"])).status == 403
+
+
+async def test_url_outlasts_its_token_up_to_the_issuers_limit_until_a_ban(shop):
+    provider = await trust_provider(shop, NAME)
+    await shop("PUT", "/v1/issuers/web", provider.fixed_settings("member", signed_urls_for="1d"), by="ada")
+    token = provider.token("alice")
+    token_ms = (await shop("GET", "/v1/me", by=token)).json()["expires_ms"]
+    signed = (await shop("POST", SIGN, {"name": NAME, "expires_in": "7d"}, by=token)).json()
+    assert 20 <= (signed["expires_ms"] - token_ms) / 3_600_000 < 24
+    assert (await shop("GET", signed["path"])).status == 200
+    await shop("PUT", "/v1/issuers/web/bans/alice", by="ada")
+    assert (await shop("GET", signed["path"])).status == 403
+
+
+async def test_url_is_stable_and_cacheable_until_its_file_is_replaced(shop):
+    # The middle one shares its period with one of the others.
+    paths = [(await shop("POST", SIGN, {"names": ["missing", NAME]}, by="bob")).json()["paths"][1] for _ in range(3)]
+    assert len(set(paths)) < 3
+    assert (await shop("GET", paths[-1]))["Cache-Control"].startswith("private, max-age=")
+    await shop("PUT", PATH, "red ink", by="bob")
+    assert await sign(shop) not in paths
+    response = await shop("GET", paths[-1])
+    assert (response.json(), response["Cache-Control"]) == ("red ink", "no-cache")
+
+
+@pytest.mark.parametrize("now_ms", [0, 1, 899_999, 123_456_789])
+def test_expiry_is_rounded_up_but_not_beyond_the_limit(now_ms):
+    assert 0 <= choose_expiry(now_ms, 9000, 900, 10**6) - now_ms - 9000 < 900
+    assert 4500 < choose_expiry(now_ms, 9000, 900, 5000) - now_ms <= 5000
 
 
 async def test_a_claim_that_a_url_has_dropped_grants_nothing_under_a_negation(shop: SendHttpRequest) -> None:

@@ -96,6 +96,8 @@ REACHED_BY: dict[str, list[object]] = {
     "list_issuers": [AsyncClient.issuers],
     "get_issuer": [AsyncClient.issuer],
     "put_issuer": [AsyncClient.create_issuer],
+    "ban_user": [AsyncClient.ban_user],
+    "unban_user": [AsyncClient.unban_user],
     "delete_issuer": [AsyncClient.drop_issuer],
     "list_roles": [AsyncClient.roles],
     "get_role": [AsyncClient.role],

@@ -80,7 +80,7 @@ LIMITS: dict[str, list[tuple[str, ...]]] = {
         HEAD,
         ("Path and query string", format_size(limits.HTTP_PATH_BYTES_MAX)),
         ("One header", format_size(limits.HTTP_HEADER_BYTES_MAX)),
-        ("`Last-Event-ID`", format_size(limits.HTTP_TOKEN_HEADER_BYTES_MAX)),
+        ("`Authorization`, `Last-Event-ID`", format_size(limits.HTTP_TOKEN_HEADER_BYTES_MAX)),
         ("`Raftdoc-Timeout`", f"{limits.REQUEST_TIMEOUT_MS_MAX // 1000} s"),
         ("Body of a query or update, unless `document_bytes_max` needs more", format_size(limits.QUERY_BODY_BYTES_MAX)),
         ("Body about a database, collection, index or the cluster", format_size(limits.OPTIONS_BYTES_MAX)),

@@ -115,6 +115,7 @@ test("files are stored, listed, and transferred through signed URLs", async () =
   assert.equal((await database.upload(name, "Keep dry.")).content_type, "text/plain");
   await database.upload("a/empty", new Blob([], { type: "image/png" }));
   assert.equal(await (await fetch((await database.signUrl(name)).url)).text(), "Keep dry.");
+  assert.equal(await (await fetch((await database.signUrls(["x", name]))[1])).text(), "Keep dry.");
   await fetch((await database.signUrl("c", { method: "PUT", bytesMax: 2, expiresIn: "1m" })).url, { method: "PUT", body: "up" });
   assert.equal(await (await database.download("c")).text(), "up");
   assert.deepEqual((await database.files("a/").toArray()).map((file) => [file.name, file.content_type]), [[name, "text/plain"], ["a/empty", "image/png"]]);

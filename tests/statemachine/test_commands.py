@@ -276,6 +276,7 @@ EXAMPLES = [
         commands.set_issuer("i", Issuer("u", ("a",), ("r",), Quota(None, 1, 2), Quota(None, 3, 4))),
         [123, 5, None, "i", ["u", ["a"], ["r"], [None, 1, 2], [None, 3, 4], []], False],
     ),
+    (commands.set_ban("i", "s", is_banned=True), [119, 6, None, "i", "s", True]),
     (
         commands.set_issuer_keys("i", [PublicKey("d", "k", ("ES256",), b"{}")], expected=7),
         [124, 5, None, "i", [["d", "k", ["ES256"], b"{}"]], 7],
@@ -357,7 +358,7 @@ def test_every_op_has_a_handler_in_the_one_machine_that_applies_it() -> None:
 
 def test_op_number_range_determines_its_kind() -> None:
     for op in Op:
-        is_of_catalog = 64 <= op < 96 or 123 <= op < 126
+        is_of_catalog = 64 <= op < 96 or op == 119 or 123 <= op < 126
         assert (OpTrait.WRITES in op.row.traits, OpTrait.CATALOG in op.row.traits) == (op < 32, is_of_catalog), op
 
 

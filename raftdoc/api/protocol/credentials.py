@@ -45,3 +45,10 @@ def parse_credential(fields: HeaderFields, certificate: str) -> Credential:
     if not colon:
         raise LoginRequired("Authorization: Basic must have a colon between the user and the password")
     return Credential(user=user, password=password)
+
+
+def choose_challenge(fields: HeaderFields, *, is_of_page: bool) -> str:
+    """Return the header of a 401. A page has its own login form, so its browser must not prompt for a password."""
+    if fields.get(b"authorization", b"").lower().startswith(b"bearer "):
+        return BEARER_CHALLENGE.replace("\r", ', error="invalid_token"\r')
+    return BEARER_CHALLENGE if is_of_page else AUTH_CHALLENGE

@@ -7,7 +7,7 @@ from typing import Any, Final
 import orjson
 
 from raftdoc import errors
-from raftdoc.api.protocol.credentials import AUTH_CHALLENGE, BEARER_CHALLENGE
+from raftdoc.api.protocol.credentials import AUTH_CHALLENGE
 from raftdoc.api.protocol.exchange import Response
 from raftdoc.document.number_forms import with_plain_longs
 from raftdoc.errors import ERROR_CLASSES_BY_CODE, MISSING_KINDS, RaftdocError
@@ -147,19 +147,21 @@ def _error_attributes(error: RaftdocError) -> dict[str, Any]:
     return {}
 
 
-def problem_response(error: RaftdocError, *, node: NodeId, request_id: str, is_of_page: bool = False) -> Response:
+def problem_response(
+    error: RaftdocError, *, node: NodeId, request_id: str, challenge: str = AUTH_CHALLENGE
+) -> Response:
     """Return the complete response for an error.
 
-    `is_of_page` means that the request came from a web page that has its own login form.
+    `challenge` is the header of a 401.
     """
     body = describe_error(error) | {"node": node, "request_id": request_id}
-    return Response(body["status"], _format_error_headers(error, is_of_page), orjson.dumps(body))
+    return Response(body["status"], _format_error_headers(error, challenge), orjson.dumps(body))
 
 
-def _format_error_headers(error: RaftdocError, is_of_page: bool) -> str:
+def _format_error_headers(error: RaftdocError, challenge: str) -> str:
     fields = PROBLEM_JSON
     if isinstance(error, errors.LoginRequired):
-        fields += BEARER_CHALLENGE if is_of_page else AUTH_CHALLENGE
+        fields += challenge
     if isinstance(error, errors.MethodNotAllowed):
         fields += f"Allow: {', '.join(error.allowed)}\r\n"
     if isinstance(error, errors.UnsupportedMediaType) and error.accept_patch:

@@ -107,6 +107,11 @@ def format_location_header(path: str, id: DocumentId, *, parameter: str = "id_ty
     return f"Location: {path}/{quote(orjson.dumps(id), safe='')}?{parameter}=json\r\n"
 
 
+OWN_CACHE_CONTROL: Final = "Cache-Control:"
+"""If the fields of a response begin with this, they replace the default."""
+NO_CACHE: Final = "Cache-Control: no-cache\r\n"
+
+
 class ResponseHeadCache:
     """Status line, `Date`, `Raftdoc-Node` and `Cache-Control`. The server calls `set_time` every second.
 
@@ -137,6 +142,6 @@ class ResponseHeadCache:
         phrase = HTTPStatus(status).phrase
         head = f"HTTP/1.1 {status} {phrase}\r\nDate: {self._date}\r\nRaftdoc-Node: {self._node}\r\n"
         if status in CACHEABLE_STATUSES:
-            head += "Cache-Control: no-cache\r\n"
+            head += NO_CACHE
         self._heads[status] = head
         return head

@@ -42,8 +42,17 @@ class UrlTerms(NamedTuple):
     """The latest access change that the signer had seen. A node that lacks it may not know the signer yet."""
     expires_ms: int
     bytes_max: int
-    content_type: str
-    """The media type that an upload must have, or empty for any."""
+    expected: str
+    """The media type that an upload must have, or the entity tag that a download's file had. Either may be empty.
+
+    With the tag, a replaced file gets a new URL, which no browser has cached.
+    """
+
+
+def choose_expiry(now_ms: int, valid_ms: int, stable_ms: int, lifetime_ms_max: int) -> int:
+    """Return the expiry of a URL, at most `lifetime_ms_max` ahead, rounded to stay the same for `stable_ms`."""
+    step_ms = max(1, stable_ms if valid_ms + stable_ms <= lifetime_ms_max else min(stable_ms, lifetime_ms_max // 10))
+    return min(-(-(now_ms + valid_ms) // step_ms), (now_ms + lifetime_ms_max) // step_ms) * step_ms
 
 
 def identify_signer(caller: Caller) -> Identity:

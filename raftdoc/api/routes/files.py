@@ -8,6 +8,7 @@ scripts, and to sandbox everything else.
 from __future__ import annotations
 
 from collections.abc import AsyncIterator
+from contextlib import suppress
 from functools import partial
 from hashlib import sha256
 from typing import Any, Final, Protocol
@@ -43,8 +44,15 @@ from raftdoc.api.protocol.idempotency import begin_fingerprint
 from raftdoc.api.protocol.names import validate_database_name
 from raftdoc.api.protocol.preconditions import parse_tags
 from raftdoc.api.protocol.request_fields import idempotency_key, is_key_fresh
-from raftdoc.api.protocol.responses import format_replay_headers, http_date, json_response
-from raftdoc.api.protocol.signed_urls import SIGNATURE_PARAMETER, FileAction, UrlTerms, identify_signer, sign_url
+from raftdoc.api.protocol.responses import OWN_CACHE_CONTROL, format_replay_headers, http_date, json_response
+from raftdoc.api.protocol.signed_urls import (
+    SIGNATURE_PARAMETER,
+    FileAction,
+    UrlTerms,
+    choose_expiry,
+    identify_signer,
+    sign_url,
+)
 from raftdoc.api.routes.dependencies import RouteDependencies
 from raftdoc.api.routes.openapi_schemas import (
     COUNT_SCHEMA,
@@ -64,6 +72,7 @@ from raftdoc.database.files.versions import FilePrecondition
 from raftdoc.errors import (
     DeadlineExceeded,
     InvalidRequest,
+    NotFound,
     PreconditionFailed,
     UnsupportedMediaType,
     WrongChecksum,
@@ -71,7 +80,14 @@ from raftdoc.errors import (
     invalid_field_error,
 )
 from raftdoc.http.fields import HeaderFields
-from raftdoc.limits import FILE_BYTES_MAX, LIST_LIMIT_DEFAULT, LIST_LIMIT_MAX, SIGNED_URL_MS_DEFAULT, SIGNED_URL_MS_MAX
+from raftdoc.limits import (
+    FILE_BYTES_MAX,
+    LIST_LIMIT_DEFAULT,
+    LIST_LIMIT_MAX,
+    SIGNED_URL_MS_DEFAULT,
+    SIGNED_URL_MS_MAX,
+    SIGNED_URLS_MAX,
+)
 from raftdoc.primitives.durations import UNITS_MS, format_duration, parse_duration
 from raftdoc.routing.cancellation import Cancellation
 from raftdoc.statemachine.outcome import Idempotency
@@ -108,6 +124,7 @@ _FILE_FIELD_SCHEMAS: Final[dict[str, Any]] = {
 }
 _SIGNING_FIELD_SCHEMAS: Final[dict[str, Any]] = {
     "name": STRING_SCHEMA | {"description": "The name of the file, which need not exist yet."},
+    "names": array_of(STRING_SCHEMA) | {"description": "Instead of `name`: several files, with the same terms."},
     "method": {"enum": ["GET", "PUT"], "default": "GET", "description": "GET downloads the file, and PUT uploads it."},
     "expires_in": STRING_SCHEMA | {"description": "How long the URL is valid: `30s`, `15m` (the default), up to `7d`."},
     "bytes_max": COUNT_SCHEMA | {"description": "With PUT: the size limit of the file."},
@@ -127,13 +144,14 @@ SCHEMAS: Final[dict[str, Schema]] = {
             "cursor": {"type": ["string", "null"], "description": "Continues the list; null: it is complete."},
         }
     ),
-    "SignUrl": object_of(_SIGNING_FIELD_SCHEMAS, optional=("method", "expires_in", "bytes_max", "content_type")),
+    "SignUrl": object_of(_SIGNING_FIELD_SCHEMAS, optional=_SIGNING_FIELD_SCHEMAS),
     "SignedUrl": object_of(
         {
             "path": STRING_SCHEMA | {"description": "The path and query. Append it to the URL of any node."},
-            "expires_ms": TIME_MS
-            | {"description": "When the URL expires: at the latest with the signer's credential."},
-        }
+            "paths": array_of(STRING_SCHEMA) | {"description": "With `names`: the `path` of each."},
+            "expires_ms": TIME_MS | {"description": "When the URL expires."},
+        },
+        optional=("path", "paths"),
     ),
 }
 
@@ -196,6 +214,9 @@ class FileRoutes:
         file = await self._database.files.get(call.request, database, name)
         tag = _format_etag(file)
         fields = f"ETag: {tag}\r\n{_format_last_modified(file)}"
+        if (terms := call.url_terms) is not None and terms.expected == tag:
+            left_s = max(0, terms.expires_ms - self._database.wall_ms()) // 1000
+            fields = f"{OWN_CACHE_CONTROL} private, max-age={left_s}\r\n{fields}"
         condition = build_precondition_check(call.fields, is_write=False)
         if condition is not None:
             condition(file)
@@ -236,7 +257,7 @@ class FileRoutes:
         wanted = parse_digests(_read_file_headers(call))
         packed = sha256() if wanted and b"content-encoding" in call.fields else None
         terms = call.url_terms
-        bytes_max, signed_type = (FILE_BYTES_MAX, "") if terms is None else (terms.bytes_max, terms.content_type)
+        bytes_max, signed_type = (FILE_BYTES_MAX, "") if terms is None else (terms.bytes_max, terms.expected)
         written = await self._database.files.write(
             call.request,
             database,
@@ -282,19 +303,36 @@ class FileRoutes:
     )
     async def sign_url(self, call: Call) -> Reply:
         body = parse_body_fields(call)
-        action = _parse_file_action(validate_database_name(call.parameters[0]), body)
+        database, (method, names) = validate_database_name(call.parameters[0]), _parse_files_to_sign(body)
         expires_in = body.get("expires_in", format_duration(SIGNED_URL_MS_DEFAULT))
         valid_ms = parse_duration(expires_in, "/expires_in", least_ms=UNITS_MS["s"], most_ms=SIGNED_URL_MS_MAX)
-        bytes_max, content_type = _parse_upload_bounds(action.method, body)
+        bytes_max, content_type = _parse_upload_bounds(method, body)
         # The rights and the database are checked at each use. These checks only prevent a useless URL.
-        check_rights(call.request, Verb.WRITE if action.method == "PUT" else Verb.READ, action.database)
-        await self._database.list_collections(call.request, action.database, FILES)
-        expires_ms, caller = self._database.wall_ms() + valid_ms, call.request.caller
+        check_rights(call.request, Verb.WRITE if method == "PUT" else Verb.READ, database)
+        await self._database.list_collections(call.request, database, FILES)
+        stable_ms = 0 if method == "PUT" else valid_ms // 10 if "expires_in" in body else valid_ms
+        now_ms, caller = self._database.wall_ms(), call.request.caller
+        expires_ms = choose_expiry(now_ms, valid_ms, stable_ms, SIGNED_URL_MS_MAX)
         signer, access_number = (None, 0) if caller is None else (identify_signer(caller), caller.number)
-        if signer is not None and signer.expires_ms is not None:
-            expires_ms = min(expires_ms, signer.expires_ms)
-        terms = UrlTerms(signer, access_number, expires_ms, bytes_max, content_type)
-        return json_response({"path": sign_url(self._database.cursor_key(), action, terms), "expires_ms": expires_ms})
+        if (
+            caller is not None
+            and signer is not None
+            and signer.expires_ms is not None
+            and signer.expires_ms < expires_ms
+        ):
+            expires_ms = max(signer.expires_ms, choose_expiry(now_ms, valid_ms, stable_ms, caller.signed_url_ms_max))
+            signer = signer._replace(expires_ms=expires_ms)
+        paths = []
+        for name in names:
+            expected = content_type if method == "PUT" else await self._find_etag(call, database, name)
+            terms = UrlTerms(signer, access_number, expires_ms, bytes_max, expected)
+            paths.append(sign_url(self._database.cursor_key(), FileAction(method, database, name), terms))
+        return json_response(({"paths": paths} if "names" in body else {"path": paths[0]}) | {"expires_ms": expires_ms})
+
+    async def _find_etag(self, call: Call, database: str, name: str) -> str:
+        with suppress(NotFound):
+            return _format_etag(await self._database.files.get(call.request, database, name))
+        return ""
 
     async def _read_upload_chunks(self, call: Call, bytes_max: int, packed: Checksum | None) -> AsyncIterator[bytes]:
         """Yield the body of an upload. The timeout applies to each piece, because a large file may take any time.
@@ -345,13 +383,17 @@ async def _prepend_chunk(first: bytes, rest: AsyncIterator[bytes]) -> AsyncItera
         yield piece
 
 
-def _parse_file_action(database: str, body: dict[str, object]) -> FileAction:
-    name, method = get_required(body, "name"), body.get("method", "GET")
-    if not isinstance(name, str):
-        raise invalid_field_error("name", "a string", name)
-    if method not in ("GET", "PUT"):
+def _parse_files_to_sign(body: dict[str, object]) -> tuple[str, list[str]]:
+    """Return the method and the names."""
+    names: Any = body["names"] if "names" in body else [get_required(body, "name")]
+    if "names" in body and ("name" in body or not isinstance(names, list) or len(names) > SIGNED_URLS_MAX):
+        raise invalid_field_error("names", f"a list of up to {SIGNED_URLS_MAX} names, without name", names)
+    for name in names:
+        if not isinstance(name, str):
+            raise invalid_field_error("names" if "names" in body else "name", "a string", name)
+    if (method := body.get("method", "GET")) not in ("GET", "PUT"):
         raise invalid_field_error("method", "GET or PUT", method)
-    return FileAction(str(method), database, check_name(name))
+    return str(method), [*map(check_name, names)]
 
 
 def _parse_upload_bounds(method: str, body: dict[str, object]) -> tuple[int, str]:

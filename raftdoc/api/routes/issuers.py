@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any, Final
 
-from raftdoc.access.issuers import ISSUER_FIELDS, parse_issuer, parse_issuer_name
+from raftdoc.access.issuers import parse_issuer, parse_issuer_name, parse_subject
 from raftdoc.api.operation import ADMIN, DELETE, GET, PUT, BodyKind, ResponseSpec
 from raftdoc.api.protocol.bodies import parse_body_fields
 from raftdoc.api.protocol.exchange import Call, Response
@@ -17,19 +17,23 @@ from raftdoc.statemachine.catalog.access_records import IssuerRecord
 
 ISSUERS_PATH: Final = "/v1/issuers"
 ISSUER_PATH: Final = ISSUERS_PATH + "/{issuer}"
+BAN_PATH: Final = ISSUER_PATH + "/bans/{subject}"
 
 _QUOTA_SCHEMA: Final[Schema] = {"anyOf": [ref("UserQuota"), {"type": "null"}]}
 _KEYS_ERROR_SCHEMA: Final[Schema] = STRING_SCHEMA | {"description": "Why this node could not fetch the keys."}
 _SETTINGS_SCHEMAS: Final[dict[str, Schema]] = {
-    "issuer": STRING_SCHEMA | {"description": "The provider's URL, exactly as in the claim `iss`."},
+    "issuer": {"anyOf": [STRING_SCHEMA, array_of(STRING_SCHEMA)], "description": "The accepted values of `iss`."},
     "audience": {"anyOf": [STRING_SCHEMA, array_of(STRING_SCHEMA)], "description": "The accepted values of `aud`."},
     "jwks": {"type": "object", "description": "Public keys as a JWK set. By default, discovery finds them."},
+    "jwks_uri": STRING_SCHEMA | {"description": "The URL of the keys, instead of discovery."},
     "roles": ROLES_SCHEMA,
     "quota": _QUOTA_SCHEMA | {"description": "For all its users together. A limit that is omitted has its default."},
     "user_quota": _QUOTA_SCHEMA | {"description": "For each of its users. Connections are counted per node."},
     "document_bytes_max": COUNT_SCHEMA | {"description": "The size of the documents that its users may write."},
+    "signed_urls_for": STRING_SCHEMA | {"description": "How long a signed URL may last, even beyond its user's token."},
+    "banned": array_of(STRING_SCHEMA) | {"description": "The `sub` of each banned user. By default, the bans stay."},
 }
-_OPTIONAL_SETTINGS: Final = tuple([name for name in ISSUER_FIELDS if name != "roles"])
+_OPTIONAL_SETTINGS: Final = tuple([name for name in _SETTINGS_SCHEMAS if name != "roles"])
 
 SCHEMAS: Final[dict[str, Schema]] = {
     "IssuerSettings": object_of(_SETTINGS_SCHEMAS, optional=_OPTIONAL_SETTINGS),
@@ -80,7 +84,7 @@ class IssuerRoutes:
         summary="Trust the tokens of an identity provider. The issuer `anonymous` admits requests without a token.",
         needs=ADMIN,
         preconditions=(b"if-none-match",),
-        body=BodyKind.ACCOUNT,
+        body=BodyKind.OBJECT,
         request="IssuerSettings",
         responses=(
             ResponseSpec(201, "It was created.", "IssuerChange"),
@@ -106,6 +110,33 @@ class IssuerRoutes:
     async def delete_issuer(self, call: Call) -> Response:
         name = parse_issuer_name(call.parameters[0])
         return build_change_response(call, await self._accounts.drop_issuer(call.request, name))
+
+    @PUT(
+        path=BAN_PATH,
+        summary="Ban one user of an issuer. Its tokens and signed URLs stop working at once.",
+        needs=ADMIN,
+        responses=(
+            ResponseSpec(201, "The user is banned.", "AccessChange"),
+            ResponseSpec(200, "The user was banned already.", "AccessChange"),
+        ),
+    )
+    async def ban_user(self, call: Call) -> Response:
+        return await self._set_ban(call, is_banned=True)
+
+    @DELETE(
+        path=BAN_PATH,
+        summary="Lift the ban of a user.",
+        needs=ADMIN,
+        responses=(ResponseSpec(200, "The user is not banned.", "AccessChange"),),
+    )
+    async def unban_user(self, call: Call) -> Response:
+        return await self._set_ban(call, is_banned=False)
+
+    async def _set_ban(self, call: Call, *, is_banned: bool) -> Response:
+        name, subject = parse_issuer_name(call.parameters[0]), parse_subject(call.parameters[1])
+        return build_change_response(
+            call, await self._accounts.set_ban(call.request, name, subject, is_banned=is_banned)
+        )
 
     def _describe(self, record: IssuerRecord) -> dict[str, Any]:
         error = self._keys.last_error(record)

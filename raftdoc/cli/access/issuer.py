@@ -29,16 +29,21 @@ def add_parser(commands: Subparsers) -> None:
     add = add_admin_command(parsers, "add", _add_issuer, "create or replace an issuer", ADD_DESCRIPTION)
     listing = add_admin_command(parsers, "list", _list_issuers, "list the issuers", "Needs the right admin.")
     drop = add_admin_command(parsers, "drop", _drop_issuer, "delete an issuer", "Its tokens stop working at once.")
-    for each in (add, drop):
+    ban = add_admin_command(parsers, "ban", _ban_user, "ban a user", "Its tokens and signed URLs stop working at once.")
+    for each in (add, drop, ban):
         each.add_argument("name", metavar="NAME")
+    ban.add_argument("subject", metavar="SUB", help="the claim sub of the user's tokens")
+    ban.add_argument("--undo", action="store_true", help="lift the ban")
     listing.add_argument("--json", action="store_true", help="print all settings as JSON")
     add.add_argument("--replace", action="store_true", help="replace the issuer if it exists, instead of failing")
-    add.add_argument("--issuer", metavar="URL", help="the provider's URL, exactly as in the claim iss")
+    add.add_argument("--issuer", action="append", metavar="URL", help="a value of the claim iss; can be repeated")
     add.add_argument("--audience", action="append", help="an accepted value of the claim aud; can be repeated")
     add.add_argument(
         "--role", dest="roles", action="append", required=True, metavar="ROLE", help="a role; can be repeated"
     )
     add.add_argument("--jwks", type=Path, metavar="FILE", help="a JWK set of public keys, instead of discovery")
+    add.add_argument("--jwks-uri", metavar="URL", help="the URL of the keys, instead of discovery")
+    add.add_argument("--signed-urls-for", metavar="DURATION", help="how long signed URLs may last beyond a token")
     for prefix, whose, quota in (("", "all users together", DEFAULT_QUOTA), ("user_", "each user", DEFAULT_USER_QUOTA)):
         for limit in USER_LIMITS:
             flag, text = f"--{prefix}{limit}".replace("_", "-"), f"of {whose} (default: {getattr(quota, limit)})"
@@ -63,11 +68,21 @@ def _add_issuer(arguments: argparse.Namespace) -> int:
             quota=quota,
             user_quota=user_quota,
             document_bytes_max=arguments.document_bytes_max,
+            jwks_uri=arguments.jwks_uri,
+            signed_urls_for=arguments.signed_urls_for,
             replace=arguments.replace,
         )
     print(f"{'created' if change.created else 'changed'} {arguments.name}")
     warn_pending_nodes(change.pending)
     _warn_of_keys(arguments.name, change.keys_error)
+    return 0
+
+
+def _ban_user(arguments: argparse.Namespace) -> int:
+    with create_client(arguments) as client:
+        change = (client.unban_user if arguments.undo else client.ban_user)(arguments.name, arguments.subject)
+    print(f"{arguments.name}:{arguments.subject} is {'not ' * arguments.undo}banned")
+    warn_pending_nodes(change.pending)
     return 0
 
 
@@ -96,7 +111,14 @@ def _list_issuers(arguments: argparse.Namespace) -> int:
 def _format_row(issuer: dict[str, Any]) -> tuple[str, ...]:
     lists = [" ".join(issuer.get(field, ())) or "-" for field in ("audience", "roles")]
     rates = [str(issuer[field]["requests_per_s"] or NO_LIMIT) for field in ("quota", "user_quota")]
-    return issuer["name"], issuer.get("issuer", "-"), *lists, str(len(issuer["key_ids"])), *rates
+    urls = issuer.get("issuer", "-")
+    return (
+        issuer["name"],
+        urls if isinstance(urls, str) else " ".join(urls),
+        *lists,
+        str(len(issuer["key_ids"])),
+        *rates,
+    )
 
 
 def _drop_issuer(arguments: argparse.Namespace) -> int:

@@ -13,7 +13,7 @@ from collections.abc import Mapping
 from heapq import nsmallest
 from typing import Any, Final, TypeVar
 
-from raftdoc.access.issuers import Issuer, PublicKey
+from raftdoc.access.issuers import BANS_MAX, Issuer, PublicKey
 from raftdoc.access.quotas import NO_QUOTA, Quota
 from raftdoc.access.roles import ROLES_MAX as USER_ROLES_MAX
 from raftdoc.access.roles import grants_of_role, has_admin_grant
@@ -156,11 +156,15 @@ def set_issuer(target: CatalogSlice, command: Command) -> Outcome:
     if (conflict := _find_issuer_conflict(access, name, settings)) is not None:
         return Outcome("conflict", data={"detail": conflict}, time_ms=time_ms)
     number = access.number + 1
+    if known is not None and settings.banned is None:
+        settings = settings._replace(banned=known.settings.banned)
     record = IssuerRecord(name, settings, settings.fixed_keys, known.created_ms if known else time_ms, number, number)
     if known is not None and known.settings.url == settings.url:
         # The fetched keys stay, because the provider may be down.
         keys = known.keys if settings.uses_discovery and known.settings.uses_discovery else record.keys
         is_same_audience = set(known.settings.audiences) == set(settings.audiences)
+        # Safety: a verified token is cached by its epoch, so the removal of a tenant must change that.
+        is_same_audience &= set(known.settings.other_urls) <= set(settings.other_urls)
         record = record._replace(keys=keys, epoch=known.epoch if is_same_audience else number)
     target.set_access(access.with_change(issuers={**access.issuers, name: record}), AccessKind.ISSUER, name, record)
     return Outcome(OK, created=known is None, data=number, time_ms=time_ms)
@@ -175,11 +179,26 @@ def _find_issuer_conflict(access: AccessState, name: str, settings: Issuer) -> s
     for other, record in sorted(access.issuers.items()):
         if (
             other != name
-            and record.settings.url == settings.url
+            and {*record.settings.urls} & {*settings.urls}
             and {*record.settings.audiences} & {*settings.audiences}
         ):
             return f"the issuer {other} has this URL and audience already"
     return None
+
+
+def set_ban(target: CatalogSlice, command: Command) -> Outcome:
+    name, access, time_ms = command.name, target.access, target.staged.time_ms
+    known = access.issuers.get(name)
+    if known is None or not known.settings.url:
+        return Outcome("issuer_not_found", time_ms=time_ms)
+    before = set(known.settings.banned or ())
+    banned = before | {command.subject} if command.is_banned else before - {command.subject}
+    if len(banned) > BANS_MAX:
+        detail = f"an issuer can have {BANS_MAX} bans: disable older users at the provider, and lift their bans"
+        return Outcome("conflict", data={"detail": detail}, time_ms=time_ms)
+    record = known._replace(settings=known.settings._replace(banned=tuple(sorted(banned))), version=access.number + 1)
+    target.set_access(access.with_change(issuers={**access.issuers, name: record}), AccessKind.ISSUER, name, record)
+    return Outcome(OK, created=len(banned) > len(before), data=record.version, time_ms=time_ms)
 
 
 def set_issuer_keys(target: CatalogSlice, command: Command) -> Outcome:

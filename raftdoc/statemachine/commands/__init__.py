@@ -50,6 +50,7 @@ from raftdoc.statemachine.commands.access import (
     add_token,
     change_roles,
     drop_access,
+    set_ban,
     set_issuer,
     set_issuer_keys,
     set_role,

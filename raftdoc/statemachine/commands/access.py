@@ -111,8 +111,16 @@ def set_issuer(
     data = the role; conflict with a detail.
     """
     fields = settings.to_fields()
-    needs = Feature.GUARD_TERMS if len(fields) == len(settings) else SERVED_VERSION_MIN
+    needs = Feature.ISSUER_OPTIONS if len(fields) == len(settings) else SERVED_VERSION_MIN
     return encode(Op.SET_ISSUER, idempotency, name, fields, must_be_new, needs=needs)
+
+
+def set_ban(name: str, subject: str, *, is_banned: bool, idempotency: Idempotency | None = None) -> bytes:
+    """Ban one user of an issuer, or lift the ban.
+
+    Outcome: ok with created, data = number of the change; issuer_not_found; conflict with a detail.
+    """
+    return encode(Op.SET_BAN, idempotency, name, subject, is_banned, needs=Feature.ISSUER_OPTIONS)
 
 
 def set_issuer_keys(

@@ -1,8 +1,8 @@
 """The table of replicated operations. Each op is declared once here, and all op sets derive from it.
 
 A row holds the op's number, its field names in encoding order, and its traits. The op's encoder documents the fields. A
-released number never changes its meaning. Numbers 64-95 and 123-125 are for the catalog, and the others up to 127 are
-for database groups. Only 1-31 write documents.
+released number never changes its meaning. Numbers 64-95, 119 and 123-125 are for the catalog, and the others
+up to 127 are for database groups. Only 1-31 write documents.
 
 With an expected revision of 0, the document must not exist. With NEVER, the condition always fails. Inside a
 transaction, a collection is given by its position in the list.
@@ -361,6 +361,7 @@ class Op(IntEnum):
     SET_ISSUER = OpSpec(123, "name settings must_be_new", OpTrait.CATALOG)
     """`settings` is an `access.issuers.Issuer`."""
     SET_ISSUER_KEYS = OpSpec(124, "name keys expected", OpTrait.CATALOG)
+    SET_BAN = OpSpec(119, "name subject is_banned", OpTrait.CATALOG)
     RENAME_DATABASE = OpSpec(80, "database new_name attempt", OpTrait.CATALOG, defaults=(None,))
     OPEN_DATABASE = OpSpec(81, "database group", OpTrait.CATALOG)
     SET_BACKUP = OpSpec(82, "database destination settings", OpTrait.CATALOG)

@@ -1761,7 +1761,7 @@ export class Database {
 
   /**
    * Return a URL that downloads or uploads one file without credentials, for example in an `<img>`. It names the node in use;
-   * its `path` works on any node. It expires with the client's token at the latest.
+   * its `path` works on any node. It expires with the client's token, unless the issuer has `signed_urls_for`.
    *
    * @param {string} name
    * @param {CallOptions & {method?: "GET" | "PUT", expiresIn?: string, bytesMax?: number, contentType?: string}} [options]
@@ -1771,6 +1771,18 @@ export class Database {
     const terms = { name, method, expires_in: expiresIn, bytes_max: bytesMax, content_type: contentType };
     const signed = await this.#session.query("/signed-urls", terms, options);
     return { ...signed, url: this.#session.transport.url + signed.path };
+  }
+
+  /**
+   * Return a URL for the download of each file, from one request. A URL stays the same for a while, so the browser can cache the file.
+   *
+   * @param {string[]} names
+   * @param {CallOptions & {expiresIn?: string}} [options]
+   * @returns {Promise<string[]>}
+   */
+  async signUrls(names, { expiresIn, ...options } = {}) {
+    const { paths } = await this.#session.query("/signed-urls", { names, expires_in: expiresIn }, options);
+    return paths.map((/** @type {string} */ path) => this.#session.transport.url + path);
   }
 
   /** List the files whose names begin with a prefix. @param {string} [prefix] @param {CallOptions} [options] @returns {Cursor<FileInfo>} */

@@ -113,6 +113,7 @@ KEYED_BY_A_NODE = [
     (partial(commands.add_token, "web", "ada", b"h" * 32, roles=None, expires_ms=None), "ok"),
     (partial(commands.add_token, "web", "none", b"h" * 32, roles=None, expires_ms=None), "user_not_found"),
     (partial(commands.set_issuer, "web", Issuer("u", ("a",), ("read",), NO_QUOTA, NO_QUOTA)), "ok"),
+    (partial(commands.set_ban, "none", "eve", is_banned=True), "issuer_not_found"),
     (partial(commands.set_issuer_keys, "none", [], expected=1), "precondition_failed"),
     (partial(commands.drop_access, commands.AccessKind.USER, "ada"), "last_administrator"),
     (
