@@ -69,7 +69,7 @@ def _parse_whole(spec: JsonValue, collation: Collation | None, pointer: str) -> 
 
 
 def try_parse_by_shape(spec: JsonValue, collation: Collation | None = None) -> Filter | None:
-    """Return what `parse_filter` returns, or None if the filter has no shape. A filter with one is portable."""
+    """Return what `parse_filter` returns, or None if the filter has no shape. Without a collation, it is portable."""
     values: list[Any] = []
     try:
         text = encode_json_trimmed(shape := _extract_values(spec, values, DEPTH_MAX))

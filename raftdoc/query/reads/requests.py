@@ -22,6 +22,7 @@ from raftdoc.limits import (
 from raftdoc.query.aggregate import Pipeline
 from raftdoc.query.expressions.scope import SpecParseState
 from raftdoc.query.filters.filter import MATCH_ALL, Filter, parse_filter
+from raftdoc.query.filters.normal import normalize_filter
 from raftdoc.query.filters.shapes import prepare_filter
 from raftdoc.query.filters.text import TEXT_METADATA
 from raftdoc.query.metadata import GEO_METADATA
@@ -157,7 +158,7 @@ def _parse_find_query(
             slot.entry = frame
     sort = frame.sort
     if collation is not None and sort is None and not frame.is_tailing:
-        sort = exact_id_first_sort(body.get("filter") if exact else filter.spec, collation)
+        sort = exact_id_first_sort(normalize_filter(body.get("filter")), collation)
     return FindQuery(
         filter=filter,
         hint=frame.hint,
