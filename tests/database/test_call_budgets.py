@@ -45,7 +45,9 @@ BUDGETS = {
     "update_by_id": 592,
     "update_by_filter": 850,
     "update_ten_by_filter": 3000,
-    "find_page": 323,
+    "find_by_fields": 292,
+    "join_page": 2050,
+    "find_page": 272,
     "transaction": 1151,
 }
 """The calls that each method of `Clients` may cost. Python 3.12 needs fewer, because it inlines comprehensions."""
@@ -132,6 +134,17 @@ class Clients:
         response = await self._command(
             find="history", filter={"customer": "ada"}, sort={"day": -1}, limit=PAGE_DOCUMENTS
         )
+        assert len(response["cursor"]["firstBatch"]) == PAGE_DOCUMENTS
+
+    async def find_by_fields(self) -> None:
+        filter = {"$and": [{"customer": {"$eq": "ada"}}, {"day": next(self._numbers) % 50}], "$comment": "respelled"}
+        assert len((await self._command(find="history", filter=filter, limit=1))["cursor"]["firstBatch"]) == 1
+
+    async def join_page(self) -> None:
+        same_day = [{"$match": {"$expr": {"$eq": ["$_id", "$$day"]}}}]
+        join = {"from": "history", "as": "same", "let": {"day": "$day"}, "pipeline": same_day}
+        pipeline = [{"$match": {"customer": "ada", "day": {"$lt": PAGE_DOCUMENTS}}}, {"$lookup": join}]
+        response = await self._command(aggregate="history", pipeline=pipeline, cursor={})
         assert len(response["cursor"]["firstBatch"]) == PAGE_DOCUMENTS
 
     async def transaction(self) -> None:

@@ -21,6 +21,7 @@ from raftdoc.gateway.request import command
 from raftdoc.gateway.writes import inserts, statements
 from raftdoc.gateway.writes.statements import StatementRunner
 from raftdoc.query.context import EvaluationContext
+from raftdoc.query.stages import joins
 from raftdoc.routing import pacing
 from tests.database.world import InProcessCluster
 
@@ -229,3 +230,26 @@ async def test_other_requests_run_between_the_many_errors_of_a_command(
     assert positions == [*range(100)]
     assert events.count("call") >= 100
     assert max(len([*run]) for _, run in groupby(events)) <= 20
+
+
+JOIN_BY_FIELDS = {"from": "notes", "as": "notes", "localField": "_id", "foreignField": "order"}
+
+
+@pytest.mark.parametrize(
+    ("note_count", "join", "place"),
+    [
+        (3, JOIN_BY_FIELDS, "loop"),
+        (100, JOIN_BY_FIELDS, "thread"),
+        (20, JOIN_BY_FIELDS | {"pipeline": [{"$lookup": {"from": "notes", "as": "all", "pipeline": []}}]}, "thread"),
+    ],
+    ids=["few", "many", "repeated"],
+)
+async def test_a_join_stays_on_the_loop_only_while_its_result_is_small(
+    orders: Any, monkeypatch: pytest.MonkeyPatch, note_count: int, join: dict[str, Any], place: str
+) -> None:
+    await orders.insert_one({"_id": 1})
+    await orders.database.notes.create_index("order")
+    await orders.database.notes.insert_many([{"order": 1, "text": "x" * 1000} for _ in range(note_count)])
+    places = track_loop_or_thread(monkeypatch, "with_value", joins)
+    (joined,) = await (await orders.aggregate([{"$lookup": join}])).to_list()
+    assert (len(joined["notes"]), "thread" if "thread" in places else "loop") == (note_count, place)
