@@ -12,6 +12,7 @@ if TYPE_CHECKING:
     from raftdoc.client.blocking import Client, Collection, Database, Transaction
     from raftdoc.client.client import AsyncClient
     from raftdoc.client.collection import AsyncCollection
+    from raftdoc.client.cursor import Page
     from raftdoc.client.database import AsyncDatabase
     from raftdoc.client.errors import (
         AccessDenied,
@@ -83,6 +84,7 @@ __all__ = [
     "MigrationFailed",
     "NotFound",
     "OutcomeUnknown",
+    "Page",
     "PreconditionFailed",
     "QuotaExceeded",
     "RaftdocError",
@@ -124,6 +126,7 @@ _EXPORT_MODULES: Final = {
     "DeleteOne": _OPERATIONS_MODULE,
     "InsertOne": _OPERATIONS_MODULE,
     "Long": "raftdoc.client.typed",
+    "Page": "raftdoc.client.cursor",
     "ReplaceOne": _OPERATIONS_MODULE,
     "Session": "raftdoc.client.options",
     "Transaction": "raftdoc.client.blocking",

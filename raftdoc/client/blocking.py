@@ -368,6 +368,7 @@ class Cursor(PymongoHintsMixin, Tables, Generic[DocumentT]):
 
     to_list = _make_blocking(AsyncCursor[DocumentT].to_list)
     first = _make_blocking(AsyncCursor[DocumentT].first)
+    page = _make_blocking(AsyncCursor[DocumentT].page)
     explain = _make_blocking(AsyncCursor[DocumentT].explain)
 
 
@@ -433,7 +434,7 @@ class Download:
 
     def __init__(self, portal: Portal, inner: AsyncDownload) -> None:
         self._portal = portal
-        self._inner = inner
+        self._inner = portal.run(inner)
 
     @stays_failed
     def __iter__(self) -> Iterator[bytes]:
@@ -520,10 +521,18 @@ class Collection(PymongoHintsMixin, Generic[DocumentT]):
         return PipelineCursor(self._portal, self._inner.aggregate_cursor(pipeline, **options))
 
     def watch(
-        self, filter: Filter | None = None, *, snapshot: bool = False, resume_after: str | None = None
+        self,
+        filter: Filter | None = None,
+        *,
+        snapshot: bool = False,
+        resume_after: str | None = None,
+        previous: bool = False,
     ) -> Watch[DocumentT]:
         """Return a change feed for the collection; see `AsyncCollection.watch`."""
-        return Watch(self._portal, partial(self._inner.watch, filter, snapshot=snapshot, resume_after=resume_after))
+        return Watch(
+            self._portal,
+            partial(self._inner.watch, filter, snapshot=snapshot, resume_after=resume_after, previous=previous),
+        )
 
     def rename(self, name: str, *, drop_target: bool = False) -> Collection[DocumentT]:
         """Rename the collection, and return a handle with the new name; see `AsyncCollection.rename`."""
@@ -670,10 +679,18 @@ class Database(PymongoHintsMixin):
         return Collection(self._portal, self._portal.run(self._inner.create_collection(name, options)))
 
     def watch(
-        self, filter: Filter | None = None, *, snapshot: bool = False, resume_after: str | None = None
+        self,
+        filter: Filter | None = None,
+        *,
+        snapshot: bool = False,
+        resume_after: str | None = None,
+        previous: bool = False,
     ) -> Watch[Document]:
         """Return a change feed for all collections; see `AsyncCollection.watch`."""
-        return Watch(self._portal, partial(self._inner.watch, filter, snapshot=snapshot, resume_after=resume_after))
+        return Watch(
+            self._portal,
+            partial(self._inner.watch, filter, snapshot=snapshot, resume_after=resume_after, previous=previous),
+        )
 
     def live(self, queries: Mapping[str, Mapping[str, Any]]) -> Generator[LiveState, None, None]:
         """Yield the states of several queries, indefinitely; see `AsyncDatabase.live`."""
@@ -683,6 +700,9 @@ class Database(PymongoHintsMixin):
         """Download a file, starting at byte offset `start`. Iterate over the result, or call its `read` method.
 
         If `revision` is given, reading raises PreconditionFailed when the file has a different revision.
+
+        Raises:
+            NotFound: there is no such file.
         """
         return Download(self._portal, self._inner.download(name, start=start, revision=revision))
 

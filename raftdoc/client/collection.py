@@ -882,14 +882,19 @@ class AsyncCollection(PymongoHintsMixin, Generic[DocumentT]):
         return wrap_for_notebook(self._decode_documents(response.member("documents", list)), self._options)
 
     def watch(
-        self, filter: Filter | None = None, *, snapshot: bool = False, resume_after: str | None = None
+        self,
+        filter: Filter | None = None,
+        *,
+        snapshot: bool = False,
+        resume_after: str | None = None,
+        previous: bool = False,
     ) -> AsyncWatch[DocumentT]:
         """Return a change feed for the collection, to iterate with `async for`. It starts now: see `AsyncWatch`.
 
         After a failure the watch resumes on any node, without gaps or duplicates. With a filter, it reports only
         matching documents, and also when a document starts or stops matching. With `snapshot`, the existing documents
         come first as inserts, followed by `ready`. `resume_after` takes the `token` of a change; with it, `snapshot`
-        has no effect.
+        has no effect. With `previous`, a change also has the document as it was before.
         """
         return AsyncWatch(
             self._caller,
@@ -899,6 +904,7 @@ class AsyncCollection(PymongoHintsMixin, Generic[DocumentT]):
             filter=resolve_filter(self._kind, filter),
             snapshot=snapshot,
             resume_after=resume_after,
+            previous=previous,
             kind=self._kind,
         )
 

@@ -107,6 +107,15 @@ class QueryOptions:
         return {name: value for name, value in members.items() if value is not None}
 
 
+@dataclass(frozen=True, slots=True)
+class Page(Generic[DocumentT]):
+    """The result of `page`."""
+
+    documents: list[DocumentT]
+    token: str | None
+    """Continues after this page, or None at the end. It is encrypted, fits into a URL, and does not expire."""
+
+
 class AsyncCursor(PymongoHintsMixin, AsyncTables, Generic[DocumentT]):
     """The result of a query. Read it once, with `async for`, `pages`, `to_list`, `first` or `to_arrow`.
 
@@ -168,6 +177,20 @@ class AsyncCursor(PymongoHintsMixin, AsyncTables, Generic[DocumentT]):
         async for document in self._copy_with(limit=1):
             return document
         return None
+
+    async def page(self, size: int, after: str | None = None) -> Page[DocumentT]:
+        """Return up to `size` documents, and a token with which the same query gets the next ones as `after`.
+
+        Raises:
+            InvalidRequest: the token was altered, or belongs to another query.
+        """
+        check_count("size", size)
+        if not 1 <= size <= PAGE_DOCUMENTS_MAX or self._query.limit:
+            raise InvalidUse(f"page needs a size from 1 to {PAGE_DOCUMENTS_MAX}, and a cursor without a limit")
+        query, skip = encode_request(self._query.body(), self._options), 0 if after else self._query.skip
+        documents, token = await self._fetch_page(self._begin_read(), query, size, skip, after or None, size)
+        kind = self._kind if self._query.projection is None else None
+        return Page(read_documents(documents, self._options, kind), token)
 
     async def explain(self) -> dict[str, Any]:
         """Return the plan of the query, and its cost."""

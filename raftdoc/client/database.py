@@ -93,7 +93,12 @@ class AsyncDatabase(PymongoHintsMixin):
         return [info.name for info in await self.collections()]
 
     def watch(
-        self, filter: Mapping[str, Any] | None = None, *, snapshot: bool = False, resume_after: str | None = None
+        self,
+        filter: Mapping[str, Any] | None = None,
+        *,
+        snapshot: bool = False,
+        resume_after: str | None = None,
+        previous: bool = False,
     ) -> AsyncWatch[Document]:
         """Return a change feed for all collections; see `AsyncCollection.watch`."""
         return AsyncWatch(
@@ -104,6 +109,7 @@ class AsyncDatabase(PymongoHintsMixin):
             filter=filter,
             snapshot=snapshot,
             resume_after=resume_after,
+            previous=previous,
         )
 
     def live(self, queries: Mapping[str, Mapping[str, Any]]) -> AsyncLiveQueries:
@@ -211,6 +217,7 @@ class AsyncDatabase(PymongoHintsMixin):
     def download(self, name: str, *, start: int = 0, revision: str | None = None) -> AsyncDownload:
         """Download a file, starting at byte offset `start`. Use `async for` on the result, or await its `read` method.
 
+        To get NotFound before reading, await the result first.
         If `revision` is given, reading raises PreconditionFailed when the file has a different revision.
         """
         return AsyncDownload(self._caller, self.name, self._options, name, start, revision)

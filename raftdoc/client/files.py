@@ -7,7 +7,7 @@ import base64
 import hashlib
 import os
 import stat
-from collections.abc import AsyncIterable, AsyncIterator, Iterable, Iterator
+from collections.abc import AsyncIterable, AsyncIterator, Generator, Iterable, Iterator
 from contextlib import asynccontextmanager, closing, suppress
 from dataclasses import dataclass
 from http import HTTPStatus
@@ -16,7 +16,7 @@ from pathlib import Path
 from random import Random
 from threading import Lock
 from types import AsyncGeneratorType, GeneratorType
-from typing import Any, Final, Protocol, TypeAlias, TypeGuard, cast
+from typing import Any, Final, Protocol, Self, TypeAlias, TypeGuard, cast
 from weakref import WeakValueDictionary
 
 from raftdoc.client.backoff import can_retry, final_error, retry_delay_s
@@ -382,6 +382,21 @@ class AsyncDownload:
         self._unwanted = 0
         """How many bytes to discard from the start of the response, because they precede the current position."""
         self._is_started = False
+
+    def __await__(self) -> Generator[Any, None, Self]:
+        """Check that the file exists, so that a web application gets NotFound before it begins its own response."""
+        yield from self._check_exists().__await__()
+        return self
+
+    async def _check_exists(self) -> None:
+        # Keeping the stream open instead would hold a connection for a download that is never read.
+        options, first_byte = self._options.never_stale() if self._tag else self._options, [("Range", "bytes=0-0")]
+        try:
+            await self._caller.call("GET", self._path, options, database=self._database, conditions=first_byte)
+        except RaftdocError as error:
+            # An empty file has no first byte.
+            if error.status != HTTPStatus.REQUESTED_RANGE_NOT_SATISFIABLE:
+                raise
 
     async def read(self) -> bytes:
         """Return all bytes."""

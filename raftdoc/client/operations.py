@@ -142,6 +142,14 @@ def to_wire_operation(operation: Operation) -> WireOperation:
     return operation.request()
 
 
+def to_transaction_write(operation: Operation) -> WireOperation:
+    """Like `to_wire_operation`, but a deletion by id keeps its other conditions in its line, as an update does."""
+    if isinstance(operation, DeleteOne) and _selects_one_id(operation.filter) and len(operation.filter) > 1:
+        guard = {name: value for name, value in operation.filter.items() if name != "_id"}
+        return WireOperation("delete", {"_id": operation.filter["_id"], "filter": guard}, is_line=True)
+    return to_wire_operation(operation)
+
+
 def upsert_id(filter: Mapping[str, Any], fields: Mapping[str, Any], generated: str) -> Any:
     """Return the id of the document that an upsert creates. `fields` is its replacement, or its update operators."""
     if _selects_one_id(filter):

@@ -25,7 +25,7 @@ from raftdoc.client.operations import (
     UpdateOne,
     check_update,
     has_positional_path,
-    to_wire_operation,
+    to_transaction_write,
     upsert_id,
     validate_replacement,
 )
@@ -195,7 +195,7 @@ class AsyncTransactionCollection(PymongoHintsMixin, Generic[DocumentT]):
         self._buffer([UpdateOne(filter, update, upsert, array_filters)])
 
     def delete_one(self, filter: Filter) -> None:
-        """Delete the document `{"_id": ...}`; the transaction fails if there is none."""
+        """Delete the document `{"_id": ..., more conditions}`; the transaction fails if it does not match."""
         self._buffer([DeleteOne(filter)])
 
     def bulk_write(self, operations: Iterable[Operation]) -> None:
@@ -306,7 +306,7 @@ class AsyncTransactionCollection(PymongoHintsMixin, Generic[DocumentT]):
     # Internals ------------------------------------------------------------------------------------
 
     def _buffer(self, operations: Iterable[Operation]) -> None:
-        requests = [to_wire_operation(resolve_operation(self._model, each)) for each in operations]
+        requests = [to_transaction_write(resolve_operation(self._model, each)) for each in operations]
         stored = [self._ids.with_stored_forms(self._mark_uuids(each.members)) for each in requests]
         self._run.buffer_writes(self.name, [*map(widen_operation, requests, stored)])
 

@@ -59,6 +59,8 @@ class Change(Generic[DocumentT]):
     """How many documents the same write changed in this shard, including those that this watch does not show."""
     to: str = ""
     """The new name of a collection that was renamed."""
+    previous: DocumentT | None = None
+    """With `previous=True`: the document before an `update`, `replace`, `delete` or `leave`, if the log has it."""
 
 
 class AsyncWatch(Generic[DocumentT]):
@@ -77,6 +79,7 @@ class AsyncWatch(Generic[DocumentT]):
         filter: Mapping[str, Any] | None,
         snapshot: bool,
         resume_after: str | None,
+        previous: bool,
         kind: type | None = None,
     ) -> None:
         if not isinstance(snapshot, bool):
@@ -93,6 +96,7 @@ class AsyncWatch(Generic[DocumentT]):
                 widen_request({"filter": filter_document(filter)})["filter"], typed=options.typed
             ).decode()
         self._snapshot = snapshot
+        self._previous = previous
         self._kind = kind
         self._is_started = False
         self.token = resume_after
@@ -172,7 +176,7 @@ class AsyncWatch(Generic[DocumentT]):
 
     async def _stream_lines(self) -> AsyncIterator[dict[str, Any]]:
         """Yield the lines of one stream, until it ends or reports an error."""
-        parameters = {"snapshot": self._snapshot or None, "filter": self._filter}
+        parameters = {"snapshot": self._snapshot or None, "filter": self._filter, "previous": self._previous or None}
         target, fields = self._path + build_query_string({"since": self.token, **parameters}), []
         if self.token and len(target) > TARGET_BYTES_MAX:
             target, fields = self._path + build_query_string(parameters), [("Last-Event-ID", self.token)]
@@ -207,6 +211,7 @@ class AsyncWatch(Generic[DocumentT]):
                 line.get("time_ms", 0),
                 line.get("together", 1),
                 line.get("to", ""),
+                self._decode_document(line.get("previous")),
             )
         except KeyError as error:
             raise InvalidAnswer(f"a change has no {error}") from None

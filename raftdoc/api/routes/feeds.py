@@ -85,7 +85,7 @@ def _declare_feed_operation(id: str, path: str, summary: str) -> Operation:
         path=path,
         summary=summary,
         needs=READ,
-        query=("since", "filter", "snapshot", "until", "definitions"),
+        query=("since", "filter", "snapshot", "until", "definitions", "previous"),
         responses=(
             ResponseSpec(
                 200,
@@ -131,6 +131,10 @@ PARAMETERS: Final[dict[str, Parameter]] = {
         "Whether a feed also reports new collections, and changes of options and indexes.",
         {"enum": ["true", "false"], "default": "false"},
     ),
+    "previous": (
+        "Whether a change also has the document as it was before.",
+        {"enum": ["true", "false"], "default": "false"},
+    ),
     "until": (
         "The end of a feed: the `Raftdoc-Index` of a response. It sends all changes up to that state, then `end`.",
         {"type": "string", "pattern": "^[0-9]+:[0-9]+(,[0-9]+:[0-9]+)*$"},
@@ -174,6 +178,7 @@ SCHEMAS: Final[dict[str, Schema]] = {
                 "description": "With an insertion order: the number of the document's insert.",
             },
             "document": {"type": "object", "description": "The document after the change."},
+            "previous": {"type": "object", "description": "With `previous`: the document before the change."},
             "definition": {"type": "object", "description": "All options of the collection, or the index."},
             "waits_for": _WAITS_FOR_SCHEMA,
             "token": STRING_SCHEMA
@@ -268,7 +273,8 @@ class FeedRoutes:
             asked = whole
         until = call.query.get("until")
         end = () if until is None else parse_index_token("until", until.encode())
-        subject = FeedScopeParameters(collection[0] if collection else None, asked, until=end)
+        with_old = read_flag(call.query, "previous", default=False)
+        subject = FeedScopeParameters(collection[0] if collection else None, asked, with_old, until=end)
         if read_flag(call.query, "definitions", default=False):
             UpgradeUnfinished.check(Feature.DEFINITION_FEEDS, self._database.level)
             subject = subject._replace(with_definitions=True)
@@ -534,6 +540,9 @@ def _build_event_line(event: ChangeFeedEvent, token: bytes, more: bytes = b"") -
         text += b',"definition":%b' % event.document
     elif event.document is not None:
         text += b',"etag":"\\"%x\\"","document":%b' % (event.revision, event.document)
+    # Safety: before an `enter`, the document did not match the filter, which may express the reader's rights.
+    if event.old is not None and event.operation in ("update", "replace", "delete", "leave"):
+        text += b',"previous":%b' % event.old
     return FeedLine(event.operation, token, text + more + b',"token":"%b"}' % token)
 
 
