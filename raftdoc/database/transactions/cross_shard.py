@@ -200,6 +200,7 @@ class CrossShardTransactions:
         Raises:
             KeyReused: a shard has applied another request with the key.
         """
+        assert request.idempotency is not None, record.name
         command = commands.record_rejection(FENCED_CODE, idempotency=request.idempotency)
         send = partial(self._send_command, request, record.name, command=command, deadline_ns=request.deadline_ns)
         others = [each for each in await fan_out(map(send, record.parts)) if each.code != FENCED_CODE]

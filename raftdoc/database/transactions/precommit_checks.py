@@ -179,10 +179,11 @@ class PrecommitChecks:
             if (claim := view.get_claim(collection, *key)) is None:
                 return False
             homes.setdefault(groups[shard_of(hash_of(claim.key), len(groups))], []).append((*key, claim.key))
-        ask = self._dispatcher.dispatch_to_group
-        return all(
-            await fan_out(ask(home, ARE_UNCLAIMED, request, database, collection, its) for home, its in homes.items())
+        verdicts = await fan_out(
+            self._dispatcher.dispatch_to_group(home, ARE_UNCLAIMED, request, database, collection, its_keys)
+            for home, its_keys in homes.items()
         )
+        return all(verdicts)
 
     async def are_unclaimed_here(
         self, request: Request, database: str, collection: str, keys: Sequence[tuple[str, bytes, bytes]]

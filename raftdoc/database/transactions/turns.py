@@ -291,7 +291,8 @@ class TransactionTurns:
 
     def release(self, turn: Turn) -> None:
         """Give a turn to the next transaction."""
-        for node in turn.nodes or [None]:
+        nodes: list[NodeId | None] = [*turn.nodes] if turn.nodes else [None]
+        for node in nodes:
             self._begin(self._send(RELEASE_TURN, turn, node, self._now_ns() + HOLD_NS_MAX))
 
     async def _send(

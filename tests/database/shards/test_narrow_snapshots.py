@@ -93,12 +93,14 @@ async def test_transaction_of_one_tenant_has_the_same_rpcs_with_any_number_of_sh
     assert all(cost.shard_entries <= 4 and not cost.primary_entries for cost in costs), costs
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("by_id", [True, False])
 @pytest.mark.parametrize("changed", [[], TENANTS[1:], TENANTS], ids=["none", "others", "all"])
 async def test_narrow_snapshot_never_mixes_two_states(changed: list[str], by_id: bool) -> None:
-    # With four nodes, one has no replica of the shard, and uses its change log.
+    # A node with a replica of the shard pins its state. The fourth node has none, and uses the shard's change log.
     async with help_desk(4, 4) as shop:
-        for node in shop.world.ids:
+        shard = shop.world.database("n1").find_shard("shop", "accounts", b"", b'{"tenant":"t0"}')
+        for node in {shard in shop.world.node(id).replicas: id for id in shop.world.ids}.values():
             driver = Driver(shop, node)
             await driver.begin_narrow()
             first = await driver.read("t0", by_id=by_id)

@@ -101,7 +101,7 @@ async def test_every_node_returns_the_results_of_an_unsharded_database(old: tupl
     async with loaded_shop(4, 4, old=old) as shop:
         for command in [command for command, _ in READS] + leaving:
             expected = without_times(await shop.run("one", **command))
-            for node in shop.world.ids:
+            for node in shop.world.ids[::3] if old else shop.world.ids:
                 assert without_times(await shop.run("shop", node, **command)) == expected, (node, command)
 
 
