@@ -78,6 +78,8 @@ class ShardRoute(NamedTuple):
     """Whether the shard tries to serve the joins from its own part of the other collections."""
     collection_id: int = 0
     """If the shard was chosen by a claim, the collection that the claim belongs to."""
+    is_by_rights: bool = False
+    """Whether the shard was chosen by the caller's row filter."""
 
 
 @dataclass(slots=True)

@@ -24,7 +24,7 @@ from raftdoc.database.reads.documents import DocumentReads
 from raftdoc.database.reads.earlier_states import RecentStateCache
 from raftdoc.database.reads.memory_breaker import MemoryCircuitBreaker, may_use_much_memory
 from raftdoc.database.reads.pinned_snapshots import IS_PINNED, PinnedSnapshot, PinnedState
-from raftdoc.database.reads.sole_shard import confine_joins
+from raftdoc.database.reads.sole_shard import confine_joins, find_permitted_shard
 from raftdoc.document import JsonValue, check_id, format_id
 from raftdoc.document.key import decode_key
 from raftdoc.document.tagged import date_value
@@ -211,17 +211,21 @@ class QueryRunner:
         start: Callable[[], ReadSteps[ResultT]],
     ) -> ReadSteps[ResultT]:
         """Start a query that this shard runs alone. Raise OnePartOnly if it turns out to need other shards."""
-        route, shard, budget = request.route, request.shard, request.work
+        route, shard = request.route, request.shard
         assert route is not None, collection
         assert shard is not None, collection
-        assert budget is not None, collection
         reader.check_readable(collection)
         if route.collection_id and route.collection_id != reader.collection_ids()[collection]:
             raise OnePartOnly(f"{collection} was replaced after the shard was chosen")
-        if not route.joins_in_shard:
+        if not (route.joins_in_shard or route.is_by_rights):
             return start()
         record = self._directory.owning_database(shard)
-        return confine_joins(start, budget, reader, () if record is None else record.parts, shard)
+        # Safety: this node may know newer rights than the one that has chosen the shard.
+        if record is None or (
+            route.is_by_rights and find_permitted_shard(request, record, collection, route.distribution) != shard
+        ):
+            raise OnePartOnly(f"the caller may read documents of {collection} in other shards")
+        return confine_joins(start, request, reader, record) if route.joins_in_shard else start()
 
     def _start_work(
         self, work: ReadWork[ResultT], documents: DocumentReader, context: EvaluationContext

@@ -1,20 +1,22 @@
 """Decides whether a read concerns only one shard. That shard then runs all of it, as an unsharded database would.
 
-The filter decides this before the read runs. A join is only known to stay in the shard afterwards: the shard joins its
-own documents, records what the joins have looked up, and discards the result if another shard could have a match. These
-are the filters that a transaction's commit checks, so that check stays in the shard too.
+The filter decides this before the read runs, or else the caller's row filter if it names a value of the shard key.
+
+A join is only known to stay in the shard afterwards: the shard joins its own documents, records what the joins have
+looked up, and discards the result if another shard could have a match. These are the filters that a transaction's
+commit checks, so that check stays in the shard too.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable
 from contextlib import closing, suppress
 from typing import Any, TypeVar
 
+from raftdoc.auth.permissions import row_filter_of
 from raftdoc.document import JsonValue
 from raftdoc.errors import InvalidQuery, OnePartOnly
 from raftdoc.ids import GroupId
-from raftdoc.query.context import QueryBudget
 from raftdoc.query.filters.filter import parse_filter
 from raftdoc.query.joined_reads import JoinedReads
 from raftdoc.query.plans.inline_cost import can_run_inline
@@ -44,17 +46,38 @@ def find_sole_shard(record: DatabaseRecord, distribution: Distribution, read: Pr
         return None
     if distribution.is_whole:
         return record.group
-    query, shards = read.query, to_query_shards(record.parts, distribution)
+    shards = to_query_shards(record.parts, distribution)
+    if (selection := _get_selection(read)) is not None:
+        first, *others = target_shards(selection.filter, shards)
+    elif isinstance(read.query, GetManyQuery):
+        first, *others = split_get_many(read.query, shards).first
+    else:
+        return None
+    return None if others else record.parts[first]
+
+
+def _get_selection(read: PreparedRead[Any]) -> Selection | None:
+    query = read.query
     if isinstance(query, DistinctQuery) or (
         isinstance(query, AggregateQuery) and not needs_search_inputs(query.pipeline)
     ):
         query = query.selection
-    if isinstance(query, Selection):
-        first, *others = target_shards(query.filter, shards)
-    elif isinstance(query, GetManyQuery):
-        first, *others = split_get_many(query, shards).first
-    else:
+    return query if isinstance(query, Selection) else None
+
+
+def may_route_by_rights(read: PreparedRead[Any]) -> bool:
+    """Return whether `find_permitted_shard` may choose the shard of a read."""
+    # Safety: pending writes may be the trial run of a write, whose attempts must agree although rights can change.
+    return read.value.kind != "explain" and read.value.pending is None and _get_selection(read) is not None
+
+
+def find_permitted_shard(
+    request: Request, record: DatabaseRecord, collection: str, distribution: Distribution
+) -> GroupId | None:
+    """Return the only shard with documents that the caller's row filter permits, if it names a shard key's value."""
+    if distribution.shard_key is None or (row_filter := row_filter_of(request, record.name, collection)) is None:
         return None
+    first, *others = target_shards(row_filter, to_query_shards(record.parts, distribution))
     return None if others else record.parts[first]
 
 
@@ -95,23 +118,21 @@ def may_join_in_shard(own: Distribution, joined: Iterable[Distribution], read: P
 
 
 def confine_joins(
-    start: Callable[[], ReadSteps[T]],
-    budget: QueryBudget,
-    reader: DatabaseReader,
-    shards: Sequence[GroupId],
-    own: GroupId,
+    start: Callable[[], ReadSteps[T]], request: Request, reader: DatabaseReader, record: DatabaseRecord
 ) -> ReadSteps[T]:
-    """Run a query whose joins see only the documents of the shard `own`, which `reader` reads.
+    """Run a query whose joins see only the documents of the request's shard, which `reader` reads.
 
     Raises:
         OnePartOnly: another shard could have documents that a join has looked up.
     """
+    budget = request.work
+    assert budget is not None, request.shard
     joined = budget.joined_reads = budget.joined_reads or JoinedReads()
     reader.joins_own_part = True
 
     def check() -> None:
         for collection, filter in joined.filters():
-            if _list_shards(shards, reader.distribution_of(collection), filter) != [own]:
+            if not _is_in_own_shard(request, record, collection, reader.distribution_of(collection), filter):
                 raise OnePartOnly(f"a join needs documents of {collection} from other shards")
 
     try:
@@ -126,10 +147,15 @@ def confine_joins(
         raise
 
 
-def _list_shards(shards: Sequence[GroupId], distribution: Distribution | None, filter: dict[str, Any]) -> list[GroupId]:
-    """Return the shards that can have the matches of a filter, or [] if that is unknown."""
-    if shards and distribution is not None and not distribution.is_whole:
-        with suppress(InvalidQuery):
-            parsed = parse_filter(filter, limits=SHORT_QUERY_LIMITS)
-            return [shards[each] for each in target_shards(parsed, to_query_shards(shards, distribution))]
-    return []
+def _is_in_own_shard(
+    request: Request, record: DatabaseRecord, collection: str, distribution: Distribution | None, filter: dict[str, Any]
+) -> bool:
+    """Return whether it is known that only the request's shard can have the visible matches of a filter."""
+    if not record.parts or distribution is None or distribution.is_whole:
+        return False
+    with suppress(InvalidQuery):
+        parsed = parse_filter(filter, limits=SHORT_QUERY_LIMITS)
+        numbers = target_shards(parsed, to_query_shards(record.parts, distribution))
+        if [record.parts[each] for each in numbers] == [request.shard]:
+            return True
+    return find_permitted_shard(request, record, collection, distribution) == request.shard

@@ -28,8 +28,10 @@ from raftdoc.database.reads.queries import QueryRunner, documents_needed_by
 from raftdoc.database.reads.results import QueryResultStore
 from raftdoc.database.reads.sole_shard import (
     find_claimable_filter,
+    find_permitted_shard,
     find_sole_shard,
     may_join_in_shard,
+    may_route_by_rights,
     needs_other_indexes,
 )
 from raftdoc.database.rpcs import ShardQueryShare
@@ -232,6 +234,10 @@ class ShardedQueries:
                 in_shard = partial(self._run_in_shard, request, database, collection, work, pending)
                 if (group := find_sole_shard(record, distribution, work)) is not None:
                     return await in_shard(group, ShardRoute(distribution))
+                if (group := find_permitted_shard(request, record, collection, distribution)) and may_route_by_rights(
+                    work
+                ):
+                    return await in_shard(group, ShardRoute(distribution, is_by_rights=True))
                 if pending is not None and (group := pending.find_sole_group(collection, work.query)):
                     # A trial run of writes to a collection with a shard key: their ids have just been located.
                     answer = await in_shard(group, ShardRoute(distribution))

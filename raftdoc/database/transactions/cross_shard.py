@@ -547,8 +547,7 @@ def _queried_groups(
     if condition is None or len(placements) < 2:
         return placements
     shards = to_query_shards(placements, distribution)
-    # The filter is prefixed with the caller's row filter here. That may also name ids, but the query was not routed by
-    # them.
+    # The filter is prefixed with the caller's row filter here. The query may or may not have been routed by that.
     routed = parse_filter(normalize_filter(orjson.loads(condition)), "/filter", limits=SHORT_QUERY_LIMITS)
     choices = [*candidate_shard_sets(routed, shards)]
     queried = next((each for each in choices if all(placements[number].group in token for number in each)), choices[0])
