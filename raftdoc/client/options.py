@@ -230,7 +230,8 @@ class Session:
         groups = self._groups.setdefault(database, {})
         for part in token.split(","):
             group, _, index = part.partition(":")
-            if len(index) < 20 and index.isdecimal():
+            # The index 0 says nothing about a group. The state of a live query in one shard has such a pair.
+            if len(index) < 20 and index.isdecimal() and int(index):
                 groups.pop(group, None)
                 groups[group] = None
                 self._indexes[group] = max(int(index), self._indexes.get(group, 0))

@@ -1,8 +1,9 @@
 """Live queries: streams that keep the results of several queries current. Any node serves them.
 
     streams      one client's queries: follows its rights, and turns results into states
-    hub          follows one database for all streams on this node, and decides which queries run again
-    runs         starts the runs of one database, shares them between streams, and indexes their read sets
+    hubs         chooses a stream's hub: the one of a shard if all its queries name that shard by a shard key
+    hub          follows a database or one shard for the streams on this node, and decides which queries run again
+    runs         starts the runs of one hub, shares them between streams, and indexes their read sets
     evaluation   runs one query in a snapshot, and reports its read set
     memory       bounds the memory of queries, of results, and of the runs that execute
     queries      parses the queries of a stream
@@ -24,4 +25,6 @@ Invariants:
    time.
 6. A stream shows a round only if its caller's lookups have, in that round's snapshot, the values that its row filters
    were built from. Each lookup is a hidden query of the stream for that.
+7. The snapshots of a shard's hub have no other group, so a run that reads one fails. Its stream then moves to the hub
+   of the whole database. So a wrong choice of the hub costs a round, and never shows a wrong result.
 """

@@ -1,4 +1,4 @@
-"""Follows one database for all streams on this node, and decides which queries run again."""
+"""Follows a database, or one of its shards, for the streams on this node, and decides which queries run again."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ from typing import Final
 from raftdoc.database.changes.audience import ParsedDocumentCache, list_versions
 from raftdoc.database.changes.batches import ChangeFeedEvent, FeedBatch
 from raftdoc.database.changes.feeds import FeedStart
+from raftdoc.database.changes.rpcs import FOLLOW
 from raftdoc.database.changes.scope import FeedScope, FeedScopeParameters
 from raftdoc.database.changes.token import encode_token
 from raftdoc.database.live.runs import STEP_TIMEOUT_NS, LiveResources, RunTable, Subscriber
@@ -22,8 +23,10 @@ from raftdoc.errors import (
     InvalidRequest,
     QueryOverBudget,
     RaftdocError,
+    Resharded,
     Unavailable,
 )
+from raftdoc.ids import GroupId
 from raftdoc.limits import NS_PER_MS, NS_PER_S
 from raftdoc.routing.pacing import Throttle
 from raftdoc.routing.requests import Request
@@ -37,6 +40,10 @@ much as dozens of its changes, and a follower that waits makes the leader announ
 CATCH_UP_NS_MAX: Final = NS_PER_S
 """If the feed needs longer to reach a snapshot, the hub skips its backlog, and runs all queries again."""
 RESTARTS_MAX: Final = 3
+SHARD_SNAPSHOT_ATTEMPTS_MAX: Final = 3
+"""A shard has no snapshot of its own while it lacks a committed cross-shard transaction. If that goes on, the hub takes
+one of the whole database, which holds back writes.
+"""
 MATCHING_NS_MAX: Final = 100 * NS_PER_MS
 """After a batch has taken this long, every candidate counts as a match, and so leaves the index. Otherwise the
 unindexed filters of one client, times the documents of a bulk, would stall all streams.
@@ -56,7 +63,7 @@ _FEED: Final = FeedScopeParameters(with_old=True, with_schema=True)
 
 
 class LiveHub:
-    def __init__(self, resources: LiveResources, database: str) -> None:
+    def __init__(self, resources: LiveResources, database: str, shard: GroupId | None) -> None:
         self._store = resources.store
         self._now_ns = resources.store.now_ns
         self._database = database
@@ -66,6 +73,8 @@ class LiveHub:
         self._waiting: dict[Subscriber, None] = {}
         self._feed_wait: asyncio.Timeout | None = None
         self._is_polling = False
+        self.shard = shard
+        """The only group in the hub's snapshots, or None if they have all groups."""
         self.runs = RunTable(resources, database)
         self.subscribers: dict[Subscriber, None] = {}
         self.snapshot: Snapshot = ()
@@ -149,7 +158,7 @@ class LiveHub:
         """Take a snapshot, and read the feed up to it. Return False if the feed is too far behind."""
         if self._since == "now":
             await self._dispatch(await self._read_feed(self._scope, 0))
-        snapshot = (await self._store.history.take_snapshot(self._build_request(), self._database)).indexes
+        snapshot = await self._take_snapshot()
         scope, until_ns = FeedScope(_FEED._replace(until=snapshot)), self._now_ns() + CATCH_UP_NS_MAX
         # Do not wait at first: the last entries before the snapshot may have no changes that would end the wait.
         for wait_ms in chain([0], repeat(POLL_INTERVAL_MS)):
@@ -162,6 +171,18 @@ class LiveHub:
             if self._now_ns() > until_ns:
                 break
         return False
+
+    async def _take_snapshot(self) -> Snapshot:
+        history, request = self._store.history, self._build_request()
+        if self.shard is None:
+            return (await history.take_snapshot(request, self._database)).indexes
+        for _ in range(SHARD_SNAPSHOT_ATTEMPTS_MAX):
+            if snapshot := await history.take_shard_snapshot(request, self._database, self.shard):
+                return snapshot
+        indexes = dict((await history.take_snapshot(request, self._database)).indexes)
+        if self.shard not in indexes:
+            raise Resharded
+        return ((self.shard, indexes[self.shard]),)
 
     async def _follow_until_round_is_due(self) -> None:
         due_ns = self._now_ns() + ROUND_INTERVAL_MS * NS_PER_MS
@@ -191,7 +212,10 @@ class LiveHub:
 
     async def _read_feed(self, scope: FeedScope, wait_ms: int) -> FeedBatch:
         request = self._build_request(wait_ms)
-        return await self._store.follow_feed(request, self._database, scope, self._since, wait_ms=wait_ms)
+        if self.shard is None:
+            return await self._store.follow_feed(request, self._database, scope, self._since, wait_ms=wait_ms)
+        follow = self._store.components.dispatcher.dispatch_to_group
+        return await follow(self.shard, FOLLOW, request, self._database, scope, self._since, wait_ms)
 
     def _restart_feed(self) -> None:
         self._since = "now"

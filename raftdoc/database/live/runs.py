@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Hashable, Iterable, Sequence
+from collections.abc import Hashable, Iterable, Iterator, Sequence
 from contextvars import Context, copy_context
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
@@ -52,6 +52,8 @@ class LiveResources(NamedTuple):
     throttle: Throttle
     """Spreads the runs and the states of a round over iterations of the event loop."""
     run_count: Counter
+    run_numbers: Iterator[int]
+    """The numbers are unique across hubs, because a stream can move between them."""
 
 
 class WantedQuery(NamedTuple):
@@ -120,7 +122,6 @@ class RunTable:
         self._database = database
         self._runs: dict[Hashable, Run] = {}
         """The latest run of each key, for as long as a stream holds it."""
-        self._run_count = 0
         self.index: SubscriptionIndex[Run] = SubscriptionIndex()
         """The valid runs, by the scopes of the changes that invalidate them."""
         self.unfinished: set[asyncio.Task[Evaluation]] = set()
@@ -136,8 +137,9 @@ class RunTable:
         else:
             self.invalidate(last)
             start = last.cover, last.cover_scopes, last.error_ns, last.lost_snapshot_count
-        self._run_count += 1
-        run = self._runs[wanted.key] = Run(wanted.key, subscriber.caller, *start, number=self._run_count)
+        run = self._runs[wanted.key] = Run(
+            wanted.key, subscriber.caller, *start, number=next(self._resources.run_numbers)
+        )
         self._watch(run, run.cover_scopes)
         execution = self._execute(run, wanted, subscriber, snapshot)
         run.task = asyncio.get_running_loop().create_task(execution, context=subscriber.context.copy())

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncGenerator, Sequence
+from itertools import count
 from typing import Final, NamedTuple
 
 from raftdoc.access.caller import has_same_rights
 from raftdoc.access.lookups import Lookup
 from raftdoc.database.live.evaluation import build_scopes, derive_cover
-from raftdoc.database.live.hub import STOPPING_MESSAGE, LiveHub
+from raftdoc.database.live.hub import LiveHub
+from raftdoc.database.live.hubs import HubTable
 from raftdoc.database.live.memory import PARSED_SIZE_FACTOR, QUERY_OVERHEAD_BYTES, LiveMemory
 from raftdoc.database.live.queries import LiveQuery, NamedQueries, build_lookup_query
 from raftdoc.database.live.runs import LiveResources, Run, Subscriber, WantedQuery
@@ -17,7 +19,8 @@ from raftdoc.database.lookups import read_lookup_result
 from raftdoc.database.store import DocumentStore
 from raftdoc.database.transaction_snapshots import Snapshot
 from raftdoc.document import encode_json
-from raftdoc.errors import AccessDenied, Draining, RaftdocError, Unavailable
+from raftdoc.errors import AccessDenied, Compacted, NotFound, NotHosted, RaftdocError, Resharded, Unavailable
+from raftdoc.ids import GroupId, Index
 from raftdoc.limits import NS_PER_MS, NS_PER_S
 from raftdoc.routing.pacing import Throttle
 from raftdoc.routing.requests import Request
@@ -30,6 +33,8 @@ HEARTBEAT_SLOTS: Final = 10
 FAILURES_MAX: Final = 8
 BACKOFF_NS_MIN: Final = 10 * NS_PER_MS
 """The backoff after a round without a state doubles from this value, so FAILURES_MAX rounds outlast an election."""
+AVOID_SHARD_NS: Final = 60 * NS_PER_S
+"""The cause can pass, as when a join looks up other values. Each new attempt runs all queries of the stream twice."""
 
 
 class LiveState(NamedTuple):
@@ -47,10 +52,9 @@ class LiveQueries:
 
     def __init__(self, store: DocumentStore, registry: Registry) -> None:
         runs = registry.counter("raftdoc_live_runs_total", "Executions of live queries.")
-        self._resources = LiveResources(store, LiveMemory(), Throttle(store.now_ns), runs)
-        self._hubs: dict[str, LiveHub] = {}
-        self._is_ending = False
-        registry.gauge("raftdoc_live_streams", "Open streams of live queries.", self._count_streams)
+        self._resources = LiveResources(store, LiveMemory(), Throttle(store.now_ns), runs, count(1))
+        self._hubs = HubTable(self._resources)
+        registry.gauge("raftdoc_live_streams", "Open streams of live queries.", self._hubs.count_streams)
         registry.gauge(
             "raftdoc_live_bytes",
             "Memory of live queries and their results.",
@@ -73,49 +77,36 @@ class LiveQueries:
         valid = [query for query in queries.values() if isinstance(query, LiveQuery)]
         byte_count = len(queries) * QUERY_OVERHEAD_BYTES + PARSED_SIZE_FACTOR * sum([len(each.json) for each in valid])
         byte_count += sum(map(len, (known_tags or {}).values()))
-        if self._is_ending:
-            raise Draining(STOPPING_MESSAGE)
         memory.take(caller, byte_count)
-        hub = self._hubs.get(database)
-        if hub is None or hub.error is not None:
-            hub = self._hubs[database] = LiveHub(self._resources, database)
-            self._resources.store.components.detached_tasks.start(hub.follow())
-        subscriber = Subscriber(request.caller)
-        hub.subscribers[subscriber] = None
+        stream = _Stream(self._resources, self._hubs, request, database, queries, known_tags)
         try:
-            stream = _Stream(self._resources, hub, subscriber, request, database, queries, known_tags)
             while True:
                 yield await stream.advance()
         finally:
             memory.release(caller, byte_count)
-            hub.remove(subscriber)
-            if not hub.subscribers and self._hubs.get(database) is hub:
-                del self._hubs[database]
+            stream.leave_hub()
 
     def shut_down(self) -> None:
         """End all streams, because this node is stopping."""
-        self._is_ending = True
-        for hub in self._hubs.values():
-            hub.end(Draining(STOPPING_MESSAGE))
-
-    def _count_streams(self) -> int:
-        return sum([len(hub.subscribers) for hub in self._hubs.values()])
+        self._hubs.shut_down()
 
 
 class _Stream:
     def __init__(
         self,
         resources: LiveResources,
-        hub: LiveHub,
-        subscriber: Subscriber,
+        hubs: HubTable,
         request: Request,
         database: str,
         queries: NamedQueries,
         known_tags: dict[str, str] | None,
     ) -> None:
         self._store, self._throttle, self._now_ns = resources.store, resources.throttle, resources.store.now_ns
-        self._hub = hub
-        self._subscriber = subscriber
+        self._hubs = hubs
+        self._hub: LiveHub | None = None
+        self._avoided: tuple[GroupId | None, int] = None, 0
+        """A shard whose hub has failed to serve the queries, and until when the stream stays away from it."""
+        self._subscriber = Subscriber(request.caller)
         self._request = request
         self._database = database
         self._queries = queries
@@ -151,7 +142,7 @@ class _Stream:
             # A timer can fire up to a millisecond early.
             if left_ns < NS_PER_MS:
                 is_current = self._round_due_ns is None and not self._is_in_round
-                return LiveState(self._hub.snapshot, {}, {}, {}) if is_current else None
+                return LiveState(self._complete(self._get_hub().snapshot), {}, {}, {}) if is_current else None
             if self._round_due_ns is not None:
                 left_ns = min(left_ns, self._round_due_ns - self._now_ns())
             timer = asyncio.get_running_loop().call_later(left_ns / NS_PER_S, subscriber.woken.set)
@@ -167,8 +158,11 @@ class _Stream:
         # A node that is cut off only from the catalog's leader would miss a revocation.
         request.deadline_ns = self._now_ns() + HEARTBEAT_NS
         await access.refresh_for_request(request)
-        if self._hub.error is not None:
-            raise self._hub.error.copy()
+        if self._hub is not None and (error := self._hub.error) is not None:
+            if self._hub.shard is None or not isinstance(error, Resharded | NotFound | NotHosted):
+                raise error.copy()
+            # The shard has been replaced. The hub of the whole database finds out by what.
+            self._avoid_shard()
         earlier, request.caller = request.caller, access.renew_caller(request.caller)
         if request.caller is not earlier and not has_same_rights(request.caller, earlier):
             self._is_resolved = False
@@ -179,15 +173,56 @@ class _Stream:
         subscriber, now_ns = self._subscriber, self._now_ns()
         for run in subscriber.runs.values():
             if run.is_valid and run.has_expired(now_ns):
-                self._hub.runs.invalidate(run)
+                self._get_hub().runs.invalidate(run)
         if self._round_due_ns is None:
             rests_ns = [run.rest_until_ns for run in subscriber.runs.values() if not run.is_valid]
             self._round_due_ns = max(rests_ns, default=None) if self._is_resolved else now_ns
         if self._round_due_ns is not None and self._round_due_ns <= now_ns:
             if not self._is_resolved:
                 await self._resolve_queries()
-            subscriber.caller, self._round_due_ns, self._is_in_round = self._request.caller, None, True
-            self._hub.request_round(subscriber)
+            self._request_round(self._choose_shard())
+        elif self._round_due_ns is None and self._get_hub().shard is None and (shard := self._choose_shard()):
+            # A split has placed the documents, or the last round has taught this node the shard keys.
+            self._request_round(shard)
+
+    def _request_round(self, shard: GroupId | None) -> None:
+        subscriber = self._subscriber
+        if self._hub is None or self._hub.shard != shard:
+            self.leave_hub()
+            self._hub = self._hubs.join(self._database, shard, subscriber)
+        subscriber.caller, self._round_due_ns, self._is_in_round = self._request.caller, None, True
+        self._hub.request_round(subscriber)
+
+    def _choose_shard(self) -> GroupId | None:
+        shard = self._hubs.find_sole_shard(self._database, self._subscriber.wanted.values())
+        avoided, until_ns = self._avoided
+        return None if shard == avoided and self._now_ns() < until_ns else shard
+
+    def _avoid_shard(self) -> None:
+        """Move from the hub of a shard to the hub of the whole database, and request a round there."""
+        self._avoided = self._get_hub().shard, self._now_ns() + AVOID_SHARD_NS
+        self.leave_hub()
+        self._is_in_round, self._round_due_ns = False, 0
+
+    def leave_hub(self) -> None:
+        if self._hub is not None:
+            self._hubs.leave(self._database, self._hub, self._subscriber)
+            self._hub, self._subscriber.runs = None, {}
+
+    def _get_hub(self) -> LiveHub:
+        assert self._hub is not None, self._database
+        return self._hub
+
+    def _complete(self, snapshot: Snapshot) -> Snapshot:
+        """Return the index that a state reports for a snapshot of the hub.
+
+        Clients count a write as included if the index lacks its group and has a higher one. The writes of other shards
+        cannot change the results, so the snapshot of one shard gets an empty pair that is higher than all of them.
+        """
+        shard, record = self._get_hub().shard, self._store.record_of(self._database)
+        if record is None or shard not in record.parts:
+            return snapshot
+        return *snapshot, (GroupId(max(record.parts) + 1), Index(0))
 
     async def _resolve_queries(self) -> None:
         """Combine the queries with the caller's row filters."""
@@ -230,6 +265,11 @@ class _Stream:
     def _can_show_round(self) -> bool:
         """Return whether the client may get the runs of the last round. If not, schedule another round."""
         subscriber, is_usable, failure = self._subscriber, self._is_resolved, None
+        errors = [run.task.result().error for run in subscriber.runs.values()]
+        if self._get_hub().shard is not None and any(isinstance(error, Compacted) for error in errors):
+            # A query has probably needed another shard, which the snapshot lacks (invariant 7).
+            self._avoid_shard()
+            return False
         for name, run in subscriber.runs.items():
             if run.task.result().is_personal and not has_same_rights(self._request.caller, run.caller):
                 # Safety: no other stream has this key, and new rights get a new one.
@@ -260,14 +300,14 @@ class _Stream:
                 edits[name] = its_edits
         known, self._sent_errors = self._sent_errors, errors
         new_errors = {name: each for name, each in errors.items() if name not in known or known[name].args != each.args}
-        self._hub.runs.hold(subscriber, subscriber.runs.values())
+        self._get_hub().runs.hold(subscriber, subscriber.runs.values())
         tags = {}
         if self._known_tags is not None:
             tags = {name: self._sent[name].task.result().tag for name in edits}
             # The first state has whole results. Replace those that the client has by a slice.
             edits |= {name: [b"[0,%d]" % len(edits[name])] for name, _ in tags.items() & self._known_tags.items()}
             self._known_tags = {}
-        return LiveState(subscriber.snapshot, edits, new_errors, tags)
+        return LiveState(self._complete(subscriber.snapshot), edits, new_errors, tags)
 
 
 def _want_lookup(lookup: Lookup) -> WantedQuery:
