@@ -215,6 +215,8 @@ class Feature:
     """A driver's transaction has snapshot isolation by default, from a snapshot that is pinned on its node."""
     KILLED_SESSIONS: Final = 6
     """A node can abort the transactions of drivers' sessions on the other nodes."""
+    KEYED_FEEDS: Final = 6
+    """A feed can require values of a changed document, and reads only one shard if they name it."""
     DEFINITION_FEEDS: Final = 6
     """The change log records every change of an index, and a feed can report options and indexes for backups."""
     SCHEDULES_BY_NAME: Final = 6

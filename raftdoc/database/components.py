@@ -53,6 +53,7 @@ from raftdoc.database.resharding.splits import SplitService
 from raftdoc.database.shards.bulks import ShardedBulks
 from raftdoc.database.shards.capping import ShardedCappedConverter
 from raftdoc.database.shards.feeds import ShardedFeeds
+from raftdoc.database.shards.keyed_feeds import KeyedFeeds
 from raftdoc.database.shards.operations import ShardedOperations
 from raftdoc.database.shards.queries import ShardedQueries
 from raftdoc.database.shards.sizes import DocumentSizeEstimator
@@ -246,7 +247,8 @@ class DatabaseComponents:
         self.sharded_queries = ShardedQueries(
             services, primary, snapshots, reads, queries, self.results, self.sharded_search
         )
-        self.sharded_feeds = ShardedFeeds(services, primary, snapshots)
+        self.keyed_feeds = KeyedFeeds(services, reads, self.feeds)
+        self.sharded_feeds = ShardedFeeds(services, primary, snapshots, self.keyed_feeds)
         self.single_updates = ShardedSingleUpdates(
             services,
             primary,

@@ -180,18 +180,18 @@ class DatabaseHistory:
 
     async def get_state_here(self, request: Request, database: str) -> tuple[Index, int, bool]:
         """Return a group's applied index, its operation time, and whether a cross-shard transaction has locks there."""
-        replica = await self._get_replica_with_change_log(request, database)
+        replica = await self._feeds.get_replica_with_change_log(request, database)
         self._earlier_states.cache_current_state(replica)
         return replica.machine.applied_index, _operation_time_of(replica), database_machine(replica).has_locks
 
     async def get_shard_state_here(self, request: Request, database: str) -> Index | None:
-        replica = await self._get_replica_with_change_log(request, database)
+        replica = await self._feeds.get_replica_with_change_log(request, database)
         self._earlier_states.cache_current_state(replica)
         index = replica.machine.applied_index
         return None if await self._reads.lacks_commits(request, replica) else index
 
     async def find_index_at_time_here(self, request: Request, database: str, time: int) -> Index:
-        replica = await self._get_replica_with_change_log(request, database)
+        replica = await self._feeds.get_replica_with_change_log(request, database)
         # Safety: until the log reaches that time, a new write could still get an earlier time and change the state.
         while (now := _operation_time_of(replica)) < time and not matches_entry_time(time, now):
             wait_ms = max(BACKOFF_MS_MIN, operation_time_to_ms(time) - self._node.time_ms())
@@ -201,12 +201,12 @@ class DatabaseHistory:
             await self._router.write(
                 replica.group, set_changes(ChangesAction.FOLLOW), request.deadline_ns, has_key=True
             )
-            replica = await self._get_replica_with_change_log(request, database)
+            replica = await self._feeds.get_replica_with_change_log(request, database)
         return _search_timeline(replica, lambda timeline: timeline.index_at_time(time))
 
     async def find_feed_start_here(self, request: Request, database: str, time: int, skew_ms: int) -> tuple[Index, int]:
         """Return the entry after which a feed begins in a group, and the `revision_offset` of the group."""
-        return _find_feed_start(await self._get_replica_with_change_log(request, database), time, skew_ms)
+        return _find_feed_start(await self._feeds.get_replica_with_change_log(request, database), time, skew_ms)
 
     async def find_retired_feed_start_here(
         self, request: Request, database: str, time: int, skew_ms: int
@@ -217,15 +217,6 @@ class DatabaseHistory:
         if database_machine(replica).change_log is None:
             raise Compacted(0, 0, f"the change log was off when {database} got other shards, after that time")
         return _find_feed_start(replica, time, skew_ms)
-
-    async def _get_replica_with_change_log(self, request: Request, database: str) -> Replica:
-        """Return the replica after a read barrier, once its change log is enabled and stores old documents."""
-        while True:
-            replica = await self._reads.read_barrier(request, database)
-            before = database_machine(replica).change_log
-            await self._feeds.retain_old_documents(replica, request.deadline_ns)
-            if before is not None and before.first_old is not None:
-                return replica
 
 
 def _operation_time_of(replica: Replica) -> int:

@@ -10,7 +10,7 @@ from typing import Any
 
 from raftdoc.cluster.diagnostics.nodes import DIAGNOSE
 from raftdoc.database import rpcs
-from raftdoc.database.changes.rpcs import DRAIN, FOLLOW
+from raftdoc.database.changes.rpcs import DRAIN, FEED_BASELINE, FOLLOW, FOLLOW_ALIGNED
 from raftdoc.database.components import DatabaseComponents
 from raftdoc.database.quotas.rpcs import GROUP_SIZE, REPORT_TRAFFIC
 from raftdoc.database.resharding.rpcs import EXPORT, INVENTORY, MOVING_COUNT, RECORDS_PAGE, STORED_BYTES, SURVEY
@@ -101,6 +101,8 @@ def build_rpc_handlers(the: DatabaseComponents) -> dict[RpcKind[Any], RpcHandler
         RECORDS_PAGE: RpcHandlers(the.group_reports.read_records_page),
         rpcs.RETIRED_REQUEST_STATUS: RpcHandlers(the.statuses.get),
         rpcs.RETIRED_FEED_START_AT_TIME: RpcHandlers(the.history.find_retired_feed_start_here),
+        FOLLOW_ALIGNED: RpcHandlers(the.keyed_feeds.follow_aligned_here, lack_of=the.feeds.staleness_reason),
+        FEED_BASELINE: RpcHandlers(the.keyed_feeds.read_baseline_here),
         DRAIN: RpcHandlers(partial(the.feeds.follow, drains=True)),
         # On a node
         rpcs.RESULT_PAGE: RpcHandlers(the.results.read_page_here),

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+from functools import partial
+from random import Random
 from typing import Any
 
 import bson
@@ -549,3 +551,49 @@ async def test_a_batch_does_not_chase_a_writer_and_returns_before_the_driver_tim
     more = await wire.command(getMore=resumed["id"], collection="orders", maxTimeMS=1)
     await wire.close()
     assert (first_count, len(reads) - first_count, more["cursor"]["nextBatch"]) == (*read_counts, [])
+
+
+MATCHES: list[dict[str, Any]] = [
+    {"fullDocument.team": "a"},
+    {"fullDocument.team": {"$in": ["b", 1.0]}, "operationType": "update"},
+    {"fullDocument.team": None},
+    {"fullDocument.of.team": "a"},
+    {"documentKey._id": 2},
+    {"fullDocument.team": "a", "fullDocumentBeforeChange.team": "b"},
+    {"fullDocument.team": "a", "fullDocumentBeforeChange.of.team": "b"},
+    {"$or": [{"fullDocument.team": "a"}, {"fullDocumentBeforeChange.team": "b"}]},
+    {"$or": [{"fullDocument.team": "a"}, {"operationType": "delete"}]},
+    {"$nor": [{"fullDocument.team": "a"}]},
+]
+
+
+async def test_leading_match_selects_the_same_events_as_a_later_one(orders: Any) -> None:
+    random, teams = Random(1), ["a", "A", "b", 1, None, ["a", "b"]]
+    images = {"full_document": "updateLookup", "full_document_before_change": "required"}
+    async with await orders.watch(**images) as stream:
+        start = stream.resume_token
+    for _ in range(60):
+        id, fields = (
+            {"_id": random.randrange(4)},
+            {"team": random.choice(teams), "of": [{"team": random.choice(teams)}]},
+        )
+        await random.choice(
+            [
+                partial(orders.delete_one, id),
+                partial(orders.replace_one, id, fields, upsert=True),
+                *[partial(orders.update_one, id, {"$set": fields}, upsert=True)] * 2,
+            ]
+        )()
+
+    async def read(pipeline: list[Any], **options: Any) -> list[Any]:
+        async with await orders.watch(pipeline, resume_after=start, max_await_time_ms=1, **images, **options) as found:
+            events = []
+            while (event := await found.try_next()) is not None:
+                events.append({**event, "_id": None})
+            return events
+
+    caseless = {"collation": {"locale": "en", "strength": 2}}
+    for match, options in [*[(each, {}) for each in MATCHES], (MATCHES[0], caseless)]:
+        expected = await read([{"$unset": "nothing"}, {"$match": match}], **options)
+        assert expected, match
+        assert await read([{"$match": match}], **options) == expected, match

@@ -9,7 +9,7 @@
     feeds       serves feeds from this node's replica
     joining     merges the feeds of all shards into one
     settings    reads and sets the retention of the change log
-    rpcs        the RPC that reads a batch from another node
+    rpcs        the RPCs that read a batch from another node
 
 Invariants, each covered by a test:
 

@@ -321,7 +321,7 @@ class _BatchBuilder:
         self._looked_at += 1
         self._read_bytes += byte_count
         is_large = byte_count > LARGE_DOCUMENT_BYTES and (
-            self._scope.filter is not None or self._read_bytes > BATCH_BYTES
+            self._scope.parses_documents or self._read_bytes > BATCH_BYTES
         )
         if is_large or self._looked_at > EXAMINED_INLINE_MAX:
             self._budget.on_loop = False

@@ -463,9 +463,14 @@ class FeedService:
 
     # The change log -------------------------------------------------------------------------------
 
-    async def retain_old_documents(self, replica: Replica, deadline_ns: int) -> None:
-        """Make a group's change log retain the old versions of documents, for a reader other than a feed."""
-        await self._ensure_change_log(replica, SCOPE_WITH_OLD_DOCUMENTS, deadline_ns)
+    async def get_replica_with_change_log(self, request: Request, database: str) -> Replica:
+        """Return the replica after a read barrier, once its change log is enabled and stores old documents."""
+        while True:
+            replica = await self._reads.read_barrier(request, database)
+            before = database_machine(replica).change_log
+            await self._ensure_change_log(replica, SCOPE_WITH_OLD_DOCUMENTS, request.deadline_ns)
+            if before is not None and before.first_old is not None:
+                return replica
 
     async def _ensure_change_log(self, replica: Replica, scope: FeedScope, deadline_ns: int) -> ChangeLog:
         """Make sure that the change log records everything the feed needs, and return its state.

@@ -22,7 +22,13 @@ from typing import NamedTuple
 
 from raftdoc.database.changes.batches import CONCURRENT_SNAPSHOTS_MAX, ChangeFeedEvent, EventBatch, FeedBatch
 from raftdoc.database.changes.head_start import RangeWatermarks
-from raftdoc.database.changes.token import INITIAL_ID_WATERMARK, INITIAL_WATERMARK, FeedPosition, ShardedFeedPosition
+from raftdoc.database.changes.token import (
+    INITIAL_ID_WATERMARK,
+    INITIAL_WATERMARK,
+    FeedPosition,
+    ShardedFeedPosition,
+    list_first_hashes,
+)
 from raftdoc.ids import REVISION_ORDINAL_BITS, Index
 from raftdoc.statemachine.changes.retention import entry_end_position
 
@@ -34,10 +40,9 @@ PRIMARY_SHARD_OPERATIONS = ("drop", "rename")
 class _GroupMergeState:
     """The part of one group's batch that has not yet been merged."""
 
-    __slots__ = ("aligned", "end", "events", "first_hash")
+    __slots__ = ("aligned", "end", "events")
 
-    def __init__(self, first_hash: int | None, feed_batch: FeedBatch) -> None:
-        self.first_hash = first_hash
+    def __init__(self, feed_batch: FeedBatch) -> None:
         self.events = deque(feed_batch.batch.events)
         self.end = feed_batch.batch.reached
         self.aligned = feed_batch.aligned
@@ -62,6 +67,23 @@ def find_deferred_groups(reached: Sequence[FeedPosition]) -> frozenset[int]:
     return frozenset(left[CONCURRENT_SNAPSHOTS_MAX:])
 
 
+def is_reported_by_shard(event: ChangeFeedEvent) -> bool:
+    """Return whether readers see an event of a shard. Only the primary shard reports drops, renames and definitions."""
+    is_definition = event.document is not None and not event.id
+    return not is_definition and event.operation != ALIGN_OPERATION and event.operation not in PRIMARY_SHARD_OPERATIONS
+
+
+def build_sharded_position(
+    reached: Sequence[FeedPosition], number: int, marks: RangeWatermarks = ()
+) -> ShardedFeedPosition:
+    """Return the position of a feed after an event of group `number`. It has `marks` until the snapshot is complete."""
+    unfinished = next(filter(None, [each.watermark for each in reached]), None)
+    first_hash = list_first_hashes(len(reached))[number]
+    return ShardedFeedPosition(
+        reached[number].position, unfinished, first_hash, tuple(reached), marks if unfinished else ()
+    )
+
+
 class MergedBatch(NamedTuple):
     batch: EventBatch
     reached: tuple[FeedPosition, ...]
@@ -71,17 +93,14 @@ class MergedBatch(NamedTuple):
 
 
 def merge_batches(
-    first_hashes: Sequence[int | None],
-    starts: Sequence[FeedPosition],
-    feed_batches: Sequence[FeedBatch],
-    marks: RangeWatermarks = (),
+    starts: Sequence[FeedPosition], feed_batches: Sequence[FeedBatch], marks: RangeWatermarks = ()
 ) -> MergedBatch:
     """Merge one batch from each group into the next batch of the feed.
 
     The arguments list the primary shard first. `starts` has the feed's position in each group, and `feed_batches` the
     batch that follows that position. The resulting positions include `marks` until the initial snapshot is complete.
     """
-    groups = list(map(_GroupMergeState, first_hashes, feed_batches))
+    groups = list(map(_GroupMergeState, feed_batches))
     primary, *shards = groups
     reached = list(starts)
     events: list[ChangeFeedEvent] = []
@@ -89,13 +108,6 @@ def merge_batches(
     """A heap of (time, group number) for each group whose next event can be reported immediately."""
     held: set[int] = set()
     """The groups whose next event may have to wait for others."""
-
-    def build_position(number: int) -> ShardedFeedPosition:
-        unfinished = next((each.watermark for each in reached if each.watermark is not None), None)
-        kept = () if unfinished is None else marks
-        return ShardedFeedPosition(
-            reached[number].position, unfinished, groups[number].first_hash, tuple(reached), kept
-        )
 
     def examine_next_event(number: int) -> None:
         group = groups[number]
@@ -127,16 +139,9 @@ def merge_batches(
         event = groups[number].events.popleft()
         assert isinstance(event.reached, FeedPosition)
         reached[number] = event.reached
-        now = build_position(number)
-        # Only the primary shard reports drops, renames and definitions, and only the last group to finish its snapshot
-        # reports `ready`.
-        is_definition = event.document is not None and not event.id
-        is_for_primary = (is_definition or event.operation in PRIMARY_SHARD_OPERATIONS) and number > 0
-        if (
-            event.operation != ALIGN_OPERATION
-            and not is_for_primary
-            and (event.operation != "ready" or now.watermark is None)
-        ):
+        now = build_sharded_position(reached, number, marks)
+        # Only the last group to finish its snapshot reports `ready`.
+        if (not number or is_reported_by_shard(event)) and (event.operation != "ready" or now.watermark is None):
             events.append(event._replace(reached=now))
         examine_next_event(number)
-    return MergedBatch(EventBatch(tuple(events), build_position(0)), tuple(reached), bool(held))
+    return MergedBatch(EventBatch(tuple(events), build_sharded_position(reached, 0, marks)), tuple(reached), bool(held))

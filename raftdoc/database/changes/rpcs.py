@@ -1,10 +1,10 @@
-"""The RPC that reads the next batch of a change feed."""
+"""The RPCs that read the next batch of a change feed."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import replace
-from typing import Any, Final
+from typing import Any, Final, TypeAlias
 
 from raftdoc.database.changes.batches import ChangeFeedEvent, EventBatch, FeedBatch
 from raftdoc.database.changes.scope import FeedScope, FeedScopeParameters
@@ -13,7 +13,11 @@ from raftdoc.ids import Index
 from raftdoc.routing.rpc.encoding import (
     MsgpackValue,
     RpcKind,
+    passthrough,
 )
+
+GroupBaseline: TypeAlias = tuple[Index, int, Index, dict[str, str] | None]
+"""A group's applied index, revision offset and `ShardRole.aligned`. A settled primary shard adds the shard keys."""
 
 
 def _encode_batch(found: FeedBatch) -> MsgpackValue:
@@ -32,18 +36,19 @@ def _decode_batch(value: MsgpackValue) -> FeedBatch:
 
 def _encode_feed_arguments(arguments: Sequence[Any]) -> MsgpackValue:
     scope, *rest = arguments
-    # Nodes below `Feature.DEFINITION_FEEDS` do not accept the last field.
-    return scope.subject if scope.subject.with_definitions else scope.subject[:-1], *rest
+    # Nodes below cluster version 6 do not accept the last two fields.
+    return scope.subject if any(scope.subject[-2:]) else scope.subject[:-2], *rest
 
 
 def _decode_feed_arguments(arguments: Sequence[Any]) -> Sequence[Any]:
-    subject, since, wait_ms = arguments
+    subject, since, *rest = arguments
     if isinstance(since, list):
         position, watermark, changed_ms = since
         since = FeedPosition(position, None if watermark is None else tuple(watermark), changed_ms)
     subject = FeedScopeParameters(*subject)
     marks = tuple([(first_hash, mark and (mark[0], mark[1])) for first_hash, mark in subject.marks])
-    return FeedScope(subject._replace(marks=marks)), since, wait_ms
+    required = tuple([(path, tuple(keys)) for path, keys in subject.required])
+    return FeedScope(subject._replace(marks=marks, required=required)), since, *rest
 
 
 FOLLOW: Final[RpcKind[FeedBatch]] = RpcKind(
@@ -56,3 +61,13 @@ FOLLOW: Final[RpcKind[FeedBatch]] = RpcKind(
 )
 DRAIN: Final[RpcKind[FeedBatch]] = replace(FOLLOW, name="drain", is_patient=False)
 """Like FOLLOW, but reads the changes that a retired group logged before a split."""
+FOLLOW_ALIGNED: Final[RpcKind[FeedBatch | None]] = RpcKind(
+    "follow_aligned",
+    lambda found: found and _encode_batch(found),
+    lambda value: None if value is None else _decode_batch(value),
+    encode_arguments=_encode_feed_arguments,
+    decode_arguments=_decode_feed_arguments,
+    is_patient=True,
+)
+"""Like FOLLOW, for a feed that reads only this shard: see `shards.keyed_feeds`."""
+FEED_BASELINE: Final[RpcKind[GroupBaseline]] = RpcKind("feed_baseline", passthrough, passthrough)

@@ -26,13 +26,17 @@ from raftdoc.query.filters.portable import is_portable
 from raftdoc.query.plans.bounds import conjunction_of
 from raftdoc.query.plans.intervals import are_points
 from raftdoc.query.spec_size import SHORT_QUERY_LIMITS
+from raftdoc.read_sets.equalities import keys_at_path
 from raftdoc.statemachine.changes.log import FOR_DATABASE_FEEDS, LoggedChange
 from raftdoc.statemachine.changes.retention import entry_end_position
+from raftdoc.statemachine.shards.service import DEFAULT_DISTRIBUTION
 
 SCOPE_HASH_BYTES: Final = 8
 DocumentParser: TypeAlias = Callable[[bytes], Any]
 FieldKeys: TypeAlias = frozenset[tuple[str, bytes]]
 """Values of fields, each as a path and an index key."""
+RequiredKeys: TypeAlias = tuple[tuple[str, tuple[bytes, ...]], ...]
+"""Paths, each with the keys of some values: see `read_sets.equalities`."""
 LISTED_KEYS_MAX: Final = 1000
 """A longer list of values is not indexed, because a feed is added to the index again after each of its batches."""
 WRITE_OPERATIONS: Final = frozenset({"insert", "update", "replace", "delete"})
@@ -67,12 +71,26 @@ class FeedScopeParameters(NamedTuple):
     """Whether the feed reports every change of a collection or an index, from each group, under its name in the log."""
     with_definitions: bool = False
     """Whether the feed also reports DEFINITION_CHANGES, with the new options or the index as the document."""
+    required: RequiredKeys = ()
+    """Lets the feed omit a write unless, at each of these paths, the old or the new document has one of the keys.
+
+    Unlike `filter`, this renames no operation. It is for a reader that filters the events itself.
+    """
 
 
 class FeedScope:
     """Which changes a feed reports. `name` is the same for feeds with the same scope."""
 
-    __slots__ = ("_key_choices", "collection", "filter", "name", "needs_old", "subject")
+    __slots__ = (
+        "_for_shards",
+        "_key_choices",
+        "collection",
+        "filter",
+        "name",
+        "needs_old",
+        "parses_documents",
+        "subject",
+    )
 
     def __init__(self, subject: FeedScopeParameters) -> None:
         """Parse the parameters of a feed.
@@ -91,6 +109,7 @@ class FeedScope:
             self.filter = None if parsed_filter.is_match_all else parsed_filter
         self.needs_old = subject.with_old or self.filter is not None
         """Whether the change log has to store the old versions of documents."""
+        self.parses_documents = self.filter is not None or bool(subject.required)
         text = encode_json([subject.collection, subject.filter if self.filter else None, *[True] * subject.with_old])
         if subject.shard_count:
             text += b"%d" % subject.shard_count
@@ -98,15 +117,35 @@ class FeedScope:
             text += b"schema"
         if subject.with_definitions:
             text += b"definitions"
+        if subject.required:
+            text += repr(subject.required).encode()
         self.name = hashlib.sha256(text).digest()[:SCOPE_HASH_BYTES]
         self._key_choices: list[FieldKeys] | None = None
+        self._for_shards: FeedScope | None = None
+
+    def for_shards(self, shard_count: int, marks: RangeWatermarks) -> FeedScope:
+        """Return the scope of this feed in the groups of a sharded database. It is cached for the next batch."""
+        known = self._for_shards
+        if known is None or (known.subject.shard_count, known.subject.marks) != (shard_count, marks):
+            known = self._for_shards = FeedScope(self.subject._replace(shard_count=shard_count, marks=marks))
+        return known
 
     @property
     def key_choices(self) -> list[FieldKeys]:
         """The ways to index the filter. A matching document has at least one key of every choice."""
         if self._key_choices is None:
             self._key_choices = [] if self.filter is None else _find_key_choices(self.filter.root)
+            self._key_choices += [frozenset([(path, key) for key in keys]) for path, keys in self.subject.required]
         return self._key_choices
+
+    def find_sole_shard(self, shard_key: str, shard_count: int) -> int | None:
+        """Return the only shard that can have the feed's documents, if they are placed by this field. Or else None."""
+        for choice in self.key_choices:
+            if {path for path, _ in choice} == {shard_key}:
+                shards = {DEFAULT_DISTRIBUTION.shard_of(key, shard_count) for _, key in choice}
+                if len(shards) == 1:
+                    return shards.pop()
+        return None
 
     def end_position(self, group: GroupId) -> int | None:
         """Return the position in a group at which the feed ends, or None if it does not end."""
@@ -147,6 +186,8 @@ class FeedScope:
             if self.subject.with_definitions and operation in DEFINITION_CHANGES:
                 return operation
             return operation if self.subject.with_schema else SCHEMA_CHANGES.get(operation)
+        if self.subject.required and not self._has_required_keys(change, parse):
+            return None
         if self.filter is None:
             return operation
         is_meant = change.document is not None and self.matches_filter(change.document, parse)
@@ -157,6 +198,15 @@ class FeedScope:
         if change.old is not None and not self.matches_filter(change.old, parse):
             return None
         return operation if operation == "delete" else "leave"
+
+    def _has_required_keys(self, change: LoggedChange, parse: DocumentParser) -> bool:
+        if change.old is None and change.operation != "insert":
+            return True
+        documents = [parse(body) for body in (change.document, change.old) if body is not None]
+        return all(
+            any(not keys_at_path(document, path).isdisjoint(keys) for document in documents)
+            for path, keys in self.subject.required
+        )
 
 
 def _find_key_choices(node: FilterNode) -> list[FieldKeys]:

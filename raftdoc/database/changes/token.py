@@ -14,6 +14,7 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Iterable, Sequence
 from functools import cache, lru_cache
+from operator import attrgetter
 from typing import Final, NamedTuple
 
 import msgpack
@@ -200,6 +201,14 @@ def build_layout_token(record: DatabaseRecord, layout: int, starts: Sequence[tup
     return encode_token(epoch, b"", ShardedFeedPosition(reached[0].position, None, None, reached))
 
 
+def decode_layout_token(
+    record: DatabaseRecord, layout: int, scope: bytes, token: bytes
+) -> tuple[bytes, tuple[FeedPosition, ...]]:
+    """Like `decode_sharded_token`, for a layout of a database."""
+    epoch = epoch_of(record.group, record.created_ms, 0, layout)
+    return decode_sharded_token(token, epoch, scope, len(shards_of(record, layout)))
+
+
 def extract_epoch(token: bytes) -> bytes:
     """Return the epoch stored in a token, or empty bytes if the token is malformed."""
     try:
@@ -272,7 +281,7 @@ def _decode_and_validate(
         raise InvalidCursor("the token is of a form that this release does not know", pointer="/since")
     if not its_incarnation.startswith(incarnation) or [first for first, *_ in ranges] != [*first_hashes]:
         raise DatabaseReplaced(DATABASE_REPLACED_MESSAGE)
-    if its_scope != scope and any(each.watermark is not None for each in reached):
+    if its_scope != scope and any(map(attrgetter("watermark"), reached)):
         detail = (
             "the token was given within a snapshot of another feed: the collection and the filter have to be the same"
         )

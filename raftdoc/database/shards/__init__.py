@@ -6,6 +6,7 @@
     bulks           sends each shard its documents of a bulk write
     capping         converts a sharded collection to a capped one
     feeds           merges the change feeds of all shards
+    keyed_feeds     reads only one shard for a feed that names a value of the shard key
     earlier_feeds   reads the feeds of the groups that a split has retired
     sizes           estimates the size of documents
 

@@ -21,7 +21,6 @@ from raftdoc.database.changes.token import (
     ShardedFeedPosition,
     is_in_epoch,
     is_in_id_order,
-    list_first_hashes,
     sharded_epoch_of,
 )
 from raftdoc.database.rpcs import COLLECTIONS
@@ -91,8 +90,7 @@ class RetiredLayoutFeeds:
         batches = [*map(_truncate_batch, answers, reached, until or ends)]
         batch, now = batches[0].batch, [each.batch.reached for each in batches]
         if layout.parts:
-            first_hashes = list_first_hashes(len(groups))
-            batch, now, _ = merge_batches(first_hashes, reached, batches, since.marks)  # type: ignore[assignment]
+            batch, now, _ = merge_batches(reached, batches, since.marks)  # type: ignore[assignment]
         is_over = all(each.position >= end for each, end in zip(now, until or ends, strict=True))
         if is_over and until:
             return FeedBatch(epoch, EventBatch((*batch.events, ChangeFeedEvent("end", batch.reached)), batch.reached))

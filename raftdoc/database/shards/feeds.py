@@ -23,18 +23,16 @@ from raftdoc.database.changes.token import (
     FeedPosition,
     ShardedFeedPosition,
     choose_initial_watermark,
-    decode_sharded_token,
-    epoch_of,
+    decode_layout_token,
     extract_epoch,
     extract_watermarks,
     is_in_epoch,
     layout_of,
-    list_first_hashes,
     sharded_epoch_of,
-    shards_of,
 )
 from raftdoc.database.consistent_snapshots.coordinator import SnapshotCoordinator
 from raftdoc.database.shards.earlier_feeds import RetiredLayoutFeeds, combine_positions, start_position_of
+from raftdoc.database.shards.keyed_feeds import KeyedFeeds
 from raftdoc.database.writes.primary_shard import PrimaryShard
 from raftdoc.errors import DatabaseReplaced, InvalidRequest, OverBudget, RaftdocError, Resharded
 from raftdoc.ids import GroupId, Index
@@ -56,7 +54,10 @@ RPCS_PER_ITERATION_MAX: Final = 256
 
 
 class ShardedFeeds:
-    def __init__(self, services: NodeServices, primary: PrimaryShard, snapshots: SnapshotCoordinator) -> None:
+    def __init__(
+        self, services: NodeServices, primary: PrimaryShard, snapshots: SnapshotCoordinator, keyed: KeyedFeeds
+    ) -> None:
+        self._keyed = keyed
         self._directory = services.directory
         self._placements = services.placements
         self._dispatcher = services.dispatcher
@@ -82,6 +83,10 @@ class ShardedFeeds:
             if isinstance(earlier, FeedBatch):
                 return earlier
             since = since if earlier is None else earlier
+        if since in ("now", "documents"):
+            since = await self._keyed.start(request, record, scope, since) or since
+        if isinstance(since, bytes) and (found := await self._keyed.follow(request, record, scope, since, until_ns)):
+            return found
         return await self._follow_current_shards(request, record, scope, since, until_ns)
 
     async def _follow_current_shards(
@@ -91,17 +96,16 @@ class ShardedFeeds:
         database = record.name
         _check_end_covers_groups(scope, (record.group, *record.parts))
         groups, marks = (record.group, *record.parts), _watermarks_of(since)
-        shard_scope = FeedScope(scope.subject._replace(shard_count=len(record.parts), marks=marks))
+        shard_scope = scope.for_shards(len(record.parts), marks)
         first: Sequence[FeedBatch] | None = None
         epoch: bytes | None = None
         if isinstance(since, bytes):
-            epoch, reached = _decode_layout_token(record, record.layout, scope, since)
+            epoch, reached = decode_layout_token(record, record.layout, scope.name, since)
         elif since == "start":
             first = await self._read_group_batches(request, database, shard_scope, groups, [since] * len(groups))
             reached = tuple(map(start_position_of, first))
         else:
             reached = await self._find_start_positions(request, database, shard_scope, groups, since)
-        first_hashes = list_first_hashes(len(groups))
         while True:
             needs_all = epoch is None or bool(scope.subject.until)
             feed_batches = first or await self._read_group_batches(
@@ -121,7 +125,7 @@ class ShardedFeeds:
                 now = await self._read_group_batches(request, database, shard_scope, doubted, ["now"] * len(doubted))
                 if not all(is_in_epoch(epoch, number, each.epoch) for number, each in zip(others, now, strict=True)):
                     raise DatabaseReplaced(DATABASE_REPLACED_MESSAGE)
-            joined = merge_batches(first_hashes, reached, feed_batches, marks)
+            joined = merge_batches(reached, feed_batches, marks)
             if scope.subject.until and not joined.is_waiting and _has_ended(scope, groups, joined.reached):
                 events, last = joined.batch
                 return FeedBatch(epoch, EventBatch((*events, ChangeFeedEvent("end", last)), last))
@@ -156,7 +160,7 @@ class ShardedFeeds:
         if isinstance(since, bytes):
             number = layout_of(record, extract_epoch(since))
             epoch, reached = (
-                _decode_layout_token(record, number, scope, since) if number < record.layout else (None, None)
+                decode_layout_token(record, number, scope.name, since) if number < record.layout else (None, None)
             )
         elif since == "start":
             number, reached = await self._earlier.find_oldest_layout(request, record, scope) or (number, None)
@@ -303,14 +307,6 @@ class ShardedFeeds:
             for task in waiting:
                 task.cancel()
             await asyncio.gather(*waiting, return_exceptions=True)
-
-
-def _decode_layout_token(
-    record: DatabaseRecord, layout: int, scope: FeedScope, token: bytes
-) -> tuple[bytes, tuple[FeedPosition, ...]]:
-    return decode_sharded_token(
-        token, epoch_of(record.group, record.created_ms, 0, layout), scope.name, len(shards_of(record, layout))
-    )
 
 
 def _watermarks_of(since: FeedStart) -> RangeWatermarks:

@@ -2,6 +2,7 @@
 
 streams      the $changeStream stage, its events and its resume tokens
 sources      reads the events of a collection or a database
+matching     the values that a stream's pipeline requires, by which the feed selects its changes
 cluster      reads the events of all databases
 fragments    splits large events
 event_times  the `clusterTime` of an event

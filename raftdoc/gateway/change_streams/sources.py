@@ -9,7 +9,7 @@ from typing import Final, Literal, NamedTuple, Protocol, TypeAlias
 from raftdoc.access.grants import Verb
 from raftdoc.auth.permissions import grant_filter_of, require_whole_database
 from raftdoc.database.changes.batches import ChangeFeedEvent, FeedBatch
-from raftdoc.database.changes.scope import FeedScope, FeedScopeParameters
+from raftdoc.database.changes.scope import FeedScope, FeedScopeParameters, RequiredKeys
 from raftdoc.database.changes.token import TokenHolder, encode_token
 from raftdoc.database.database import Database
 from raftdoc.document import JsonValue
@@ -17,6 +17,7 @@ from raftdoc.errors import NotFound
 from raftdoc.gateway.change_streams.event_times import EventClusterTimes
 from raftdoc.gateway.request.command import MongoCommand
 from raftdoc.gateway.request.databases import write_creating_database
+from raftdoc.levels import Feature
 from raftdoc.statemachine.documents.guards import check_size_with_grants
 
 ROW_FILTER_OPERATION_NAMES: Final = {"enter": "insert", "leave": "delete"}
@@ -71,6 +72,11 @@ class DatabaseSource:
         check_size_with_grants(row_filter)
         self._scope = FeedScope(FeedScopeParameters(collection, row_filter, with_old=True))
         self._times: EventClusterTimes | None = None
+
+    def require_keys(self, required: RequiredKeys) -> None:
+        """Let the source omit the writes that lack these keys: see `FeedScopeParameters.required`."""
+        if self._database.level >= Feature.KEYED_FEEDS:
+            self._scope = FeedScope(self._scope.subject._replace(required=required))
 
     def find_holder(self, command: MongoCommand) -> TokenHolder:
         return TokenHolder.for_reader(self._name, self._find_row_filter(command))

@@ -28,6 +28,7 @@ from raftdoc.errors.mongo_codes import BAD_VALUE, TYPE_MISMATCH
 from raftdoc.gateway.change_streams.cluster import CLUSTER_OPTION, DATABASE_RENAME, ClusterSource, is_cluster_stream
 from raftdoc.gateway.change_streams.differences import describe_update
 from raftdoc.gateway.change_streams.fragments import FRAGMENT_BYTES_MAX, remove_split_stage, split_event
+from raftdoc.gateway.change_streams.matching import find_required_keys
 from raftdoc.gateway.change_streams.sources import (
     DatabaseSource,
     EventSource,
@@ -164,6 +165,8 @@ class ChangeStream:
         """The suffix of the resume token, if the stream resumes within a split event. See `_encode_fragments`."""
         self._collation = parse_body_collation(command.with_collation({}))
         self._options = self._parse_options(pipeline)
+        if isinstance(self._source, DatabaseSource) and self._collation is None:
+            self._source.require_keys(find_required_keys(pipeline[1:]))
         self._since = self._options.since
         self._start = _parse_start_time(command)
         self._earliest_ms = 0

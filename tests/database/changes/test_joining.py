@@ -20,6 +20,7 @@ from raftdoc.database.changes.token import (
     ShardedFeedPosition,
     TokenHolder,
     encode_token,
+    list_first_hashes,
 )
 from raftdoc.database.reads.cursors import CursorKey
 from raftdoc.document import id_key
@@ -96,7 +97,7 @@ def read(random: Random, logs: Sequence[Log]) -> list[ChangeFeedEvent]:
     found: list[ChangeFeedEvent] = []
     for _ in range(2000):
         told = [log.events_since(each, random.randint(0, 12)) for log, each in zip(logs, reached, strict=True)]
-        joined = merge_batches([None, *range(PARTS)], reached, told)
+        joined = merge_batches(reached, told)
         events = joined.batch.events
         if events and random.random() < 0.4:
             events = events[: random.randint(1, len(events))]
@@ -115,8 +116,8 @@ def test_merged_feed_delivers_events_once_in_shard_order_with_drops_between_epoc
     random = Random(seed)
     logs = random_history(random)
     found = read(random, logs)
-    for number, log in enumerate(logs[1:]):
-        of_part = [event.reached.position for event in found if event.reached.first_hash == number]
+    for first_hash, log in zip(list_first_hashes(len(logs))[1:], logs[1:], strict=True):
+        of_part = [event.reached.position for event in found if event.reached.first_hash == first_hash]
         assert of_part == [event.reached.position for event in log.events if event.operation == "insert"]
     drops = [event for event in found if event.operation == "drop"]
     assert len(drops) == len(logs[0].events)

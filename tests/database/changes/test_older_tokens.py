@@ -81,7 +81,7 @@ class Mirror:
         except Compacted:
             self._restart_snapshot()
             return
-        batch = merge_batches(range(len(starts)), starts, told).batch if self._subject.shard_count else told[0].batch
+        batch = merge_batches(starts, told).batch if self._subject.shard_count else told[0].batch
         for event in batch.events:
             if event.operation == "rename" and not self._can_rename(event):
                 self._restart_snapshot()
