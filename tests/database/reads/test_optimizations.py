@@ -1,4 +1,4 @@
-"""Results are equal with the plan and parse caches, prefetching and partial decoding on and off."""
+"""Results are equal with the cache of shapes, prefetching, partial decoding and the sort of few entries on and off."""
 
 from __future__ import annotations
 
@@ -14,6 +14,7 @@ from hypothesis import strategies as st
 from raftdoc.database.updates.plan import UpdateSpec
 from raftdoc.document import bulky_fields, member_search
 from raftdoc.query.filters import shapes
+from raftdoc.query.plans import index_order
 from raftdoc.query.plans.cache import QueryShape
 from raftdoc.query.reads import frames
 from raftdoc.query.reads.prepared import prepare_read
@@ -23,7 +24,7 @@ from tests.query.test_caches import list_reads, with_other_values
 from tests.statemachine.drawn import RandomQueryGenerator
 from tests.storage.slow_disk import SlowDiskEngine
 
-OPTIMIZATIONS = frozenset({"caches", "prefetching", "partial decoding"})
+OPTIMIZATIONS = frozenset({"caches", "prefetching", "partial decoding", "few entries"})
 EMBEDDING = [0.25, 1e-7] * 700
 
 
@@ -34,6 +35,8 @@ def only(optimizations: frozenset[str]) -> Iterator[None]:
             patch.setattr(QueryShape, "describe", lambda *_: None)
             patch.setattr(shapes, "SHAPE_BYTES_MAX", 0)
             patch.setattr(frames, "SHAPE_BYTES_MAX", 0)
+        if "few entries" not in optimizations:
+            patch.setattr(index_order, "_try_sort_few_entries", lambda *_: None)
         if "partial decoding" not in optimizations:
             patch.setattr(bulky_fields, "SINGLE_DECODE_BYTES_MAX", 0)
             patch.setattr(member_search, "WIDE_DOCUMENT_BYTES", 1 << 30)
