@@ -10,8 +10,9 @@ from raftdoc.routing.claims import ClaimShardAccess, run_in_chunks
 from raftdoc.routing.outcomes import check_outcome
 from raftdoc.routing.pacing import iter_cooperatively
 from raftdoc.statemachine.commands.bindings import Places, Route, bind, wrap_with_routes
-from raftdoc.statemachine.commands.inspection import unwrap_fence, unwrap_guard, writes_documents
-from raftdoc.statemachine.commands.ops import OPS, TRANSACTION_OPS, decode
+from raftdoc.statemachine.commands.inspection import op_of, unwrap_fence, unwrap_guard, writes_documents
+from raftdoc.statemachine.commands.ops import OPS, TRANSACTION_OPS, Op, decode
+from raftdoc.statemachine.documents.update_steps import StepKind, creates_document
 from raftdoc.statemachine.shards.service import Distribution
 from raftdoc.statemachine.transactions.checks import CheckKind
 
@@ -74,3 +75,13 @@ def attach_routes(command: bytes, routes: Sequence[Route]) -> bytes:
         if (id_keys := [key for name, key in named if name == route.collection]) or route.place is not None
     ]
     return wrap_with_routes(command, own) if own else command
+
+
+def find_upsert(command: bytes) -> tuple[str, bytes, bytes] | None:
+    """Return the collection, id key and starting document of an upsert whose search has found nothing."""
+    if op_of(command) != Op.MODIFY:
+        return None
+    fields = decode(unwrap_guard(unwrap_fence(command)))
+    kind, id_key, expected, *rest = fields.step
+    is_creation = kind == StepKind.UPDATE and expected == 0 and creates_document(fields.step)
+    return (fields.collection, id_key, rest[1]) if is_creation else None

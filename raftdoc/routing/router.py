@@ -40,10 +40,11 @@ from raftdoc.node.replica import Replica
 from raftdoc.node.round_trips import window_factor
 from raftdoc.node.waiters import ProposalWaiter, TracedWaiter
 from raftdoc.primitives.backoff import exponential_backoff
-from raftdoc.routing.bindings import attach_routes, bind_ids
+from raftdoc.routing.bindings import attach_routes, bind_ids, find_upsert
 from raftdoc.routing.callers import CallerResolver
 from raftdoc.routing.claims import ClaimRetryNeeded, ClaimShardAccess, UniqueKeyClaimer, WantedUniqueKey, unclaimed_keys
 from raftdoc.routing.directory import ClusterDirectory
+from raftdoc.routing.fan_out import fan_out
 from raftdoc.routing.fingerprints import generate_idempotency_key
 from raftdoc.routing.key_search import search_for_key
 from raftdoc.routing.leaders import LeaderTracker
@@ -277,7 +278,12 @@ class Router:
         try:
             if database is not None:
                 self._directory.check_not_renamed(group, database)
-            if self._directory.claims_view(group) is not None and (wants := self._keys_to_preclaim(group, command)):
+            route = request.routes[0] if request is not None and request.routes else None
+            if route is not None and route.place is not None and (upsert := find_upsert(command)):
+                # Save the attempt that the shard would reject.
+                unbound = route.collection, route.shard_key, {upsert[1]: route.place}
+                first.retry_on_slow_path(Outcome(UNBOUND, data=unbound))
+            elif self._directory.claims_view(group) is not None and (wants := self._keys_to_preclaim(group, command)):
                 first.retry_on_slow_path(wants)
             else:
                 self._attempt(group, command, deadline_ns, first, request)
@@ -346,7 +352,7 @@ class Router:
                 )
                 if lack:
                     claimer, wanted, lack = claimer or self.create_claimer(group, deadline_ns), lack, None
-                    routes += await self._supply(claimer, group, wanted, deadline_ns)
+                    routes += await self._supply(claimer, group, command, wanted, deadline_ns)
                 waiter: asyncio.Future[Outcome] = self._loop.create_future()
                 sent = command if claimer is None else claimer.attach_permits(group, command)
                 self._attempt(group, wrap_with_routes(sent, routes) if routes else sent, deadline_ns, waiter, request)
@@ -376,13 +382,21 @@ class Router:
                 last, is_unknown = error, is_unknown or isinstance(error, OutcomeUnknown)
 
     async def _supply(
-        self, claimer: UniqueKeyClaimer, group: GroupId, lack: Outcome | list[WantedUniqueKey], deadline_ns: int
+        self,
+        claimer: UniqueKeyClaimer,
+        group: GroupId,
+        command: bytes,
+        lack: Outcome | list[WantedUniqueKey],
+        deadline_ns: int,
     ) -> list[Route]:
         """Provide what a command lacks: its permits, the search for its idempotency key, or the returned bindings."""
         if isinstance(lack, list) or lack.code == UNCLAIMED:
             await _claim_unique_keys(claimer, group, lack)
         elif lack.code == UNBOUND:
-            return [await self._bind_for_shard(group, lack, deadline_ns)]
+            # The unique values of an upsert are usually those in its filter. A wrong guess only leaves a stale claim.
+            wants = self._keys_to_preclaim(group, command, upsert) if (upsert := find_upsert(command)) else []
+            steps: list[Awaitable[Route | None]] = [self._bind_for_shard(group, lack, deadline_ns)]
+            return [*filter(None, await fan_out([*steps, claimer.claim_in_advance(wants)]))]
         elif (record := self._directory.owning_database(group)) is not None:
             await search_for_key(self.claim_shard_access(group, deadline_ns).ask, record, group, lack)
         else:
@@ -414,12 +428,14 @@ class Router:
         if database is not None:
             self._directory.check_not_renamed(group, database)
 
-    def _keys_to_preclaim(self, group: GroupId, command: bytes) -> list[WantedUniqueKey]:
+    def _keys_to_preclaim(
+        self, group: GroupId, command: bytes, upsert: tuple[str, bytes, bytes] | None = None
+    ) -> list[WantedUniqueKey]:
         """Return the unique index keys of a command's new documents, according to this node's view of the indexes."""
         view = self._directory.claims_view(group)
         if view is None or len(command) > PRECLAIM_BYTES_MAX or not writes_documents(command):
             return []
-        claims = view.claims_for_new_documents(iter_whole_documents(decode(command)))
+        claims = view.claims_for_new_documents([upsert] if upsert else iter_whole_documents(decode(command)))
         return [
             WantedUniqueKey(group, table, key, owner, owner_hash=view.owner_hash(table.collection))
             for table, holdings in claims.items()

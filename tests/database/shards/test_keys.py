@@ -98,7 +98,14 @@ async def test_keyed_request_has_the_same_log_entries_and_rpcs_at_any_number_of_
     few = await measure_requests(4)
     assert few == await measure_requests(16) == await measure_requests(64)
     entries = {name: work[0] for name, work in few.items()}  # type: ignore[index]
-    assert [entries[name] for name in ("page", "update", "update by id alone", "claim", "insert")] == [0, 1, 1, 1, 2]
+    assert [entries[name] for name in ("page", "update", "update by id alone", "claim", "insert", "upsert")] == [
+        0,
+        1,
+        1,
+        1,
+        2,
+        2,
+    ]
 
 
 async def test_equal_values_share_a_shard_across_collections(desk: Desk) -> None:
