@@ -229,6 +229,7 @@ class ShardedOperations:
         answers = dict(
             zip(asked, await asyncio.gather(*map(change_in_group, asked), return_exceptions=True), strict=True)
         )
+        request.routes = ()
         try:
             changed = combine_update_results(
                 [*map(answers.get, groups)], request.idempotency, is_rest=bool(spec.covered)

@@ -430,10 +430,10 @@ class CrossShardTransactions:
     ) -> tuple[dict[GroupId, ParticipantShare], list[LocatedIds]]:
         """Return the checks and writes of each group, and how the ids of collections with a shard key were located."""
         # Safety: there is no `await` before this point, so all checks and writes use the same placement.
-        placements = self._placements
+        placements, queried = self._placements, {name for name, id, _ in checks if id is None}
         layouts = {
             name: _CollectionPlacement(
-                placements.shard_placements(database, name),
+                placements.shard_placements(database, name) if name in queried else (),
                 placements.distribution(database, name),
                 placements.build_locator(database, name),
             )
@@ -504,6 +504,7 @@ class _CollectionPlacement(NamedTuple):
     """The location of a collection's documents."""
 
     placements: Sequence[Placement]
+    """Empty unless the transaction checks a query of the collection."""
     distribution: Distribution
     group_of: Callable[[DocumentId], GroupId]
 

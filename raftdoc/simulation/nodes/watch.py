@@ -25,12 +25,13 @@ from raftdoc.statemachine.database_machine import DatabaseMachine
 from raftdoc.statemachine.digest import find_differing_names, recompute_digest
 from raftdoc.statemachine.outcome import OK, Outcome
 from raftdoc.statemachine.refusal import LOCKED
+from raftdoc.statemachine.shards.bindings import UNBOUND
 from raftdoc.statemachine.shards.redistribution import UNSEARCHED
 from raftdoc.statemachine.shards.service import MOVED, is_key_registration
 from raftdoc.statemachine.transactions.prepare import ABORTED
 from raftdoc.storage.keyspace import GroupKeys
 
-NON_FINAL_CODES = frozenset(("key_expired", "key_ahead", "key_reused", MOVED, LOCKED, ABORTED, UNSEARCHED))
+NON_FINAL_CODES = frozenset(("key_expired", "key_ahead", "key_reused", MOVED, LOCKED, ABORTED, UNSEARCHED, UNBOUND))
 
 
 class MonitoredWorld(ActorWorld, Protocol):

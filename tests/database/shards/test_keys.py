@@ -6,6 +6,7 @@ import asyncio
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import suppress
+from dataclasses import replace
 from functools import partial
 from typing import Any
 
@@ -13,6 +14,9 @@ import orjson
 import pytest
 import pytest_asyncio
 
+from raftdoc.access.caller import Caller, Identity
+from raftdoc.access.grants import Grant, Verb
+from raftdoc.access.rights import Rights
 from raftdoc.database.transactions.spec import TransactionCheck
 from raftdoc.errors import DuplicateKey, InvalidRequest, KeyExpired, NotFound, TransactionConflict, UpdateRefused
 from raftdoc.routing.directory import database_machine
@@ -173,6 +177,23 @@ async def test_upsert_has_to_name_the_value_that_it_stores(desk: Desk) -> None:
             await desk.change({"tenant": A}, other, upsert=True, new_id=X)
     await desk.change({"_id": Y}, {"tenant": B}, upsert=True)
     assert await desk.find({}) == [{"_id": Y, "tenant": B}]
+
+
+async def test_row_filter_holds_on_every_route(desk: Desk) -> None:
+    grants = [Grant("desk", "*", {Verb.READ: {"tenant": A}, Verb.WRITE: {"tenant": A}})]
+    ada = Caller(Identity("ada", "password"), Rights("ada", grants), 0)
+
+    def as_ada() -> Desk:
+        return Desk(desk.world, request=replace(desk.target[0], caller=ada))
+
+    await desk.insert(Y, B)
+    await as_ada().insert(X, A)
+    assert await as_ada().insert_many({0: A, 1: B}) == ["ok", "access_denied"]
+    await as_ada().commit(increment_item(X))
+    for filter, count in (({"_id": X}, 1), ({"_id": Y}, 0), ({"tenant": B}, 0), ({"tenant": A}, 2), ({}, 2)):
+        assert (await as_ada().change(filter, INCREMENT, multi=True)).matched == count
+        assert len(await as_ada().find(filter)) == count
+    assert (await as_ada().get(Y), await as_ada().get(X)) == (None, {"_id": X, "tenant": A, "n": 4})
 
 
 async def test_unique_index_covers_all_values(desk: Desk) -> None:

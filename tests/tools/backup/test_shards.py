@@ -98,6 +98,32 @@ def test_sharded_backup_is_restored_into_any_number_of_shards(
     assert info.options == {"parts": 4}, "as many as the earlier one had"
 
 
+@pytest.mark.long
+def test_backup_follows_a_collection_that_gets_a_shard_key_and_is_placed_by_it(
+    client: Client, run: Callable[..., None], tmp_path: Path
+) -> None:
+    shop, place = client.create_database("shop", {"parts": 2}), str(tmp_path)
+    orders = shop["orders"]
+    orders.insert_many([{"_id": number, "of": [number]} for number in range(20)])
+    run("backup", "create", "shop", place)
+    before = _contents(shop)
+    moment = format_time(BackupArchive(Folder(tmp_path), "shop").read_listing().chains[0].until_ms)
+    orders.update_many({}, [{"$set": {"of": "$_id"}}])
+    orders.set_options({"shard_key": "of"})
+    orders.delete_one({"_id": 0})
+    shop.split(2)
+    wait_until(lambda: "placed_by_split" in shop.collections()[0].options, "the split has ended")
+    orders.insert_one({"_id": 0, "of": "other"})
+    run("backup", "create", "shop", place)
+    run("backup", "verify", place)
+    run("backup", "restore", "shop", place, "--as", "now", "--parts", "3")
+    restored = client["now"]["orders"]
+    assert client["now"].collections()[0].options == {"shard_key": "of"}
+    assert [*map(restored.get, range(20))] == [*map(orders.get, range(20))]
+    run("backup", "restore", "shop", place, "--as", "then", "--at", moment)
+    assert _contents(client["then"]) == before
+
+
 @pytest.mark.parametrize("parts", [1, 2])
 def test_the_token_of_a_renamed_database_serves_backups_copies_and_transactions(
     cluster: LocalCluster, client: Client, run: Callable[..., None], tmp_path: Path, parts: int
