@@ -345,8 +345,8 @@ async def test_a_retry_is_routed_the_same_way_as_the_recorded_first_attempt(
     earlier = earlier_attempt({group: Outcome("ok", data=DECISION if is_decided else None)}, (group,))
     script = ScriptedShards(bulk_result("ok ok ok moved", replayed=False), bulk_result("rest"), earlier=earlier)
     done = await write_bulk(script, mode)
-    was_transaction = group == 1 and is_decided and mode != BulkMode.UNORDERED
-    assert script.sent[0][0].shard == (JOINED if was_transaction and mode == BulkMode.ORDERED else group)
+    was_transaction = group == 1 and is_decided
+    assert script.sent[0][0].shard == (JOINED if was_transaction and mode != BulkMode.ATOMIC else group)
     # Only a group that had all documents rejects lines as moved because of the split.
     assert result_codes(done) == ("ok ok ok rest" if group == 1 and not was_transaction else "ok ok ok moved")
     assert done.replayed == (group == 2 and mode == BulkMode.UNORDERED)
