@@ -7,6 +7,7 @@ import cProfile
 import pstats
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack
+from functools import partial
 from random import Random
 from typing import Any
 
@@ -18,8 +19,11 @@ from raftdoc.database.changes.scope import FeedScopeParameters
 from raftdoc.database.changes.token import decode_layout_token
 from raftdoc.database.shards.keyed_feeds import BASELINE_AGE_NS_MAX
 from raftdoc.database.store import find_first_page
-from raftdoc.errors import NotFound
+from raftdoc.database.updates.plan import UpdateSpec
+from raftdoc.errors import NoLeader, NotFound
+from raftdoc.ids import GroupId
 from raftdoc.limits import NS_PER_S
+from raftdoc.routing.dispatcher import Handler
 from raftdoc.routing.requests import Request
 from raftdoc.statemachine.changes.retention import entry_end_position
 from tests.database.live.readers import open_live, request_of
@@ -263,3 +267,33 @@ async def test_stream_with_a_lookup_in_another_shard_shows_no_write_after_a_remo
         await put(shop, "member", OTHER, "comments")
         await put(shop, "secret", OWN)
         assert await live.read_change() == {"page": []}
+
+
+async def test_shard_rejects_a_route_by_outdated_rights(shop: MeteredDatabase, monkeypatch: pytest.MonkeyPatch) -> None:
+    for tenant in (OWN, OTHER):
+        await put(shop, tenant, tenant)
+    await grant_reading(shop, {"tenant": {"$in": [OWN, OTHER]}})
+    monkeypatch.setattr("raftdoc.database.shards.queries.find_permitted_shard", lambda *_: shop.record.parts[0])
+    found, _ = await find_first_page(shop.world.database("n1"), request_of(shop.world, "bob"), "shop", "tickets", {})
+    assert {each["_id"] for each in found} == {OWN, OTHER}
+
+
+async def test_readers_of_one_value_go_on_without_the_other_groups(shop: MeteredDatabase) -> None:
+    await put(shop, "a", OWN)
+    feed = ShardedFeedReader(shop.world, OWN_FEED)
+    await drain(feed)
+    handlers = shop.world.database("n1").components.dispatcher._here
+    handlers.update({name: partial(fail_outside, shop.record.parts[0], each) for name, each in handlers.items()})
+    async with open_live(shop.world, OWN_PAGE, on="n1") as live:
+        await let_pass(3 * BASELINE_AGE_S)
+        await shop.world.database("n1").change_documents(
+            shop.world.request(), "shop", "tickets", UpdateSpec(filter={"tenant": OWN}, update=None, is_delete=True)
+        )
+        assert await drain(feed) == [("delete", "a")]
+        assert await live.read_change() == {"page": []}
+
+
+def fail_outside(shard: GroupId, handler: Handler, request: Request, *arguments: Any) -> Any:
+    if request.shard not in (None, shard):
+        raise NoLeader("this group is down")
+    return handler(request, *arguments)
