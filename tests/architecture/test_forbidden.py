@@ -136,6 +136,8 @@ def test_tests_call_asyncio_sleep_only_in_polling_loops() -> None:
     outside = [
         f"{source.name}:{node.lineno}"
         for source in sources("tests", containing="asyncio.sleep")
+        # This benchmark asserts nothing, and measures the CPU time that idle nodes use in an interval.
+        if source.name != "tests/benchmarks/compare_scale.py"
         for node in _walk_outside_loops(source.tree)
         if isinstance(node, ast.Call) and ast.unparse(node.func) == "asyncio.sleep" and ast.unparse(node.args[0]) != "0"
     ]
