@@ -14,6 +14,7 @@ from dataclasses import replace
 from functools import partial
 from http import HTTPStatus
 from typing import Any, Final
+from urllib.parse import quote
 
 from raftdoc.access.caller import Caller
 from raftdoc.access.tokens import CLUSTER_TOKEN_PREFIX
@@ -273,6 +274,11 @@ class Dispatcher:
             self._authenticator.renew_caller(None)
         return result
 
+    def _format_shard_key_header(self, database: str, collection: str) -> str:
+        """Name a collection's shard key, so that the client can send its next request for a value to the leader."""
+        key = self._database.components.placements.shard_key(database, collection)
+        return "" if key is None else f"Raftdoc-Shard-Key: {quote(key)}\r\n"
+
     def _respond(self, call: Call, reply: Reply) -> None:
         # The lines of a batch or bulk are executed while its response is streamed, so it keeps its slot until then.
         if call.request.queue is not None and (type(reply) is Response or call.route.body is not BodyKind.LINES):
@@ -289,6 +295,8 @@ class Dispatcher:
         is_users_read = call.request.caller is not None and not call.route.is_write
         rights_index = self._authenticator.catalog_index_of_rights(call.request.caller) if is_users_read else 0
         state = format_state_headers(call.request, self._renamed_at, rights_index) + call.snapshot_header
+        has_hopped = call.request.leader not in (None, self._node) and call.route.scope_length > 1
+        state += self._format_shard_key_header(*call.parameters[:2]) if has_hopped else ""
         fields = f"{fields}{state}X-Request-Id: {call.request_id or self._assign_request_id(call)}\r\n"
         if self._audit is not None:
             self._audit.record_response(call, status)

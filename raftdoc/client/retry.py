@@ -166,7 +166,7 @@ class Retrier:
         is_stale_read = call.options.consistency == "stale" and not call.is_write
         if is_stale_read and call.node is None and (nearest := cluster.nearest(call, tried)) is not None:
             return nearest
-        leader = call.node or cluster.leader(call.database, call.path)
+        leader = call.node or cluster.leader(call.database, call.path, call.body)
         return self._balancer.choose(cluster.nodes(), leader=leader, tried=tried, now_s=self.loop.time())
 
     async def choose_healthy_node(self, call: Call, tried: Sequence[NodeState], deadline_s: float) -> NodeState:
@@ -418,7 +418,7 @@ class InFlightCall(Generic[T]):
         except InvalidAnswer:
             retrier.record_failure(node)
             raise
-        cluster.note(node, call.database, head, call.path)
+        cluster.note(node, call.database, head, call.path, call.body)
         if head.status >= 300:
             response = Response(head.status, head.fields, await lease.read(head))
             problem = error_from_response(response, node, is_bare=call.method == "HEAD")

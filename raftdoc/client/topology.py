@@ -82,8 +82,8 @@ class Topology:
     def pool(self, node: NodeState) -> ConnectionPool:
         return self._pools[node.address]
 
-    def leader(self, database: str | None, path: str = "") -> str | None:
-        if database in self._shards.sharded and (leader := self._shards.leader(path)):
+    def leader(self, database: str | None, path: str = "", body: bytes = b"") -> str | None:
+        if database in self._shards.sharded and (leader := self._shards.leader(path, body)):
             return leader
         return None if database is None else self._leaders.get(database)
 
@@ -96,7 +96,7 @@ class Topology:
             self._measure_due_s = now_s + self._options.topology_interval_s
             self._measuring = self._loop.create_task(self._measure_round_trips())
         untried = [node for node in self._nodes if node not in tried]
-        return self._nearest.choose(call, untried, self.leader(call.database, call.path), now_s)
+        return self._nearest.choose(call, untried, self.leader(call.database, call.path, call.body), now_s)
 
     def record_lag(self, database: str | None) -> None:
         """Record that a node has rejected a read because its replica is too stale."""
@@ -118,7 +118,9 @@ class Topology:
                 samples_s.append(max(ROUND_TRIP_S_MIN, self._loop.time() - started_s))
         node.round_trip_s = min(samples_s, default=node.round_trip_s)
 
-    def note(self, node: NodeState, database: str | None, head: ResponseHead, path: str = "") -> None:
+    def note(
+        self, node: NodeState, database: str | None, head: ResponseHead, path: str = "", body: bytes = b""
+    ) -> None:
         """Record which node sent a response, and which leader it names."""
         if node.id is None:
             node.id = head.get_header("Raftdoc-Node")
@@ -126,7 +128,7 @@ class Topology:
         if leader is not None and database is not None:
             self._leaders[database] = leader
             if database in self._shards.sharded:
-                self._shards.note(path, leader)
+                self._shards.note(path, leader, body, head.get_header("Raftdoc-Shard-Key"))
 
     def request_early_refresh(self) -> None:
         """Make the next call refresh the topology, unless it was refreshed very recently."""

@@ -11,6 +11,7 @@ modules that are listed below it.
     files                  files of any size (GridFS)
     outputs                `$out` and `$merge`
     empty_input            runs a pipeline whose collections do not exist
+    dominant_values        finds the value of a shard key that dominates a shard, for the health report
     read_set               the data that a query in a transaction has read, and therefore depends on
     store                  `DocumentStore`: documents, queries, feeds, collections and indexes
     rpc_handlers           the table that maps each kind of RPC to its handler

@@ -18,6 +18,7 @@ from raftdoc.database.catalog.janitor import Janitor
 from raftdoc.database.components import DatabaseComponents
 from raftdoc.database.database import Database
 from raftdoc.database.dependencies import NodeSettings, Platform
+from raftdoc.database.dominant_values import find_dominant_value
 from raftdoc.database.erasure import Eraser
 from raftdoc.database.files.garbage_collector import ChunkGarbageCollector
 from raftdoc.database.files.layout import UPKEEP
@@ -123,6 +124,7 @@ class NodeAssembly:
         the.dispatcher.register_handlers(build_rpc_handlers(the))
         self.database = Database(the)
         self.diagnostics = the.diagnostics
+        the.diagnostics.health.find_dominant_value = partial(find_dominant_value, self.database)
         platform.registry.gauge(
             "raftdoc_expiry_lag_seconds",
             "How long the oldest expired document has waited for its deletion, in the groups led by this node.",

@@ -16,6 +16,7 @@ from raftdoc.limits import MIB, NS_PER_MS, REQUEST_TIMEOUT_MS_PER_MIB
 from raftdoc.node.admission import RequestQueue
 from raftdoc.query.context import QueryBudget
 from raftdoc.query.joined_reads import JoinedReads
+from raftdoc.query.sharded.share import Scatter
 from raftdoc.routing.cancellation import Cancellation
 from raftdoc.statemachine.catalog.machine import DatabaseRecord
 from raftdoc.statemachine.commands.bindings import Route
@@ -265,6 +266,8 @@ class Request(ResponseMetadata):
     """The budget of the request's latest query on this node. Diagnostics read its costs."""
     last_read: tuple[str, list[Any] | None] | None = None
     """The collection and pipeline of the latest query, with views expanded. Diagnostics check rights on them."""
+    scatter: Scatter | None = field(default=None, kw_only=True)
+    """Set if a query or an update by filter was sent to all shards. Diagnostics report it."""
     catalog_outcome: Outcome | None = None
     """The outcome of a change of access, backup schedules or members: see `Router.change_catalog`."""
 
@@ -287,6 +290,11 @@ class Request(ResponseMetadata):
     def has_only_queued(self) -> bool:
         """Whether the request has waited, but never started. The slow log omits these: they would evict all others."""
         return self.queued_ns > 0 and not self.started_ns
+
+    def record_scatter(self, collection: str, asked_count: int, shard_count: int, distribution: Distribution) -> None:
+        """If all shards of a collection are asked, record that in the request that diagnostics see."""
+        if asked_count == shard_count > 1:
+            (self.driver_command or self).scatter = Scatter(collection, shard_count, distribution.shard_key)
 
     def min_index_of(self, group: GroupId) -> Index:
         """Return the index that the session token requires of a group, or 0."""

@@ -141,6 +141,8 @@ def describe_slow(slow: Mapping[str, Any]) -> str:
         lines.append(
             f"  read {how}, {slow['docs_examined']} documents, {slow['keys_examined']} keys; sort: {plan['sort']}"
         )
+    if scatter := slow.get("scatter"):
+        lines.append(f"  asked all {scatter['shards']} shards. {scatter['advice']}")
     if slow["query"] is not None:
         lines.append(f"  {json.dumps(slow['query'], ensure_ascii=False)}")
     return "\n".join(lines)

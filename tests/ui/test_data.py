@@ -357,6 +357,21 @@ def test_a_database_is_split(look: BrowserTab, raftdoc_database: Any, goods: Any
 
 
 @pytest.mark.extended
+def test_shard_keys_and_the_balance_of_shards_are_shown(look: BrowserTab, raftdoc_database: Any) -> None:
+    raftdoc_database.create_collection("tickets", {"shard_key": "tenant"}).insert_one({"tenant": "acme"})
+    raftdoc_database.split(2)
+    for _ in range(1200):
+        if raftdoc_database.info()["split"]["state"] == "done":
+            break
+        look.page.wait_for_timeout(50)
+    page = look.open_page(f"data/{raftdoc_database.name}")
+    expect(page.get_by_role("cell", name="tenant")).to_be_visible()
+    expect(page.get_by_role("table", name="Shards")).to_contain_text("100%")
+    page.get_by_role("link", name="tickets").click()
+    expect(page.get_by_text("shard key tenant")).to_be_visible()
+
+
+@pytest.mark.extended
 def test_placement_form_shows_a_rejection_and_saves_a_change(look: BrowserTab, raftdoc_database: Any) -> None:
     page = look.open_page(f"data/{raftdoc_database.name}")
     page.get_by_role("button", name="Placement").click()

@@ -195,10 +195,11 @@ SCHEMAS: Final[dict[str, Schema]] = {
                 "description": "What was asked for. `?` stands for values that the caller may not read.",
             },
             "plan": {"type": ["object", "null"], "description": "As in `explain`."},
+            "scatter": {"type": ["object", "null"], "description": "As in `explain`, if every shard was asked."},
             "docs_examined": COUNT_OR_NULL_SCHEMA,
             "keys_examined": COUNT_OR_NULL_SCHEMA,
         },
-        optional=("trace_id",),
+        optional=("trace_id", "scatter"),
     ),
     "IndexOverview": object_of({"indexes": array_of(ref("IndexUse")), "unreachable": _UNREACHABLE_NODES_SCHEMA}),
     "IndexUse": object_of(

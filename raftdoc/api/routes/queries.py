@@ -69,6 +69,7 @@ from raftdoc.api.routes.read_snapshots import PREFERS_SNAPSHOT, read_and_compare
 from raftdoc.api.routes.transactions import read_pending, read_snapshot
 from raftdoc.auth.permissions import can_read_all
 from raftdoc.cluster.diagnostics.redaction import redact
+from raftdoc.cluster.diagnostics.scatter import describe_scatter
 from raftdoc.cluster.diagnostics.sources import ReadSources
 from raftdoc.database.outputs.spec import OutputStage, split_output_stage
 from raftdoc.database.read_set import QueryReadSet, find_read_projection
@@ -292,6 +293,11 @@ SCHEMAS: Final[dict[str, Schema]] = {
             },
             "parts": _OBJECT_ARRAY_SCHEMA
             | {"description": "In a sharded database: the plans and the costs of each shard."},
+            "scatter": {
+                "type": ["object", "null"],
+                "description": "If every shard was asked: the `collection`, the number of `shards`, the `field` that "
+                "would have avoided that, and `advice`.",
+            },
             "merge": {"type": "object", "description": "What the shards send, and what is done with it."},
         },
     ),
@@ -400,7 +406,8 @@ class QueryRoutes:
         request = await self._parse_request(call, requests.parse_explain)
         answer = await self._run_query(call, request, answers.make_explain_work)
         disclosure = ReadSources.from_request(call.request, *call.parameters).disclosure(call.request.caller)
-        return self._build_values_response(call, answer._replace(members=redact(answer.members, disclosure)))
+        members = answer.members | describe_scatter(call.request.scatter, call.parameters[1], request.body)
+        return self._build_values_response(call, answer._replace(members=redact(members, disclosure)))
 
     @POST(
         path=f"{COLLECTION_PATH}/aggregate",

@@ -10,6 +10,7 @@
     usage         what each database and user has used, summed over the nodes
     contention    the waits and conflicts of transactions, and the hottest documents
     slow          the slow log
+    scatter       says which field would have kept a request from asking every shard (no I/O)
     sources       the collections that a request reads, and what a caller may learn about the request
     redaction     removes from a request's record what the viewer may not see (no I/O)
     indexes       all indexes, with their sizes and usage, summed over shards

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import Any, Final, NamedTuple, cast
 
@@ -23,6 +23,8 @@ from raftdoc.cluster.diagnostics.findings import (
     StalledSplit,
     run_health_rules,
 )
+from raftdoc.cluster.diagnostics.findings.facts import DominantValue, UnevenShard
+from raftdoc.cluster.diagnostics.findings.groups import find_uneven_shard
 from raftdoc.cluster.diagnostics.locality import LocalitySurvey, RoundTrip
 from raftdoc.cluster.diagnostics.nodes import DiagnosticsFanOut
 from raftdoc.cluster.diagnostics.report import (
@@ -38,7 +40,7 @@ from raftdoc.cluster.diagnostics.usage import list_recent_loads
 from raftdoc.cluster.members.status import StatusReporter
 from raftdoc.cluster.services import NodeServices
 from raftdoc.ids import CATALOG_GROUP, GroupId, NodeId
-from raftdoc.limits import NS_PER_MS
+from raftdoc.limits import NS_PER_MS, NS_PER_S
 from raftdoc.node.node import Node
 from raftdoc.query.indexes.text import TEXT_KIND
 from raftdoc.query.search_indexes.text import TextSearcher
@@ -51,6 +53,8 @@ from raftdoc.statemachine.database_machine import DatabaseMachine
 from raftdoc.statemachine.indexes.search_changes import SearchIndexTracker
 
 REPORT_TOPIC: Final = "report"
+SAMPLING_NS_MAX: Final = NS_PER_S
+"""How long a report waits for the samples of all uneven shards together."""
 
 
 class HealthInfo(NamedTuple):
@@ -86,6 +90,8 @@ class ClusterHealth:
         """Returns the tenants and counts of `NodeReport.throttled`. The database sets it."""
         self.list_unerased_groups: Callable[[], Sequence[GroupId]] = list
         """Returns `NodeReport.unerased`. The database sets it."""
+        self.find_dominant_value: Callable[[Request, str, GroupId], Awaitable[DominantValue | None]] | None = None
+        """Samples the documents of a database's shard. The database sets it."""
         self._background_tasks = services.background_tasks
 
     def local_report(self, _request: Request) -> dict[str, Any]:
@@ -118,12 +124,30 @@ class ClusterHealth:
         replies = await self._nodes.query_all(request, REPORT_TOPIC)
         reports = {node: read_report(answer) for node, answer in replies.answers.items()}
         faults = {node: fault for node in self._directory.nodes() if (fault := self.fault(node)) is not None}
+        facts = self._build_cluster_facts(request, reports)
+        uneven = await self._find_uneven_shards(request, facts.groups)
         return HealthInfo(
-            run_health_rules(replace(self._build_cluster_facts(request, reports), faults=faults)),
+            run_health_rules(replace(facts, faults=faults, uneven_shards=uneven)),
             reports,
             replies.unreachable,
             self._locality.summarize_round_trips(reports),
         )
+
+    async def _find_uneven_shards(self, request: Request, groups: Sequence[GroupFacts]) -> list[UnevenShard]:
+        """Examine the databases that the caller may see, if all their shards have reported their loads."""
+        databases = defaultdict[str, list[GroupFacts]](list)
+        for group in groups:
+            if group.database is not None and group.part is not None:
+                databases[group.database].append(group)
+        sampling, found = request.subrequest(), []
+        sampling.deadline_ns = min(request.deadline_ns, self._node.clock.now_ns() + SAMPLING_NS_MAX)
+        for name, shards in databases.items():
+            loads = {each.id: load for each in shards if (load := self._node.loads.group_load(each.id)) is not None}
+            if len(loads) == len(shards) and (uneven := find_uneven_shard(shards, loads)):
+                if self.find_dominant_value is not None:
+                    uneven = uneven._replace(dominant=await self.find_dominant_value(sampling, name, uneven.group.id))
+                found.append(uneven)
+        return found
 
     def _build_cluster_facts(self, request: Request, reports: dict[NodeId, NodeReport]) -> ClusterFacts:
         directory, caller = self._directory, request.caller

@@ -162,7 +162,7 @@ _RECORD_FIELDS: Final[Mapping[str, tuple[DisclosureLevel, Redactor]]] = {
     **dict.fromkeys(("status", "code", "returned", "trace_id", "waits", "conflicts"), (DisclosureLevel.NOTHING, _keep)),
     **dict.fromkeys(("database", "collection"), (DisclosureLevel.NAMES, _keep)),
     "query": (DisclosureLevel.NAMES, partial(_redact_known_fields, _QUERY_FIELDS)),
-    **dict.fromkeys(("docs_examined", "keys_examined", "prepared"), (DisclosureLevel.COSTS, _keep)),
+    **dict.fromkeys(("docs_examined", "keys_examined", "prepared", "scatter"), (DisclosureLevel.COSTS, _keep)),
     "plan": (DisclosureLevel.COSTS, _redact_plan),
     **dict.fromkeys(("rejected", "advice", "document"), (DisclosureLevel.VALUES, _keep)),
 }

@@ -13,6 +13,7 @@ from typing import Any, Final, NamedTuple
 from raftdoc.cluster.diagnostics.activity import InFlightRequest
 from raftdoc.cluster.diagnostics.nodes import DiagnosticsFanOut, NodeReplies
 from raftdoc.cluster.diagnostics.redaction import DisclosureLevel, redact
+from raftdoc.cluster.diagnostics.scatter import describe_scatter
 from raftdoc.cluster.diagnostics.sources import ReadSources, primary_machine
 from raftdoc.document import encode_json
 from raftdoc.errors import NoLeader
@@ -88,16 +89,17 @@ class SlowLog:
         work = doing.request.work
         plan = None if work is None or work.costs is None else work.costs.plan
         slow.record.update(status=status, request_id=request_id, plan=None if plan is None else plan.describe())
+        slow.record.update(describe_scatter(doing.request.scatter, doing.collection, query))
         if trace_id is not None:
             slow.record["trace_id"] = trace_id
         self._estimate_scan(slow.record["plan"], doing)
         self._kept.append(slow)
         line = redact(slow.record, DisclosureLevel.COSTS)
-        shape = encode_json(line["query"]).decode()
+        shape, scatter = encode_json(line["query"]).decode(), line.get("scatter", {})
         if self._gate.should_log((doing.operation, doing.database, doing.collection), shape, self._clock.now_ns()):
             log.info(
                 "slow request operation=%s database=%s collection=%s took_ms=%.1f status=%s user=%s request_id=%s "
-                "trace_id=%s docs_examined=%s keys_examined=%s plan=%s query=%s",
+                "trace_id=%s docs_examined=%s keys_examined=%s all_shards=%s shard_by=%s plan=%s query=%s",
                 line["operation"],
                 line["database"],
                 line["collection"],
@@ -108,6 +110,8 @@ class SlowLog:
                 trace_id,
                 line["docs_examined"],
                 line["keys_examined"],
+                scatter.get("shards"),
+                encode_json(scatter.get("field")).decode(),
                 encode_json(line["plan"]).decode(),
                 shape,
             )

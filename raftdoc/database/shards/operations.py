@@ -182,6 +182,7 @@ class ShardedOperations:
                     raise
         distribution = self._placements.distribution(database, collection)
         asked = self._find_named_shards(groups, distribution, spec)
+        request.record_scatter(collection, len(asked), len(groups), distribution)
         key_record = await self._primary.register_key_for_shares(
             request,
             database,

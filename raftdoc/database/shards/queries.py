@@ -82,6 +82,8 @@ from raftdoc.query.sharded.share import ShardedQuery as Plan
 from raftdoc.query.sharded.split import ShardRequest, build_join_request, build_shard_request, split_query
 from raftdoc.query.spill import RequestSpillFiles
 from raftdoc.query.stages.stage import OWN_COLLECTION
+from raftdoc.read_sets.collations import is_collated
+from raftdoc.read_sets.dependencies import own_collection_filter
 from raftdoc.routing.directory import database_machine
 from raftdoc.routing.fan_out import fan_out
 from raftdoc.routing.placement import Placement, to_query_shards
@@ -185,6 +187,7 @@ class ShardedQueries:
                 self._record_unqueried_groups(subrequest, database, subrequest.indexes[-1][0], [collection])
             if subrequest is not request:
                 request.merge_metadata(subrequest)
+                request.scatter = subrequest.scatter
 
     async def _run_with_pending(
         self,
@@ -328,6 +331,8 @@ class ShardedQueries:
     ) -> Any:
         reading = self._prepare_read(database, collection, shared, spill, pending)
         plan = split_query(shared, reading.shards, paging)
+        if not self._explains_unique_lookup(reading):
+            request.record_scatter(collection, len(plan.first), len(reading.placements), reading.distribution)
         # Without a join, a read of one shard is consistent by itself.
         is_consistent = bool(request.at) or (len(plan.first) < 2 and shared.value.kind != "aggregate")
         if request.consistency != "snapshot" or is_consistent:
@@ -339,6 +344,13 @@ class ShardedQueries:
             return await self._query_and_merge(subrequest, reading, split_query(shared, reading.shards, paging))
 
         return await self._snapshots.run_with_snapshot(request, database, run_and_merge)
+
+    def _explains_unique_lookup(self, reading: _ShardedRead) -> bool:
+        """Return whether a read explains a query that a claim sends to one shard. The explanation itself asks all."""
+        value, groups = reading.shared.value, [each.group for each in reading.placements]
+        if not value.explains or is_collated(value.body) or not can_run_inline(value.body):
+            return False
+        return self._search.find_local_claim(reading.collection, own_collection_filter(value.body), groups) is not None
 
     def _prepare_read(
         self,
@@ -454,7 +466,10 @@ class ShardedQueries:
                 # On this error, the dispatcher restarts the whole query if another database now has the name.
                 raise NotFound("database", database)
             reading = self._prepare_read(database, collection, shared, outer.spill, outer.pending)
-            answers = await self._query_shards(request, reading, split_query(shared, reading.shards).first)
+            terms = split_query(shared, reading.shards).first
+            if request.scatter is None:
+                request.record_scatter(collection, len(terms), len(reading.placements), reading.distribution)
+            answers = await self._query_shards(request, reading, terms)
             return list(answers.values())
 
         with suppress_missing("collection"):

@@ -189,6 +189,8 @@ class ShardedSearch:
             Moved: the collection has another distribution.
             NotFound: the database is missing, or the collection is missing and this is not an upsert.
         """
+        if len(groups) > 1 and (record := self._directory.database_record(database)) is not None:
+            request.record_scatter(collection, len(groups), len(record.parts), distribution)
         spec = plan.spec
         # Each shard adds the caller's grants itself.
         own = spec.filter if spec.own_filter is None else spec.own_filter

@@ -12,6 +12,7 @@ from typing import Any, Final, TypeAlias
 from raftdoc.access.grants import Verb
 from raftdoc.auth.permissions import grant_filter_of
 from raftdoc.cluster.diagnostics.redaction import DisclosureLevel, redact
+from raftdoc.cluster.diagnostics.scatter import describe_scatter
 from raftdoc.cluster.diagnostics.sources import ReadSources
 from raftdoc.database.database import Database
 from raftdoc.errors import NotFound
@@ -124,7 +125,8 @@ class ExplainCommands:
             end = {"stage": "EOF"}
             return {**planner, "winningPlan": end, "rejectedPlans": []}, _build_execution_stats(name, end, 0, [], 0)
         sources = ReadSources.from_request(inner.request, inner.database, collection)
-        explained = redact(found.members, sources.disclosure(inner.request.caller))
+        members = found.members | describe_scatter(inner.request.scatter, collection, body)
+        explained = redact(members, sources.disclosure(inner.request.caller))
         if explained["plan"] is None:
             stats = {"executionSuccess": True, "nReturned": 0 if name in MATCH_COUNT_FIELDS else returned}
             return {**planner, "winningPlan": {}, "rejectedPlans": []}, stats
@@ -133,8 +135,7 @@ class ExplainCommands:
         plans = explained["plan"], *explained["rejected"]
         winner, *rejected = (build_stage_tree(plan, keys, name, inner.body) for plan in plans)
         planner |= {"winningPlan": {"isCached": explained.get("prepared", False), **winner}, "rejectedPlans": rejected}
-        if "columns" in explained:
-            planner["columns"] = explained["columns"]
+        planner |= {name: explained[name] for name in ("columns", "scatter") if name in explained}
         return planner, _build_execution_stats(name, winner, returned, costs, took_ms)
 
     async def _get_index_key_patterns(self, command: MongoCommand, collection: str) -> IndexKeyPatterns:

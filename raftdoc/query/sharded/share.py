@@ -77,6 +77,14 @@ def decode_shard_response(value: Sequence[Any]) -> ShardResponse:
 ShardWork: TypeAlias = Callable[[DocumentReader, EvaluationContext], ReadSteps[ShardResponse]]
 
 
+class Scatter(NamedTuple):
+    """Records, for diagnostics, that a request was sent to all shards of a collection."""
+
+    collection: str
+    shard_count: int
+    shard_key: str | None
+
+
 class RequeryShards(NamedTuple):
     """An intermediate step: the merge needs more rows from some shards, which must be queried again."""
 

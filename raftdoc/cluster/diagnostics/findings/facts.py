@@ -85,6 +85,25 @@ class InvalidVectors(NamedTuple):
     document_count: int
 
 
+class DominantValue(NamedTuple):
+    """A value of a shard key that many of a shard's documents have."""
+
+    collection: str
+    field: str
+    value: str
+    share: float
+    """Its estimated share of the collection's documents in the shard."""
+
+
+class UnevenShard(NamedTuple):
+    group: GroupFacts
+    measure: Literal["data", "CPU time"]
+    share: float
+    """The shard's share of that measure, among the shards of its database."""
+    shard_count: int
+    dominant: DominantValue | None = None
+
+
 class PlacementFacts(NamedTuple):
     """Problems of placement, each with the primary groups of the databases that have it."""
 
@@ -112,6 +131,7 @@ class ClusterFacts:
     """Why the queried node has no connection to each of these nodes."""
     groups: tuple[GroupFacts, ...] = ()
     stalled_splits: tuple[StalledSplit, ...] = ()
+    uneven_shards: Sequence[UnevenShard] = ()
     invalid_vectors: tuple[InvalidVectors, ...] = ()
     nearly_full: Mapping[GroupId, tuple[int, int]] = field(default_factory=dict)
     """The size and the quota of each database that is near or over its quota, by primary group."""

@@ -3,13 +3,21 @@
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Iterator
-from typing import Final
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Final, Literal
 
-from raftdoc.cluster.diagnostics.findings.facts import ClusterFacts, Finding, GroupFacts, format_group_names, join_names
+from raftdoc.cluster.diagnostics.findings.facts import (
+    ClusterFacts,
+    Finding,
+    GroupFacts,
+    UnevenShard,
+    format_group_names,
+    join_names,
+)
 from raftdoc.cluster.diagnostics.findings.members import unreachable_majority
 from raftdoc.ids import CATALOG_GROUP, GroupId, NodeId
-from raftdoc.limits import KIB, REPLICAS
+from raftdoc.limits import KIB, MIB, REPLICAS
+from raftdoc.placement import GroupLoad
 
 LAG_ENTRIES_MIN: Final = 1000
 PRIMARY_BYTES_MIN: Final = 16 * KIB
@@ -17,6 +25,12 @@ PRIMARY_BYTES_MIN: Final = 16 * KIB
 
 It is just a small collection next to shards that are still empty.
 """
+UNEVEN_FACTOR_MIN: Final = 3
+"""A shard is reported if it has this many times the mean of the others. Hashing alone stays far below that."""
+UNEVEN_BYTES_MIN: Final = MIB
+"""This is low, because a poor shard key is cheap to replace only while there is little data."""
+UNEVEN_CPU_MIN: Final = 100_000
+"""A tenth of a core, in the unit of `GroupLoad`."""
 SPLIT_CANCEL_REPORT_MS: Final = 24 * 3600 * 1000
 """How long a split that cancelled itself continues to be reported."""
 
@@ -136,6 +150,30 @@ def check_shard_skew(cluster: ClusterFacts) -> Iterator[Finding]:
                 "A collection that is whole is not spread. To spread it, copy its documents into an ordinary one with "
                 "$merge.",
             )
+
+
+def find_uneven_shard(shards: Sequence[GroupFacts], loads: Mapping[GroupId, GroupLoad]) -> UnevenShard | None:
+    """Return the shard of a database that takes far more than its share of CPU time, or else of data."""
+    measures: tuple[tuple[Literal["data", "CPU time"], list[int], int], ...] = (
+        ("CPU time", [loads[each.id].applying + loads[each.id].serving for each in shards], UNEVEN_CPU_MIN),
+        ("data", [loads[each.id].bytes for each in shards], UNEVEN_BYTES_MIN),
+    )
+    for measure, amounts, amount_min in measures:
+        most, total = max(amounts), sum(amounts)
+        if most >= amount_min and most * (len(shards) - 1) >= UNEVEN_FACTOR_MIN * (total - most):
+            return UnevenShard(shards[amounts.index(most)], measure, most / total, len(shards))
+    return None
+
+
+def check_uneven_shards(cluster: ClusterFacts) -> Iterator[Finding]:
+    for group, measure, share, shard_count, dominant in cluster.uneven_shards:
+        text = f"{group.name} has {share:.0%} of the {measure} of {shard_count} shards."
+        help = "Look for a hot document, a large prefix of near ids, or a shard key with few values."
+        if dominant is not None:
+            collection, field, value, value_share = dominant
+            text += f" About {value_share:.0%} of its documents in {collection} have {field} = {value}."
+            help = "A split cannot divide one value. Move it to a database of its own, or use a key with more values."
+        yield group.build_finding("notice", "shard_uneven", text, help)
 
 
 def check_group_count(cluster: ClusterFacts) -> Iterator[Finding]:

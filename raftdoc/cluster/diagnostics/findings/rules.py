@@ -19,6 +19,7 @@ from raftdoc.cluster.diagnostics.findings.groups import (
     check_replica_lag,
     check_shard_skew,
     check_stalled_splits,
+    check_uneven_shards,
 )
 from raftdoc.cluster.diagnostics.findings.links import check_links
 from raftdoc.cluster.diagnostics.findings.machines import (
@@ -123,6 +124,7 @@ RULES: Final[tuple[HealthRule, ...]] = (
     check_missing_backups,
     check_throttled_tenants,
     check_shard_skew,
+    check_uneven_shards,
     check_slow_interpreter,
 )
 """The rules, in the order in which findings of equal severity are listed."""

@@ -16,7 +16,7 @@ const WASTEFUL_DOCUMENTS_MIN = 1_000;
  * @param {{database: string, collection: string}} namespace
  */
 export function planView(explained, namespace) {
-  const { plan, rejected, returned, stats, advice } = explained;
+  const { plan, rejected, returned, stats, advice, scatter } = explained;
   if (!plan) return h("p", { class: "muted" }, "You may read only some documents, and the plan would reveal the others.");
   const steps = stepsOf(plan, stats, returned);
   const most = Math.max(1, ...steps.map((step) => step.amount ?? 0));
@@ -42,6 +42,7 @@ export function planView(explained, namespace) {
         ),
       ),
     ),
+    scatter && h("p", { class: "warn" }, `All ${scatter.shards} shards were asked. ${scatter.advice}`),
     advice && adviceBox(advice, namespace),
     rejected.length > 0 &&
       h(

@@ -10,6 +10,7 @@ import { openDocuments } from "./documents.js";
 import { openIndexes } from "./indexes.js";
 import { openSchema } from "./schema.js";
 import { openSearch } from "./search.js";
+import { shardKeyText } from "./shards.js";
 import { followRename } from "./undo.js";
 
 const TABS = /** @type {const} */ ([
@@ -54,7 +55,8 @@ export async function openCollection(view, signal, database, name, address) {
     refreshSize: async () => {
       const found = await api.get(api.collectionPath(database, name), { signal });
       namespace.wasMissing = false;
-      show(size, `${pluralize(found.document_count, "document")}, ${bytes(found.document_bytes)}`);
+      const key = shardKeyText(found.options);
+      show(size, `${pluralize(found.document_count, "document")}, ${bytes(found.document_bytes)}${key && `, shard key ${key}`}`);
       return found;
     },
   };

@@ -8,6 +8,7 @@ import { go, link } from "../../core/router.js";
 import { confirm, notify, notifyProblem, openForm } from "../../widgets/dialog.js";
 import { openPlacementForm } from "./placement.js";
 import { openQuotaForm, showQuota } from "./quota.js";
+import { shardKeyText, showShards } from "./shards.js";
 import { followSplit, openSplitForm } from "./splits.js";
 import { followRename } from "./undo.js";
 
@@ -100,6 +101,8 @@ export async function openDatabase(view, signal, name) {
   followSplit(name, split, signal);
   const quota = h("div");
   showQuota(name, quota, signal);
+  const shards = h("div");
+  showShards(name, shards, signal);
   view.replaceChildren(
     h("p", { class: "crumbs" }, h("a", { href: link("data") }, "Data")),
     h(
@@ -123,6 +126,7 @@ export async function openDatabase(view, signal, name) {
     collections.length
       ? h("div", { class: "scroll" }, collectionTable(name, collections))
       : h("div", { class: "empty" }, h("p", null, `This database has no collection${store.visibilitySuffix()}. Create a collection, then write documents into it or drop a file on it.`)),
+    shards,
   );
 }
 
@@ -131,10 +135,11 @@ export async function openDatabase(view, signal, name) {
  * @param {any[]} collections
  */
 function collectionTable(database, collections) {
+  const hasKeys = collections.some(({ options }) => options.shard_key);
   return h(
     "table",
     { class: "plain" },
-    h("thead", null, h("tr", null, h("th", { scope: "col" }, "Collection"), h("th", { scope: "col", class: "number" }, "Documents"), h("th", { scope: "col", class: "number" }, "Size"), h("th", { scope: "col", class: "wide-only" }, "Schema"), h("th", { scope: "col", class: "wide-only" }, "Created"))),
+    h("thead", null, h("tr", null, h("th", { scope: "col" }, "Collection"), h("th", { scope: "col", class: "number" }, "Documents"), h("th", { scope: "col", class: "number" }, "Size"), hasKeys && h("th", { scope: "col" }, "Shard key"), h("th", { scope: "col", class: "wide-only" }, "Schema"), h("th", { scope: "col", class: "wide-only" }, "Created"))),
     h(
       "tbody",
       null,
@@ -145,6 +150,7 @@ function collectionTable(database, collections) {
           h("td", null, h("a", { href: link("data", [database, collection.name]) }, collection.name)),
           h("td", { class: "number" }, count(collection.document_count)),
           h("td", { class: "number" }, bytes(collection.document_bytes)),
+          hasKeys && h("td", null, shardKeyText(collection.options)),
           h("td", { class: "wide-only" }, (collection.options.schema ?? null) !== null ? (collection.options.on_violation === "warn" ? "warn" : "refuse") : h("span", { class: "muted" }, "none")),
           h("td", { class: "muted wide-only" }, date(collection.created_ms)),
         ),

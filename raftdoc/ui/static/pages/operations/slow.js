@@ -64,6 +64,7 @@ function row({ key, requests, slowest, totalMs }) {
     ),
     query && h("pre", { class: "slow-query" }, write(query)),
     how && h("p", { class: isScan ? "warn" : "muted" }, `${isOne ? "It" : "The slowest"} ${how}: ${pluralize(examined ?? 0, "document")}${plan.sort === "memory" ? ", sorted in memory" : ""}.`),
+    slowest.scatter && h("p", { class: "warn" }, `All ${slowest.scatter.shards} shards were asked. ${slowest.scatter.advice}`),
     h("p", { class: "slow-advice" }, advice(slowest)),
     query && slowest.collection && !hasRedactedValues(query) && explainButtons(slowest),
   );
