@@ -42,7 +42,7 @@ class ClusterNodes(Protocol):
 
     def pool(self, node: NodeState) -> ConnectionPool: ...
 
-    def leader(self, database: str | None, path: str = "") -> str | None: ...
+    def leader(self, database: str | None, path: str = "", body: bytes = b"") -> str | None: ...
 
     def nearest(self, call: Call, tried: Sequence[NodeState]) -> NodeState | None:
         """Return the untried node that should get a stale read, or None to choose as for any other call."""
@@ -50,7 +50,9 @@ class ClusterNodes(Protocol):
     def record_lag(self, database: str | None) -> None:
         """Record that a node has rejected a read because its replica is too stale."""
 
-    def note(self, node: NodeState, database: str | None, head: ResponseHead, path: str = "") -> None:
+    def note(
+        self, node: NodeState, database: str | None, head: ResponseHead, path: str = "", body: bytes = b""
+    ) -> None:
         """Record what a response says about the cluster."""
 
     def request_early_refresh(self) -> None:
