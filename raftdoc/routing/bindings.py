@@ -10,7 +10,13 @@ from raftdoc.routing.claims import ClaimShardAccess, run_in_chunks
 from raftdoc.routing.outcomes import check_outcome
 from raftdoc.routing.pacing import iter_cooperatively
 from raftdoc.statemachine.commands.bindings import Places, Route, bind, wrap_with_routes
-from raftdoc.statemachine.commands.inspection import op_of, unwrap_fence, unwrap_guard, writes_documents
+from raftdoc.statemachine.commands.inspection import (
+    only_records_answer,
+    op_of,
+    unwrap_fence,
+    unwrap_guard,
+    writes_documents,
+)
 from raftdoc.statemachine.commands.ops import OPS, TRANSACTION_OPS, Op, decode
 from raftdoc.statemachine.documents.update_steps import StepKind, creates_document
 from raftdoc.statemachine.shards.service import Distribution
@@ -63,7 +69,8 @@ def attach_routes(command: bytes, routes: Sequence[Route]) -> bytes:
     if not writes_documents(command):
         return command
     fields = decode(unwrap_guard(unwrap_fence(command)))
-    if fields.op not in TRANSACTION_OPS and len(routes) == 1 and len(routes[0].bindings) <= 1:
+    is_divisible = fields.op in TRANSACTION_OPS and not only_records_answer(fields)
+    if not is_divisible and len(routes) == 1 and len(routes[0].bindings) <= 1:
         return wrap_with_routes(command, routes)
     documents = OPS[fields.op].row.documents
     named = [] if documents is None else [*documents(fields)]

@@ -101,3 +101,26 @@ async def test_python_client_reads_and_writes_by_id(own: AsyncClient) -> None:
     assert await desk["tickets"].get(10) == {"_id": 10, "tenant": "b", "n": 1}
     assert await desk["tickets"].get(11) is None
     assert [each["_id"] for each in await desk["tickets"].get_many([10, 0, 11])] == [10, 0]
+
+
+@pytest.mark.usefixtures("tickets")
+async def test_python_transaction_commits_after_an_update_by_id_and_a_query_by_value(own: AsyncClient) -> None:
+    runs = []
+
+    async def work(transaction: Any) -> None:
+        transaction["tickets"].update_one({"_id": 0}, {"$inc": {"n": 1}})
+        runs.append([each["_id"] async for each in transaction["tickets"].find({"tenant": "a", "n": 1})])
+        # The first commit may conflict, because the change log is off.
+        assert runs in ([[0]], [[0], [0]])
+
+    await own.database("desk").transaction(work)
+
+
+async def test_replacement_is_upserted_by_its_id_and_value(tickets: Any, client: Any) -> None:
+    await tickets.replace_one({"_id": 10, "tenant": "a"}, {"tenant": "a"}, upsert=True)
+    await tickets.replace_one({"tenant": "x"}, {"_id": 11, "tenant": "x"}, upsert=True)
+    await tickets.find_one_and_replace({"_id": 12, "tenant": "b"}, {"tenant": "b"}, upsert=True)
+    await tickets.bulk_write([ReplaceOne({"_id": id, "tenant": "c"}, {"tenant": "c"}, upsert=True) for id in (13, 14)])
+    async with client.start_session() as session, await session.start_transaction():
+        await tickets.replace_one({"_id": 15, "tenant": "d"}, {"tenant": "d"}, upsert=True, session=session)
+    assert [(await tickets.find_one(id))["tenant"] for id in range(10, 16)] == [*"axbccd"]

@@ -82,10 +82,13 @@ def find_permitted_shard(
 
 
 def needs_other_indexes(request: Request, distribution: Distribution, read: PreparedRead[Any]) -> bool:
-    """Return whether a read that a prefix of its ids has sent to one shard must record an index for the others.
+    """Return whether a read that was sent to one shard must record an index for the others.
 
-    A transaction's check cannot have a regex, so it may go to all shards.
+    A transaction's check may go to all shards: it cannot have the regex for a prefix of ids, and it names the documents
+    of pending updates by their ids, without a shard key.
     """
+    if distribution.shard_key is not None:
+        return request.needs_token and read.value.pending is not None
     selection = getattr(read.query, "selection", read.query)
     if distribution.near is None or not request.needs_token or not isinstance(selection, Selection):
         return False

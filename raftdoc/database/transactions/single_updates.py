@@ -67,11 +67,13 @@ from raftdoc.query.sharded.targets import target_shards
 from raftdoc.routing.outcomes import COLLECTION_NOT_FOUND, check_outcome, error_from_code
 from raftdoc.routing.placement import to_query_shards
 from raftdoc.routing.requests import Request
+from raftdoc.statemachine.commands.bindings import Route
 from raftdoc.statemachine.documents.guards import parse_grant_filter
 from raftdoc.statemachine.documents.update_steps import STALE_MATCH_CODES, ReturnDocument
 from raftdoc.statemachine.idempotency.records import DERIVED_KEY_SEPARATOR
 from raftdoc.statemachine.outcome import OK, Outcome, StoredDocument
 from raftdoc.statemachine.refusal import LOCKED
+from raftdoc.statemachine.shards.service import RESHARDED, Distribution
 from raftdoc.statemachine.transactions.checks import search_check
 from raftdoc.statemachine.transactions.handlers import CONFLICT
 from raftdoc.statemachine.transactions.locks import BUSY
@@ -145,6 +147,8 @@ class ShardedSingleUpdates:
             await self._primary.refresh_collection(request, database, collection, creates=False)
             if self._spans_shards(database, collection, spec):
                 return await self._change_many_or_insert(request, database, collection, spec)
+            if spec.covered and (inserted := await self._find_earlier_insert(request, database, collection, spec)):
+                return inserted
         if spec.multi or spec.single_target_id is not None:
             return await self._change_elsewhere(request, database, collection, spec)
         may_target = request.lost_targets < TARGETS_MAX
@@ -257,6 +261,22 @@ class ShardedSingleUpdates:
         finally:
             request.merge_metadata(step)
 
+    async def _find_earlier_insert(
+        self, request: Request, database: str, collection: str, spec: UpdateSpec
+    ) -> FilterUpdateResult | None:
+        """Return the result of the upsert in `_change_many_or_insert`, if that ran before a split placed by a key.
+
+        The shard of the filter's value, which now runs the rest of the change, would insert again.
+        """
+        if request.idempotency is None:
+            return None
+        with suppress_missing("request"):
+            status = await self._status_elsewhere(request, database, _upsert_key(request.idempotency.key))
+            outcome = redact_outcome(request, database, collection, status.outcome._replace(replayed=True))
+            plan = await self._updates.build_plan(request, database, collection, replace(spec, multi=False))
+            return await build_single_result(self._queries, check_outcome(outcome, {"collection": collection}), plan)
+        return None
+
     async def get_status(self, request: Request, database: str, key: str) -> RequestStatus:
         """Return a request's status: that of its last step, or of the insert of a multi-document upsert."""
         found, number = await self._status_elsewhere(request, database, key), 0
@@ -307,7 +327,7 @@ class ShardedSingleUpdates:
         plan.spec.check_not_rejected()
         shared = None if attempts.failed_count else attempts.shared
         if shared is not None and (id := await self._shared.find_target(shared, request.deadline_ns)) is not None:
-            return await self._record_target(request, database, collection, id)
+            return await self._record_target(request, database, collection, plan.spec, id)
         match = await self._search_shards(request, database, collection, plan, attempts)
         if match is None:
             return Outcome(PreconditionFailed.code)
@@ -351,7 +371,7 @@ class ShardedSingleUpdates:
         if found is not None:
             self._share_result(attempts, target_id)
             if target_id is not None:
-                return await self._record_target(request, database, collection, id)
+                return await self._record_target(request, database, collection, plan.spec, id)
         # A later attempt may have a reservation, for which the open transaction's commit would wait.
         writer = self._open_documents.writers.get(database, {}).get((collection, step[1]))
         if writer is not None and not attempts.failed_count and not request.lost_targets:
@@ -397,12 +417,27 @@ class ShardedSingleUpdates:
         elif attempts.shared is not None:
             self._shared.finish(attempts.shared)
 
-    async def _record_target(self, request: Request, database: str, collection: str, id: DocumentId) -> Outcome:
+    async def _record_target(
+        self, request: Request, database: str, collection: str, spec: UpdateSpec, id: DocumentId
+    ) -> Outcome:
         """Record under the request's key that the update continues by this id (`updates.targets`)."""
         answer = encode_target(id)
         if request.idempotency is None:
             return Outcome(OK, data={"results": (), "answer": answer})
-        return await self._transactions.record_answer(request, database, collection, answer)
+        if not self._spans_shards(database, collection, spec):
+            return Outcome(PreconditionFailed.code)
+        # Safety: if a split has placed the collection since the search, another attempt may have run in the shard of
+        # the filter's value. So the primary shard checks which shard key this attempt has assumed.
+        shard_key = self._placements.shard_key(database, collection)
+        request.routes = () if shard_key is None else (Route(collection, shard_key, {}),)
+        try:
+            outcome = await self._transactions.record_answer(request, database, collection, answer)
+        finally:
+            request.routes = ()
+        if outcome.code != Moved.code or outcome.data == RESHARDED:
+            return outcome
+        self._placements.update_distribution(database, collection, Distribution(*outcome.data).to_moved())
+        return Outcome(PreconditionFailed.code)
 
     async def _search_shards(
         self, request: Request, database: str, collection: str, plan: UpdatePlan, attempts: _Attempts

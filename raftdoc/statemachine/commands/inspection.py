@@ -95,6 +95,13 @@ def writes_documents(command: bytes) -> bool:
     return command[OP_OFFSET] in WRITING_OPS
 
 
+def only_records_answer(command: Command) -> bool:
+    """Return whether a command is an empty transaction with an idempotency key. It may still name collections."""
+    # A DECIDE applies its own share as a TRANSACTION, but keeps its fields.
+    is_transaction = command.op == Op.TRANSACTION and "groups" not in command._fields
+    return is_transaction and command.request is not None and not (command.checks or command.writes)
+
+
 def is_schema_change(command: bytes) -> bool:
     """Return whether a command creates, changes or drops a collection or an index."""
     return command[OP_OFFSET] in SCHEMA_CHANGE_OPS

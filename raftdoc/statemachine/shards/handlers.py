@@ -19,6 +19,7 @@ from raftdoc.statemachine.changes.retention import ChangeLog
 from raftdoc.statemachine.claims.guard import run_with_claim_ledger
 from raftdoc.statemachine.collection import Collection
 from raftdoc.statemachine.commands import ChangesAction, CollectionDescription, Op
+from raftdoc.statemachine.commands.inspection import only_records_answer
 from raftdoc.statemachine.commands.ops import TRANSACTION_OPS, Command, DocumentRefs
 from raftdoc.statemachine.database_slice import DatabaseSlice, dropped_documents_name
 from raftdoc.statemachine.dispatch import Handler
@@ -28,7 +29,7 @@ from raftdoc.statemachine.indexes.records import CollectionIndex
 from raftdoc.statemachine.outcome import OK, Outcome
 from raftdoc.statemachine.refusal import LOCKED, RetryableConflict
 from raftdoc.statemachine.shards.redistribution import require_key_search
-from raftdoc.statemachine.shards.routes import check_bindings
+from raftdoc.statemachine.shards.routes import check_bindings, require_route
 from raftdoc.statemachine.shards.service import (
     ALL_COLLECTIONS,
     COLLECTIONS_LOST_MAX,
@@ -84,6 +85,8 @@ def _require_own_documents(
         for name in command.collections if names_others else ():
             if (collection := target.collection(name)) is not None:
                 redistributed_ms = max(redistributed_ms, collection.redistributed_ms)
+                if collection.shard_key and only_records_answer(command):
+                    require_route(target, collection)
         for name, id_key in documents_of(command):
             collection = target.collection(name)
             distribution = DEFAULT_DISTRIBUTION if collection is None else distribution_of(collection.options)

@@ -9,6 +9,7 @@ from raftdoc.statemachine.commands.bindings import Route
 from raftdoc.statemachine.commands.inspection import list_named_steps
 from raftdoc.statemachine.commands.ops import TRANSACTION_OPS, Command, decode
 from raftdoc.statemachine.database_slice import DatabaseSlice
+from raftdoc.statemachine.documents.update_steps import creates_document
 from raftdoc.statemachine.effort import DOCUMENT_EFFORT, INDEX_ENTRY_EFFORT, PARSED_BYTES_PER_US
 from raftdoc.statemachine.outcome import OK, Outcome
 from raftdoc.statemachine.refusal import LOCKED, RetryableConflict
@@ -85,9 +86,12 @@ def check_bindings(target: DatabaseSlice, command: Command, collections: Many[Co
         if target.is_draft:
             _check_draft(target, collection, uses)
             continue
-        # Safety: a proposer that does not know of the key would look for the request's record in other groups.
-        if (route := target.routes.get(name)) is None:
-            raise _build_moved_error(target, collection)
+        require_route(target, collection)
+        route = target.routes[name]
+        for step in steps if route.place is not None else ():
+            # The base of a replacement has only the id, so take the value from the filter.
+            if uses[step[1]].place is None and creates_document(step):
+                uses[step[1]] = IdUse(route.place)
         lacking: dict[bytes, int | None] = {}
         for id_key, use in uses.items():
             # A command with several steps may delete a document and create it again.
@@ -96,6 +100,15 @@ def check_bindings(target: DatabaseSlice, command: Command, collections: Many[Co
                 lacking |= _find_lacking_binding(target, collection, route, id_key, use)
         if lacking:
             raise RetryableConflict(Outcome(UNBOUND, data=(name, shard_key, lacking), time_ms=staged.time_ms))
+
+
+def require_route(target: DatabaseSlice, collection: Collection) -> None:
+    """Reject a command whose proposer does not know that a shard key places the collection.
+
+    Safety: a proposer that knows would look for the request's record in other groups.
+    """
+    if collection.name not in target.routes and distribution_of(collection.options).shard_key is not None:
+        raise _build_moved_error(target, collection)
 
 
 def _find_lacking_binding(

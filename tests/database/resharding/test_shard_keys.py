@@ -10,6 +10,7 @@ import pytest
 
 from raftdoc.database.changes import batches
 from raftdoc.database.resharding.copying import SplitCopier
+from raftdoc.database.transactions.cross_shard import CrossShardTransactions
 from raftdoc.database.updates.plan import UpdateSpec
 from raftdoc.errors import Compacted, DuplicateKey
 from raftdoc.statemachine.documents.update_steps import BulkMode
@@ -150,6 +151,36 @@ async def test_bulk_that_was_only_registered_before_its_collection_was_placed_ru
         )
     assert len(await shop.find(filter={"n": 1})) == len(ids)
     assert (await shop.database.get_request_status(shop.request(), NAME, "k")).is_finished
+
+
+async def test_retry_of_a_multi_upsert_does_not_insert_again_after_its_collection_was_placed(shop: ShopFixture) -> None:
+    await create(shop, 3, 3, is_new=True)
+    for new_id in "abc":
+        spec = UpdateSpec(filter={"of": 9}, update={"$inc": {"n": 1}}, multi=True, upsert=True, new_id=new_id)
+        assert (await shop.database.change_documents(shop.request("k"), NAME, "orders", spec)).upserted_id == "a"
+        await shop.split(3)
+    assert await shop.find(filter={"of": 9}) == [{"_id": "a", "of": 9, "n": 1}]
+
+
+async def test_update_that_is_delayed_until_its_collection_is_placed_is_not_applied_after_its_retry(
+    shop: ShopFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await create(shop, 3, 6, is_new=True)
+    spec, record_answer = UpdateSpec(filter={"of": 3}, update={"$inc": {"n": 1}}), CrossShardTransactions.record_answer
+
+    async def send() -> None:
+        await shop.database.change_documents(shop.request("k", is_fresh=True), NAME, "orders", spec)
+
+    async def split_and_retry_first(*arguments: Any) -> Any:
+        monkeypatch.setattr(CrossShardTransactions, "record_answer", record_answer)
+        await shop.split(3)
+        await send()
+        return await record_answer(*arguments)
+
+    monkeypatch.setattr(CrossShardTransactions, "record_answer", split_and_retry_first)
+    await send()
+    assert shop.record.layout == 1
+    assert [each["n"] for each in await shop.find(filter={"of": 3})] == [1]
 
 
 async def begin_snapshot(shop: ShopFixture, monkeypatch: pytest.MonkeyPatch) -> SplitFeedReader:
