@@ -25,6 +25,8 @@ class FeatureRow(NamedTuple):
     """A filter that every document must match, which tells the model what a schema means."""
     row_filter: Mapping[str, Any] = NOTHING
     """The documents that the user `clerk` may read and write."""
+    added_options: Mapping[str, Any] = NOTHING
+    """The options that it sets once the collection exists."""
     excludes: tuple[str, ...] = ()
     """The earlier rows that the database does not allow together with this one."""
 
@@ -41,6 +43,8 @@ COLLECTION_FEATURES = {
     "schema": FeatureRow(0.4, {"schema": {"properties": {"qty": {"minimum": 0}}}}, requires={"qty": {"$gte": 0}}),
     "cap": FeatureRow(0.25, {"cap_bytes": 100_000, "cap_documents": 2}),
     "row filter": FeatureRow(0.25, row_filter={"team": "red"}),
+    "shard key": FeatureRow(0.35, {"shard_key": "tenant"}, excludes=("cap",)),
+    "added shard key": FeatureRow(0.2, added_options={"shard_key": "tenant"}, excludes=("cap", "shard key")),
 }
 DATABASE_FEATURES = {
     "four shards": FeatureRow(0.75, {"parts": 4}),

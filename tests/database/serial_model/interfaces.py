@@ -16,7 +16,7 @@ from tests.database.serial_model.model import BY_QTY, Operation, Rejected, Step
 
 DATABASE = "shop"
 OPTIONS = CallOptions(typed=True, timeout_s=60)
-DRIVER_ERRORS = {11000: "duplicate_key", 121: "schema_violation", 13: "access_denied"}
+DRIVER_ERRORS = {11000: "duplicate_key", 121: "schema_violation", 13: "access_denied", 66: "update_refused"}
 REJECTIONS = {*DRIVER_ERRORS.values(), "document_not_found", "transaction_conflict"}
 
 

@@ -33,6 +33,8 @@ HOT = "shows", "hot"
 SHARD_OF_ID = {id: shard_of(hash_of(id_key(id)), 4) for id in map(str, range(99))}
 IDS = [id for shard in range(4) for id in [id for id in SHARD_OF_ID if SHARD_OF_ID[id] == shard][:2]]
 """Two in each of four shards."""
+TENANT_OF_ID = {id: "abc"[number % 3] for number, id in enumerate(IDS)}
+"""Each id is only inserted with one value of the shard key, because the model does not know which ids are reserved."""
 INTERFACES = "http", "client", "driver"
 FIELD_VALUES: dict[str, list[Any]] = {
     "seat": [*range(9)],
@@ -62,6 +64,7 @@ class OperationGenerator:
         """Every write sets a new `version`, so none is a no-op, and a document shows which step wrote it."""
         # Each seed has favourite filters, because programs repeat theirs and nodes cache what they have seen.
         self._filters = random.sample(COMMON_FILTERS, 2)
+        self._filters.append({"tenant": random.choice("abc"), **random.choice(({}, *COMMON_FILTERS))})
         self._models: list[SerialModel] = []
         """The true model and the other one, with the steps of the current operation so far."""
         self._is_rejected = False
@@ -161,9 +164,12 @@ class OperationGenerator:
             takes_values = kind in ("insert", "put", "update") and self._random.random() < 0.8
             id = id if takes_values else known["_id"]
             document = {**(known if takes_values else fresh), "_id": id, "version": version}
+        document["tenant"] = TENANT_OF_ID[id]
         field = choice(list(FIELD_VALUES))
         update = choice(({"$inc": {"qty": choice((-2, 1))}, "$set": {}}, *[{"$set": {field: document[field]}}] * 3))
         update["$set"]["version"] = version
+        if goal == "rejected" and self._random.random() < 0.3:
+            update["$set"]["tenant"] = "other"
         by_value = {"seat": choice([fresh, *stored])["seat"]}
         filter = choice((*self._filters, *self._filters, by_value))
         match kind:
@@ -178,7 +184,8 @@ class OperationGenerator:
             case "find" | "delete_one":
                 return Step(kind, name, filter=filter)
             case "upsert":
-                rest = {field: value for field, value in document.items() if field not in ("seat", "version")}
+                by_value |= {"tenant": document["tenant"]} if self._models[0].shard_key_of(name) else {}
+                rest = {field: value for field, value in document.items() if field not in (*by_value, "version")}
                 return Step(kind, name, filter=by_value, body={"$set": {"version": version}, "$setOnInsert": rest})
             case _:
                 return Step(kind, name, filter=filter, body=update, is_sorted=kind == "take" and choice((False, True)))

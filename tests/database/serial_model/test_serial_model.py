@@ -125,6 +125,8 @@ class SeededRun:
         await self._clients[ADMIN][0][0].create_database(DATABASE, self._features.merge("options"))
         for name, features in self._model.features.items():
             await self._database.create_collection(name, features.merge("options"))
+            if added := features.merge("added_options"):
+                await self._database[name].set_options(added)
             for index_name, index in features.indexes.items():
                 await self._database[name].create_index(name=index_name, **index)
         self._model.documents[HOT] = {"_id": HOT[1], "order": [], "version": 0}
