@@ -62,7 +62,9 @@ async def test_among_ids_equal_under_a_collation_the_exact_match_comes_first(own
     for name in names:
         assert await people.find_one({"_id": name}, **folded) == await own["shop"]["people"].find_one({"_id": name})
         await people.replace_one({"_id": name}, {"_id": name, "name": name}, **folded)
-    assert (await people.find_one_and_update({"_id": "Ada"}, COUNT, **folded))["name"] == "Ada"
+    for filter in {"_id": "Ada"}, {"$and": [{"_id": "Ada"}]}, {"$expr": {"$eq": ["$_id", "Ada"]}}:
+        assert (await people.find_one(filter, **folded))["name"] == "Ada"
+        assert (await people.find_one_and_update(filter, COUNT, **folded))["name"] == "Ada"
     async with client.start_session() as session, await session.start_transaction():
         await people.delete_one({"_id": "Ada"}, session=session, **folded)
     await people.delete_one({"_id": "ada"}, **folded)

@@ -13,6 +13,7 @@ from raftdoc.errors import InvalidQuery
 from raftdoc.query.filters.filter import parse_filter
 from raftdoc.query.filters.normal import normalize_filter
 from raftdoc.query.filters.shapes import prepare_filter
+from raftdoc.query.reads.requests import parse_aggregate
 from raftdoc.query.updates.upsert import build_upsert_document
 from raftdoc.query.values.collation import parse_collation
 from tests.statemachine.drawn import ArrayQueryGenerator, RandomQueryGenerator
@@ -93,6 +94,20 @@ def test_spelling_is_rewritten(spec: Body, normal: Body) -> None:
 )
 def test_spelling_with_another_meaning_is_kept(spec: Body) -> None:
     assert normalize_filter(spec) == spec
+
+
+@pytest.mark.parametrize("plain", [{"a": 1}, {"a.b": 2}])
+def test_upsert_prefers_a_plain_equality_to_an_expression_wherever_they_are(plain: Body) -> None:
+    expression = {"$expr": {"$eq": ["$a", 1]}}
+    for spec in {"$and": [expression, plain]}, {"$and": [plain, expression]}, {**expression, "$or": [plain]}:
+        assert upsert_document(normalize_filter(spec)) == upsert_document(plain), spec
+
+
+@pytest.mark.parametrize("condition", [{"$eq": ["$_id", 1]}, {"$in": ["$_id", [1, 3]]}])
+def test_expression_does_not_match_the_elements_of_a_computed_id(condition: Body) -> None:
+    pipeline = [{"$group": {"_id": "$tags"}}, {"$match": {"$expr": condition}}]
+    match = parse_aggregate({"pipeline": pipeline}).query.pipeline.stages[1]
+    assert [match.filter.matches({"_id": id}) for id in (1, [1, 2])] == [True, False]
 
 
 @pytest.mark.parametrize(

@@ -278,7 +278,7 @@ class UpdatePlan:
         elif self.sort is None and self.filter.near_node is not None and not spec.multi:
             self.sort, self.filter, self.sorts_by_metadata = SORT_BY_DISTANCE, self.filter.with_distance_output(), True
         if collation is not None and not (self.sort and self.sort.fields):
-            self.sort = exact_id_first_sort(spec.filter if own is None else spec.own_filter, collation)
+            self.sort = exact_id_first_sort(self._placing.spec, collation)
         if self._projection is not None:
             self._projection.check_filter(self.filter)
 

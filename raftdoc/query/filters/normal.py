@@ -37,14 +37,17 @@ class _TooLarge(Exception):
     """The filter exceeds DEPTH_MAX or BRANCHES_MAX."""
 
 
-def normalize_filter(spec: Any) -> Any:
-    """Return the normal form of a filter, which need not be valid. The argument is not changed."""
+def normalize_filter(spec: Any, is_stored: bool = True) -> Any:
+    """Return the normal form of a filter, which need not be valid. The argument is not changed.
+
+    `is_stored` means that it tests stored documents. The `_id` of one that a pipeline has computed may be an array.
+    """
     if type(spec) is not dict or len(spec) > BRANCHES_MAX:
         return spec
     for name, operand in spec.items():
         if name[:1] == "$" or (type(operand) is dict and not _REWRITTEN_OPERATORS.isdisjoint(operand)):
             try:
-                return _normalize(spec, DEPTH_MAX)
+                return _normalize(spec, DEPTH_MAX, is_stored)
             except _TooLarge:
                 break
     return spec
@@ -66,9 +69,11 @@ def is_ordinary_scalar(value: Any) -> bool:
     return DECIMAL_TAG not in value or value[DECIMAL_TAG] != "NaN"
 
 
-def _normalize(spec: dict[str, Any], depth_left: int) -> dict[str, Any]:
+def _normalize(spec: dict[str, Any], depth_left: int, is_stored: bool) -> dict[str, Any]:
     conditions: list[_Condition] = []
-    _collect_conditions(spec, conditions, depth_left)
+    _collect_conditions(spec, conditions, depth_left, is_stored)
+    if "$expr" in dict(conditions):
+        conditions = _translate_expressions(conditions, depth_left, is_stored)
     normal: dict[str, Any] = {}
     for name, operand in conditions:
         if name not in normal:
@@ -88,7 +93,7 @@ def _can_merge(name: str, first: Any, second: Any) -> bool:
     return first.keys().isdisjoint(second) and _MERGED_OPERATORS.issuperset(first | second)
 
 
-def _collect_conditions(spec: dict[str, Any], conditions: list[_Condition], depth_left: int) -> None:
+def _collect_conditions(spec: dict[str, Any], conditions: list[_Condition], depth_left: int, is_stored: bool) -> None:
     """Append the conditions that all have to hold."""
     for name, operand in spec.items():
         if name[:1] != "$":
@@ -98,13 +103,9 @@ def _collect_conditions(spec: dict[str, Any], conditions: list[_Condition], dept
                 raise _TooLarge
             if name == "$and" or (name == "$or" and len(operand) == 1):
                 for branch in operand:
-                    _collect_conditions(branch, conditions, depth_left - 1)
+                    _collect_conditions(branch, conditions, depth_left - 1, is_stored)
             else:
-                conditions.append((name, [_normalize(branch, depth_left - 1) for branch in operand]))
-        elif name == "$expr" and (plain := _translate_expression(operand, depth_left)):
-            # A second equality on a field would make an upsert fail, which an expression does not.
-            is_apart = dict(conditions).keys().isdisjoint(dict(plain)) and spec.keys().isdisjoint(dict(plain))
-            conditions += plain if is_apart and len(dict(plain)) == len(plain) else [(name, operand)]
+                conditions.append((name, [_normalize(branch, depth_left - 1, is_stored) for branch in operand]))
         elif name != "$comment":
             conditions.append((name, operand))
 
@@ -121,7 +122,24 @@ def _simplify_operators(operators: dict[str, Any]) -> Any:
     return operators
 
 
-def _translate_expression(expression: Any, depth_left: int) -> list[_Condition] | None:
+def _translate_expressions(conditions: list[_Condition], depth_left: int, is_stored: bool) -> list[_Condition]:
+    """Replace each `$expr` by plain conditions, if it has them and no other condition is on their fields.
+
+    A second equality on a field, or within it, would make an upsert fail, which an expression does not.
+    """
+    taken = {name.partition(".")[0] for name, _ in conditions}
+    translated: list[_Condition] = []
+    for name, operand in conditions:
+        plain = _translate_expression(operand, depth_left, is_stored) if name == "$expr" else None
+        if plain and len(fields := dict(plain)) == len(plain) and taken.isdisjoint(fields):
+            taken.update(fields)
+            translated += plain
+        else:
+            translated.append((name, operand))
+    return translated
+
+
+def _translate_expression(expression: Any, depth_left: int, is_stored: bool) -> list[_Condition] | None:
     """Return the plain conditions that mean the same as an expression, or None if there are none.
 
     Only equalities of top-level fields qualify. An inequality also compares values of different types, and a longer
@@ -135,7 +153,7 @@ def _translate_expression(expression: Any, depth_left: int) -> list[_Condition] 
     if operator == "$and" and depth_left:
         conditions: list[_Condition] = []
         for operand in operands:
-            if (plain := _translate_expression(operand, depth_left - 1)) is None:
+            if (plain := _translate_expression(operand, depth_left - 1, is_stored)) is None:
                 return None
             conditions += plain
         return conditions
@@ -149,10 +167,10 @@ def _translate_expression(expression: Any, depth_left: int) -> list[_Condition] 
     if None in values:
         return None
     operators = {"$eq": values[0]} if len(values) == 1 else {"$in": values}
-    # A plain condition also matches the elements of an array. An id is never one.
-    return [
-        (field[1:], _simplify_operators(operators) if field == "$_id" else operators | {"$not": {"$type": "array"}})
-    ]
+    # A plain condition also matches the elements of an array. A stored id is never one.
+    if is_stored and field == "$_id":
+        return [("_id", _simplify_operators(operators))]
+    return [(field[1:], operators | {"$not": {"$type": "array"}})]
 
 
 def _is_top_level_field(operand: Any) -> bool:

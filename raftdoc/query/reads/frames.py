@@ -102,7 +102,8 @@ def _remove_values(stage: Value, position: int, collation: Collation | None, fil
     if type(stage) is not dict or len(stage) != 1:
         return stage
     if "$match" in stage and len(filters) < MATCH_STAGES_MAX:
-        if (filter := try_parse_by_shape(normalize_filter(stage["$match"]), collation)) is not None:
+        normal = normalize_filter(stage["$match"], is_stored=position == 0)
+        if (filter := try_parse_by_shape(normal, collation)) is not None:
             filters[position] = filter
             return {"$match": {}}
     elif type(search := stage.get(VECTOR_STAGE)) is dict and "queryVector" in search:
