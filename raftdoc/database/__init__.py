@@ -20,8 +20,8 @@ modules that are listed below it.
     quotas                 limits the size of databases, and the requests and connections of tenants
     resharding             splits a database into new shards while it stays online
     catalog                creates, renames and drops databases
-    shards                 operations that span several shards
-    metadata               describes collections, indexes and the change log, combined over all groups
+    transaction_snapshots  keeps the reads of an open transaction in one snapshot until its first write
+    history                snapshots for repeated reads; maps operation times to log positions
     operations             reports the progress of long-running operations
     history                snapshots for repeated reads; maps operation times to log positions
     transaction_snapshots  keeps the reads of an open transaction in one snapshot until its first write

@@ -147,13 +147,16 @@ def _render_command(
     parser: argparse.ArgumentParser, summary: str, shared: dict[tuple[str, str], str], *, names_shared: bool = True
 ) -> Iterator[str]:
     yield f"{'#' * len(parser.prog.split())} {parser.prog}"
-    first, _, rest = (parser.description or f"{summary[:1].upper()}{summary[1:]}.").strip().partition("\n\n")
+    first, *rest = (parser.description or f"{summary[:1].upper()}{summary[1:]}.").strip().split("\n\n")
     yield _escape_cell(" ".join(first.split()))
     arguments = _arguments(parser)
     subcommands = list(_subcommands(parser))
     words = [parser.prog, *(_format_argument(each) for each in arguments if not each.option_strings)]
     usage = " ".join([*words, "COMMAND ..." if subcommands else "[OPTIONS]"])
-    yield "```text\n" + "\n\n".join(filter(None, [f"usage: {usage}", rest])) + "\n```"
+    yield f"```text\nusage: {usage}\n```"
+    # The rest of the description teaches what the guides do, so only `--help` prints it.
+    if exit_codes := re.search(r"Exit code \d:.*?(?=\n\n|\Z)", "\n\n".join(rest), re.S):
+        yield _escape_cell(" ".join(exit_codes[0].split()))
     flags = {setting.flag for setting in SETTINGS} if parser.prog == "raftdoc serve" else set()
     rows = [_argument_row(each) for each in arguments if each.help and flags.isdisjoint(each.option_strings)]
     if own := [row for row in rows if row not in shared]:

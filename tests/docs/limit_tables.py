@@ -21,7 +21,7 @@ from raftdoc.query.spec_size import TOTAL_INSTRUCTIONS_MAX
 from raftdoc.query.values.extent import CHARACTERS_MAX, DEPTH_MAX, VALUES_MAX
 from raftdoc.statemachine.commands import CREATE_MANY_ITEMS_MAX
 from raftdoc.statemachine.documents.update_steps import ATOMIC_STEPS_MAX
-from raftdoc.statemachine.transactions.transaction_limits import LARGE_LIMITS, SMALL_LIMITS
+from raftdoc.statemachine.transactions.transaction_limits import LARGE_LIMITS
 
 HEAD = ("Limit", "Value")
 
@@ -117,35 +117,15 @@ LIMITS: dict[str, list[tuple[str, ...]]] = {
         ("The same for one user of an issuer", format_size(limits.LIVE_EXTERNAL_USER_BYTES_MAX)),
     ],
     "transactions": [
-        ("Limit", "Value", "Below cluster version 3"),
-        ("Writes", format_count(LARGE_LIMITS.write_count), format_count(SMALL_LIMITS.write_count)),
-        ("Checks", format_count(LARGE_LIMITS.check_count), format_count(SMALL_LIMITS.check_count)),
-        ("New documents and updates", format_size(LARGE_LIMITS.byte_count), format_size(SMALL_LIMITS.byte_count)),
-        (
-            "The same with all ids and checks",
-            format_size(LARGE_LIMITS.command_bytes),
-            format_size(SMALL_LIMITS.command_bytes),
-        ),
-        (
-            "Stored documents that it changes or deletes, per shard",
-            format_size(LARGE_LIMITS.work_bytes),
-            format_size(SMALL_LIMITS.work_bytes),
-        ),
-        (
-            "Stored documents that it checks by `id` and `filter`, per shard",
-            format_size(LARGE_LIMITS.work_bytes),
-            format_size(SMALL_LIMITS.work_bytes),
-        ),
-        (
-            "Changed documents plus index entries, per shard",
-            format_count(LARGE_LIMITS.key_count),
-            format_count(SMALL_LIMITS.key_count),
-        ),
-        (
-            "`answer`",
-            format_size(limits.TRANSACTION_ANSWER_BYTES_MAX),
-            format_size(limits.TRANSACTION_ANSWER_BYTES_MAX),
-        ),
+        HEAD,
+        ("Writes", format_count(LARGE_LIMITS.write_count)),
+        ("Checks", format_count(LARGE_LIMITS.check_count)),
+        ("New documents and updates", format_size(LARGE_LIMITS.byte_count)),
+        ("The same with all ids and checks", format_size(LARGE_LIMITS.command_bytes)),
+        ("Stored documents that it changes or deletes, per shard", format_size(LARGE_LIMITS.work_bytes)),
+        ("Stored documents that it checks by `id` and `filter`, per shard", format_size(LARGE_LIMITS.work_bytes)),
+        ("Changed documents plus index entries, per shard", format_count(LARGE_LIMITS.key_count)),
+        ("`answer`", format_size(limits.TRANSACTION_ANSWER_BYTES_MAX)),
     ],
     "indexes": [
         HEAD,
