@@ -153,7 +153,7 @@ def _render_command(
     subcommands = list(_subcommands(parser))
     words = [parser.prog, *(_format_argument(each) for each in arguments if not each.option_strings)]
     usage = " ".join([*words, "COMMAND ..." if subcommands else "[OPTIONS]"])
-    yield f"```text\nusage: {usage}\n```"
+    yield f"    {usage}"
     # The rest of the description teaches what the guides do, so only `--help` prints it.
     if exit_codes := re.search(r"Exit code \d:.*?(?=\n\n|\Z)", "\n\n".join(rest), re.S):
         yield _escape_cell(" ".join(exit_codes[0].split()))
