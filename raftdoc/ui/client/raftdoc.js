@@ -85,6 +85,7 @@ const NDJSON = "application/x-ndjson";
  * @property {boolean} [isWrite] by default, any method but GET and HEAD is a write
  * @property {string | null} [idempotencyKey] by default a write gets a new key; null sends none
  * @property {boolean} [isFile] the request writes a file
+ * @property {(sent: number, total: number) => void} [onProgress] see `Database.upload`
  */
 /** @typedef {CallOptions & RequestFields} RequestOptions */
 
@@ -579,6 +580,31 @@ async function takeSlot(url, connection, maySteal) {
   return maySteal && names.length > 0 && hold(names[Math.floor(Math.random() * names.length)], { steal: true });
 }
 
+/**
+ * Return a replacement for `fetch` that reports the progress of the request's body. Only XMLHttpRequest can do that.
+ *
+ * @param {(sent: number, total: number) => void} onProgress
+ * @returns {(url: string, init: RequestInit) => Promise<Response>}
+ */
+function fetchWithProgress(onProgress) {
+  return (url, { method = "PUT", headers = {}, body, signal }) =>
+    new Promise((resolve, reject) => {
+      signal?.throwIfAborted();
+      const request = new XMLHttpRequest();
+      request.open(method, url);
+      for (const [name, value] of Object.entries(headers)) request.setRequestHeader(name, value);
+      request.upload.onprogress = ({ loaded, total }) => onProgress(loaded, total);
+      request.onloadend = () => {
+        // Safety: XMLHttpRequest follows a redirect, perhaps with a GET that succeeds without writing.
+        if (!request.status || request.responseURL !== new URL(url, location.href).href) return reject(new TypeError("The upload failed."));
+        const fields = [...request.getAllResponseHeaders().matchAll(/^(.+?): (.*)$/gm)].map(([, name, value]) => [name, value]);
+        resolve(toResponse({ status: request.status, headers: Object.fromEntries(fields), body: request.responseText }));
+      };
+      signal?.addEventListener("abort", () => request.abort());
+      request.send(/** @type {Blob} */ (body));
+    });
+}
+
 /** @typedef {{url: string, login: Login, token: Promise<Token>}} Target The node and the credential of one attempt. */
 
 /**
@@ -847,9 +873,10 @@ class Transport {
     // A browser's cache makes the requests for one URL wait for each other, also those of other tabs.
     if (options.headers?.Accept === EVENT_STREAM) init.cache = "no-store";
     const uploadMs = (body instanceof Blob ? body.size : (body?.length ?? 0)) / UPLOAD_BYTES_PER_MS;
+    const send = options.fetch ?? (options.onProgress && "XMLHttpRequest" in globalThis ? fetchWithProgress(options.onProgress) : fetch);
     let response;
     try {
-      response = await withTimeout((options.fetch ?? fetch)(target.url + path, init), waitMs + uploadMs);
+      response = await withTimeout(send(target.url + path, init), waitMs + uploadMs);
       // Safety: the login page of a proxy also has status 200. A proxy that has lost its node may respond with 404.
       const isProxy = (response.ok || response.status === 404) && !response.headers.has("Raftdoc-Node");
       if (isProxy) throw connectionError("A proxy or another server responded, not a node. It may want a login.");
@@ -1733,7 +1760,8 @@ export class Database {
    *
    * @param {string} name
    * @param {Blob | BufferSource | string} content
-   * @param {PutOptions & {contentType?: string}} [options]
+   * @param {PutOptions & {contentType?: string, onProgress?: (sent: number, total: number) => void}} [options] `onProgress` gets the
+   *   bytes that the current attempt has sent. It needs a browser, and no `fetch` option.
    * @returns {Promise<FileInfo>}
    */
   async upload(name, content, options = {}) {
