@@ -37,10 +37,11 @@ const proxyNotFound = () => new Response("404 page not found", { status: 404 });
 const proxyRedirect = ({ redirect }) => (redirect === "error" ? lost() : ok({ documents: [] })());
 
 /** Return a collection whose requests get these responses in turn, the last one repeatedly, its requests and its client. */
-function scripted(responses, options = {}) {
+function scripted(responses, { onlineAtMs = 0, ...options } = {}) {
   const requests = [];
   const fetch = async (url, init) => {
     const { host, pathname } = new URL(url);
+    if (nowMs < onlineAtMs) return lost();
     if (pathname === "/v1/cluster") return ok({ limits: { idempotency_retention_ms: RETENTION_MS } })();
     requests.push({ node: host, path: pathname, atMs: nowMs, ...init });
     return responses[Math.min(requests.length, responses.length) - 1](init, pathname);
@@ -337,8 +338,8 @@ test("writes are applied once and in order, whichever requests and responses are
 
 test("writes wait for the network, are counted, and then share requests", async () => {
   const [onlineAtMs, counts] = [nowMs + 120_000, []];
-  const [respond, applied] = modelNode({ before: () => nowMs < onlineAtMs && lost() });
-  const [stock, requests, client] = scripted([respond], { onPendingWrites: (count) => counts.push(count) });
+  const [respond, applied] = modelNode();
+  const [stock, requests, client] = scripted([respond], { onlineAtMs, onPendingWrites: (count) => counts.push(count) });
   const writes = range(150).map((n) => stock.insert({ n }));
   await sleep(100_000);
   assert.equal(client.pendingWrites, 150);
@@ -347,8 +348,15 @@ test("writes wait for the network, are counted, and then share requests", async 
   assert.equal(requests.filter(({ atMs }) => atMs >= onlineAtMs).length, 3);
 });
 
+test("a write that never reaches a node that is up fails, and does not block later writes", async () => {
+  const [respond, applied] = modelNode({ before: ({ body }) => body.includes("blocked") && lost() });
+  const [stock] = scripted([respond], { onlineAtMs: nowMs + 120_000 });
+  const writes = [stock.insert({ n: 0 }), stock.insert({ n: "blocked" }), stock.insert({ n: 2 })];
+  assert.deepEqual([await Promise.all(writes.map(outcomeOf)), applied], [["applied", "unreachable unknown", "applied"], [0, 2]]);
+});
+
 test("a write that has waited for longer than keys are kept is reported, and not sent again", async () => {
-  const [stock, requests] = scripted([lost]);
+  const [stock, requests] = scripted([lost, problem(503, "no_leader")]);
   const startMs = nowMs;
   const writes = [outcomeOf(stock.insert({}, { idempotencyKey: "order-17" }))];
   await sleep(1);

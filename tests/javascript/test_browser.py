@@ -145,6 +145,30 @@ def test_offline_writes_of_two_tabs_survive_a_reload_and_apply_once_in_order(
     assert first.evaluate("failures") + second.evaluate("failures") == [["access_denied", {"readers": "web:bob"}]]
 
 
+@pytest.mark.parametrize("leave", ["location.assign('about:blank')", "token = null; client.userChanged()"])
+def test_another_tab_sends_the_stored_writes_of_a_tab_that_leaves(
+    profile: BrowserContext, site: Site, leave: str
+) -> None:
+    first, second = (load(profile.new_page(), site, "ada") for _ in range(2))
+    for tab in (first, second):
+        wait_until(tab, "shown", "ada")
+    # The request neither arrives nor fails, as on a slow network.
+    first.route(f"{site.node}/**/docs/ada", lambda route: None)
+    with first.expect_request("**/docs/ada"):
+        first.evaluate("void add('ada', 1)")
+    first.evaluate(leave)
+    wait_until(second, "shown", "ada 1")
+
+
+def test_a_store_that_has_failed_to_open_is_opened_again(profile: BrowserContext, site: Site) -> None:
+    tab = profile.new_page()
+    tab.add_init_script("indexedDB.open = () => { throw new DOMException('The disk is busy.'); }")
+    load(tab, site, "ada")
+    assert tab.evaluate("add('ada', 1)") == "storage_failed"
+    tab.evaluate("delete indexedDB.open")
+    assert tab.evaluate("add('ada', 2)") == "applied"
+
+
 def test_stored_writes_wait_for_their_user_while_another_is_logged_in(profile: BrowserContext, site: Site) -> None:
     site.root["app"]["notes"].put("both", {"readers": "both", "texts": []})
     tab = load(profile.new_page(), site, "ada")

@@ -35,6 +35,8 @@ const LIVE_QUERIES_MAX = 256;
 const SEQUENCE_WRITES_MAX = 100;
 /** A sequence may be cut short and sent again, so it is kept small. */
 const SEQUENCE_LENGTH_MAX = 256 * 1024;
+/** How often a write may get no response from a node that has just responded. Even a poor network rarely fails so often in a row. */
+const BLOCKED_ATTEMPTS_MAX = 20;
 /** Another tab reports the result of a write immediately after deleting its record, unless that tab has crashed. */
 const REPORT_MS_MAX = 5_000;
 /** `setTimeout` fires immediately if its delay is longer. */
@@ -932,6 +934,7 @@ class Transport {
  * @property {boolean} isAlone whether the write must be sent as a request of its own
  * @property {boolean} [isInFlight]
  * @property {boolean} [isStored]
+ * @property {number} [blockedCount] see `BLOCKED_ATTEMPTS_MAX`
  * @property {any} [timer] runs while the write waits for the report of another tab
  */
 /** @typedef {Call & WriteFields} Write */
@@ -997,8 +1000,12 @@ class WriteStore {
 
   /** Transactions run in the order of these calls. @template T @param {(writes: IDBObjectStore) => T} act @returns {Promise<T>} */
   async #transact(act) {
+    const database = await (this.#database ??= this.#open()).catch((error) => {
+      this.#database = null;
+      throw error;
+    });
     // Safety: a write whose key was lost in a power failure would get a new one, and be applied again.
-    const transaction = (await (this.#database ??= this.#open())).transaction("writes", "readwrite", { durability: "strict" });
+    const transaction = database.transaction("writes", "readwrite", { durability: "strict" });
     const result = act(transaction.objectStore("writes"));
     return new Promise((resolve, reject) => {
       transaction.oncomplete = () => resolve(result);
@@ -1036,6 +1043,7 @@ class WriteQueue {
     if (!this.#store) return;
     const tabs = (this.#tabs = new BroadcastChannel(this.#store.name));
     tabs.onmessage = ({ data }) => this.#onReport(data);
+    globalThis.addEventListener?.("pagehide", this.#wakeOtherTabs);
     // The token function may use variables that are set after the client.
     queueMicrotask(() => this.#drain());
   }
@@ -1096,8 +1104,13 @@ class WriteQueue {
     this.#options.onChange();
   }
 
+  /** Make the other tabs look for stored writes, which this tab may not be able to send any more. */
+  #wakeOtherTabs = () => this.#tabs?.postMessage({});
+
   /** Stop listening to other tabs, after the login has ended. */
   close() {
+    globalThis.removeEventListener?.("pagehide", this.#wakeOtherTabs);
+    this.#wakeOtherTabs();
     this.#tabs?.close();
     this.#tabs = undefined;
   }
@@ -1193,8 +1206,8 @@ class WriteQueue {
       if (isStored) this.#report(write, result);
       this.#finish(write, result);
     }
-    // Wake the other tabs, so that they go on if this one is closed.
-    if (backoffMs) this.#tabs?.postMessage({});
+    // During an outage, this tab may be discarded without a `pagehide` event.
+    if (backoffMs) this.#wakeOtherTabs();
     return backoffMs;
   }
 
@@ -1210,8 +1223,12 @@ class WriteQueue {
     const { options } = first;
     /** @type {PlainResponse[]} */
     let responses;
+    let isNodeUp = false;
     try {
-      await this.#checkAge(first, target);
+      if (Date.now() - first.createdMs >= RETRY_MS) {
+        await this.#checkAge(first, target);
+        isNodeUp = true;
+      }
       if (!batch.every(({ id }) => this.#writes.has(id))) return { responses: [] };
       for (const write of batch) write.isInFlight = true;
       if (batch.length === 1) {
@@ -1221,6 +1238,11 @@ class WriteQueue {
       const shared = this.#transport.newCall("POST", "/v1/sequence", { body: JSON.stringify({ writes: batch.map(toSequenceEntry) }), signal: null });
       responses = JSON.parse(await readText(await this.#transport.send(target, shared.method, shared.path, shared.options), shared.options)).responses;
     } catch (/** @type {any} */ failure) {
+      // To a page, a request that CORS or a proxy's limit rejects looks like an outage. It must not block the queue forever.
+      if (isNodeUp && batch.length === 1 && failure.code === "unreachable" && (first.blockedCount = (first.blockedCount ?? 0) + 1) > BLOCKED_ATTEMPTS_MAX) {
+        const detail = `${target.url} responds, but not to this write. Check its size, the length of its id, and its headers.`;
+        return { responses: [], failure: finalError("unreachable", detail, "unknown") };
+      }
       if (batch.length === 1 || !first.isInFlight) return { responses: [], failure };
       // The error of a sequence says nothing about its first write: the node may be older, or a proxy may have a size limit.
       for (const write of batch) write.wasUnknown ||= failure.outcome !== "not_applied" || failure.code === "cancelled";
@@ -1235,7 +1257,6 @@ class WriteQueue {
 
   /** Throw if the cluster may have forgotten a write's key, so that it could apply the write again. @param {Write} write @param {Target} target */
   async #checkAge({ createdMs }, target) {
-    if (Date.now() - createdMs < RETRY_MS) return;
     const { method, path, options } = this.#transport.newCall("GET", "/v1/cluster", { signal: null });
     const cluster = await this.#transport.send(target, method, path, options).then((response) => readJson(response, options)).catch((error) => {
       throw Object.assign(error, { outcome: "not_applied" });
