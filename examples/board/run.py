@@ -33,11 +33,7 @@ from werkzeug.serving import make_server
 from raftdoc import Client
 from raftdoc.testing import LocalCluster
 
-USERS = {
-    "ada": {"name": "Ada Lovelace", "teams": ["Design", "Platform"]},
-    "grace": {"name": "Grace Hopper", "teams": ["Design"]},
-    "linus": {"name": "Linus Pauling", "teams": ["Research"]},
-}
+USERS = {"ada": "Ada Lovelace", "grace": "Grace Hopper", "linus": "Linus Pauling"}
 
 
 class Board(NamedTuple):
@@ -54,7 +50,7 @@ class QuietFileHandler(SimpleHTTPRequestHandler):
 def make_provider() -> flask.Flask:
     """Return the mock provider, extended by what real providers offer to pages: CORS, and clients without a secret."""
     provider = oidc_provider_mock.app(
-        user_claims=[oidc_provider_mock.User(sub=sub, claims=claims) for sub, claims in USERS.items()]
+        user_claims=[oidc_provider_mock.User(sub=sub, claims={"name": name}) for sub, name in USERS.items()]
     )
 
     @provider.before_request
@@ -94,6 +90,8 @@ def run_board(port: int) -> Iterator[Board]:
             client.create_user("root", password=password, roles=["root"])
         with Client(cluster.urls, user="root", password=password) as client:
             set_up(client, issuer)
+            client["board"]["teams"].put("design", {"name": "Design", "owner": "board:ada"})
+            client["board"]["members"].put("grace", {"team": "design", "user": "board:grace", "joined": True})
         shutil.copytree(Path(__file__).parent / "static", site, dirs_exist_ok=True)
         config = {"nodes": cluster.urls, "issuer": issuer, "clientId": CLIENT_ID}
         lines = [f"export const {name} = {json.dumps(value)};\n" for name, value in config.items()]
@@ -111,8 +109,7 @@ def main() -> None:
         for node in cluster.nodes:
             print(f"node {node}: {cluster.url(node)}/ui/, process {cluster.pid(node)}")
         print(f"the password of root: {password}")
-        for sub, claims in USERS.items():
-            print(f"user {sub}: {', '.join(claims['teams'])}")
+        print(f"the users: {', '.join(USERS)}")
         print(f"the board: {url}/", flush=True)
         threading.Event().wait()
 

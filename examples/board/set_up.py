@@ -16,42 +16,78 @@ CLIENT_ID = "board"
 """The name of the board at the provider, which is also the audience of its ID tokens."""
 
 TEXT = {"type": "string", "minLength": 1, "maxLength": 200}
-ATTACHMENT = {"type": "object", "required": ["file", "name", "type"], "additionalProperties": {"type": "string"}}
+STATUS = {"enum": ["todo", "doing", "done", "deleted"]}
+
+
+def object_of(**fields: object) -> dict[str, object]:
+    """Return the schema of an object with exactly these fields."""
+    return {"type": "object", "required": [*fields], "properties": fields, "additionalProperties": False}
+
+
+ATTACHMENT = object_of(
+    file={"type": "string"}, name={"type": "string"}, type={"type": "string"}, uploaded={"type": "boolean"}
+)
 # Users write directly, and need not use the page. So the database checks what the page relies on.
-TASK_SCHEMA = {
-    "required": ["team", "title", "status", "attachments", "movedAt"],
-    "properties": {
-        "team": TEXT,
-        "title": TEXT,
-        "status": {"enum": ["todo", "doing", "done"]},
-        "assignee": {"type": ["string", "null"]},
-        "attachments": {"type": "array", "items": ATTACHMENT, "maxItems": 20},
-        "movedAt": {"bsonType": "date"},
-    },
-    "additionalProperties": False,
+SCHEMAS = {
+    "teams": object_of(name=TEXT, owner=TEXT),
+    "members": object_of(team=TEXT, user=TEXT, joined={"type": "boolean"}),
+    "tasks": object_of(
+        team=TEXT,
+        title=TEXT,
+        status=STATUS,
+        previousStatus=STATUS,
+        assignee={"type": ["string", "null"]},
+        attachments={"type": "array", "items": ATTACHMENT, "maxItems": 20},
+        movedAt={"bsonType": "date"},
+    ),
 }
 
+ME = "$user.name"
+OWNED = {"$inLookup": {"from": "teams", "field": "_id", "filter": {"owner": ME}}}
+JOINED = {"$inLookup": {"from": "members", "field": "team", "filter": {"user": ME, "joined": True}}}
+INVITED = {"$inLookup": {"from": "members", "field": "team", "filter": {"user": ME, "joined": False}}}
 
-def grant_to_team(collection: str, field: str) -> dict[str, object]:
-    """Return a grant for the documents in which `field` is one of the user's teams."""
-    own = {"filter": {field: {"$in": "$user.claims.teams"}}}
-    return {"database": "board", "collection": collection, "verbs": {"read": own, "write": own}}
+
+def in_my_teams(field: str) -> dict[str, object]:
+    return {"filter": {"$or": [{field: OWNED}, {field: JOINED}]}}
 
 
-GRANTS = [
-    grant_to_team("tasks", "team"),
-    grant_to_team("fs.files", "metadata.folder"),
+VERBS = {
+    # Nobody deletes a team: whoever created the next team with its id would inherit its tasks.
+    "teams": {
+        "read": {"filter": {"$or": [{"owner": ME}, {"_id": JOINED}, {"_id": INVITED}]}},
+        "create": {"filter": {"owner": ME}},
+    },
+    # The owner invites and removes. The user accepts or leaves.
+    "members": {
+        "read": {"filter": {"$or": [{"user": ME}, {"team": OWNED}, {"team": JOINED}]}},
+        "create": {"filter": {"team": OWNED, "joined": False}},
+        "update": {"filter": {"user": ME}, "fields": ["joined"]},
+        "delete": {"filter": {"$or": [{"user": ME}, {"team": OWNED}]}},
+    },
+    "tasks": {
+        "read": in_my_teams("team"),
+        "create": in_my_teams("team"),
+        "update": in_my_teams("team") | {"fields": ["status", "previousStatus", "assignee", "attachments", "movedAt"]},
+        "delete": in_my_teams("team"),
+    },
+    "fs.files": {"read": in_my_teams("metadata.folder"), "write": in_my_teams("metadata.folder")},
     # Chunks have the rights of their file.
-    {"database": "board", "collection": "fs.chunks", "verbs": ["read", "write"]},
-]
+    "fs.chunks": ["read", "write"],
+}
 
 
 def set_up(client: Client, issuer: str) -> None:
     board = client.create_database("board")
     board.set_quota(bytes=10 * 2**30)
-    tasks = board.create_collection("tasks", {"schema": TASK_SCHEMA})
-    tasks.create_index({"team": 1, "status": 1, "movedAt": -1})
-    client.create_role("board-member", grants=GRANTS, replace=True)
+    for name, schema in SCHEMAS.items():
+        board.create_collection(name, {"schema": schema})
+    board["teams"].create_index("owner")
+    board["members"].create_index(["user", "joined"])
+    board["members"].create_index(["team", "user"], unique=True)
+    board["tasks"].create_index({"team": 1, "status": 1, "movedAt": -1})
+    grants = [{"database": "board", "collection": name, "verbs": verbs} for name, verbs in VERBS.items()]
+    client.create_role("board-member", grants=grants, replace=True)
     change = client.create_issuer("board", issuer=issuer, audience=CLIENT_ID, roles=["board-member"], replace=True)
     if change.keys_error:
         sys.exit(f"the cluster cannot fetch the provider's keys: {change.keys_error}")

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-import runpy
 from collections.abc import Iterator
 from itertools import product
 from pathlib import Path
@@ -31,7 +30,6 @@ def iter_printed_roles() -> Iterator[tuple[str, list[Any]]]:
             roles.append([parse_grant(each.strip("'")) for each in re.findall(r"--grant ('.*?'|\S+)", command)])
         assert text.count('"verbs": {') == orjson.dumps(roles).count(b'"verbs":{'), f"{page} has other roles"
         yield from [(f"{page.name}-{number}", role) for number, role in enumerate(roles)]
-    yield "board", runpy.run_path(str(ROOT / "examples/board/set_up.py"))["GRANTS"]
 
 
 FILTERED_GRANTS = {

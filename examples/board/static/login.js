@@ -4,6 +4,9 @@ import { clientId, issuer } from "./config.js";
 
 const redirectUri = location.origin + location.pathname;
 
+/** The user has to log in again. After any other error, such as a provider that is down, a retry may succeed. */
+export class LoginError extends Error {}
+
 /** Go to the provider's login page, which returns to this page with a code. */
 export async function logIn() {
   const [state, verifier] = [randomString(), randomString()];
@@ -17,42 +20,62 @@ export async function logIn() {
     state,
     code_challenge: base64url(await crypto.subtle.digest("SHA-256", new TextEncoder().encode(verifier))),
     code_challenge_method: "S256",
+    // A provider may have no endpoint for logging out, or it may have been unreachable.
+    ...(localStorage.getItem("loggedOut") && { prompt: "login" }),
   });
   location.assign(url);
 }
 
-export function logOut() {
+/** Forget everything that this tab has stored, and end the provider's session too. */
+export async function logOut() {
+  const token = currentToken();
   sessionStorage.clear();
-  location.reload();
+  localStorage.setItem("loggedOut", "true");
+  const { end_session_endpoint: endpoint } = await discover();
+  if (!endpoint) return;
+  const url = new URL(endpoint);
+  url.search = new URLSearchParams({ client_id: clientId, id_token_hint: token, post_logout_redirect_uri: redirectUri });
+  location.assign(url);
 }
 
-/** Return the ID token of this tab, or null. If the provider has just sent the user back, exchange the code for it first. */
-export async function currentToken() {
+/** If the provider has just sent the user back, exchange the code for tokens. */
+export async function finishLogin() {
   const response = new URLSearchParams(location.search);
-  if (response.has("state")) {
-    const login = JSON.parse(sessionStorage.getItem("login"));
-    sessionStorage.removeItem("login");
-    history.replaceState(null, "", redirectUri);
-    if (response.get("state") !== login?.state) throw new Error("This login did not start in this tab.");
-    if (response.has("error")) throw new Error(`The login failed: ${response.get("error")}`);
-    await fetchTokens({ grant_type: "authorization_code", redirect_uri: redirectUri, code: response.get("code"), code_verifier: login.verifier });
-  }
+  if (!response.has("state")) return;
+  const login = JSON.parse(sessionStorage.getItem("login"));
+  sessionStorage.removeItem("login");
+  history.replaceState(null, "", redirectUri);
+  if (response.get("state") !== login?.state) throw new LoginError("This login did not start in this tab.");
+  if (response.has("error")) throw new LoginError(response.get("error"));
+  forgetTokens();
+  await fetchTokens({ grant_type: "authorization_code", redirect_uri: redirectUri, code: response.get("code"), code_verifier: login.verifier });
+  localStorage.removeItem("loggedOut");
+}
+
+/** Return the ID token of this tab, even if it has expired, or null. */
+export function currentToken() {
   return sessionStorage.getItem("token");
 }
 
-/** Replace the ID token without leaving the page. Throw if the user has to log in again. */
+export function forgetTokens() {
+  sessionStorage.removeItem("token");
+  sessionStorage.removeItem("refreshToken");
+}
+
+/** Replace the ID token without leaving the page. */
 export async function renewToken() {
   const refreshToken = sessionStorage.getItem("refreshToken");
-  sessionStorage.removeItem("token");
-  if (!refreshToken) throw new Error("The provider has issued no refresh token.");
+  if (!refreshToken) throw new LoginError("The provider has issued no refresh token.");
   await fetchTokens({ grant_type: "refresh_token", refresh_token: refreshToken });
 }
 
 async function fetchTokens(grant) {
   const body = new URLSearchParams({ ...grant, client_id: clientId });
+  const previous = currentToken();
   const tokens = await fetchJson((await discover()).token_endpoint, { method: "POST", body });
+  if (currentToken() !== previous) throw new Error("The user has logged out during the renewal.");
   if (tokens.refresh_token) sessionStorage.setItem("refreshToken", tokens.refresh_token);
-  if (!tokens.id_token) throw new Error("The provider has issued no ID token.");
+  if (!tokens.id_token) throw new LoginError("The provider has issued no ID token.");
   sessionStorage.setItem("token", tokens.id_token);
 }
 
@@ -68,8 +91,9 @@ function discover() {
 
 async function fetchJson(url, options) {
   const response = await fetch(url, options);
-  if (!response.ok) throw new Error(`The provider responded with status ${response.status}: ${await response.text()}`);
-  return response.json();
+  if (response.ok) return response.json();
+  const Failure = [400, 401].includes(response.status) ? LoginError : Error;
+  throw new Failure(`The provider responded with status ${response.status}: ${await response.text()}`);
 }
 
 function randomString() {
