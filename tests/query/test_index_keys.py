@@ -10,6 +10,7 @@ from hypothesis import strategies as st
 from raftdoc.document import compare, encode_key
 from raftdoc.document.path import MISSING, values_at
 from raftdoc.errors import NotIndexable
+from raftdoc.limits import INDEX_BYTES_PER_DOCUMENT_MAX
 from raftdoc.query.indexes.entries import KeyMaker
 from raftdoc.query.indexes.keys import decode_values, field_key
 from raftdoc.query.indexes.kinds import parse_index_definition
@@ -245,3 +246,10 @@ def test_fast_path_for_subfields_of_one_array_is_charged_like_the_general_path()
     expected = entries_or_errors(slow, documents, 100)
     assert entries_or_errors(quick, documents, 100) == expected
     assert any(isinstance(result, str) and "steps" in result for result in expected)
+
+
+def test_short_keys_of_one_field_in_an_array_of_objects_do_not_count_towards_the_byte_limit() -> None:
+    """Release 0.5.0 accepts such a document at apply, so its replicas would diverge from one that rejects it."""
+    work = IndexingBudget(100, 5)
+    work.charge_key_bytes(INDEX_BYTES_PER_DOCUMENT_MAX, "another index")
+    assert len(key_maker({"a.b": 1}).build_entries({"a": [{"b": "x"}, {"b": "y"}]}, work).entries) == 2

@@ -38,6 +38,7 @@ from raftdoc.query.indexes.membership import PartialIndexFilter
 from raftdoc.query.indexes.searches import IndexSearch, Restrictions
 from raftdoc.query.indexes.work import (
     SHORT_KEY_BYTES,
+    SMALL_ENTRIES_MAX,
     SMALL_VALUES_MAX,
     IndexingBudget,
     not_indexable_error,
@@ -156,10 +157,13 @@ class OrderedKeyMaker:
     def _single_field_entries(self, document: dict[str, JsonValue], path: _Path, work: IndexingBudget) -> IndexEntries:
         """Return the entries in an index of one field."""
         value: Any = document
+        names_left = len(path)
         for name in path:
             if type(value) is list:
-                return self._expand_arrays(document, work)
+                made = self._entries_of_objects(value, name, work) if names_left == 1 else None
+                return made or self._expand_arrays(document, work)
             value = value.get(name, MISSING) if type(value) is dict else MISSING
+            names_left -= 1
         if type(value) is list:
             return self._entries_of_array(value, work)
         if value is MISSING and self._sparse:
@@ -176,6 +180,27 @@ class OrderedKeyMaker:
         entries = self._entries_of_values(elements, work)
         work.check_entries(len(entries), self.name)
         return IndexEntries(entries, self._array)
+
+    def _entries_of_objects(self, elements: list[Any], name: str, work: IndexingBudget) -> IndexEntries | None:
+        """Return the entries for one field of the objects in an array, or None if `_expand_arrays` must be used.
+
+        Safety: unlike `_expand_arrays`, this does not charge for short keys. That decides which documents apply
+        rejects, so it must stay the same in all releases.
+        """
+        if self._parent is None or not 0 < len(elements) <= SMALL_ENTRIES_MAX:
+            return None
+        values = []
+        for element in elements:
+            value = element.get(name, MISSING) if type(element) is dict else MISSING
+            if type(value) is list:
+                return None
+            if value is not MISSING or not self._sparse:
+                values.append(value)
+        if self._filter is None:
+            work.begin_index()
+        work.spend_repeatedly(1, len(elements) + 1, self.name)
+        work.charge_values(len(elements), len(elements), self.name)
+        return IndexEntries(self._entries_of_values(values, work), self._array)
 
     def _entries_of_values(self, values: list[Any], work: IndexingBudget) -> dict[bytes, bytes]:
         """Return the entries for the values of a single-field index. If several values have the same key, the first
