@@ -21,6 +21,8 @@ ENTRIES_MAX: Final = 2048
 """Programs have tens of shapes, each with three entries of a few KiB."""
 SHAPE_BYTES_MAX: Final = 2048
 """A larger shape is not cached. It rarely repeats, and preparing it is a small part of its work."""
+SHAPE_PARTS_MAX: Final = 128
+"""The most nested objects and path components in a cached shape. Each takes up to 1 KiB, far more than its name."""
 
 
 class CacheSlot:

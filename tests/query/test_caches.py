@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import gc
+import sys
 from collections import Counter
 from dataclasses import replace
 from functools import partial
@@ -260,3 +262,18 @@ def test_pipelines_that_differ_only_in_their_filters_share_their_other_stages() 
 def test_a_stage_whose_parsed_form_may_be_large_is_not_cached(value: Body) -> None:
     first, second = [parse_aggregate({"pipeline": [{"$set": {"b": value}}]}).query.pipeline.stages for _ in range(2)]
     assert first[0] is not second[0]
+
+
+@pytest.mark.parametrize(("depth", "is_cached"), [(3, True), (40, False)])
+def test_a_projection_with_very_many_path_components_is_not_cached(depth: int, is_cached: bool) -> None:
+    body = {"projection": {name + ".x" * depth: 1 for name in "abcdefgh"}}
+    assert (parse_find(body).query.projection is parse_find(body).query.projection) == is_cached
+
+
+def test_a_cached_projection_does_not_retain_a_document() -> None:
+    projection = parse_find({"projection": {"a": {"$elemMatch": {"x": 1}}}}).query.projection
+    array = [{"x": 0}, {"x": 1}]
+    reference_count = sys.getrefcount(array)
+    assert projection.apply({"a": array}, None, EvaluationContext(now=NOW)) == {"a": [{"x": 1}]}
+    gc.collect(1)
+    assert sys.getrefcount(array) == reference_count

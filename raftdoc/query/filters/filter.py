@@ -188,10 +188,12 @@ class Filter:
             allowance = MatchBudget(is_at_apply=self._is_at_apply)
             compiled = compile_filter(self.root, None, allowance), allowance
         predicate, allowance = compiled
-        if allowance.is_used:
-            allowance.reset()
         allowance.left = FILTER_TESTS_MAX
         is_meant, test_count = predicate(document), allowance.spent
+        # The filter may be in a cache, which must not retain the document.
+        allowance.document = None
+        if allowance.is_used:
+            allowance.reset()
         self._idle.append(compiled)
         return is_meant, test_count
 

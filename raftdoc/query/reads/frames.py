@@ -22,7 +22,7 @@ from raftdoc.query.filters.nearest import VectorSearch, parse_query_vector
 from raftdoc.query.filters.normal import normalize_filter
 from raftdoc.query.filters.shapes import try_parse_by_shape
 from raftdoc.query.plans.inline_cost import INLINE_STAGE_OPERATORS, can_run_inline, has_short_vector
-from raftdoc.query.prepared_cache import SHAPE_BYTES_MAX, CacheSlot, get_slot
+from raftdoc.query.prepared_cache import SHAPE_BYTES_MAX, SHAPE_PARTS_MAX, CacheSlot, get_slot
 from raftdoc.query.reads.head import PipelineHead, split_pipeline_head
 from raftdoc.query.spec_size import check_spec_size
 from raftdoc.query.stages.plain import Match
@@ -66,8 +66,9 @@ def find_frame_slot(*frame: object) -> CacheSlot | None:
     if len(text) > SHAPE_BYTES_MAX:
         return None
     slot = get_slot("frame", text)
-    is_small = slot.entry is not None or _CACHEABLE_OPERATORS.issuperset(
-        map(bytes.decode, _OPERATOR_NAME.findall(text))
+    is_small = slot.entry is not None or (
+        text.count(b".") + text.count(b"{") <= SHAPE_PARTS_MAX
+        and _CACHEABLE_OPERATORS.issuperset(map(bytes.decode, _OPERATOR_NAME.findall(text)))
     )
     return slot if is_small else None
 

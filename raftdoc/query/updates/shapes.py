@@ -16,7 +16,7 @@ from raftdoc.document.tagged import tag_of
 from raftdoc.errors import InvalidQuery, escape_pointer_token, format_for_message
 from raftdoc.errors.mongo_codes import BAD_VALUE, FAILED_TO_PARSE, IMMUTABLE_FIELD
 from raftdoc.levels import Feature
-from raftdoc.query.prepared_cache import SHAPE_BYTES_MAX, get_slot
+from raftdoc.query.prepared_cache import SHAPE_BYTES_MAX, SHAPE_PARTS_MAX, get_slot
 from raftdoc.query.updates.paths import has_dollar_name, is_dynamic, parse_update_path
 from raftdoc.query.updates.tree import POSITIONAL, MissingPathEffect, ObjectNode, UpdateLeaf, add_leaf
 from raftdoc.query.values.type_names import type_name
@@ -27,8 +27,6 @@ OPERATORS: Final = frozenset(
         "$push", "$addToSet", "$pop", "$pull", "$pullAll",
     }
 )  # fmt: skip
-CACHED_PATH_PARTS_MAX: Final = 128
-"""Each component of a path is a node of the tree, which takes far more memory than its name."""
 _MISSING_PATH_EFFECTS: Final = {
     "$pop": MissingPathEffect.EXPECTS,
     "$pull": MissingPathEffect.EXPECTS,
@@ -123,7 +121,7 @@ def prepare_shape(spec: dict[str, Any], identifiers: Set[str], pointer: str, lev
         if operator == "$rename":
             names += map(repr, arguments.values())
     joined = ".".join(names)
-    if len(joined) > SHAPE_BYTES_MAX or joined.count(".") > CACHED_PATH_PARTS_MAX:
+    if len(joined) > SHAPE_BYTES_MAX or joined.count(".") > SHAPE_PARTS_MAX:
         return UpdateShape(spec, identifiers, pointer, level)
     slot = get_slot("update", level, pointer, *names)
     shape: UpdateShape = slot.entry or UpdateShape(spec, identifiers, pointer, level)
