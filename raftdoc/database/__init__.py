@@ -22,9 +22,9 @@ modules that are listed below it.
     catalog                creates, renames and drops databases
     transaction_snapshots  keeps the reads of an open transaction in one snapshot until its first write
     history                snapshots for repeated reads; maps operation times to log positions
+    shards                 operations that span several shards
+    metadata               describes collections, indexes and the change log, combined over all groups
     operations             reports the progress of long-running operations
-    history                snapshots for repeated reads; maps operation times to log positions
-    transaction_snapshots  keeps the reads of an open transaction in one snapshot until its first write
     transactions           atomic checks and writes; two-phase commit across shards
     consistent_snapshots   snapshots of all shards at one point in time
     request_status         looks up the outcome of a request by its idempotency key
