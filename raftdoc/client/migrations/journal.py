@@ -91,6 +91,11 @@ class Journal:
             raise self._build_divergence_error(f"its call {step.number + 1} is {request}, and then {difference}")
         return step, Record(first["state"], orjson.loads("".join(piece["text"] for piece in pieces)))
 
+    def check_may_commit(self, step: Step) -> None:
+        """Reject the commit of a transaction whose function raised in an earlier run, which then wrote other things."""
+        if step.number < self._recorded_count:
+            raise self._build_divergence_error(f"its transaction in call {step.number + 1} succeeds, and then failed")
+
     def check_all_replayed(self) -> None:
         if self._step_count < self._recorded_count:
             raise self._build_divergence_error(f"it made {self._step_count} calls, and then {self._recorded_count}")

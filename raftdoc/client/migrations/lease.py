@@ -20,6 +20,7 @@ from raftdoc.client.transaction import AsyncTransaction
 log = logging.getLogger("raftdoc.migrations")
 T = TypeVar("T")
 
+RECORDS_COLLECTION: Final = "_migrations"
 STEPS_COLLECTION: Final = "_migrations.steps"
 """Has the lease, and the steps of the migration that is running."""
 BEATS_PER_LEASE: Final = 5
@@ -38,9 +39,9 @@ class Lease:
         self._holder = uuid4().hex
 
     @asynccontextmanager
-    async def hold(self, report: Callable[[str], None]) -> AsyncIterator[None]:
-        """Wait for the lease, and renew it until the block ends."""
-        revision = await self._acquire(report)
+    async def hold(self, report: Callable[[str], None], patience_s: float) -> AsyncIterator[None]:
+        """Wait until the lease is free or its holder is silent for `patience_s`. Renew it until the block ends."""
+        revision = await self._acquire(report, patience_s)
         beating = asyncio.create_task(self._beat())
         try:
             yield
@@ -64,13 +65,13 @@ class Lease:
 
         return await self.database.transaction(run_checked)
 
-    async def _acquire(self, report: Callable[[str], None]) -> str:
+    async def _acquire(self, report: Callable[[str], None], patience_s: float) -> str:
         loop, seen, seen_s = asyncio.get_running_loop(), None, 0.0
         while True:
             holder, beat = [await self._documents.get_versioned(id) for id in ("holder", "heartbeat")]
             if (holder, beat) != seen:
                 seen, seen_s = (holder, beat), loop.time()
-            if holder is None or loop.time() - seen_s >= self._duration_s:
+            if holder is None or loop.time() - seen_s >= patience_s:
                 with suppress(PreconditionFailed):
                     document, revision = {"holder": self._holder}, None if holder is None else holder.revision
                     taken = await self._documents.put("holder", document, if_revision=revision, create_only=not holder)

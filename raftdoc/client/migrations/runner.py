@@ -18,7 +18,7 @@ from raftdoc.client.database import AsyncDatabase
 from raftdoc.client.errors import InvalidUse, MigrationFailed, missing_is_answer
 from raftdoc.client.migrations.files import MigrationFile, MigrationStatus, compare, read_folder, select_due
 from raftdoc.client.migrations.journal import Journal, select_steps
-from raftdoc.client.migrations.lease import STEPS_COLLECTION, Lease, LeaseLost
+from raftdoc.client.migrations.lease import RECORDS_COLLECTION, STEPS_COLLECTION, Lease, LeaseLost
 from raftdoc.client.migrations.steps import MigrationDatabase, RepeatableKeys, StepSender
 from raftdoc.client.options import CallOptions
 from raftdoc.client.transaction import AsyncTransaction
@@ -28,7 +28,6 @@ log = logging.getLogger("raftdoc.migrations")
 Folder: TypeAlias = str | PathLike[str]
 Report: TypeAlias = Callable[[str], None]
 
-RECORDS_COLLECTION: Final = "_migrations"
 LEASE_S: Final = 10.0
 TIMEOUT_S: Final = 120.0
 """Of each request and transaction. It outlasts a failover, and the search of a backfill for its next documents."""
@@ -51,16 +50,19 @@ async def migrate_async(
         MigrationFailed: a migration has raised an exception, or the files do not fit what has run.
     """
     files, internal, finished = read_folder(Path(folder)), _with_plain_json(database), list[str]()
+    patience_s = lease_s
     while select_due(files, records := await _read_records(internal)):
         lease = Lease(internal, lease_s)
         try:
-            async with lease.hold(report):
+            async with lease.hold(report, patience_s):
                 for file in select_due(files, await _read_records(internal)):
                     await _run_file(file, database, lease, report)
                     finished.append(file.name)
                     await _delete_steps(internal, file.name)
         except LeaseLost as error:
             report(error.detail)
+            # An `async def up` that blocks its event loop stops the heartbeat of every runner that tries it.
+            patience_s *= 2
     # The records of reads have copies of documents, which a crash after the last step must not leave behind.
     for name, record in records.items():
         if "finished_ms" in record and name not in finished:

@@ -21,6 +21,7 @@ from raftdoc.client.database import AsyncDatabase
 from raftdoc.client.errors import InvalidUse, RaftdocError, Refused, error_of_problem, missing_is_answer
 from raftdoc.client.generated_ids import IdempotencyKeyGenerator
 from raftdoc.client.migrations.journal import Journal, Record, Step
+from raftdoc.client.migrations.lease import RECORDS_COLLECTION, STEPS_COLLECTION
 from raftdoc.client.migrations.writes import CollectionWrites
 from raftdoc.client.options import CallOptions
 from raftdoc.client.transaction import AsyncTransaction, Isolation, TransactionAttempts, pack_result, unpack_result
@@ -70,6 +71,8 @@ class StepSender:
         self._database = journal.lease.database
         self._report = report
         self._is_in_step = False
+        self.transaction: AsyncTransaction | None = None
+        """The latest transaction of `up`."""
         self.failure: BaseException | None = None
         """An error that is not a step's recorded result. The run cannot go on, even if `up` catches it."""
 
@@ -86,6 +89,9 @@ class StepSender:
         try:
             if self._is_in_step:
                 raise InvalidUse("a migration must make one call at a time, so that a resumed run has the same order")
+            if self.transaction is not None and not self.transaction.run.is_over:
+                # A replay does not call the function of a committed transaction, and would miss this step.
+                raise InvalidUse("within db.transaction, a migration must use the transaction instead of db")
             self._is_in_step = True
             yield
             self._is_in_step = False
@@ -121,7 +127,10 @@ class StepSender:
         collection, endpoint, id, query = map(unquote, match.groups()) if match else ("", "", "", "")
         # The creation of an index can be repeated, and must be if its build has failed.
         if not is_write or (method == "POST" and endpoint in ("indexes", "create-indexes")):
-            await self.journal.record_read(step, result := await send(key=None))
+            result = await send(key=None)
+            if not match and path.endswith("/collections") and "body" in result:
+                result = _hide_own_collections(result)
+            await self.journal.record_read(step, result)
             return result
         if endpoint == "aggregate" or (method == "PATCH" and endpoint == "docs") or path.endswith("/txn"):
             raise InvalidUse("a migration cannot use $out, $merge, patch or commit: use updates, or db.transaction")
@@ -261,25 +270,34 @@ class _StepAttempts(TransactionAttempts):
         self._step: Step | None = None
 
     async def begin(self) -> AsyncTransaction | None:
+        record = None
         with self._steps.guard_step():
             if self._step is None:
                 self._step, record = await self._steps.journal.next_step("transaction", "")
-                if record is not None:
-                    self.answer = unpack_result(record.value, self._options)
-                    return None
-            if (transaction := await super().begin()) is not None:
-                await self._steps.journal.lease.check(transaction)
-            return transaction
+            if record is None:
+                if (transaction := await super().begin()) is not None:
+                    await self._steps.journal.lease.check(transaction)
+                self._steps.transaction = transaction
+                return transaction
+        if record.state == "read":
+            raise error_of_problem(record.value["status"], record.value["problem"])
+        self.answer = unpack_result(record.value, self._options)
+        return None
 
     async def commit(self, transaction: AsyncTransaction, answer: object) -> bool:
         assert self._step is not None
         with self._steps.guard_step(is_transaction=True):
+            self._steps.journal.check_may_commit(self._step)
             packed = orjson.loads(encode(pack_result(answer, self._options), typed=self._options.typed))
             # The function has returned, but its record is one more write.
             transaction.run.is_over = False
             await self._steps.journal.stage(transaction, self._step, Record("done", packed))
-            if is_committed := await super().commit(transaction, answer):
-                self._steps.journal.forget_stored_reads()
+            try:
+                if is_committed := await super().commit(transaction, answer):
+                    self._steps.journal.forget_stored_reads()
+            except Refused as error:
+                await self._steps.journal.record_read(self._step, _build_rejection(error))
+                raise
             return is_committed
 
 
@@ -289,6 +307,13 @@ def _to_line(fields: Document, body: bytes, conditions: dict[str, str]) -> tuple
         return "insert", fields | orjson.loads(body)
     fields["if_match"] = conditions.get("If-Match")
     return ("replace", fields | {"document": orjson.loads(body), "upsert": True}) if body else ("delete", fields)
+
+
+def _hide_own_collections(listing: Result) -> Result:
+    """A migration that empties or drops every collection must not erase the records of what has run."""
+    body = orjson.loads(listing["body"])
+    others = [each for each in body["collections"] if each["name"] not in (RECORDS_COLLECTION, STEPS_COLLECTION)]
+    return _build_result(body | {"collections": others})
 
 
 def _build_result(*lines: object, status: int = 200) -> Result:

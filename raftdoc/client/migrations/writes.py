@@ -6,6 +6,7 @@ Documents are plain JSON here. The responses have no revisions, because those ar
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from itertools import compress
 from typing import Any, Final
 
 import orjson
@@ -33,6 +34,8 @@ class CollectionWrites:
         found: list[Document] = []
         with missing_is_answer(*(["collection_not_found"] if request.get("upsert") else [])):
             found = await self._documents.find(filter, limit=0 if request.get("multi") else 1, **options).to_list()
+        if among is not None and "collation" in request:
+            found = [*compress(found, _mark_exact_ids(found, among))]
         ids, projection = [each["_id"] for each in found], request.get("projection")
         returns_after = request.get("return") == "after"
         shown = None if request.get("multi") or returns_after else await self._show(found, projection)
@@ -59,7 +62,8 @@ class CollectionWrites:
             select: list[Document] = [{"$match": {"_id": {"$in": ids}}}, {"$sort": {"_id": 1}}]
             options = {name: request[name] for name in ("collation",) if name in request}
             ordered = await self._documents.aggregate([*select, {"$project": {"_id": 1}}], **options)
-            for old, new in zip(ordered, await self._documents.aggregate([*select, *update], **options), strict=True):
+            pairs = zip(ordered, await self._documents.aggregate([*select, *update], **options), strict=True)
+            for old, new in compress(pairs, _mark_exact_ids(ordered, ids)):
                 self._documents.replace_one(old, new)
             return ids
         if is_upsert:
@@ -123,3 +127,9 @@ class CollectionWrites:
         if not documents or projection is None:
             return next(iter(documents), None)
         return await self._documents.find_one({"_id": {"$eq": documents[0]["_id"]}}, projection)
+
+
+def _mark_exact_ids(documents: Sequence[Document], ids: Sequence[Any]) -> list[bool]:
+    """Return for each document that `$in` has found whether it has one of the ids. A collation also matches others."""
+    texts = {orjson.dumps(id) for id in ids}
+    return [orjson.dumps(each["_id"]) in texts for each in documents]
