@@ -192,7 +192,9 @@ def _check_filter(filter: object) -> None:
 
 def _non_null_fields(members: Mapping[str, Json], upsert: bool) -> dict[str, Json]:
     """Return the fields whose value is not None, adding `upsert` if it is set."""
-    return {name: value for name, value in {**members, "upsert": upsert or None}.items() if value is not None}
+    """Omit the options that are not set. An `_id` stays, because null is a valid id."""
+    fields = {**members, "upsert": upsert or None}
+    return {name: value for name, value in fields.items() if value is not None or name == "_id"}
 
 
 def validate_replacement(replacement: object, instead: str = "update_one") -> dict[str, Any]:

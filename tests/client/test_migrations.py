@@ -5,7 +5,8 @@ from __future__ import annotations
 import asyncio
 import subprocess
 import sys
-from contextlib import suppress
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import nullcontext, suppress
 from random import Random
 from textwrap import dedent
 from uuid import uuid4
@@ -172,6 +173,93 @@ def test_failed_backfill_names_its_line_and_continues_after_a_correction(raftdoc
     assert documents.distinct("n") == [2]
 
 
+@pytest.mark.parametrize("update", [{"$inc": {"n": 1}}, [{"$set": {"n": {"$add": ["$n", 1]}}}]])
+def test_ids_that_a_collation_equates_are_each_updated_once(raftdoc_database, tmp_path, update):
+    documents = raftdoc_database["c"]
+    documents.insert_many({"_id": f"{letter}{number}", "n": 0} for letter in "aA" for number in range(10))
+    call = f"db['c'].update_many({{}}, {update}, collation={{'locale': 'en', 'strength': 2}})"
+    write(tmp_path, "0001_a", f"def up(db):\n    {call}\n")
+    raftdoc.migrate(raftdoc_database, tmp_path)
+    assert documents.distinct("n") == [1]
+
+
+def test_backfill_passes_a_document_whose_id_is_null(raftdoc_database, tmp_path):
+    raftdoc_database["c"].insert_many([{"_id": None, "n": 0}, {"_id": 1, "n": 0}])
+    source = """
+        def up(db):
+            db["c"].update_many({}, {"$inc": {"n": 1}})
+            db["c"].update_many({}, [{"$set": {"n": {"$add": ["$n", 1]}}}])
+            db["d"].update_one({"_id": None}, {"$inc": {"n": 1}}, upsert=True)
+            assert db["d"].delete_many({"_id": None}).deleted_count == 1
+    """
+    write(tmp_path, "0001_a", source)
+    raftdoc.migrate(raftdoc_database, tmp_path)
+    assert raftdoc_database["c"].find(sort={"_id": 1}).to_list() == [{"_id": None, "n": 2}, {"_id": 1, "n": 2}]
+
+
+FAILED_TRANSACTION = """
+    from contextlib import suppress
+    from raftdoc import DuplicateKey
+
+    def insert(txn):
+        txn["c"].insert_one({"_id": 1})
+
+    def check_and_insert(txn):
+        assert not txn["c"].exists(1)
+        insert(txn)
+
+    def up(db):
+        with suppress(DuplicateKey, AssertionError):
+            db.transaction(FUNCTION)
+        db["c"].delete(1)
+        assert db["fixed"].exists(1)
+"""
+
+
+@pytest.mark.parametrize(
+    ("function", "outcome"),
+    [("insert", nullcontext()), ("check_and_insert", pytest.raises(MigrationFailed, match="this run differs"))],
+)
+def test_transaction_that_has_failed_does_not_commit_in_a_replay(raftdoc_database, tmp_path, function, outcome):
+    raftdoc_database["c"].put(1, {})
+    write(tmp_path, "0001_a", FAILED_TRANSACTION.replace("FUNCTION", function))
+    with pytest.raises(MigrationFailed, match="AssertionError"):
+        raftdoc.migrate(raftdoc_database, tmp_path)
+    raftdoc_database["fixed"].put(1, {})
+    with outcome:
+        raftdoc.migrate(raftdoc_database, tmp_path)
+    assert raftdoc_database["c"].count_documents() == 0
+
+
+def test_loop_over_all_collections_does_not_reach_the_journal(raftdoc_database, tmp_path):
+    raftdoc_database["c"].put(1, {})
+    write(tmp_path, "0001_a", "def up(db):\n    assert [each.name for each in db.collections()] == ['c']\n")
+    assert raftdoc.migrate(raftdoc_database, tmp_path) == ["0001_a"]
+
+
+@pytest.mark.long
+def test_two_runners_finish_a_migration_that_blocks_their_heartbeats(raftdoc_cluster, raftdoc_database, tmp_path):
+    source = f"""
+        import time
+
+        async def up(db):
+            with open({str(tmp_path / "calls.txt")!r}, "a") as file:
+                file.write("x")
+                assert file.tell() < 20, "the runners keep taking the lease from each other"
+            time.sleep(1)
+            await db["c"].update_one({{"_id": 1}}, {{"$inc": {{"n": 1}}}}, upsert=True)
+    """
+    write(tmp_path, "0001_a", source)
+
+    def run(_):
+        with Client(raftdoc_cluster.urls) as client:
+            return raftdoc.migrate(client[raftdoc_database.name], tmp_path, lease_s=0.2)
+
+    with ThreadPoolExecutor() as threads:
+        assert sorted(threads.map(run, range(2))) == [[], ["0001_a"]]
+    assert raftdoc_database["c"].get(1)["n"] == 1
+
+
 def test_failed_index_build_is_started_again(raftdoc_database, tmp_path):
     raftdoc_database["c"].insert_many([{"_id": 1, "n": 1}, {"_id": 2, "n": 1}])
     write(tmp_path, "0001_a", "def up(db):\n    db['c'].create_index('n', unique=True)\n")
@@ -200,6 +288,7 @@ def test_run_that_differs_from_the_recorded_one_writes_nothing(raftdoc_database,
         ("0003_b", "\ndef up(db:", "line 2: SyntaxError"),
         ("0003_b", "def up(db):\n    yield", "whose code has not run"),
         ("0003_b", "def up(db):\n    db['c'].aggregate([{'$out': 'd'}])", r"cannot use \$out"),
+        ("0003_b", "def up(db):\n    db.transaction(lambda txn: db['c'].get(1))", "must use the transaction"),
     ],
 )
 def test_wrong_file_is_reported(raftdoc_database, tmp_path, name, source, message):

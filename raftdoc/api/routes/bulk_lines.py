@@ -175,7 +175,7 @@ def _build_delete_item(arguments: _Arguments, byte_count: int) -> BulkItem:
 def _build_item_from_spec(arguments: _Arguments, spec: UpdateSpec, byte_count: int) -> BulkItem:
     # The time is not used here. The state machine evaluates the operators that need it, using the log entry's time.
     plan = UpdatePlan(spec, 0, is_any_size=True)
-    step = plan.build_by_id_step()
+    step = plan.build_by_id_step(plan.only_id_key or id_key(arguments.id))
     if step is None:
         # If the line is too complex for the state machine, these calls raise a specific error.
         parse_filter(spec.filter, "/filter", limits=PORTABLE_QUERY_LIMITS)

@@ -479,16 +479,16 @@ class UpdatePlan:
         """
         return self.is_filter_cheap and self.filter.text is None and self.filter.matches(document)
 
-    def build_by_id_step(self) -> WriteStep | None:
+    def build_by_id_step(self, key: bytes | None = None) -> WriteStep | None:
         """Return a step that runs entirely in the state machine, or None.
 
-        The filter must name the id and be portable.
+        The filter must name the id and be portable. If the caller gives the id's `key`, that id may also be null.
         """
         if not self.runs_in_state_machine or self.spec.multi:
             return None
         if self.must_project_before_write or self.spec.refusal is not None or self.spec.collation is not None:
             return None
-        key = self.only_id_key or _id_key_or_none(self.filter.fixed_value(ID_PATH))
+        key = key or self.only_id_key or _id_key_or_none(self.filter.fixed_value(ID_PATH))
         if key is None or not (self.only_id_key or self.has_portable_filter):
             return None
         expected = self.spec.if_match
