@@ -114,6 +114,27 @@ async def test_removed_tenant_loses_its_verified_tokens(locked, provider):
         assert (await locked("GET", "/v1/me", by=token)).status == status
 
 
+async def test_keys_of_an_earlier_jwks_uri_are_dropped_even_if_the_new_one_is_down(locked, provider):
+    token = provider.token()
+    for name, status in (("old", 200), ("new", 503)):
+        await locked("PUT", "/v1/issuers/web", provider.settings("member", jwks_uri=f"{provider.url}/{name}"), by="ada")
+        assert (await locked("GET", "/v1/me", by=token)).status == status
+        provider.is_down = True
+
+
+async def test_ban_during_a_fetch_does_not_keep_a_withdrawn_key(locked, provider, world):
+    token, fetch_count = provider.token(), provider.fetch_count
+    provider.keys = []
+    provider.may_respond.clear()
+    keys = world.database("n1").issuer_keys
+    fetching = asyncio.create_task(keys.fetch_now("web", world.request().deadline_ns))
+    await world.wait_until("the fetch has begun", lambda: provider.fetch_count > fetch_count)
+    await locked("PUT", "/v1/issuers/web/bans/eve", by="ada")
+    provider.may_respond.set()
+    await fetching
+    assert (await locked("GET", "/v1/me", by=token)).status != 200
+
+
 async def test_provider_without_a_usable_key_is_reported(locked, provider):
     provider.keys = []
     changed = await locked("PUT", "/v1/issuers/web", provider.settings("member"), by="ada")
@@ -498,6 +519,7 @@ async def test_issuers_are_restored_with_the_users(
     async with connect() as ada:
         await ada.create_issuer("anonymous", roles=["read@news"], user_quota={"connections": None})
         await ada.create_issuer("own", issuer="own", audience="a", roles=["member"], jwks=provider.jwks())
+        await ada.ban_user("web", "eve")
         before = await ada.issuers()
         access = world.processes[NodeId("n1")].directory.catalog.access
         store_access(Folder(tmp_path), orjson.loads(AccessRecordsEncoder(has_keys=True).encode(access, {})), 1)
@@ -507,6 +529,9 @@ async def test_issuers_are_restored_with_the_users(
         await restore_users(connect, Folder(tmp_path), None, str(tmp_path))
         for issuer in before:
             assert await ada.issuer(issuer["name"]) | {"created_ms": 0} == issuer | {"created_ms": 0}
+        await ada.ban_user("web", "mallory")
+        await restore_users(connect, Folder(tmp_path), None, str(tmp_path))
+        assert (await ada.issuer("web"))["banned"] == ["eve", "mallory"]
 
 
 # Quotas ---------------------------------------------------------------------------------------------

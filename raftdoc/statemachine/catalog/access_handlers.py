@@ -160,8 +160,9 @@ def set_issuer(target: CatalogSlice, command: Command) -> Outcome:
         settings = settings._replace(banned=known.settings.banned)
     record = IssuerRecord(name, settings, settings.fixed_keys, known.created_ms if known else time_ms, number, number)
     if known is not None and known.settings.url == settings.url:
-        # The fetched keys stay, because the provider may be down.
-        keys = known.keys if settings.uses_discovery and known.settings.uses_discovery else record.keys
+        # Keys that were fetched from the same place stay, because the provider may be down.
+        is_same_source = known.settings.uses_discovery and known.settings.keys_url == settings.keys_url
+        keys = known.keys if settings.uses_discovery and is_same_source else record.keys
         is_same_audience = set(known.settings.audiences) == set(settings.audiences)
         # Safety: a verified token is cached by its epoch, so the removal of a tenant must change that.
         is_same_audience &= set(known.settings.other_urls) <= set(settings.other_urls)
@@ -196,9 +197,10 @@ def set_ban(target: CatalogSlice, command: Command) -> Outcome:
     if len(banned) > BANS_MAX:
         detail = f"an issuer can have {BANS_MAX} bans: disable older users at the provider, and lift their bans"
         return Outcome("conflict", data={"detail": detail}, time_ms=time_ms)
-    record = known._replace(settings=known.settings._replace(banned=tuple(sorted(banned))), version=access.number + 1)
+    # Safety: keep the version. A new one would discard the result of a running fetch, which may withdraw a key.
+    record = known._replace(settings=known.settings._replace(banned=tuple(sorted(banned))))
     target.set_access(access.with_change(issuers={**access.issuers, name: record}), AccessKind.ISSUER, name, record)
-    return Outcome(OK, created=len(banned) > len(before), data=record.version, time_ms=time_ms)
+    return Outcome(OK, created=len(banned) > len(before), data=access.number + 1, time_ms=time_ms)
 
 
 def set_issuer_keys(target: CatalogSlice, command: Command) -> Outcome:

@@ -67,7 +67,7 @@ class IssuerRecord(NamedTuple):
     epoch: int
     """The `AccessState.number` at which the URL or the audiences were set. Earlier callers are invalid."""
     version: int
-    """The `AccessState.number` of the last change to this record."""
+    """The `AccessState.number` of the last change to this record, other than a ban."""
 
     @staticmethod
     def from_fields(fields: tuple[Any, ...]) -> IssuerRecord:

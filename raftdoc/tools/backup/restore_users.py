@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from graphlib import CycleError, TopologicalSorter
 from typing import Any, Final
 
@@ -49,7 +50,7 @@ async def restore_users(
             roles = await _restore_roles(client, state["roles"], refusals)
             users = await _set_all(others, lambda user: _put(client, "user", user, refusals))
             tokens = await _set_all(state["tokens"], lambda token: _restore_token(client, token, refusals))
-            issuers = await _set_all(state.get("issuers", []), lambda issuer: _put(client, "issuer", issuer, refusals))
+            issuers = await _set_all(state.get("issuers", []), lambda issuer: _restore_issuer(client, issuer, refusals))
             schedules = [
                 each for each in state["schedules"] if await _restore_schedule(client, each, later, moment, refusals)
             ]
@@ -133,6 +134,15 @@ async def _restore_token(client: AsyncClient, token: dict[str, Any], refusals: l
     if ttl_ms is not None and ttl_ms < TTL_MS_MIN:
         return False
     return await _put(client, "token", token | {"ttl_ms": ttl_ms}, refusals)
+
+
+async def _restore_issuer(client: AsyncClient, issuer: dict[str, Any], refusals: list[Refused]) -> bool:
+    """Restore an issuer and its bans, without lifting later ones. Return whether it was restored."""
+    if "banned" in issuer:
+        with suppress(NotFound):
+            later = (await client.issuer(issuer["name"])).get("banned", ())
+            issuer = issuer | {"banned": sorted({*issuer["banned"], *later})}
+    return await _put(client, "issuer", issuer, refusals)
 
 
 async def _restore_schedule(
