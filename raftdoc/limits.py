@@ -86,6 +86,8 @@ SPILL_AFTER_BYTES: Final = 32 * MIB
 """A sort or a grouping spills to a temporary file once it holds this much in memory."""
 SPILL_MEMORY_BYTES: Final = 128 * MIB
 """How much of a node's temporary files stays in memory."""
+SPILL_FILE_PREFIX: Final = "spill-"
+"""Of the temporary files and folders that have a name in the data directory. A start deletes them."""
 SPILL_BYTES_MAX: Final = 16 * 1024 * MIB
 """The default limit of a node's temporary files on disk."""
 COLUMN_BYTES_MAX: Final = 512 * MIB

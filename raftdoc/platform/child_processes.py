@@ -18,6 +18,12 @@ FROZEN_CHILD_FLAG: Final = "--raftdoc-child"
 CHILD_MODULES: Final = ("raftdoc", "raftdoc.server.embedded")
 """The modules that a frozen program runs when it is started with that flag."""
 
+RUNTIME_VARIABLE_PREFIXES: Final = (
+    *("PYTHON", "__PYVENV", "_PYI", "_MEI", "VIRTUAL_ENV", "CONDA_PREFIX", "HOME", "USERPROFILE", "APPDATA"),
+    *("PATH", "LD_", "DYLD_", "SYSTEMROOT", "LANG", "LC_", "TZ", "TMP", "TEMP", "SQLITE_TMPDIR"),
+)
+"""Of the variables with which Python finds its packages, and the system its libraries, locale and temporary folder."""
+
 FORK_LOCK: Final = threading.RLock()
 """Delays a fork by another thread. Hold it while a child's end of a pipe or socket pair is open in this process.
 
@@ -60,6 +66,11 @@ def independent_environment() -> dict[str, str] | None:
     A single-file PyInstaller program deletes its unpacked libraries when it exits, so the child must unpack its own.
     """
     return {**os.environ, "PYINSTALLER_RESET_ENVIRONMENT": "1"} if _is_frozen() else None
+
+
+def minimal_environment() -> dict[str, str]:
+    """Return the environment for a child that parses untrusted input, and so must not have the node's secrets."""
+    return {name: value for name, value in os.environ.items() if name.startswith(RUNTIME_VARIABLE_PREFIXES)}
 
 
 def own_command(module: str = "") -> tuple[str, ...]:

@@ -21,12 +21,10 @@ from zlib import crc32
 from raftdoc.access.issuers import limit_for
 from raftdoc.errors import QueryOverBudget, Unavailable
 from raftdoc.errors.mongo_codes import NO_DISK_USE_ALLOWED
-from raftdoc.limits import MIB, SPILL_AFTER_BYTES, SPILL_MEMORY_BYTES
+from raftdoc.limits import MIB, SPILL_AFTER_BYTES, SPILL_FILE_PREFIX, SPILL_MEMORY_BYTES
 from raftdoc.platform.current import system
 from raftdoc.primitives.shared_budget import SharedBudget
 
-SPILL_FILE_PREFIX: Final = "spill-"
-"""If the file system cannot create anonymous files, a file briefly has a name with this prefix."""
 SMALL_FILE_BYTES: Final = 1 * MIB
 """Larger files may use only half of the memory budget, so that they do not push the many small ones to disk."""
 FILE_BUDGET_DIVISOR: Final = 8
@@ -62,7 +60,10 @@ class DiskSpillStore:
         self._memory_bytes = 0
         self._lock = Lock()
         for left in directory.glob(f"{SPILL_FILE_PREFIX}*"):
-            left.unlink()
+            if left.is_dir():
+                shutil.rmtree(left)
+            else:
+                left.unlink()
 
     @property
     def disk_bytes(self) -> int:

@@ -20,8 +20,10 @@ import pytest_asyncio
 
 from raftdoc.api.routes import imports
 from raftdoc.api.server import HttpServer
-from raftdoc.limits import IMPORTS_PER_OWNER_MAX, MIB
+from raftdoc.api.settings import HttpSettings
+from raftdoc.limits import IMPORTS_PER_OWNER_MAX, MIB, SPILL_FILE_PREFIX
 from raftdoc.platform.child_processes import own_command
+from raftdoc.telemetry.metrics import Registry
 from tests.database.world import InProcessCluster
 from tests.tools.transfer.files.test_spreadsheets import make_xlsx
 
@@ -234,3 +236,24 @@ async def test_hanging_parser_is_stopped_at_the_deadline_and_leaves_no_file(
 async def test_import_whose_parser_is_terminated_can_be_retried(shop: Api, monkeypatch: pytest.MonkeyPatch) -> None:
     replace_parser(monkeypatch, f"import signal; signal.raise_signal({signal.SIGTERM.value})")
     assert (await shop("POST", IMPORT, TABLE.encode())).code == "unavailable"
+
+
+async def test_parser_does_not_get_the_secrets_of_the_node(shop: Api, monkeypatch: pytest.MonkeyPatch) -> None:
+    for name in ("RAFTDOC_CLUSTER_SECRET", "AWS_SECRET_ACCESS_KEY"):
+        monkeypatch.setenv(name, "secret")
+    replace_parser(monkeypatch, "import json, os; print(json.dumps({'documents': 0, 'notes': [*os.environ]}))")
+    names = (await shop("POST", f"{IMPORT}?dry_run=true", TABLE.encode())).json()["notes"]
+    assert [name for name in names if "SECRET" in name] == []
+
+
+async def test_copy_of_the_file_is_where_a_start_deletes_it(
+    database: Any, monkeypatch: pytest.MonkeyPatch, tmp_path: Path, shop: Api
+) -> None:
+    replace_parser(monkeypatch, "import sys; print(sys.stdin.read())")
+    server = HttpServer(database, HttpSettings(data=tmp_path), Registry(), [].append)
+    await server.start("127.0.0.1", 0)
+    wire = await Wire.open(server.port)
+    task = (await wire.call("POST", f"{IMPORT}?dry_run=true", TABLE.encode())).json()
+    wire.abort()
+    await server.close(drain_s=5)
+    assert Path(task["file"]).relative_to(tmp_path).parts[0].startswith(SPILL_FILE_PREFIX)

@@ -93,8 +93,8 @@ def test_environment_variables_are_read_only_in_config() -> None:
         for node in source.nodes
         if isinstance(node, ast.Attribute | ast.Name) and ast.unparse(node) in {"os.environ", "os.getenv", "environ"}
     ]
-    # This one use copies the whole environment for a child process, and reads no variable.
-    assert readers == ["raftdoc/platform/child_processes.py"]
+    # These two uses copy the environment for a child process, and interpret no variable.
+    assert readers == ["raftdoc/platform/child_processes.py"] * 2
 
 
 def test_every_setting_is_used() -> None:

@@ -9,7 +9,8 @@ from pathlib import Path
 import pytest
 
 from raftdoc.errors import QueryOverBudget, Unavailable
-from raftdoc.storage.spill import SPILL_FILE_PREFIX, DiskSpillStore
+from raftdoc.limits import SPILL_FILE_PREFIX
+from raftdoc.storage.spill import DiskSpillStore
 
 
 def test_blocks_spill_to_an_anonymous_file_when_memory_is_exhausted(tmp_path: Path) -> None:
@@ -64,6 +65,8 @@ def test_a_damaged_block_is_not_returned(tmp_path: Path) -> None:
 
 def test_a_start_deletes_the_files_that_a_crash_has_left(tmp_path: Path) -> None:
     (tmp_path / f"{SPILL_FILE_PREFIX}abc").touch()
+    (folder := tmp_path / f"{SPILL_FILE_PREFIX}import").mkdir()
+    (folder / "the file").touch()
     (tmp_path / "other").touch()
     DiskSpillStore(tmp_path, bytes_max=0, reserve_bytes=0)
     assert [path.name for path in tmp_path.iterdir()] == ["other"]

@@ -55,8 +55,8 @@ from raftdoc.errors import (
     TooLarge,
     Unavailable,
 )
-from raftdoc.limits import IMPORT_MEMORY_BYTES_MAX, IMPORTS_MAX, IMPORTS_PER_OWNER_MAX, NS_PER_S
-from raftdoc.platform.child_processes import own_command
+from raftdoc.limits import IMPORT_MEMORY_BYTES_MAX, IMPORTS_MAX, IMPORTS_PER_OWNER_MAX, NS_PER_S, SPILL_FILE_PREFIX
+from raftdoc.platform.child_processes import minimal_environment, own_command
 from raftdoc.platform.current import system
 from raftdoc.query.reads.answers import make_get_many_work
 from raftdoc.query.reads.prepared import PreparedRead
@@ -212,7 +212,8 @@ class ImportRoutes:
 
     async def _parse_under_lock(self, task: dict[str, Any], pieces: Sequence[bytes]) -> bytes:
         async with self._child_lock:
-            with TemporaryDirectory(prefix="raftdoc-import-") as folder:
+            # Safety: if the node is killed, its next start deletes this copy of the user's file.
+            with TemporaryDirectory(prefix=SPILL_FILE_PREFIX, dir=self._settings.data) as folder:
                 file = Path(folder, "the file")
                 await asyncio.to_thread(_write_file, file, pieces)
                 return await _run_child(task | {"file": str(file)})
@@ -296,7 +297,9 @@ async def _run_while_needed(call: Call, work: Coroutine[Any, Any, bytes]) -> byt
 async def _run_child(task: dict[str, Any]) -> bytes:
     """Run the process that parses a file, and return its output. The process never outlives this call."""
     command = (*own_command(), "import", "--for-node", "-", "-")
-    process = await asyncio.create_subprocess_exec(*command, stdin=PIPE, stdout=PIPE, stderr=PIPE)
+    process = await asyncio.create_subprocess_exec(
+        *command, stdin=PIPE, stdout=PIPE, stderr=PIPE, env=minimal_environment()
+    )
     exchange = asyncio.create_task(process.communicate(orjson.dumps(task)))
     try:
         await _supervise(process, exchange)
