@@ -181,6 +181,8 @@ class UpdateService:
             decided, read_set = await self._queries.run(
                 request, database, collection, work, max_time_ms=None, takes_default=first.spec.uses_default_collation
             )
+            # A search that ends on the event loop does not notice a cancellation.
+            request.check_not_cancelled()
         except (NotFound, DeadlineExceeded, Cancelled, Unavailable):
             # Executed alone, the statement hits the same error, and can handle an earlier attempt correctly.
             return None
