@@ -202,7 +202,9 @@ class CrossShardTransactions:
         """
         assert request.idempotency is not None, record.name
         command = commands.record_rejection(FENCED_CODE, idempotency=request.idempotency)
-        send = partial(self._send_command, request, record.name, command=command, deadline_ns=request.deadline_ns)
+        send = partial(
+            self._send_command, request, record.name, command=command, deadline_ns=request.deadline_ns, waits=True
+        )
         others = [each for each in await fan_out(map(send, record.parts)) if each.code != FENCED_CODE]
         for outcome in others:
             if outcome.code != KeyReused.code:
@@ -217,7 +219,7 @@ class CrossShardTransactions:
         assert request.idempotency is not None, record.name
         shard = record.parts[shard_of(hash_of(request.idempotency.key.encode()), len(record.parts))]
         command = commands.transaction([], [], idempotency=request.idempotency)
-        return await self._send_command(request, record.name, shard, command, request.deadline_ns)
+        return await self._send_command(request, record.name, shard, command, request.deadline_ns, waits=True)
 
     def _admit_writes(
         self, request: Request, database: str, collections: Collection[str], writes: Sequence[TransactionWrite]
@@ -289,15 +291,20 @@ class CrossShardTransactions:
         command: bytes,
         deadline_ns: int,
         claimer: UniqueKeyClaimer | None = None,
+        *,
+        waits: bool = False,
     ) -> Outcome:
-        """Send an idempotent command on behalf of a request's caller, and return its outcome."""
+        """Send an idempotent command on behalf of a request's caller, and return its outcome.
+
+        Unless it `waits`, that may be `locked`, also without any documents: a split freezes the groups for its switch.
+        """
         command = add_write_guards(request, database, command, self._directory.cluster_version)
         if claimer is not None:
             command = claimer.attach_permits(group, command)
         # Only a traced request needs a copy for the shard, to hold that shard's span.
         step = request if request.span is None else request.for_shard(group)
         with step.trace_shard():
-            return await self._router.write(group, command, deadline_ns, has_key=True, request=step, waits=False)
+            return await self._router.write(group, command, deadline_ns, has_key=True, request=step, waits=waits)
 
     async def _commit_two_phase(
         self,

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import asyncio
 from itertools import count
 from typing import Any
 
 import pytest
 from bson import Binary, Int64
 
-from tests.database.resharding.shop import ShopFixture
+from tests.database.resharding.shop import CoordinatorGate, ShopFixture, record_frozen_rejections
 from tests.database.shards.costs import SHARD_COUNTS, MeteredDatabase, metered_database
 
 COLLECTIONS: dict[str, dict[str, Any]] = {"orders": {"near": "/"}}
@@ -60,7 +61,10 @@ async def test_commit_stays_in_the_primary_shard_while_a_node_of_the_last_releas
 
 
 @pytest.mark.parametrize("names", [["ada"], ["ada", "bob", "cy", "dee"]], ids=["one shard", "several"])
-@pytest.mark.parametrize("order", ["commit recover", "recover commit", "commit split recover", "recover split commit"])
+@pytest.mark.parametrize(
+    "order",
+    ["commit recover", "recover commit", "commit recover split", "commit split recover", "recover split commit"],
+)
 async def test_all_nodes_report_the_same_outcome_of_a_commit(order: str, names: list[str]) -> None:
     async with metered_database(3, COLLECTIONS, 3) as shop:
         commit, codes = await begin(shop, 1, names), []
@@ -81,6 +85,26 @@ async def test_commit_is_recovered_before_the_upgrade_is_finished(is_applied: bo
         nodes = ["n1", "n2"] if is_applied else ["n2", "n1"]
         codes = {(await shop.send("admin", node, **commit)).get("code") for node in nodes}
         assert codes == {None if is_applied else NO_SUCH_TRANSACTION}
+
+
+@pytest.mark.parametrize("step", ["assignment", "recovery"])
+async def test_assignment_and_recovery_wait_for_the_switch_of_a_split(
+    step: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with metered_database(3, COLLECTIONS, 3) as shop:
+        await shop.run("admin", "n2", hello=1, client=NODE_JS)
+        await shop.run("admin", **(commit := await begin(shop, 1, ["ada"])))
+        gate, fixture = CoordinatorGate(monkeypatch, "drain"), ShopFixture(shop.world)
+        await fixture.begin_split(5)
+        await gate.reached.wait()
+        rejections = record_frozen_rejections(monkeypatch)
+        running = asyncio.ensure_future(
+            begin(shop, 2, ["bob"], "n2") if step == "assignment" else shop.run("admin", "n2", **commit)
+        )
+        await shop.world.wait_until("a frozen shard has rejected it", lambda: rejections)
+        gate.open()
+        await running
+        await fixture.wait_for_split_end()
 
 
 async def test_transaction_that_begins_on_two_nodes_commits_on_neither() -> None:
