@@ -352,8 +352,6 @@ class TransactionRegistry:
                 begun.lost, has_only_read = known.lost, known.read_phase is not None
                 begun.read_phase = ReadPhase(needs_snapshot=has_only_read, wants_snapshot=has_only_read)
                 begun.has_lost_snapshot = known.has_lost_snapshot
-                if known.has_lost_snapshot and known.snapshot is not None:
-                    self.exactness.record_lost_run(known.snapshot, self._now_ns())
             return self._begin(session, begun)
         found = self.find(command)
         if found is None:

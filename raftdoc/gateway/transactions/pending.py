@@ -221,11 +221,7 @@ class TransactionReader:
         """Return a page of a search, and record its read set for the commit, even if the query fails."""
         if transaction.snapshot is not None:
             with translate_snapshot_errors(), translate_pending_write_errors():
-                request.at, name = await transaction.snapshot.freeze(request), transaction.database
-                started = self._database.query_fast_path(request, name, collection, work, max_time_ms=None)
-                if started is None:
-                    started = self._database.run_without_views(request, name, collection, work, max_time_ms=None)
-                return await maybe_await(started)
+                return await transaction.snapshot.query(request, collection, work)
         phase, latest = transaction.read_phase, list[TransactionRead]()
         run = partial(self._query_and_record, transaction, request, collection, search, work, latest)
         if phase is None:

@@ -13,18 +13,19 @@ If it has to move and cannot, the transaction reruns, and an object mapper may t
 the first command takes an exact snapshot, unless such transactions need none (`ExactnessForecasts`).
 
 If such transactions have each read only one shard, the snapshot is *narrow*: it is taken by the first read, in that
-read's shard alone. A read of another shard has to move it to a snapshot of all shards.
+read's shard alone. A read of another shard has to move it to a snapshot of all shards. The shard has
+usually changed by then, if only for other tenants, so that move also repeats the queries and compares their results.
 
 The reads are never checked at the commit. For the writes, see `first_committer`.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Awaitable, Sequence
 from contextlib import suppress
 from functools import partial
 from hashlib import blake2b
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, TypeVar
 
 from raftdoc.database.database import Database
 from raftdoc.database.reads.pinned_snapshots import (
@@ -37,27 +38,32 @@ from raftdoc.database.reads.pinned_snapshots import (
 from raftdoc.database.store import get_document_or_none
 from raftdoc.database.transaction_snapshots import Snapshot
 from raftdoc.document import DocumentId, id_key
-from raftdoc.errors import TRANSIENT_ERRORS, Compacted, Moved, Resharded, suppress_missing
+from raftdoc.errors import TRANSIENT_ERRORS, Compacted, Moved, RaftdocError, Resharded, suppress_missing
 from raftdoc.ids import CATALOG_GROUP, GroupId
-from raftdoc.limits import NS_PER_S
+from raftdoc.limits import MIB, NS_PER_S
 from raftdoc.query.filters.filter import Filter
-from raftdoc.query.reads.answers import make_get_many_work
+from raftdoc.query.reads.answers import FindResult, ValuesResult, make_get_many_work
 from raftdoc.query.reads.prepared import PreparedRead
 from raftdoc.query.reads.requests import parse_get_many
+from raftdoc.query.spec_size import SHORT_QUERY_LIMITS, is_within_size_limits
 from raftdoc.read_sets.forecasts import RefreshBudget
 from raftdoc.routing.fan_out import fan_out
+from raftdoc.routing.fast_path import maybe_await
 from raftdoc.routing.requests import Request
 from raftdoc.statemachine.outcome import StoredDocument
 
+T = TypeVar("T")
+
 TRACKED_DOCUMENTS_MAX: Final = 256
 """A snapshot no longer moves after this many documents were read. A move reads them again, on the event loop."""
+TRACKED_QUERIES_MAX: Final = 32
+TRACKED_BYTES_MAX: Final = 1 * MIB
+"""The same for the queries of a narrow snapshot, and for their results and pending writes together."""
 NEEDS_EXACT_NS: Final = 600 * NS_PER_S
 NEEDS_NO_EXACT_NS: Final = 2 * NS_PER_S
 """How long each forecast lasts. Only frequent transactions gain much from skipping the exact snapshot."""
 NARROW_STREAK_MIN: Final = 8
 """Snapshots are narrow after this many transactions in a row have read one shard. Random ids rarely achieve that."""
-LOST_RUN_PENALTY: Final = 100
-"""A narrow snapshot that has cost a run delays the next one by this many transactions, so that this stays rare."""
 STREAK_NS: Final = 60 * NS_PER_S
 SHARD_ATTEMPTS_MAX: Final = 3
 """An attempt at a narrow snapshot fails if a cross-shard transaction has just committed there."""
@@ -76,19 +82,20 @@ class ExactnessForecasts:
         """Whether transactions need one, and until when that is assumed."""
         self._streaks: dict[tuple[str, str], tuple[int, int]] = {}
         """How many transactions in a row have read one shard, and until when that counts."""
+        self._wide_until_ns: dict[tuple[str, str], int] = {}
+        """Until when no snapshot is narrow, because one has cost a run, or could have after a write."""
 
     def expects_one_shard(self, kind: tuple[str, str]) -> bool:
-        return self._streaks.get(kind, (0, 0))[0] >= NARROW_STREAK_MIN
+        return self._streaks.get(kind, (0, 0))[0] >= NARROW_STREAK_MIN and kind not in self._wide_until_ns
 
     def record_end(self, snapshot: TransactionSnapshot, now_ns: int) -> None:
         """Record which shards a transaction in a sharded database has read, whether or not it has committed."""
         streak = self._streaks.get(snapshot.kind, (0, 0))[0] + 1
-        is_wide = len(snapshot.shards_read) > 1 or None in snapshot.shards_read
-        self._streaks[snapshot.kind] = min(streak, 0) if is_wide else streak, now_ns + STREAK_NS
-
-    def record_lost_run(self, snapshot: TransactionSnapshot, now_ns: int) -> None:
-        if snapshot.is_narrow:
-            self._streaks[snapshot.kind] = -LOST_RUN_PENALTY, now_ns + STREAK_NS
+        self._streaks[snapshot.kind] = 0 if snapshot.has_read_several_shards else streak, now_ns + STREAK_NS
+        # The first transactions of a kind do not count: they read several shards until the node knows the shard keys.
+        is_late = snapshot.has_widened_after_write and (snapshot.was_narrow or snapshot.kind in self._wide_until_ns)
+        if is_late or (snapshot.is_narrow and snapshot.has_read_several_shards):
+            self._wide_until_ns[snapshot.kind] = now_ns + NEEDS_EXACT_NS
 
     def needs_exact(self, kind: tuple[str, str], now_ns: int) -> bool:
         is_needed, until_ns = self._forecasts.get(kind, (True, 0))
@@ -104,6 +111,7 @@ class ExactnessForecasts:
     def evict_expired(self, now_ns: int) -> None:
         self._forecasts = {kind: each for kind, each in self._forecasts.items() if each[1] > now_ns}
         self._streaks = {kind: each for kind, each in self._streaks.items() if each[1] > now_ns}
+        self._wide_until_ns = {kind: each for kind, each in self._wide_until_ns.items() if each > now_ns}
 
 
 class _Read(NamedTuple):
@@ -111,6 +119,12 @@ class _Read(NamedTuple):
     digest: bytes
     revision: int
     """0 unless the document was read from the present, and existed."""
+
+
+class _Query(NamedTuple):
+    collection: str
+    work: PreparedRead[Any]
+    digest: bytes
 
 
 class TransactionSnapshot:
@@ -127,6 +141,9 @@ class TransactionSnapshot:
         """Empty while the shards cannot be pinned. Every read then sees the present, and so moves the snapshot."""
         self._reads: dict[tuple[str, bytes], _Read] | None = {}
         """The documents that were read, by collection and id key. None if the snapshot can no longer move."""
+        self._queries: list[_Query] = []
+        """The queries of a narrow snapshot. Any other snapshot stays where it is after a query."""
+        self._query_bytes = 0
         self._present: dict[tuple[str, bytes], StoredDocument | None] = {}
         """The document that the last move has read from the present. `at` may not know it."""
         self._budget = RefreshBudget()
@@ -138,13 +155,19 @@ class TransactionSnapshot:
         self.is_sharded = self._has_shards()
         self.shards_read: set[GroupId | None] = set()
         """None stands for a read of several shards."""
-        self.is_narrow = False
+        self.has_widened_after_write = False
+        """Whether a second shard was first read after a write, when a rerun can make an object mapper skip it."""
+        self.is_narrow = self.was_narrow = False
         self._shard: GroupId | None = None
         """The shard of a narrow snapshot, once it has been taken."""
 
     def narrow(self) -> None:
         """Leave it to the first read to take the snapshot, in its own shard. Call this instead of `take`."""
-        self.at, self.is_narrow = NOT_TAKEN, True
+        self.at, self.is_narrow, self.was_narrow = NOT_TAKEN, True, True
+
+    @property
+    def has_read_several_shards(self) -> bool:
+        return len(self.shards_read) > 1 or None in self.shards_read
 
     async def take(self, request: Request, *, may_pin: bool, wants_exact: bool) -> None:
         pinner = self._database.pinner
@@ -163,7 +186,7 @@ class TransactionSnapshot:
         self.reads_at_risk -= documents
 
     def freeze_as_it_is(self) -> None:
-        """Like `freeze`, for a query that the current snapshot is known to serve."""
+        """Keep the snapshot where it is, for a query that it is known to serve."""
         if self._has_written:
             self.reads_at_risk |= self._unwritten
         self._reads = None
@@ -172,7 +195,7 @@ class TransactionSnapshot:
         self.at, self._reads = at, None
 
     def close(self) -> None:
-        self.is_closed, self._reads, self._present = True, None, {}
+        self.is_closed, self._reads, self._queries, self._present = True, None, [], {}
         self._database.pinner.release(self.at)
 
     async def get(
@@ -217,31 +240,61 @@ class TransactionSnapshot:
             self._reads = self._reads if len(self._reads) < TRACKED_DOCUMENTS_MAX else None
         return text
 
-    async def freeze(self, request: Request) -> Snapshot:
-        """Return the `Request.at` for a query. From now on, the snapshot stays where it is."""
+    async def query(self, request: Request, collection: str, work: PreparedRead[T]) -> T:
+        """Run a query. From now on, the snapshot stays where it is, unless it is narrow."""
         if self._has_written:
             self.reads_at_risk |= self._unwritten
         if self.is_sharded:
-            request.cover = partial(self._cover_query, request, self._reads)
+            request.cover = partial(self._cover_query, request)
         # A pinned snapshot that cannot become exact still serves the collections that it knows.
         if not _is_exact(self.at) and not await self._try_move_to_exact(request) and not self.at:
             raise Compacted(0, 0, UNCERTAIN_MESSAGE)
-        self._reads = None
-        return self.at
-
-    async def _cover_query(
-        self, request: Request, reads: dict[tuple[str, bytes], _Read] | None, shard: GroupId | None
-    ) -> Snapshot:
-        """Serve as `Request.cover`. The query has no result yet, so the snapshot can move as it could before."""
-        self._reads = reads
+        request.at = self.at
         try:
-            await self._cover(request, shard)
-        finally:
-            self._reads = None
+            result = await self._run_query(request, collection, work)
+        except RaftdocError as error:
+            # A transaction survives some errors, such as a missing collection, and so has read them.
+            self._record_query(collection, work, error)
+            raise
+        self._record_query(collection, work, result)
+        return result
+
+    def _run_query(self, request: Request, collection: str, work: PreparedRead[T]) -> Awaitable[T]:
+        started = self._database.query_fast_path(request, self._name, collection, work, max_time_ms=None)
+        if started is None:
+            return self._database.run_without_views(request, self._name, collection, work, max_time_ms=None)
+        return maybe_await(started)
+
+    def _record_query(self, collection: str, work: PreparedRead[Any], result: object) -> None:
+        """Track a query of a narrow snapshot, if it can be repeated and compared. Otherwise stop moving."""
+        if self.is_narrow and self._reads is not None and (text := _serialize_result(result)) is not None:
+            self._query_bytes += len(text) + len(work.value.pending or b"")
+            has_capacity = len(self._queries) < TRACKED_QUERIES_MAX and self._query_bytes <= TRACKED_BYTES_MAX
+            if has_capacity and (work.can_run_inline or is_within_size_limits(work.value.body, SHORT_QUERY_LIMITS)):
+                self._queries.append(_Query(collection, work, _digest(text)))
+                return
+        self._reads = None
+
+    async def _has_same_result(self, request: Request, at: Snapshot, query: _Query) -> bool:
+        step = request.subrequest()
+        step.at = at
+        try:
+            result = await self._run_query(step, query.collection, query.work)
+        except RaftdocError as error:
+            result = error
+        if isinstance(result, FindResult):
+            self._database.results.close(result.rest)
+        return (text := _serialize_result(result)) is not None and _digest(text) == query.digest
+
+    async def _cover_query(self, request: Request, shard: GroupId | None) -> Snapshot:
+        """Serve as `Request.cover`. The query has no result yet, so the snapshot can still move."""
+        await self._cover(request, shard)
         return self.at
 
     async def _cover(self, request: Request, shard: GroupId | None) -> None:
         """Make the snapshot include a shard, or with None all shards."""
+        may_widen = self._has_written and len(self.shards_read) == 1 and None not in self.shards_read
+        self.has_widened_after_write |= may_widen and shard not in self.shards_read
         self.shards_read.add(shard)
         if not self.is_narrow or (shard is not None and shard == self._shard):
             return
@@ -256,6 +309,8 @@ class TransactionSnapshot:
             self._database.pinner.release(at)
             raise Compacted(0, 0, "the snapshot covers one shard, and its reads may not hold in one of all shards")
         self.is_narrow, self._shard = False, None
+        if self._queries:
+            self._reads, self._queries = None, []
 
     async def _take_in_shard(self, request: Request, shard: GroupId) -> Snapshot:
         step, database = _build_present_request(request), self._database
@@ -292,6 +347,7 @@ class TransactionSnapshot:
 
     def _is_worth_moving(self, name: tuple[str, bytes]) -> bool:
         is_movable = not self._is_fixed and self._reads is not None and name not in self._reads
+        is_movable = is_movable and not self._queries
         return is_movable and isinstance(self.at, PinnedSnapshot) and self.at.is_outdated(*name)
 
     async def _try_move_to_present(self, request: Request, collection: str, id: DocumentId) -> bool:
@@ -339,7 +395,8 @@ class TransactionSnapshot:
             with suppress(UncertainRead):
                 is_local = isinstance(at, PinnedSnapshot)
                 checks = (holds(*each) for each in reads)
-                is_moved = all([await each for each in checks] if is_local else await fan_out(checks))
+                if all([await each for each in checks] if is_local else await fan_out(checks)):
+                    is_moved = all([await self._has_same_result(request, at, each) for each in self._queries])
         finally:
             if not is_moved:
                 self._database.pinner.release(at)
@@ -397,6 +454,15 @@ def _has_same_state(wide: Snapshot, narrow: Snapshot, shard: GroupId) -> bool:
     states = wide.after if isinstance(wide, PinnedSnapshot) else ()
     has_new_commits = any(each.replica.group == shard and each.list_unfinished_commits() for each in states)
     return dict(wide).get(shard) == dict(narrow)[shard] and not has_new_commits
+
+
+def _serialize_result(result: object) -> bytes | None:
+    """Return what a client learns from the result or error of a query, or None if more of it is retained elsewhere."""
+    if isinstance(result, FindResult) and result.rest is None:
+        return b"".join([*result.documents, b"" if result.after is None else b"..."])
+    if isinstance(result, ValuesResult):
+        return repr(result.members).encode()
+    return result.code.encode() if isinstance(result, RaftdocError) else None
 
 
 def _is_exact(at: Snapshot) -> bool:

@@ -23,7 +23,7 @@ class Driver:
 
     def __init__(self, shop: MeteredDatabase, node: str) -> None:
         self._shop, self._node = shop, node
-        self._numbers = count(1)
+        self._numbers = count(1000 * int(node[1:]))  # All drivers share one session.
         self._fields: dict[str, Any] = {}
 
     def begin(self) -> None:
@@ -154,3 +154,55 @@ async def test_write_to_a_keyed_document_that_was_deleted_since_the_snapshot_is_
         await shop.run(delete="accounts", deletes=[{"q": {"tenant": "t0"}, "limit": 0}])
         statement = {"q": {"tenant": "t0", "_id": "t0"}, "u": {"$inc": {"version": 1}}}
         assert (await driver.send(update="accounts", updates=[statement]))["codeName"] == "WriteConflict"
+
+
+QUERIES: dict[str, dict[str, Any]] = {
+    "find": {"find": "accounts", "filter": {"tenant": "t0"}},
+    "count": {"aggregate": "accounts", "pipeline": [{"$match": {"tenant": "t0"}}, {"$count": "n"}], "cursor": {}},
+    "distinct": {"distinct": "accounts", "key": "_id", "query": {"tenant": "t0"}},
+}
+
+
+@pytest.mark.parametrize("is_changed", [False, True])
+@pytest.mark.parametrize(
+    ("query", "node_count"), [*[(name, 1) for name in QUERIES], pytest.param("find", 4, marks=pytest.mark.extended)]
+)
+async def test_narrow_snapshot_costs_a_run_only_if_a_result_has_changed(
+    query: str, node_count: int, is_changed: bool
+) -> None:
+    """After a write, a rerun can make an object mapper skip that write."""
+    async with help_desk(4, node_count) as shop:
+        for node in shop.world.ids:
+            # The node learns the shard key.
+            await shop.run("shop", node, find="tickets")
+            driver, ticket = Driver(shop, node), {"tenant": "t0", "number": node, "code": node}
+            await driver.begin_narrow()
+            await driver.run(**QUERIES[query])
+            await driver.run(insert="tickets", documents=[{"_id": node, **ticket}])
+            await driver.run(
+                update="tickets", updates=[{"q": {"tenant": "t0"}, "u": {"$inc": {"n": 1}}, "multi": True}]
+            )
+            # Some of the other tenants share the shard.
+            others = [{**ticket, "_id": node + each, "tenant": each, "code": node + each} for each in TENANTS[1:]]
+            await shop.run(insert="tickets", documents=others)
+            if is_changed:
+                await shop.run(insert="accounts", documents=[{"_id": node, "tenant": "t0", "version": 0}])
+            response = await driver.send(find="accounts", filter={"version": -1})
+            assert response.get("errorLabels") == (["TransientTransactionError"] if is_changed else None)
+            if not is_changed:
+                await driver.run("admin", commitTransaction=1)
+                assert len(await shop.run(find="tickets", filter={"code": node, "n": 1})) == 1
+
+
+async def test_snapshots_stay_wide_once_a_second_shard_was_read_after_a_write() -> None:
+    async with help_desk(4) as shop:
+        driver = Driver(shop, "n1")
+        for number, changed in enumerate([[], TENANTS]):
+            await driver.begin_narrow()
+            await driver.read("t0", by_id=False)
+            await driver.run(
+                insert="tickets", documents=[{"_id": number, "tenant": "t0", "number": number, "code": number}]
+            )
+            await raise_versions(shop, changed)
+            assert [await driver.read(tenant, by_id=False) for tenant in TENANTS] == [0] * len(TENANTS)
+            await driver.run("admin", commitTransaction=1)
