@@ -21,6 +21,7 @@ from .planting import InjectedBug, find_first_failing_seed
 from .quiescence_faults import QUIESCENCE
 from .region_faults import REGION_FAULTS
 from .search_faults import SEARCH_FAULTS
+from .shard_key_faults import SHARD_KEY_FAULTS
 
 CORE = (
     "a lease without the clock check",
@@ -263,7 +264,7 @@ NODES = (
     InjectedBug(
         "a part that denies documents of others",
         "raftdoc.statemachine.database_machine",
-        "            self._check_serves_document(state.service, found, id_key)\n",
+        "            self._check_serves_document(state.service, found, id_key, routes)\n",
         "            pass\n",
         test=OVER_SHARDS,
     ),
@@ -334,7 +335,7 @@ def all_mutations() -> tuple[InjectedBug, ...]:
     core = [*(known[name] for name in CORE), *EDGE_MUTANTS]
     of_core = [InjectedBug(one.name, f"raftdoc.raft.{one.module}", one.old, one.new) for one in core]
     nodes = [one._replace(level="nodes") for one in NODES]
-    return (*of_core, *ELSEWHERE, *nodes, *QUIESCENCE, *EDGES, *SEARCH_FAULTS, *REGION_FAULTS)
+    return (*of_core, *ELSEWHERE, *nodes, *QUIESCENCE, *EDGES, *SEARCH_FAULTS, *REGION_FAULTS, *SHARD_KEY_FAULTS)
 
 
 def main(arguments: Sequence[str]) -> None:

@@ -12,6 +12,7 @@ list_append       transactions that append to lists and read them; cycles finds 
 feeds             checks change feed readers against the list of all changes
 unique            the values of a unique index
 filtered_writes   upserts and sorted updates, including their searches
+shard_keys        the documents of a collection with a shard key, by id and by value
 outputs, merges   collections whose documents `$out` replaces, or to which `$merge` adds
 swaps             requests to a name that moves from one database to another
 sanity            whether enough happened for the other verdicts to be meaningful

@@ -23,6 +23,7 @@
     swaps        databases that take turns holding one name, and the clients of that name
     splits       a database that is split, and its clients
     split_features  clients of that database that use indexes, TTL, drops and shared puts
+    shard_keys   gives that database's collections a shard key; clients that name documents by id or by value
     turns        clients of that database whose transactions queue for one counter
     searches     clients that compare a search index with its documents; `copies` is that index's implementation
     overload     writes that arrive faster than a node can serve them

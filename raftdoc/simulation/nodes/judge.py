@@ -11,6 +11,7 @@ from raftdoc.simulation.checkers.filtered_writes import check_filtered_writes
 from raftdoc.simulation.checkers.list_append import check_list_append, check_snapshot_isolation
 from raftdoc.simulation.checkers.outputs import check_outputs
 from raftdoc.simulation.checkers.sets import check_counter
+from raftdoc.simulation.checkers.shard_keys import KEYED_OPERATIONS, check_shard_keys
 from raftdoc.simulation.checkers.swaps import check_swaps
 from raftdoc.simulation.checkers.unique import check_unique
 from raftdoc.simulation.checkers.verdict import CheckReport
@@ -47,7 +48,9 @@ def check_world(world: World) -> None:
     if world.readers:
         world.ledger.check()
     effects, check_others = _effects_to_resolve(world), partial(_check_workloads, world)
-    check_history(world.recorder.events, effects, world.counts, other_keys=NON_REGISTER_KEYS, check_others=check_others)
+    events = world.recorder.events
+    other_keys = NON_REGISTER_KEYS | {str(event.key) for event in events if event.f in KEYED_OPERATIONS}
+    check_history(events, effects, world.counts, other_keys=other_keys, check_others=check_others)
 
 
 def _check_workloads(world: World, history: list[Operation]) -> list[CheckReport]:
@@ -60,6 +63,7 @@ def _check_workloads(world: World, history: list[Operation]) -> list[CheckReport
         check_swaps(history),
         check_unique(history),
         check_filtered_writes(history, SEARCH_LIMITS),
+        check_shard_keys(history, SEARCH_LIMITS),
         check_feeds(world.ledger.changes, [reading for reader in world.readers for reading in reader.readings]),
         *[check_feeds(ledger.changes, [one]) for reader in world.shard_readers for ledger, one in reader.transcripts()],
     ]

@@ -136,6 +136,8 @@ class NodeRunPlan:
     """The number of additional clients that compete for one counter of the database that is split."""
     split_counts: tuple[int, ...] = ()
     """The initial shard count of a database that is split, followed by the counts that it cycles through."""
+    keyed_client_count: int = 0
+    """The number of additional clients of a keyed collection in that database. Its other collections then get keys."""
     search_client_count: int = 0
     """The number of additional clients of a collection with a search index."""
     unique_client_count: int = 0
@@ -240,6 +242,8 @@ FILTERED_WRITE_SEED_OFFSET: Final = 27
 INTERACTIVE_SEED_PERIOD: Final = 48
 INTERACTIVE_SEED_OFFSET: Final = 26
 DRIVER_SEED_OFFSET: Final = 30
+KEYED_SEED_PERIOD: Final = 48
+KEYED_SEED_OFFSET: Final = 25
 
 
 def plan_for_seed(seed: int, random: Random) -> NodeRunPlan:
@@ -250,6 +254,7 @@ def plan_for_seed(seed: int, random: Random) -> NodeRunPlan:
         (WORKLOAD_SEED_PERIOD, MERGE_SEED_OFFSET, random_merge_plan),
         (WORKLOAD_SEED_PERIOD, SWAP_SEED_OFFSET, random_name_swap_plan),
         (WORKLOAD_SEED_PERIOD, SPLIT_SEED_OFFSET, random_split_plan),
+        (KEYED_SEED_PERIOD, KEYED_SEED_OFFSET, random_keyed_plan),
         (WORKLOAD_SEED_PERIOD, REPLACEMENT_SEED_OFFSET, random_replacement_plan),
         (WORKLOAD_SEED_PERIOD, SEARCH_SEED_OFFSET, random_search_plan),
         (WORKLOAD_SEED_PERIOD, QUIESCENT_SEED_OFFSET, random_quiescent_plan),
@@ -434,6 +439,11 @@ def random_split_plan(random: Random) -> NodeRunPlan:
         has_index=False,
         has_collections=False,
     )
+
+
+def random_keyed_plan(random: Random) -> NodeRunPlan:
+    """Return a plan with splits of collections that have a shard key, or get one meanwhile."""
+    return replace(random_split_plan(random), keyed_client_count=10, turn_client_count=0)
 
 
 def random_interactive_plan(random: Random) -> NodeRunPlan:

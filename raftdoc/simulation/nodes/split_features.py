@@ -145,7 +145,7 @@ class ExpiryClient(DatabaseSetupClient):
 
     async def _write_session(self, id: str, lifetime_ms: int) -> None:
         until_ms = WALL_START_MS + self._world.loop.now_ns // NS_PER_MS + lifetime_ms
-        body = orjson.dumps({"_id": id, "until": tagged_date(until_ms, "")})
+        body = orjson.dumps({"_id": id, "tenant": id[-1], "until": tagged_date(until_ms, "")})
         await self._retry_until_decided(
             partial(put_document, SHARED_NAME, SESSIONS_COLLECTION, id, body), self._new_idempotency_key(id)
         )

@@ -76,7 +76,9 @@ class DatabaseSetupClient(Client):
 
     async def _create_database(self, name: str, shard_count: int) -> None:
         await self._retry_until_decided(lambda on, request: on.create_database(request, name, {"parts": shard_count}))
-        items = [(id, orjson.dumps({"_id": id, "origin": name, "marks": []})) for id in INITIAL_IDS]
+        items = [
+            (id, orjson.dumps({"_id": id, "tenant": tenant_of(id), "origin": name, "marks": []})) for id in INITIAL_IDS
+        ]
         await self._retry_until_decided(
             lambda on, request: on.create_documents(request, name, COLLECTION, items, atomic=True),
             self._new_idempotency_key(name),
@@ -218,8 +220,13 @@ async def _read_snapshot(on: Database, request: Request) -> list[Any]:
     )
 
 
+def tenant_of(id: int) -> int:
+    """Return the value of a document's field `tenant`, which some plans make a shard key."""
+    return id % 7
+
+
 def build_marked_document(id: int, mark: int) -> bytes:
-    return orjson.dumps({"_id": id, "marks": [mark]})
+    return orjson.dumps({"_id": id, "tenant": tenant_of(id), "marks": [mark]})
 
 
 def _build_push_update(mark: int) -> dict[str, Any]:
@@ -249,6 +256,8 @@ async def _patch(on: Database, request: Request, mark: int, ids: list[int]) -> N
 async def _update(on: Database, request: Request, mark: int, ids: list[int], **options: Any) -> None:
     # Use a filter that cannot be routed to a shard by id. It also matches a document that an upsert has created.
     filter: Any = {"$or": [{"_id": {"$gte": id, "$lte": id}} for id in ids]}
+    if "upsert" in options:
+        filter["tenant"] = tenant_of(ids[0])
     wanted = UpdateSpec(filter=filter, update=_build_push_update(mark), new_id=ids[0], **options)
     await on.change_documents(request, SHARED_NAME, COLLECTION, wanted)
 

@@ -116,7 +116,7 @@ class UniqueClient(ShardedClientBase):
 
 
 def _build_put_item(id: str, value: int | str) -> BulkItem:
-    body = orjson.dumps({"_id": id, "v": value})
+    body = orjson.dumps({"_id": id, "tenant": id[-1], "v": value})
     return BulkItem(id, update_steps.replace_step(id_key(id), body, upsert=True), None, len(body))
 
 

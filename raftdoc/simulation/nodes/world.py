@@ -65,6 +65,7 @@ from raftdoc.simulation.nodes.probes import AvailabilityProbe
 from raftdoc.simulation.nodes.process import REPLICAS, SimulatedMachine, SimulatedProcess, first_error
 from raftdoc.simulation.nodes.readers import FeedReader, RetentionOperator
 from raftdoc.simulation.nodes.searches import SearchClient
+from raftdoc.simulation.nodes.shard_keys import KeyedClient, ShardKeyOperator
 from raftdoc.simulation.nodes.shard_readers import PERMANENT_COLLECTIONS, ShardedFeedReader
 from raftdoc.simulation.nodes.shards import SHARDED_DATABASE, ShardClient, ShardedListClient
 from raftdoc.simulation.nodes.split_features import BatchClient, ExpiryClient, SchemaClient, SplitUniqueClient
@@ -187,6 +188,8 @@ class World:
         drawn = set[int]()
         for client in self._add_clients(TurnClient, self.plan.turn_client_count, random):
             client.drawn = drawn
+        self._keepers += self._add_clients(ShardKeyOperator, 1 if self.plan.keyed_client_count else 0, random)
+        self._add_clients(KeyedClient, self.plan.keyed_client_count, random)
 
     def _add_clients(self, kind: type[AnyClient], count: int, random: Random) -> list[AnyClient]:
         added = [kind(self, len(self.clients) + number, Random(random.getrandbits(62))) for number in range(count)]

@@ -1,0 +1,89 @@
+"""Checks that each id of a collection with a shard key is one linearizable document, however a request names it.
+
+The history key is the id. An operation's value is [tenant, mark], and a tenant of None stands for the id alone:
+
+    keyed-insert   creates the document with one mark, unless it exists; returns whether it did
+    keyed-append   adds a mark to the document; returns whether it matched
+    keyed-delete   returns whether it matched
+    keyed-read     returns [tenant, marks] of every match
+
+An insert may also be rejected if any other insert names another tenant, because that may have reserved the id.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from functools import partial
+from random import Random
+from typing import Any, Final, NamedTuple
+
+from raftdoc.simulation.checkers.linearizability import SearchLimits, check_linearizability
+from raftdoc.simulation.checkers.models import ILLEGAL, Call, SequentialModel, State, freeze
+from raftdoc.simulation.checkers.verdict import CheckReport
+from raftdoc.simulation.history import Operation
+
+INSERT, APPEND, DELETE, READ = KEYED_OPERATIONS = "keyed-insert", "keyed-append", "keyed-delete", "keyed-read"
+KEYED_OPTIONS: Final[dict[str, object]] = {"shard_key": "tenant"}
+TENANT_COUNT: Final = 5
+ACTIVE_ID_COUNT: Final = 3
+
+
+class KeyedOperation(NamedTuple):
+    f: str
+    id: str
+    tenant: int | None
+    mark: int
+
+    @property
+    def filter(self) -> dict[str, Any]:
+        return {"_id": self.id} if self.tenant is None else {"_id": self.id, "tenant": self.tenant}
+
+    @property
+    def document(self) -> dict[str, Any]:
+        return {**self.filter, "marks": [self.mark]}
+
+
+def draw_keyed_operation(random: Random, first_id: int, mark: int) -> KeyedOperation:
+    """Draw an operation on one of a few ids. Callers raise `first_id` steadily, because each id is bound only once."""
+    f = random.choice((INSERT, INSERT, APPEND, APPEND, APPEND, DELETE, READ, READ))
+    number = first_id + random.randrange(ACTIVE_ID_COUNT)
+    # Two tenants compete for every second id.
+    tenant = (number + random.randrange(1 + number % 2)) % TENANT_COUNT
+    return KeyedOperation(f, f"t{number}", tenant if f == INSERT or random.random() < 0.4 else None, mark)
+
+
+def check_shard_keys(history: Sequence[Operation], limits: SearchLimits | None = None) -> CheckReport:
+    own = [each for each in history if each.f in KEYED_OPERATIONS]
+    tenants: dict[object, set[int]] = {}
+    for each in own:
+        tenants.setdefault(each.key, set()).update(each.value[:1] if each.f == INSERT else ())
+    model = SequentialModel(None, partial(_to_call, tenants), _step, _is_pure)
+    return check_linearizability(own, model, limits)._replace(checker="shard_keys")
+
+
+def _to_call(tenants: dict[object, set[int]], operation: Operation) -> Call | None:
+    """Return (operation, tenant, mark, result). The result is None if it is unknown."""
+    result = freeze(operation.result) if operation.type == "ok" else None
+    may_be_reserved = operation.f == INSERT and result is False and len(tenants[operation.key]) > 1
+    if operation.type == "fail" or may_be_reserved or (operation.f == READ and result is None):
+        return None
+    return operation.f, *operation.value, result
+
+
+def _is_pure(call: Call) -> bool:
+    return call[0] == READ or call[3] is False
+
+
+def _step(state: Any, call: Call) -> State:
+    """The state is (tenant, marks), or None without a document."""
+    f, tenant, mark, recorded = call
+    is_match = state is not None and tenant in (None, state[0])
+    result: object = is_match
+    if f == READ:
+        result = (state,) if is_match else ()
+    elif f == INSERT:
+        result, state = state is None, state or (tenant, (mark,))
+    elif is_match:
+        state = None if f == DELETE else (state[0], (*state[1], mark))
+    after: State = state if recorded in (None, result) else ILLEGAL
+    return after
