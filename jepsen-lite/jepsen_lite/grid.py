@@ -65,6 +65,7 @@ COMBINATIONS: Final = (
     ("out", "pause,partition-leader"),
     ("searches", "kill,snapshot-storm"),
     ("bank-sums", "kill,snapshot-storm"),
+    ("shard-keys", "kill,splits"),
     ("application", "kill,splits"),
     ("application", "partition-leader"),
 )
@@ -87,6 +88,8 @@ SHARDED_COMBINATIONS: Final = (
     ("unique", "moves,kill"),
     ("unique", "pause,partition-leader"),
     ("filtered-writes", "moves,kill"),
+    ("shard-keys", "moves,kill"),
+    ("shard-keys", "partition-leader,splits"),
 )
 """Combinations for a sharded database. In most of them its groups move. Otherwise, each group still has a node without
 a replica.
@@ -106,7 +109,7 @@ WORKLOAD_BATCHES: Final = (
     "register,set,counter,duplicates,unique-ids,queue,availability",
     "long-fork,causal-reverse,sessions,index-scan,queries,create-drop,membership",
     "list-append,read-only,bank,bank-sums,change-feed,tickets",
-    "expiry,out,searches,unique,filtered-writes",
+    "expiry,out,searches,unique,filtered-writes,shard-keys",
     "driver-snapshot,driver-serializable",
     "large-writes",
     "application",
@@ -149,7 +152,7 @@ def list_cells() -> list[GridCell]:
     # A workload with its own settings runs only with the faults chosen for it. So do `out`, which is slow, and
     # those that older releases do not support.
     chosen = {*WORKLOAD_SETTINGS, "out", "searches", "unique", "filtered-writes", "read-only"}
-    chosen |= {"driver-snapshot", "driver-serializable"}
+    chosen |= {"driver-snapshot", "driver-serializable", "shard-keys"}
     workloads = [name for name in WORKLOADS if name not in chosen]
     # Only some workloads can be checked across a split.
     faults = [name for name in FAULTS if name != "splits" and name not in REGION_FAULTS]

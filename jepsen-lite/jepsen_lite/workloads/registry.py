@@ -24,6 +24,7 @@ from jepsen_lite.workloads.register import RegisterWorkload
 from jepsen_lite.workloads.searches import SearchesWorkload
 from jepsen_lite.workloads.service import AvailabilityWorkload, MembershipWorkload
 from jepsen_lite.workloads.sessions import SessionsWorkload
+from jepsen_lite.workloads.shard_keys import ShardKeysWorkload
 from jepsen_lite.workloads.tickets import TicketsWorkload
 from jepsen_lite.workloads.transactions import (
     FORCE_COLUMNAR_SETTINGS,
@@ -63,6 +64,7 @@ WORKLOADS: Final[dict[str, Callable[[], Workload]]] = {
     "searches": SearchesWorkload,
     "unique": UniqueWorkload,
     "filtered-writes": FilteredWritesWorkload,
+    "shard-keys": ShardKeysWorkload,
     "application": application.ApplicationWorkload,
 }
 WORKLOAD_SETTINGS: Final = {
