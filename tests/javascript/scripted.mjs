@@ -348,6 +348,15 @@ test("writes wait for the network, are counted, and then share requests", async 
   assert.equal(requests.filter(({ atMs }) => atMs >= onlineAtMs).length, 3);
 });
 
+test("a page's write survives an outage during which a busy database has evicted its UUIDv7 keys", async (context) => {
+  globalThis.location = {};
+  context.after(() => delete globalThis.location);
+  const isEvicted = (key) => key.includes("-") && parseInt(key.replace("-", "").slice(0, 12), 16) < Date.now() - 60_000;
+  const respond = ({ headers }) => (isEvicted(headers["Idempotency-Key"]) ? problem(422, "key_expired", { outcome: "unknown" }) : ok())();
+  const [stock] = scripted([respond], { onlineAtMs: nowMs + 120_000 });
+  assert.equal(await outcomeOf(stock.insert({})), "applied");
+});
+
 test("a write that never reaches a node that is up fails, and does not block later writes", async () => {
   const [respond, applied] = modelNode({ before: ({ body }) => body.includes("blocked") && lost() });
   const [stock] = scripted([respond], { onlineAtMs: nowMs + 120_000 });

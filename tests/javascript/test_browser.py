@@ -43,6 +43,7 @@ IS_STORED = """async (count) => {
     const result = (request) => new Promise((resolve) => (request.onsuccess = () => resolve(request.result)));
     const database = await result(indexedDB.open("raftdoc writes app"));
     while ((await result(database.transaction("writes").objectStore("writes").count())) !== count);
+    database.close();
 }"""
 
 

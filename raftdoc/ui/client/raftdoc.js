@@ -836,10 +836,11 @@ class Transport {
     return { ...this.#defaults, ...defined(options), headers: { Prefer: "types=exact", ...this.#defaults.headers, ...options.headers } };
   }
 
-  /** @param {Call} call */
-  assignKey(call) {
-    // A long upload could outlast a UUIDv7 key, which a busy database evicts early.
-    if (call.generatesKey) call.key ??= this.#isClockRight && !call.options.isFile ? uuid7() : randomHex(16);
+  /** @param {Call} call @param {boolean} [isQueued] */
+  assignKey(call, isQueued = false) {
+    // A busy database evicts UUIDv7 keys early. A long upload could outlast such a key, and so could a page that is offline.
+    const mayTakeLong = call.options.isFile || (isQueued && "location" in globalThis);
+    if (call.generatesKey) call.key ??= this.#isClockRight && !mayTakeLong ? uuid7() : randomHex(16);
   }
 
   /** @param {Login} login @returns {Target} */
@@ -1183,7 +1184,7 @@ class WriteQueue {
     this.#hasWork = true;
     const batch = takeBatch(writes);
     const isStored = batch[0].isStored;
-    for (const write of batch) this.#transport.assignKey(write);
+    for (const write of batch) this.#transport.assignKey(write, true);
     if (isStored) await this.#store?.update(batch.map(({ id, key }) => [id, { key, wasUnknown: true }]));
     const { responses, failure } = await this.#exchange(batch, target);
     /** @type {Map<Write, PlainResponse | Error>} */
