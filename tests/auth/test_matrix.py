@@ -29,6 +29,7 @@ PLACES = {
     "user": "nobody",
     "role": "none",
     "issuer": "none",
+    "subject": "none",
     "token": "none",
 }
 LOCKED_OUT = ("nobody", "wrong", "expired")

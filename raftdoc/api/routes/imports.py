@@ -58,6 +58,7 @@ from raftdoc.errors import (
 from raftdoc.limits import IMPORT_MEMORY_BYTES_MAX, IMPORTS_MAX, IMPORTS_PER_OWNER_MAX, NS_PER_S, SPILL_FILE_PREFIX
 from raftdoc.platform.child_processes import minimal_environment, own_command
 from raftdoc.platform.current import system
+from raftdoc.platform.threads import wait_despite_cancellation
 from raftdoc.query.reads.answers import make_get_many_work
 from raftdoc.query.reads.prepared import PreparedRead
 from raftdoc.query.reads.requests import parse_get_many
@@ -297,16 +298,22 @@ async def _run_while_needed(call: Call, work: Coroutine[Any, Any, bytes]) -> byt
 async def _run_child(task: dict[str, Any]) -> bytes:
     """Run the process that parses a file, and return its output. The process never outlives this call."""
     command = (*own_command(), "import", "--for-node", "-", "-")
-    process = await asyncio.create_subprocess_exec(
-        *command, stdin=PIPE, stdout=PIPE, stderr=PIPE, env=minimal_environment()
+    starting = asyncio.create_task(
+        asyncio.create_subprocess_exec(*command, stdin=PIPE, stdout=PIPE, stderr=PIPE, env=minimal_environment())
     )
-    exchange = asyncio.create_task(process.communicate(orjson.dumps(task)))
+
+    async def communicate() -> tuple[bytes, bytes]:
+        return await (await starting).communicate(orjson.dumps(task))
+
+    exchange = asyncio.create_task(communicate())
     try:
+        # A start that is cancelled halfway would leave the pipes open.
+        process = await wait_despite_cancellation(starting)
         await _supervise(process, exchange)
     finally:
-        if process.returncode is None:
-            process.kill()
-        output, log = await exchange
+        if starting.exception() is None and starting.result().returncode is None:
+            starting.result().kill()
+        output, log = await wait_despite_cancellation(exchange)
     if process.returncode == 0:
         return output
     if process.returncode == 1:
