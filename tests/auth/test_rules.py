@@ -113,6 +113,18 @@ async def test_the_time_of_a_write_passes_on_every_node_across_shards(locked: Se
     assert (await locked("POST", f"{orders}/count", {}, by=EVE)).json()["count"] == 24
 
 
+@pytest.mark.parametrize("others", [{}, {"delete": {"filter": {"n": 1}}}])
+async def test_an_update_by_filter_searches_the_shards_under_its_own_verb(locked: SendHttpRequest, others: Any) -> None:
+    await admit(locked, grant({"read": {}, "update": {"filter": OWN}} | others, database="wide"))
+    await locked("PUT", "/v1/dbs/wide", {"parts": 2}, by="ada")
+    orders = "/v1/dbs/wide/collections/orders"
+    for n, customer in enumerate(["web:eve", "web:bob"]):
+        await locked("PUT", f"{orders}/docs/{n}", {"customer": customer, "n": n}, by="ada")
+    response = await locked("POST", f"{orders}/update", {"filter": {}, "update": {"$inc": {"n": 5}}}, by=EVE)
+    assert response.json().get("modified") == 1, response.body
+    assert (await locked("GET", f"{orders}/docs/0", by=EVE)).json()["n"] == 5
+
+
 @pytest.mark.parametrize(
     ("claim", "wanted", "applies"),
     [

@@ -194,7 +194,11 @@ class ShardedSearch:
         spec = plan.spec
         # Each shard adds the caller's grants itself.
         own = spec.filter if spec.own_filter is None else spec.own_filter
-        search = replace(spec, filter=own, own_filter=None, update=None, is_delete=True, projection=None, following=())
+        # Safety: the grants depend on the verb, so an update must stay one. The search does not need its operators.
+        update: JsonValue = None if spec.is_delete else {}
+        search = replace(
+            spec, filter=own, own_filter=None, update=update, array_filters=None, projection=None, following=()
+        )
         reading = replace(request, idempotency=None, indexes=(), oldest=(), now_ms=plan.now_ms)
         is_reusable = plan.has_sort and plan.has_portable_filter and not spec.upsert
         query = encode_json([request.user, spec.filter, spec.sort, spec.collation]) if is_reusable else b""
