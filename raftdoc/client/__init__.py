@@ -33,7 +33,8 @@ Converting method calls to requests, and responses to results:
     collection_schemas  sets or widens a collection's schema before a model's first write
     unknown_fields   lets an object carry the stored fields that its class lacks
     uuids            matches a UUID both as binary data and as a string
-    id_alias         resolves a model's `id` to `_id` in filters, sorts and projections
+    model_requests   checks filters, updates and documents against a class; `model_fields` finds a path's field
+    projections      tells type checkers that a projection returns dicts
     frames           the rows of a DataFrame as documents
     empty_results    the results of a missing collection under `missing_is_empty`
     notebooks        renders documents as a table in a notebook

@@ -28,10 +28,10 @@ from contextlib import closing, suppress
 from functools import partial, update_wrapper
 from os import PathLike
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Concatenate, Generic, ParamSpec, Protocol, TypeVar, overload
+from typing import TYPE_CHECKING, Any, Concatenate, Generic, ParamSpec, Protocol, TypeVar, cast, overload
 
 from raftdoc.client.client import AsyncClient, AsyncClientView, AsyncClusterMethods
-from raftdoc.client.collection import AsyncCollection, Filter
+from raftdoc.client.collection import AsyncCollection
 from raftdoc.client.copies import deep_copy
 from raftdoc.client.cursor import AsyncCursor, AsyncPipelineCursor, Collation, Sort, first_documents, has_last_page
 from raftdoc.client.database import AsyncDatabase
@@ -44,6 +44,7 @@ from raftdoc.client.live import LiveState
 from raftdoc.client.models import is_model
 from raftdoc.client.notebooks import ROWS_MAX, render_html_table
 from raftdoc.client.options import CallOptions, ClientOptions, Session
+from raftdoc.client.projections import Filter, Find, FindAndDelete, FindAndReplace, FindAndUpdate, Search, TypedAs
 from raftdoc.client.pymongo_names import PymongoHintsMixin
 from raftdoc.client.searches import search_arguments
 from raftdoc.client.transaction import AsyncTransaction, Isolation
@@ -316,9 +317,10 @@ class PipelineCursor(Tables):
         for page in self.pages():
             yield from page
 
+    @stays_failed
     def pages(self) -> Iterator[list[Document]]:
         """Yield the documents page by page, as one list per response."""
-        return _iter_pages(self._portal, self._inner.pages())
+        yield from _iter_pages(self._portal, self._inner.pages())
 
     to_list = _make_blocking(AsyncPipelineCursor.to_list)
 
@@ -359,12 +361,16 @@ class Cursor(PymongoHintsMixin, Tables, Generic[DocumentT]):
 
     @stays_failed
     def __iter__(self) -> Iterator[DocumentT]:
-        for page in self.pages():
-            yield from page
+        for page in self._model_pages():
+            yield from page if type(page) is list else [page]
 
+    @stays_failed
     def pages(self) -> Iterator[list[DocumentT]]:
         """Yield the documents page by page, as one list per response."""
-        return _iter_pages(self._portal, self._inner.pages(), lambda: has_last_page(self._inner))
+        yield from self._model_pages()
+
+    def _model_pages(self) -> Iterator[Any]:
+        return _iter_pages(self._portal, self._inner._model_pages(), lambda: has_last_page(self._inner))
 
     to_list = _make_blocking(AsyncCursor[DocumentT].to_list)
     first = _make_blocking(AsyncCursor[DocumentT].first)
@@ -372,7 +378,6 @@ class Cursor(PymongoHintsMixin, Tables, Generic[DocumentT]):
     explain = _make_blocking(AsyncCursor[DocumentT].explain)
 
 
-@stays_failed
 def _iter_pages(
     portal: Portal, pages: AsyncIterator[list[DocumentT]], is_last: Callable[[], bool] = lambda: False
 ) -> Iterator[list[DocumentT]]:
@@ -413,13 +418,12 @@ class Watch(Generic[DocumentT]):
 
     @stays_failed
     def __iter__(self) -> Iterator[Change[DocumentT]]:
-        with closing(_iter_endless(self._portal, aiter(self._inner))) as changes:
+        with closing(_iter_endless(self._portal, self._inner._changes_and_errors())) as changes:
             for change in changes:
                 self._change_count += 1
                 yield change
 
 
-@stays_failed
 def _iter_endless(portal: Portal, items: AsyncGenerator[T, None]) -> Generator[T, None, None]:
     try:
         while True:
@@ -476,6 +480,7 @@ class Collection(PymongoHintsMixin, Generic[DocumentT]):
         """Return a handle to this collection with different call options; see `CallOptions`."""
         return Collection(self._portal, self._inner.with_options(**changes))
 
+    @TypedAs[Find[Cursor[DocumentT], Cursor[Document]]]()
     def find(
         self,
         filter: Filter | None = None,
@@ -491,7 +496,7 @@ class Collection(PymongoHintsMixin, Generic[DocumentT]):
         require_index: bool = False,
     ) -> Cursor[DocumentT]:
         """Return a cursor over the matching documents. This sends no request until the cursor is read."""
-        found = self._inner.find(
+        found: AsyncCursor[Any] = self._inner.find(
             filter,
             projection,
             sort=sort,
@@ -505,6 +510,7 @@ class Collection(PymongoHintsMixin, Generic[DocumentT]):
         )
         return Cursor(self._portal, found)
 
+    @TypedAs[Search[Cursor[DocumentT], Cursor[Document]]]()
     def search(self, text: str, filter: Filter | None = None, **options: Any) -> Cursor[DocumentT]:
         """Run a full-text search, and return a cursor with the best matches first. See `AsyncCollection.search`."""
         return self.find(**search_arguments(text, filter, options))
@@ -514,7 +520,7 @@ class Collection(PymongoHintsMixin, Generic[DocumentT]):
 
         Use this for results that are too large for a list.
         """
-        return _iter_pages(self._portal, self._inner.aggregate_pages(pipeline, **options))
+        return self.aggregate_cursor(pipeline, **options).pages()
 
     def aggregate_cursor(self, /, pipeline: Sequence[Mapping[str, Any]], **options: Any) -> PipelineCursor:
         """Return a cursor over the result of a pipeline. No request is sent until the cursor is read."""
@@ -560,9 +566,16 @@ class Collection(PymongoHintsMixin, Generic[DocumentT]):
     replace_one = _make_blocking(AsyncCollection[DocumentT].replace_one)
     delete_one = _make_blocking(AsyncCollection[DocumentT].delete_one)
     delete_many = _make_blocking(AsyncCollection[DocumentT].delete_many)
-    find_one_and_update = _make_blocking(AsyncCollection[DocumentT].find_one_and_update)
-    find_one_and_replace = _make_blocking(AsyncCollection[DocumentT].find_one_and_replace)
-    find_one_and_delete = _make_blocking(AsyncCollection[DocumentT].find_one_and_delete)
+    find_one_and_update = cast(
+        "FindAndUpdate[DocumentT | None, Document | None]", _make_blocking(AsyncCollection.find_one_and_update)
+    )
+    find_one_and_replace = cast(
+        "FindAndReplace[DocumentT, DocumentT | None, Document | None]",
+        _make_blocking(AsyncCollection.find_one_and_replace),
+    )
+    find_one_and_delete = cast(
+        "FindAndDelete[DocumentT | None, Document | None]", _make_blocking(AsyncCollection.find_one_and_delete)
+    )
     bulk_write = _make_blocking(AsyncCollection[DocumentT].bulk_write)
     create_index = _make_blocking(AsyncCollection[DocumentT].create_index)
     create_indexes = _make_blocking(AsyncCollection[DocumentT].create_indexes)
@@ -577,7 +590,7 @@ class Collection(PymongoHintsMixin, Generic[DocumentT]):
     cap = _make_blocking(AsyncCollection[DocumentT].cap)
     tail = _make_blocking(AsyncCollection[DocumentT].tail)
     violations = _make_blocking(AsyncCollection[DocumentT].violations)
-    find_one = _make_blocking(AsyncCollection[DocumentT].find_one)
+    find_one = cast("Find[DocumentT | None, Document | None]", _make_blocking(AsyncCollection.find_one))
     count_documents = _make_blocking(AsyncCollection[DocumentT].count_documents)
     estimated_document_count = _make_blocking(AsyncCollection[DocumentT].estimated_document_count)
     distinct = _make_blocking(AsyncCollection[DocumentT].distinct)
@@ -602,16 +615,18 @@ class TransactionCollection(PymongoHintsMixin, Generic[DocumentT]):
         self.update_one = inner.update_one
         self.delete_one = inner.delete_one
 
+    @TypedAs[Find[Cursor[DocumentT], Cursor[Document]]]()
     def find(self, filter: Filter | None = None, projection: Any = None, **options: Any) -> Cursor[DocumentT]:
         """Return a cursor over the documents that match."""
         return Cursor(self._portal, self._inner.find(filter, projection, **options))
 
+    @TypedAs[Search[Cursor[DocumentT], Cursor[Document]]]()
     def search(self, text: str, filter: Filter | None = None, **options: Any) -> Cursor[DocumentT]:
         """Run a full-text search, and return a cursor with the best matches first. See `AsyncCollection.search`."""
         return self.find(**search_arguments(text, filter, options))
 
     get = _make_blocking(AsyncTransactionCollection[DocumentT].get)
-    find_one = _make_blocking(AsyncTransactionCollection[DocumentT].find_one)
+    find_one = cast("Find[DocumentT | None, Document | None]", _make_blocking(AsyncTransactionCollection.find_one))
     count_documents = _make_blocking(AsyncTransactionCollection[DocumentT].count_documents)
     distinct = _make_blocking(AsyncTransactionCollection[DocumentT].distinct)
     aggregate = _make_blocking(AsyncTransactionCollection[DocumentT].aggregate)
@@ -621,9 +636,18 @@ class TransactionCollection(PymongoHintsMixin, Generic[DocumentT]):
     delete = _make_blocking(AsyncTransactionCollection[DocumentT].delete)
     delete_many = _make_blocking(AsyncTransactionCollection[DocumentT].delete_many)
     update_many = _make_blocking(AsyncTransactionCollection[DocumentT].update_many)
-    find_one_and_update = _make_blocking(AsyncTransactionCollection[DocumentT].find_one_and_update)
-    find_one_and_replace = _make_blocking(AsyncTransactionCollection[DocumentT].find_one_and_replace)
-    find_one_and_delete = _make_blocking(AsyncTransactionCollection[DocumentT].find_one_and_delete)
+    find_one_and_update = cast(
+        "FindAndUpdate[DocumentT | None, Document | None]",
+        _make_blocking(AsyncTransactionCollection.find_one_and_update),
+    )
+    find_one_and_replace = cast(
+        "FindAndReplace[DocumentT | Mapping[str, Any], DocumentT | None, Document | None]",
+        _make_blocking(AsyncTransactionCollection.find_one_and_replace),
+    )
+    find_one_and_delete = cast(
+        "FindAndDelete[DocumentT | None, Document | None]",
+        _make_blocking(AsyncTransactionCollection.find_one_and_delete),
+    )
 
 
 class Transaction:
@@ -694,7 +718,7 @@ class Database(PymongoHintsMixin):
 
     def live(self, queries: Mapping[str, Mapping[str, Any]]) -> Generator[LiveState, None, None]:
         """Yield the states of several queries, indefinitely; see `AsyncDatabase.live`."""
-        return _iter_endless(self._portal, aiter(self._inner.live(queries)))
+        return stays_failed(_iter_endless)(self._portal, aiter(self._inner.live(queries)))
 
     def download(self, name: str, *, start: int = 0, revision: str | None = None) -> Download:
         """Download a file, starting at byte offset `start`. Iterate over the result, or call its `read` method.

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
 from datetime import date
 from decimal import Decimal
-from typing import Any, Final, Generic, Literal, TypeAlias, Unpack, cast, overload
+from typing import Any, Final, Generic, Literal, Unpack, cast, overload
 from uuid import UUID
 
 from raftdoc.client.batches import BatchedCall
@@ -52,7 +52,6 @@ from raftdoc.client.exchange import (
 )
 from raftdoc.client.frames import DataFrameLike, frame_to_documents, is_frame, split_into_batches
 from raftdoc.client.generated_ids import DocumentIdGenerator, derive_uuid7
-from raftdoc.client.id_alias import resolve_fields, resolve_filter, resolve_operation, resolve_request
 from raftdoc.client.index_build import (
     POLL_INTERVAL_S_MAX,
     IndexChanges,
@@ -60,6 +59,18 @@ from raftdoc.client.index_build import (
     check_wait_timeout,
     index_fields,
     wait_until_built,
+)
+from raftdoc.client.model_fields import to_generated_id
+from raftdoc.client.model_requests import (
+    resolve_fields,
+    resolve_filter,
+    resolve_operation,
+    resolve_patch,
+    resolve_path,
+    resolve_projection,
+    resolve_replacement,
+    resolve_request,
+    validate_document,
 )
 from raftdoc.client.models import document_to_model, id_field_name, is_model
 from raftdoc.client.notebooks import wrap_for_notebook
@@ -69,9 +80,19 @@ from raftdoc.client.operations import (
     WireOperation,
     check_update,
     to_wire_operation,
-    validate_replacement,
 )
 from raftdoc.client.options import CallOptions
+from raftdoc.client.projections import (
+    Filter,
+    Find,
+    FindAndDelete,
+    FindAndReplace,
+    FindAndUpdate,
+    Pending,
+    PendingDict,
+    Search,
+    TypedAs,
+)
 from raftdoc.client.pymongo_names import PymongoHintsMixin
 from raftdoc.client.searches import nearest_stages, search_arguments
 from raftdoc.client.typed import is_numpy
@@ -96,10 +117,9 @@ from raftdoc.client.values import (
     decode,
     encode,
     read_documents,
+    read_result,
 )
 from raftdoc.client.watch import AsyncWatch
-
-Filter: TypeAlias = Mapping[str, Any]
 
 VIOLATIONS_PAGE_SIZE: Final = 1000
 WRITING_STAGES: Final = frozenset({"$out", "$merge"})
@@ -201,6 +221,8 @@ class AsyncCollection(PymongoHintsMixin, Generic[DocumentT]):
             (named,) = await self._with_stored_ids([{"_id": stored_id, "document": members}])
             stored_id, members = named["_id"], named["document"]
         path, body = self._document_path(stored_id), self._encode_document(members)
+        if self._kind is not None:
+            validate_document(self._kind, {"_id": stored_id, **members})
         line = None
         if not conditions:
             line = BatchedCall(
@@ -236,7 +258,7 @@ class AsyncCollection(PymongoHintsMixin, Generic[DocumentT]):
         """
         key = self._get_or_create_key(self._options)
         (members,) = await self._with_stored_ids([as_dict(document)])
-        body = self._encode_document(_with_id(members, DocumentIdGenerator(key), 0))
+        body = self._encode_document(validate_document(self._kind, self._with_id(members, DocumentIdGenerator(key), 0)))
         response = await self._post("docs", body, self._options, key=key)
         created = response.json_object()
         if "_id" not in created:
@@ -259,8 +281,9 @@ class AsyncCollection(PymongoHintsMixin, Generic[DocumentT]):
         key = self._get_or_create_key(self._options)
         ids = DocumentIdGenerator(key)
 
-        def encode_lines(each: Iterable[object]) -> list[bytes]:
-            return [self._encode_document(_with_id(one, ids, position)) for position, one in enumerate(each)]
+        def encode_lines(each: Iterable[object], kind: type | None = None) -> list[bytes]:
+            named = (self._with_id(one, ids, position) for position, one in enumerate(each))
+            return [self._encode_document(validate_document(kind, one)) for one in named]
 
         given: Any = documents
         if has_columns := is_frame(given):
@@ -268,7 +291,7 @@ class AsyncCollection(PymongoHintsMixin, Generic[DocumentT]):
             lines = await asyncio.to_thread(encode_lines, rows)
         else:
             given = [*map(as_dict, to_list_checked(given, "insert_many takes a list of documents"))]
-            lines = encode_lines(await self._with_stored_ids(given))
+            lines = encode_lines(await self._with_stored_ids(given), self._kind)
         if not lines:
             raise InvalidUse("insert_many needs at least one document")
         name = "docs" + build_query_string({"atomic": True if atomic else None})
@@ -320,7 +343,7 @@ class AsyncCollection(PymongoHintsMixin, Generic[DocumentT]):
             Conflict: a `test` of the JSON patch failed.
         """
         media, content = patch_content(patch)
-        body = self._encode_document(content)
+        body = self._encode_document(resolve_patch(self._kind, content))
         conditions = if_match_headers(if_revision)
         path = self._document_path(await self._find_other_form(id) or id)
         response = await self._store("PATCH", path, self._options, body=body, media=media, conditions=conditions)
@@ -369,7 +392,7 @@ class AsyncCollection(PymongoHintsMixin, Generic[DocumentT]):
         self, filter: Filter, replacement: DocumentT, *, upsert: bool = False, collation: Collation | None = None
     ) -> UpdateResult:
         """Replace the first document that matches; its `_id` does not change."""
-        document = validate_replacement(replacement)
+        document = resolve_replacement(self._kind, filter, replacement, "update_one")
         return await self._update({"filter": filter, "update": document, "upsert": upsert, "collation": collation})
 
     async def delete_one(
@@ -387,6 +410,7 @@ class AsyncCollection(PymongoHintsMixin, Generic[DocumentT]):
         response = await self._write("delete", members, atomic=atomic)
         return DeleteResult(response.member("deleted", int))
 
+    @TypedAs[FindAndUpdate[Pending[DocumentT], PendingDict]]()
     async def find_one_and_update(
         self,
         filter: Filter,
@@ -409,6 +433,7 @@ class AsyncCollection(PymongoHintsMixin, Generic[DocumentT]):
         returned = "after" if return_after else "before"
         return await self._find_and_modify({**members, "return": returned, "collation": collation}, projection, sort)
 
+    @TypedAs[FindAndReplace[DocumentT, Pending[DocumentT], PendingDict]]()
     async def find_one_and_replace(
         self,
         filter: Filter,
@@ -421,11 +446,12 @@ class AsyncCollection(PymongoHintsMixin, Generic[DocumentT]):
         collation: Collation | None = None,
     ) -> DocumentT | None:
         """Replace the first matching document, and return its old version, or with `return_after` its new one."""
-        document = validate_replacement(replacement, "find_one_and_update")
+        document = resolve_replacement(self._kind, filter, replacement, "find_one_and_update")
         members = {"filter": filter, "update": document, "upsert": upsert}
         returned = "after" if return_after else "before"
         return await self._find_and_modify({**members, "return": returned, "collation": collation}, projection, sort)
 
+    @TypedAs[FindAndDelete[Pending[DocumentT], PendingDict]]()
     async def find_one_and_delete(
         self,
         filter: Filter,
@@ -463,7 +489,7 @@ class AsyncCollection(PymongoHintsMixin, Generic[DocumentT]):
         call_key = self._get_or_create_key(self._options)
         ids = DocumentIdGenerator(call_key)
         # Copy the operations now, because some are encoded only after earlier requests have completed.
-        requests = [_copy_with_id(request, ids, position) for position, request in enumerate(given)]
+        requests = [self._copy_with_id(request, ids, position) for position, request in enumerate(given)]
         stored = await self._with_stored_ids([request.members for request in requests])
         requests = [widen_operation(request, members) for request, members in zip(requests, stored, strict=True)]
         if not requests:
@@ -556,7 +582,8 @@ class AsyncCollection(PymongoHintsMixin, Generic[DocumentT]):
             "segmented": segmented,
             "collation": collation,
         }
-        body = self._encode_request({member: value for member, value in members.items() if value is not None})
+        given = {member: value for member, value in members.items() if value is not None}
+        body = self._encode_request(resolve_request(self._kind, given))
         response = await self._call("POST", f"{self._path}/indexes", is_write=True, body=body)
         created = response.member("name", str)
         if wait:
@@ -580,6 +607,7 @@ class AsyncCollection(PymongoHintsMixin, Generic[DocumentT]):
         search waits until the index is built.
         """
         fields = dict.fromkeys([*to_list_checked(paths, "paths must be a list of paths"), *(languages or ())], "search")
+        resolve_fields(self._kind, fields)
         options = {"languages": languages, "autocomplete": autocomplete, "synonyms": synonyms, "name": name}
         body = self._encode({"fields": fields} | {key: value for key, value in options.items() if value is not None})
         return (await self._call("POST", f"{self._path}/indexes", is_write=True, body=body)).member("name", str)
@@ -605,6 +633,7 @@ class AsyncCollection(PymongoHintsMixin, Generic[DocumentT]):
             },
             "vectors": {path: {"dimensions": dimensions, "similarity": similarity}},
         }
+        resolve_fields(self._kind, index["fields"])
         body = self._encode_request(index if name is None else {**index, "name": name})
         return (await self._call("POST", f"{self._path}/indexes", is_write=True, body=body)).member("name", str)
 
@@ -621,7 +650,10 @@ class AsyncCollection(PymongoHintsMixin, Generic[DocumentT]):
         if not all(isinstance(each, Mapping) and "fields" in each for each in wanted):
             raise InvalidUse(f"each index must be a mapping with fields, not {wanted!r:.60}")
         resolved = [
-            {**each, "fields": await self._resolve_index_fields(each["fields"], each.get("name"), each.get("unique"))}
+            {
+                **resolve_request(self._kind, each),
+                "fields": await self._resolve_index_fields(each["fields"], each.get("name"), each.get("unique")),
+            }
             for each in wanted
         ]
         body = self._encode_request({"indexes": resolved})
@@ -730,7 +762,7 @@ class AsyncCollection(PymongoHintsMixin, Generic[DocumentT]):
         chosen = resolve_filter(self._kind, as_dict(filter or {}))
         body = {"filter": chosen, "tail": True, "cursor": after, "limit": PAGE_DOCUMENTS}
         page = (await self._call("POST", f"{self._path}/query", body=self._encode_request(body))).json_object()
-        return self._decode_documents(page["documents"]), page["cursor"]
+        return read_result(page["documents"], self._options, self._kind, lambda found: (found, page["cursor"]))
 
     async def violations(self, *, limit: int = 0) -> list[Violation]:
         """Return the documents that violate the schema, such as those that predate it. A
@@ -754,6 +786,7 @@ class AsyncCollection(PymongoHintsMixin, Generic[DocumentT]):
 
     # Queries --------------------------------------------------------------------------------------
 
+    @TypedAs[Find[AsyncCursor[DocumentT], AsyncCursor[Document]]]()
     def find(
         self,
         filter: Filter | None = None,
@@ -770,9 +803,9 @@ class AsyncCollection(PymongoHintsMixin, Generic[DocumentT]):
     ) -> AsyncCursor[DocumentT]:
         """Return a cursor over the documents that match. This sends no request until the cursor is read."""
         query = QueryOptions(
-            filter=deep_copy(filter_document(filter)),
-            projection=deep_copy(projection_document(projection)),
-            sort=optional_sort(sort),
+            filter=resolve_filter(self._kind, deep_copy(filter_document(filter))),
+            projection=resolve_projection(self._kind, deep_copy(projection_document(projection))),
+            sort=resolve_fields(self._kind, optional_sort(sort)),
             limit=limit,
             skip=skip,
             collation=deep_copy(collation),
@@ -783,6 +816,7 @@ class AsyncCollection(PymongoHintsMixin, Generic[DocumentT]):
         )
         return AsyncCursor(self._caller, self.database, self._path, self._options, query, self._kind)
 
+    @TypedAs[Search[AsyncCursor[DocumentT], AsyncCursor[Document]]]()
     def search(self, text: str, filter: Filter | None = None, **options: Any) -> AsyncCursor[DocumentT]:
         """Return a cursor over the documents that contain any word of `text`, best match first. Needs a text index.
 
@@ -799,15 +833,16 @@ class AsyncCollection(PymongoHintsMixin, Generic[DocumentT]):
         The documents are dicts, as those of any pipeline, even if the collection has a model class.
         """
         arguments = resolve_request(self._kind, {"filter": filter, **options})
-        return await self.aggregate(nearest_stages(path, vector, **arguments))
+        return await self.aggregate(nearest_stages(resolve_path(self._kind, path), vector, **arguments))
 
+    @TypedAs[Find[Pending[DocumentT], PendingDict]]()
     async def find_one(
         self,
         /,
         filter: Filter | None = None,
         projection: Projection | None = None,
         **options: Any,
-    ) -> DocumentT | None:
+    ) -> DocumentT | Document | None:
         """Return the first document that matches, or None. `options` are passed to `find`."""
         return await self.find(filter, projection, **{**options, "limit": 1}).first()
 
@@ -1027,11 +1062,11 @@ class AsyncCollection(PymongoHintsMixin, Generic[DocumentT]):
             return cast("DocumentT", self._decode_value(document))
         try:
             return self._decode_document(document)
-        except Exception as error:  # a validator or a `__post_init__` of the class can raise anything
-            detail = f"{error}. The write was applied, and `problem` has the document"
-            raise InvalidUse(
-                detail, outcome="applied", problem=body, idempotency_key=response.idempotency_key
-            ) from error
+        except InvalidUse as error:
+            error.detail += ". The write was applied, and `problem` has the document"
+            error.args = (error.detail,)
+            error.outcome, error.problem, error.idempotency_key = "applied", body, response.idempotency_key
+            raise
 
     async def _query(self, name: str, body: Mapping[str, Any]) -> Response:
         try:
@@ -1057,21 +1092,19 @@ class AsyncCollection(PymongoHintsMixin, Generic[DocumentT]):
             raise InvalidUse(f"an id must be a string, a number, a boolean, None or a dict, not {id!r:.60}")
         return f"{self._path}/docs/{encode_path_segment(self._encode(id).decode())}?id_type=json"
 
+    def _with_id(self, document: object, ids: DocumentIdGenerator, position: int) -> dict[str, Any]:
+        """Return the document with a generated `_id`, unless it already has one or the cluster will generate it."""
+        members = as_dict(document)
+        if "_id" in members or (id := to_generated_id(self._kind, ids.id_at(position))) is None:
+            return members
+        return {"_id": id, **members}
 
-def _with_id(document: object, ids: DocumentIdGenerator, position: int) -> dict[str, Any]:
-    """Return the document with a generated `_id`, unless it already has one or the cluster will generate it."""
-    members = as_dict(document)
-    if "_id" in members or (id := ids.id_at(position)) is None:
-        return members
-    return {"_id": id, **members}
-
-
-def _copy_with_id(request: WireOperation, ids: DocumentIdGenerator, position: int) -> WireOperation:
-    """Copy a bulk operation, and add a generated id if it inserts a document."""
-    members = deep_copy(request.members)
-    if request.kind == "insert":
-        members = _with_id(members, ids, position)
-    return WireOperation(request.kind, members, request.is_line, request.may_miss)
+    def _copy_with_id(self, request: WireOperation, ids: DocumentIdGenerator, position: int) -> WireOperation:
+        """Copy a bulk operation. If it inserts a document, add a generated id and validate the document."""
+        members = deep_copy(request.members)
+        if request.kind == "insert":
+            members = validate_document(self._kind, self._with_id(members, ids, position))
+        return WireOperation(request.kind, members, request.is_line, request.may_miss)
 
 
 def _derive_bulk_request_key(call_key: str, number: int) -> str:

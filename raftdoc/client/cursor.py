@@ -7,21 +7,21 @@ from collections import Counter
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from copy import copy
 from dataclasses import dataclass
-from itertools import pairwise
+from itertools import groupby, pairwise
 from typing import Any, Final, Generic, TypeAlias
 
 from raftdoc.client.call import Response
 from raftdoc.client.caller import RequestSender
 from raftdoc.client.empty_results import empty_result
-from raftdoc.client.errors import InvalidUse, NotFound
-from raftdoc.client.id_alias import resolve_fields, resolve_filter
+from raftdoc.client.errors import DocumentMismatch, InvalidUse, NotFound
 from raftdoc.client.iterators import stays_failed
+from raftdoc.client.model_requests import resolve_fields
 from raftdoc.client.notebooks import wrap_for_notebook
 from raftdoc.client.options import CallOptions
 from raftdoc.client.pymongo_names import PymongoHintsMixin
 from raftdoc.client.tables import AsyncTables
 from raftdoc.client.uuids import encode_request
-from raftdoc.client.values import Document, DocumentT, encode, read_documents
+from raftdoc.client.values import Document, DocumentT, encode, read_documents, read_result, to_model_or_error
 from raftdoc.primitives.type_tags import BINARY_TAG, DATE_TAG, DECIMAL_TAG, DOUBLE_TAG, LONG_TAG, OBJECT_ID_TAG
 
 PAGE_DOCUMENTS: Final = 1000
@@ -87,11 +87,6 @@ class QueryOptions:
     max_docs_examined: int | None
     require_index: bool
 
-    def resolve_id_alias(self, kind: type) -> QueryOptions:
-        """Return the query with `_id` in place of the field `id` of a model class."""
-        fields = {"projection": resolve_fields(kind, self.projection), "sort": resolve_fields(kind, self.sort)}
-        return dataclasses.replace(self, filter=resolve_filter(kind, self.filter), **fields)
-
     def body(self) -> dict[str, Any]:
         """Return the request body, with only the fields that are set."""
         members = {
@@ -121,6 +116,8 @@ class AsyncCursor(PymongoHintsMixin, AsyncTables, Generic[DocumentT]):
 
     Each page is a separate read, from any node, and may see writes made since the previous page. So a document can be
     returned twice, or skipped, if one of its sort fields changes between two pages.
+
+    A document that does not fit the class raises `DocumentMismatch`. Iterate again to continue after it.
     """
 
     def __init__(
@@ -139,7 +136,7 @@ class AsyncCursor(PymongoHintsMixin, AsyncTables, Generic[DocumentT]):
         self._database = database
         self._path = path
         self._options = options
-        self._query = query if kind is None else query.resolve_id_alias(kind)
+        self._query = query
         self._kind = kind
         self._is_started = self._has_last_page = False
         self.stats: list[Mapping[str, Any]] = []
@@ -150,7 +147,7 @@ class AsyncCursor(PymongoHintsMixin, AsyncTables, Generic[DocumentT]):
 
     def sort(self, field: Sort, direction: int = 1) -> AsyncCursor[DocumentT]:
         """Return a cursor with this sort order."""
-        return self._copy_with(sort=sort_document(field, direction))
+        return self._copy_with(sort=resolve_fields(self._kind, sort_document(field, direction)))
 
     def limit(self, count: int) -> AsyncCursor[DocumentT]:
         """Return a cursor that ends after this many documents; 0 means no limit."""
@@ -190,7 +187,7 @@ class AsyncCursor(PymongoHintsMixin, AsyncTables, Generic[DocumentT]):
         query, skip = encode_request(self._query.body(), self._options), 0 if after else self._query.skip
         documents, token = await self._fetch_page(self._begin_read(), query, size, skip, after or None, size)
         kind = self._kind if self._query.projection is None else None
-        return Page(read_documents(documents, self._options, kind), token)
+        return read_result(documents, self._options, kind, lambda found: Page(found, token))
 
     async def explain(self) -> dict[str, Any]:
         """Return the plan of the query, and its cost."""
@@ -230,17 +227,27 @@ class AsyncCursor(PymongoHintsMixin, AsyncTables, Generic[DocumentT]):
 
     @stays_failed
     async def __aiter__(self) -> AsyncIterator[DocumentT]:
-        async for page in self.pages():
-            for document in page:
+        async for page in self._model_pages():
+            for document in page if type(page) is list else [page]:
                 yield document
 
     @stays_failed
     async def pages(self) -> AsyncIterator[list[DocumentT]]:
         """Yield the documents page by page, as one list per response."""
+        async for page in self._model_pages():
+            yield page
+
+    async def _model_pages(self) -> AsyncIterator[Any]:
+        """Yield lists of documents. A document that does not fit splits its page, and is yielded as its error."""
         # The results of a projection lack fields of the model, so they are dicts.
         kind = self._kind if self._query.projection is None else None
         async for page in self._json_pages():
-            yield read_documents(page, self._options, kind)
+            items = read_documents(page, self._options)
+            parts = [items] if kind is None else _split_at_errors([to_model_or_error(kind, each) for each in items])
+            is_last = self._has_last_page
+            for part in parts:
+                self._has_last_page = is_last and part is parts[-1]
+                yield part
 
     async def _json_pages(self) -> AsyncIterator[list[Any]]:
         if self._is_started:
@@ -365,6 +372,14 @@ class AsyncPipelineCursor(AsyncTables):
                 yield documents
             if cursor is None:
                 return
+
+
+def _split_at_errors(items: list[Any]) -> list[Any]:
+    parts: list[Any] = []
+    for is_error, run in groupby(items, lambda item: type(item) is DocumentMismatch):
+        found = [*run]
+        parts += found if is_error else [found]
+    return parts
 
 
 def _read_page(response: Response, page: dict[str, Any], cursor: str | None) -> tuple[list[Any], str | None]:

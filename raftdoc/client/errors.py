@@ -2,6 +2,7 @@
 
     RaftdocError                        carries code, status, retryable, outcome, problem, node, request_id
     ├── InvalidUse                      a caller bug: a closed client, the wrong event loop, a non-JSON value
+    │   └── DocumentMismatch            a stored document does not fit the collection's class: `id`, `document`
     ├── CannotOpen                      `raftdoc.open`: the folder is in use by a server, or its node cannot start
     ├── Unreachable                     no node could be reached; nothing was sent
     │   └── Untrusted                   a node's certificate is not trusted, or the node has no TLS
@@ -85,6 +86,15 @@ class InvalidUse(RaftdocError):
     """The calling code is wrong: an argument is not valid, or the client is closed or in another event loop."""
 
     code = "invalid_use"
+
+
+class DocumentMismatch(InvalidUse):
+    """A stored document does not fit the class of its collection. A cursor or a watch can continue after it."""
+
+    id: Any = None
+    document: Mapping[str, Any]
+    result: Any = None
+    """What `page`, `tail` or a watch would have returned, with a dict for each document that does not fit."""
 
 
 class CannotOpen(RaftdocError):

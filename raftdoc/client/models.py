@@ -19,7 +19,7 @@ from types import NoneType, UnionType
 from typing import Any, Final, Literal, NamedTuple, Union, get_args, get_origin, get_type_hints
 from uuid import UUID
 
-from raftdoc.client.errors import InvalidUse
+from raftdoc.client.errors import DocumentMismatch, InvalidUse
 from raftdoc.client.typed import Long, encode_number, midnight_of, require_single_values, to_binary_uuid
 from raftdoc.client.unknown_fields import CLASS_CACHE_SIZE, unknown_fields_of, with_unknown_fields
 
@@ -34,7 +34,9 @@ SEQUENCE_TYPES: Final[dict[Any, Any]] = {
 """Maps each type that is stored as an array to the concrete class that is built when reading it back."""
 MAPPING_TYPES: Final = (dict, abc.Mapping, abc.MutableMapping)
 _CHECKED_TYPES: Final = (NoneType, bool, int, str, bytes, Decimal, UUID, datetime.datetime)
-_SCALAR_HINTS: Final[frozenset[type]] = frozenset({*_CHECKED_TYPES, float})
+SCALAR_HINTS: Final[frozenset[type]] = frozenset({*_CHECKED_TYPES, float})
+_STORED_TYPES: Final = frozenset(_CHECKED_TYPES) - {UUID}
+"""The types whose values are stored unchanged."""
 _LOSSY_TYPES: Final = frozenset({dict, list, Long})
 """The types of the stored values of which pydantic can drop something: nested fields, or the width of an integer."""
 
@@ -145,6 +147,8 @@ def model_to_document(model: Any) -> dict[str, Any]:
 
 def to_stored_value(value: Any, other: Callable[[Any], Any] = lambda value: value) -> Any:
     """Convert a model value to document types. `other` converts values of unknown types."""
+    if type(value) in _STORED_TYPES:
+        return value
     match value:
         case Enum():
             return to_stored_value(value.value, other)
@@ -158,13 +162,13 @@ def to_stored_value(value: Any, other: Callable[[Any], Any] = lambda value: valu
             return to_binary_uuid(value)
         case Mapping():
             items = require_single_values(value).items()
-            return {_to_stored_key(name): to_stored_value(member, other) for name, member in items}
+            return {to_stored_key(name): to_stored_value(member, other) for name, member in items}
         case list() | tuple() | set() | frozenset() | deque():
             return [to_stored_value(element, other) for element in value]
         case _ if is_pydantic(type(value)):
             dumped = value.model_dump(by_alias=True, round_trip=True)
             _add_unknown_fields(value, dumped)
-            return to_stored_value(dumped, _serialize_like_pydantic)
+            return to_stored_value(dumped, serialize_like_pydantic)
         case _ if is_model(type(value)):
             members = {field.name: getattr(value, field.name) for field in dataclasses.fields(value)}
             return {name: to_stored_value(each, other) for name, each in (members | unknown_fields_of(value)).items()}
@@ -196,15 +200,15 @@ def _is_read(model: Any, dumped: dict[str, Any], key: str, member: Any) -> bool:
     return bool(validate(deepcopy({**dumped, key: member}), strict=False) != validate(deepcopy(dumped), strict=False))
 
 
-def _to_stored_key(name: object) -> object:
+def to_stored_key(name: object) -> object:
     name = name.value if isinstance(name, Enum) else name
     return str(name) if type(name) in (int, UUID) else name
 
 
-def _serialize_like_pydantic(value: Any) -> Any:
+def serialize_like_pydantic(value: Any) -> Any:
     """Serialize a path, URL, duration or similar as pydantic does. Unwrap secrets, which pydantic would mask."""
     if hasattr(value, "get_secret_value"):
-        return to_stored_value(value.get_secret_value(), _serialize_like_pydantic)
+        return to_stored_value(value.get_secret_value(), serialize_like_pydantic)
     return import_module("pydantic_core").to_jsonable_python(value, fallback=_numpy_to_python)
 
 
@@ -218,7 +222,7 @@ def document_to_model(kind: Any, document: dict[str, Any]) -> Any:
     """Build a model instance from a document with decoded Python values. It carries the fields that its class lacks.
 
     Raises:
-        InvalidUse: the document does not fit the class.
+        DocumentMismatch: the document does not fit the class.
     """
     members, name = dict(document), id_field_name(kind)
     id = members.pop("_id", None)
@@ -228,17 +232,22 @@ def document_to_model(kind: Any, document: dict[str, Any]) -> Any:
             members["_id"] = members[name]
         members[name] = id
     try:
-        return _from_stored_value(kind, members)
-    except (TypeError, ValueError) as error:
-        raise InvalidUse(f"the document {id!r:.60} is not a valid {kind.__name__}: {error}") from error
+        return from_stored_value(kind, members)
+    except InvalidUse:
+        raise
+    except Exception as error:  # a validator or a `__post_init__` of the class can raise anything
+        detail = f"the document {id!r:.60} is not a valid {kind.__name__}: {error}"
+        raise DocumentMismatch(detail, id=id, document=document) from error
 
 
-def _from_stored_value(hint: Any, value: Any) -> Any:
+def from_stored_value(hint: Any, value: Any) -> Any:
     """Convert a stored value to the type that `hint` describes.
 
     Raises:
         TypeError, ValueError: the value does not match the hint.
     """
+    if type(value) is hint and hint in SCALAR_HINTS:
+        return value
     origin, arguments = get_origin(hint) or hint, get_args(hint)
     if origin in UNION_TYPES:
         return _convert_union(arguments, value)
@@ -254,11 +263,11 @@ def _from_stored_value(hint: Any, value: Any) -> Any:
         elements = _require_type(list, value)
         is_fixed = origin is tuple and arguments and arguments[-1] is not ...
         hints = arguments if is_fixed else [arguments[0] if arguments else Any] * len(elements)
-        return SEQUENCE_TYPES[origin]([_from_stored_value(*pair) for pair in zip(hints, elements, strict=True)])
+        return SEQUENCE_TYPES[origin]([from_stored_value(*pair) for pair in zip(hints, elements, strict=True)])
     if origin in MAPPING_TYPES:
         key, item = arguments or (str, Any)
         return {
-            _from_stored_key(key, name): _from_stored_value(item, member)
+            _from_stored_key(key, name): from_stored_value(item, member)
             for name, member in _require_type(dict, value).items()
         }
     return _convert_scalar(origin, value)
@@ -292,8 +301,8 @@ def _layout_of(kind: Any) -> _Layout | None:
     known = frozenset([*names, *[each for each in aliases if isinstance(each, str)]])
     return _Layout(
         names,
-        {key: name for key, name in names.items() if not _has_only(_SCALAR_HINTS - {int}, fields[name].annotation)},
-        {key: name for key, name in names.items() if not _has_only(_SCALAR_HINTS, fields[name].annotation)},
+        {key: name for key, name in names.items() if not _has_only(SCALAR_HINTS - {int}, fields[name].annotation)},
+        {key: name for key, name in names.items() if not _has_only(SCALAR_HINTS, fields[name].annotation)},
         None if config.get("extra") == "allow" else known,
         kind.__pydantic_root_model__,
         any(each.info.mode != "after" for each in kind.__pydantic_decorators__.model_validators.values()),
@@ -322,7 +331,7 @@ def _restore_dropped(value: Any, stored: Any) -> Any:
         restored = [_restore_dropped(each, _pop_source(each, left)) for each in value]
         return deque(restored, value.maxlen) if type(value) is deque else type(value)(restored)
     if type(stored) is dict and isinstance(value, dict) and _may_have_dropped(value.values(), stored.values()):
-        value.update({key: _restore_dropped(each, stored.get(_to_stored_key(key))) for key, each in value.items()})
+        value.update({key: _restore_dropped(each, stored.get(to_stored_key(key))) for key, each in value.items()})
     if type(stored) is type(value) is dict and value.keys() < stored.keys():
         # pydantic drops the keys that a TypedDict lacks.
         return _attach_unknown_fields(value, stored, value.keys())
@@ -375,7 +384,7 @@ def _build_dataclass(kind: Any, members: dict[str, Any]) -> Any:
     for name, hint in field_types_of(kind).items():
         try:
             if name in members:
-                built[name] = _from_stored_value(hint, members[name])
+                built[name] = from_stored_value(hint, members[name])
         except (TypeError, ValueError) as error:
             raise ValueError(f"{name}: {error}") from error
     later = {
@@ -400,7 +409,7 @@ def _convert_union(hints: tuple[Any, ...], value: Any) -> Any:
     faults = []
     for hint in hints:
         try:
-            return _from_stored_value(hint, value)
+            return from_stored_value(hint, value)
         except (TypeError, ValueError) as error:
             faults.append(str(error))
     raise ValueError("; ".join(faults))
@@ -412,7 +421,7 @@ def _field_names(hint: Any, members: dict[str, Any]) -> abc.Iterable[str]:
 
 def _from_stored_key(hint: Any, name: str) -> Any:
     if isinstance(hint, type) and issubclass(hint, Enum):
-        return next((each for each in hint if _to_stored_key(each) == name), None) or hint(name)
+        return next((each for each in hint if to_stored_key(each) == name), None) or hint(name)
     return hint(name) if hint in (int, UUID) else name
 
 

@@ -150,7 +150,7 @@ def to_transaction_write(operation: Operation) -> WireOperation:
     return to_wire_operation(operation)
 
 
-def upsert_id(filter: Mapping[str, Any], fields: Mapping[str, Any], generated: str) -> Any:
+def upsert_id(filter: Mapping[str, Any], fields: Mapping[str, Any], generated: object) -> Any:
     """Return the id of the document that an upsert creates. `fields` is its replacement, or its update operators."""
     if _selects_one_id(filter):
         return filter["_id"]
@@ -197,7 +197,7 @@ def _non_null_fields(members: Mapping[str, Json], upsert: bool) -> dict[str, Jso
     return {name: value for name, value in fields.items() if value is not None or name == "_id"}
 
 
-def validate_replacement(replacement: object, instead: str = "update_one") -> dict[str, Any]:
+def validate_replacement(replacement: object, instead: str) -> dict[str, Any]:
     """Validate a replacement and return it as a document. Errors suggest `instead`, which takes update operators.
 
     Raises:

@@ -25,6 +25,7 @@ import asyncio
 import base64
 import math
 import re
+import sys
 from collections.abc import AsyncGenerator, Callable, Coroutine, Iterator, Mapping, Sequence
 from contextlib import suppress
 from datetime import date, datetime
@@ -51,11 +52,13 @@ from raftdoc.client.errors import (
     missing_is_answer,
 )
 from raftdoc.client.exchange import KEY_REUSED
+from raftdoc.client.models import from_stored_value, is_model, to_stored_value
 from raftdoc.client.options import CallOptions
 from raftdoc.client.transaction_collection import AsyncTransactionCollection
 from raftdoc.client.transaction_reads import error_pointers
 from raftdoc.client.transaction_run import JsonObject, TransactionRun
 from raftdoc.client.transaction_snapshot import RunSnapshot
+from raftdoc.client.typed import decode_typed
 from raftdoc.client.uuids import StoredIds
 from raftdoc.client.values import Document, DocumentT, decode, encode, read_documents
 
@@ -404,39 +407,61 @@ def pack_result(result: object, options: CallOptions) -> dict[str, Any]:
         return with_types
     raise InvalidUse(
         f"the function of a transaction with an idempotency key returned {result!r:.60}, which a repeated call could "
-        "not return. Nothing was written: return JSON values, tuples, dates, decimals, UUIDs or bytes"
+        "not return. Nothing was written: return JSON values, tuples, dates, decimals, UUIDs, bytes, or valid objects "
+        "of dataclasses or pydantic models that are defined at the top of a module"
     )
 
 
 def unpack_result(stored: dict[str, Any], options: CallOptions) -> Any:
-    """Return the result in the parsed JSON of a `pack_result`."""
+    """Return the result in the parsed JSON of a `pack_result`.
+
+    Raises:
+        InvalidUse: this program cannot rebuild an object in the result.
+    """
     restored = decode(stored, options)
     for (*path, last), name, text in stored.get(TYPES_FIELD, ()):
         parent = reduce(getitem, path, restored)
-        parent[last] = tuple(parent[last]) if name == "tuple" else _SCALARS[name][2](text)
+        if name == "model":
+            parent[last] = _rebuild_model(text, decode_typed(parent[last]))
+        else:
+            parent[last] = tuple(parent[last]) if name == "tuple" else _SCALARS[name][2](text)
     return restored[RETURN_VALUE_FIELD]
 
 
-def _is_replayable(packed: dict[str, Any], options: CallOptions) -> bool:
-    result, replayed = (
-        packed[RETURN_VALUE_FIELD],
-        unpack_result(orjson.loads(encode(packed, typed=options.typed)), options),
-    )
+def _rebuild_model(class_name: str, members: Any) -> Any:
+    module, _, name = class_name.partition(":")
     try:
+        # Safety: the name comes from the database, so import nothing, and call nothing but a model class.
+        kind = reduce(getattr, name.split("."), sys.modules[module])
+        if not is_model(kind):
+            raise TypeError("it is not a dataclass or a pydantic model")
+        return from_stored_value(kind, members)
+    except Exception as error:  # a validator or a `__post_init__` of the class can raise anything
+        detail = f"the transaction has committed, but its result cannot be rebuilt as {class_name}: {error!r}"
+        raise InvalidUse(detail, outcome="applied", problem={RETURN_VALUE_FIELD: members}) from error
+
+
+def _is_replayable(packed: dict[str, Any], options: CallOptions) -> bool:
+    result, stored = packed[RETURN_VALUE_FIELD], orjson.loads(encode(packed, typed=options.typed))
+    try:
+        replayed = unpack_result(stored, options)
         # NaN is not equal to itself, but has the same `repr`.
         return bool(replayed == result) or repr(replayed) == repr(result)
-    except ValueError:
+    except (InvalidUse, ValueError):
         # Comparing with a numpy array yields an array, which has no truth value.
         return False
 
 
 def _iter_types(value: object, path: list[str | int]) -> Iterator[tuple[list[str | int], str, str]]:
-    """Yield the path, type name and string of each value that JSON changes. A tuple comes after its elements."""
+    """Yield the path, type name and string of each value that JSON changes. A container comes after its parts."""
     if isinstance(value, dict | list | tuple):
         for key, member in value.items() if isinstance(value, dict) else enumerate(value):
             yield from _iter_types(member, [*path, key])
         if isinstance(value, tuple):
             yield path, "tuple", ""
+    elif is_model(type(value)):
+        yield from _iter_types(to_stored_value(value), path)
+        yield path, "model", f"{type(value).__module__}:{type(value).__qualname__}"
     elif isinstance(value, float) and math.isfinite(value):
         return
     elif name := next((name for name, (kind, _, _) in _SCALARS.items() if isinstance(value, kind)), None):

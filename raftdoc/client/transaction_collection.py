@@ -8,13 +8,20 @@ from typing import Any, Generic, TypeVar, cast
 
 import orjson
 
-from raftdoc.client.collection import AsyncCollection, Filter
+from raftdoc.client.collection import AsyncCollection
 from raftdoc.client.copies import deep_copy
 from raftdoc.client.cursor import PAGE_DOCUMENTS, AsyncCursor, Collation, Sort, optional_sort, separate_reads
 from raftdoc.client.errors import InvalidUse, missing_is_answer
 from raftdoc.client.exchange import Projection, require_filter, split_put_arguments, to_list_checked
 from raftdoc.client.frames import DataFrameLike, frame_to_documents, is_frame
-from raftdoc.client.id_alias import resolve_fields, resolve_filter, resolve_operation, resolve_update
+from raftdoc.client.model_fields import to_generated_id
+from raftdoc.client.model_requests import (
+    resolve_fields,
+    resolve_filter,
+    resolve_operation,
+    resolve_request,
+    validate_document,
+)
 from raftdoc.client.models import id_field_name, model_class
 from raftdoc.client.operations import (
     DeleteOne,
@@ -28,6 +35,17 @@ from raftdoc.client.operations import (
     to_transaction_write,
     upsert_id,
     validate_replacement,
+)
+from raftdoc.client.projections import (
+    Filter,
+    Find,
+    FindAndDelete,
+    FindAndReplace,
+    FindAndUpdate,
+    Pending,
+    PendingDict,
+    Search,
+    TypedAs,
 )
 from raftdoc.client.pymongo_names import PymongoHintsMixin
 from raftdoc.client.searches import search_arguments
@@ -122,6 +140,7 @@ class AsyncTransactionCollection(PymongoHintsMixin, Generic[DocumentT]):
         stored = await self._stored_ids(to_list_checked(ids, "get_many takes a list of ids"))
         return await self._collection_for_read().get_many(stored)
 
+    @TypedAs[Find[AsyncCursor[DocumentT], AsyncCursor[Document]]]()
     def find(self, filter: Filter | None = None, projection: Any = None, **options: Any) -> AsyncCursor[DocumentT]:
         """Return a cursor. The transaction commits only if no matching document was added, removed or changed since."""
         cursor = self._collection_for_read().find(filter, projection, **options)
@@ -129,6 +148,7 @@ class AsyncTransactionCollection(PymongoHintsMixin, Generic[DocumentT]):
         separate_reads(cursor, lambda: TransactionRead(self._run))
         return cursor
 
+    @TypedAs[Search[AsyncCursor[DocumentT], AsyncCursor[Document]]]()
     def search(self, text: str, filter: Filter | None = None, **options: Any) -> AsyncCursor[DocumentT]:
         """Run a full-text search, and return a cursor with the best matches first. See `AsyncCollection.search`."""
         return self.find(**search_arguments(text, filter, options))
@@ -137,9 +157,8 @@ class AsyncTransactionCollection(PymongoHintsMixin, Generic[DocumentT]):
         """Return the documents with the nearest vectors. See `AsyncCollection.nearest`."""
         return await self._collection_for_read().nearest(path, vector, filter, **options)
 
-    async def find_one(
-        self, /, filter: Filter | None = None, projection: Any = None, **options: Any
-    ) -> DocumentT | None:
+    @TypedAs[Find[Pending[DocumentT], PendingDict]]()
+    async def find_one(self, /, filter: Filter | None = None, projection: Any = None, **options: Any) -> Any:
         """Return the first document that matches, or None."""
         return await self._collection_for_read().find_one(filter, projection, **options)
 
@@ -177,7 +196,8 @@ class AsyncTransactionCollection(PymongoHintsMixin, Generic[DocumentT]):
     def put(self, id: DocumentId | DocumentT, document: DocumentT | Mapping[str, Any] | None = None) -> None:
         """Create or replace a document: `put(id, document)`, or `put(document)` if the document has its id."""
         stored_id, members = split_put_arguments(id, document)
-        self._buffer([ReplaceOne({"_id": stored_id}, members, upsert=True)])
+        validate_document(self._model, {"_id": stored_id, **members})
+        self._buffer_resolved([ReplaceOne({"_id": stored_id}, members, upsert=True)])
 
     def replace_one(self, filter: Filter, replacement: DocumentT | Mapping[str, Any], *, upsert: bool = False) -> None:
         """Replace the document `{"_id": ...}`; the transaction fails if there is none."""
@@ -212,14 +232,14 @@ class AsyncTransactionCollection(PymongoHintsMixin, Generic[DocumentT]):
     async def delete(self, id: DocumentId) -> bool:
         """Delete a document; return False if it did not exist."""
         if is_found := await self.exists(id := deep_copy(id)):
-            self.delete_one({"_id": id})
+            self._buffer_resolved([DeleteOne({"_id": id})])
         return is_found
 
     @_must_be_awaited
     async def delete_many(self, filter: Filter, *, collation: Collation | None = None) -> DeleteResult:
         """Delete all documents that match."""
         ids = await self._find_ids(filter, collation=collation)
-        self._buffer([DeleteOne({"_id": id}) for id in ids])
+        self._buffer_resolved([DeleteOne({"_id": id}) for id in ids])
         return DeleteResult(len(ids))
 
     @_must_be_awaited
@@ -245,6 +265,7 @@ class AsyncTransactionCollection(PymongoHintsMixin, Generic[DocumentT]):
         modified = set(map(orjson.dumps, before)) - set(map(orjson.dumps, after))
         return UpdateResult(len(before), len(modified), None)
 
+    @TypedAs[FindAndUpdate[Pending[DocumentT], PendingDict]]()
     @_must_be_awaited
     async def find_one_and_update(
         self,
@@ -257,7 +278,7 @@ class AsyncTransactionCollection(PymongoHintsMixin, Generic[DocumentT]):
         array_filters: Sequence[Filter] | None = None,
         return_after: bool = False,
         collation: Collation | None = None,
-    ) -> DocumentT | None:
+    ) -> Any:
         """Update the first matching document, and return its old version, or with `return_after` its new one."""
         _check_operators(update, "find_one_and_replace")
         ids = await self._find_ids(filter, upsert=upsert, sort=sort, limit=1, collation=collation)
@@ -265,6 +286,7 @@ class AsyncTransactionCollection(PymongoHintsMixin, Generic[DocumentT]):
         ids = self._update_ids(ids, filter, update, upsert, array_filters)
         return await self._read_first(ids, projection) if return_after else before
 
+    @TypedAs[FindAndReplace[DocumentT | Mapping[str, Any], Pending[DocumentT], PendingDict]]()
     @_must_be_awaited
     async def find_one_and_replace(
         self,
@@ -276,18 +298,20 @@ class AsyncTransactionCollection(PymongoHintsMixin, Generic[DocumentT]):
         upsert: bool = False,
         return_after: bool = False,
         collation: Collation | None = None,
-    ) -> DocumentT | None:
+    ) -> Any:
         """Replace the first matching document, and return its old version, or with `return_after` its new one."""
         document = validate_replacement(replacement, "find_one_and_update")
         ids = await self._find_ids(filter, upsert=upsert, sort=sort, limit=1, collation=collation)
         before = None if return_after else await self._read_first(ids, projection)
         if ids:
-            self._buffer([ReplaceOne({"_id": ids[0]}, document)])
+            validate_document(self._model, {"_id": ids[0], **document})
+            self._buffer_resolved([ReplaceOne({"_id": ids[0]}, document)])
         elif upsert:
-            ids = [upsert_id(self._stored_filter(filter), document, self._run.keys.next_key())]
-            self._buffer([InsertOne({"_id": ids[0], **document})])
+            ids = [upsert_id(self._stored_filter(filter), document, self._new_id())]
+            self._buffer([InsertOne(self._with_id({"_id": ids[0], **document}))])
         return await self._read_first(ids, projection) if return_after else before
 
+    @TypedAs[FindAndDelete[Pending[DocumentT], PendingDict]]()
     @_must_be_awaited
     async def find_one_and_delete(
         self,
@@ -296,17 +320,20 @@ class AsyncTransactionCollection(PymongoHintsMixin, Generic[DocumentT]):
         projection: Projection | None = None,
         sort: Sort | None = None,
         collation: Collation | None = None,
-    ) -> DocumentT | None:
+    ) -> Any:
         """Delete the first document that matches, and return it."""
         ids = await self._find_ids(filter, sort=sort, limit=1, collation=collation)
         before = await self._read_first(ids, projection)
-        self._buffer([DeleteOne({"_id": id}) for id in ids])
+        self._buffer_resolved([DeleteOne({"_id": id}) for id in ids])
         return before
 
     # Internals ------------------------------------------------------------------------------------
 
     def _buffer(self, operations: Iterable[Operation]) -> None:
-        requests = [to_transaction_write(resolve_operation(self._model, each)) for each in operations]
+        self._buffer_resolved([resolve_operation(self._model, each) for each in operations])
+
+    def _buffer_resolved(self, operations: list[Operation]) -> None:
+        requests = [*map(to_transaction_write, operations)]
         stored = [self._ids.with_stored_forms(self._mark_uuids(each.members)) for each in requests]
         self._run.buffer_writes(self.name, [*map(widen_operation, requests, stored)])
 
@@ -320,7 +347,10 @@ class AsyncTransactionCollection(PymongoHintsMixin, Generic[DocumentT]):
 
     def _with_id(self, document: object) -> Document:
         members = as_dict(document)
-        return members if "_id" in members else {"_id": self._run.keys.next_key(), **members}
+        return validate_document(self._model, members if "_id" in members else {"_id": self._new_id(), **members})
+
+    def _new_id(self) -> Json:
+        return to_generated_id(self._model, self._run.keys.next_key())
 
     async def _find_ids(self, filter: Filter, **options: Any) -> list[Json]:
         return [each["_id"] for each in await self._find_stored(filter, {"_id": 1}, **options)]
@@ -344,16 +374,17 @@ class AsyncTransactionCollection(PymongoHintsMixin, Generic[DocumentT]):
         array_filters: Sequence[Filter] | None,
     ) -> list[Json]:
         """Buffer an update of each of these documents, or an upsert if there are none. Return the ids written."""
-        filter, update = self._stored_filter(filter), resolve_update(self._model, update)
+        resolved = resolve_request(self._model, {"update": update, "array_filters": array_filters})
+        filter, update, array_filters = self._stored_filter(filter), resolved["update"], resolved["array_filters"]
         if upsert := upsert and not ids:
-            ids = [upsert_id(filter, update, self._run.keys.next_key())]
+            ids = [upsert_id(filter, update, self._new_id())]
         # The read has evaluated the filter already. Repeat it only if the update takes something from it, because a
         # commit rejects some conditions, such as patterns.
         conditions = filter if upsert or has_positional_path(update) else {}
-        self._buffer([UpdateOne({**conditions, "_id": id}, update, upsert, array_filters) for id in ids])
+        self._buffer_resolved([UpdateOne({**conditions, "_id": id}, update, upsert, array_filters) for id in ids])
         return ids
 
-    async def _read_first(self, ids: list[Json], projection: Projection | None) -> DocumentT | None:
+    async def _read_first(self, ids: list[Json], projection: Projection | None) -> Any:
         if not ids:
             return None
         return await (self.get(ids[0]) if projection is None else self.find_one({"_id": ids[0]}, projection))

@@ -14,7 +14,7 @@ from uuid import UUID
 import orjson
 
 from raftdoc.client import models
-from raftdoc.client.errors import InvalidUse
+from raftdoc.client.errors import DocumentMismatch, InvalidUse
 from raftdoc.client.options import CallOptions
 from raftdoc.client.typed import (
     Long,
@@ -33,6 +33,7 @@ Json: TypeAlias = Any
 """A JSON value: None, bool, int, float, str, list or dict. A tagged scalar is a dict with one field."""
 DocumentId: TypeAlias = "str | int | float | bool | dict[str, Any] | date | bytes | Decimal | UUID | None"
 Document: TypeAlias = dict[str, Any]
+T = TypeVar("T")
 DocumentT = TypeVar("DocumentT")
 """A dict, a TypedDict, a dataclass or a pydantic model."""
 
@@ -311,3 +312,28 @@ def read_documents(documents: list[Any], options: CallOptions, kind: type | None
     """Decode the documents of a response, to instances of `kind` if there is one. `kind` requires `typed`."""
     decoded: list[Any] = decode(documents, options)
     return decoded if kind is None else [models.document_to_model(kind, each) for each in decoded]
+
+
+def to_model_or_error(kind: type | None, document: Any) -> Any:
+    """Return the object for a decoded document, or the `DocumentMismatch` that says why there is none."""
+    try:
+        return document if kind is None or document is None else models.document_to_model(kind, document)
+    except DocumentMismatch as error:
+        return error
+
+
+def build_result(items: list[Any], build: Callable[[list[Any]], T]) -> T:
+    """Return `build` of the results of `to_model_or_error`.
+
+    Raises:
+        DocumentMismatch: the first of them. It carries the result, which says where to continue.
+    """
+    if errors := [each for each in items if type(each) is DocumentMismatch]:
+        errors[0].result = build([each.document if type(each) is DocumentMismatch else each for each in items])
+        raise errors[0]
+    return build(items)
+
+
+def read_result(documents: list[Any], options: CallOptions, kind: type | None, build: Callable[[list[Any]], T]) -> T:
+    """Decode the documents of a response, and pass them to `build_result`."""
+    return build_result([to_model_or_error(kind, each) for each in decode(documents, options)], build)

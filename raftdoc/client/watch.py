@@ -8,21 +8,20 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator, Generator, Mapping
 from contextlib import aclosing, suppress
-from dataclasses import dataclass
-from typing import Any, Final, Generic, Self, cast
+from dataclasses import dataclass, replace
+from typing import Any, Final, Generic, Self
 
 import orjson
 
 from raftdoc.client.call import NDJSON, build_query_string
 from raftdoc.client.caller import RequestSender
-from raftdoc.client.errors import InvalidAnswer, InvalidUse, RaftdocError, error_of_problem
+from raftdoc.client.errors import DocumentMismatch, InvalidAnswer, InvalidUse, RaftdocError, error_of_problem
 from raftdoc.client.exchange import filter_document
 from raftdoc.client.iterators import stays_failed
-from raftdoc.client.models import document_to_model
 from raftdoc.client.options import CallOptions
 from raftdoc.client.reconnection import Reconnection
 from raftdoc.client.uuids import widen_request
-from raftdoc.client.values import DocumentId, DocumentT, decode, encode
+from raftdoc.client.values import DocumentId, DocumentT, build_result, decode, encode, to_model_or_error
 from raftdoc.http.lines import LineSplitter
 
 HEARTBEAT_TIMEOUT_S: Final = 8.0
@@ -67,6 +66,8 @@ class AsyncWatch(Generic[DocumentT]):
     """A change feed. Read it once, with `async for`. It never ends: leave the loop when you are done.
 
     It reports the writes that its client makes after `watch`. Await it to be sure of those of other clients too.
+
+    A document that does not fit the class raises `DocumentMismatch`. Iterate again, or resume at `token`, to continue.
     """
 
     def __init__(
@@ -143,6 +144,12 @@ class AsyncWatch(Generic[DocumentT]):
 
     @stays_failed
     async def __aiter__(self) -> AsyncGenerator[Change[DocumentT], None]:
+        async with aclosing(self._changes_and_errors()) as changes:
+            async for change in changes:
+                yield change
+
+    async def _changes_and_errors(self) -> AsyncGenerator[Any, None]:
+        """Yield the changes. One whose document does not fit the class is yielded as its error."""
         if self._is_started:
             raise InvalidUse("a watch can be read only once: call watch again")
         self._is_started = True
@@ -152,13 +159,14 @@ class AsyncWatch(Generic[DocumentT]):
                 if change.operation == "token":
                     self.token = change.token
                 else:
+                    item = change if self._kind is None else self._with_models(change)
                     if self._options.session is not None:
                         self._options.session.note_change(self._database)
                     # The order matters, because another thread may read these.
                     self._token_before = self.token
                     self._change_count += 1
                     self.token = change.token
-                    yield change
+                    yield item
                 change = await anext(self._changes)
 
     async def _follow(self) -> AsyncGenerator[Change[DocumentT], None]:
@@ -206,19 +214,22 @@ class AsyncWatch(Generic[DocumentT]):
                 line["token"],
                 line.get("collection", ""),
                 decode(line.get("_id"), self._options),
-                cast("DocumentT | None", self._decode_document(line.get("document"))),
+                decode(line.get("document"), self._options),
                 line.get("etag"),
                 line.get("time_ms", 0),
                 line.get("together", 1),
                 line.get("to", ""),
-                self._decode_document(line.get("previous")),
+                decode(line.get("previous"), self._options),
             )
         except KeyError as error:
             raise InvalidAnswer(f"a change has no {error}") from None
 
-    def _decode_document(self, document: Any) -> Any:
-        value = decode(document, self._options)
-        return value if self._kind is None or value is None else document_to_model(self._kind, value)
+    def _with_models(self, change: Change[DocumentT]) -> Change[DocumentT] | DocumentMismatch:
+        items = [to_model_or_error(self._kind, each) for each in (change.document, change.previous)]
+        try:
+            return build_result(items, lambda found: replace(change, document=found[0], previous=found[1]))
+        except DocumentMismatch as error:
+            return error
 
 
 def parse_line(text: bytes) -> dict[str, Any]:

@@ -16,7 +16,7 @@ import pytest
 from raftdoc import Database, DeleteMany, InsertOne, ReplaceOne, UpdateOne
 from raftdoc.client.errors import BulkWriteError, InvalidRequest, InvalidUse, NotFound
 from raftdoc.client.frames import BATCH_ROWS_MAX, frame_to_documents
-from raftdoc.client.id_alias import resolve_filter, resolve_request
+from raftdoc.client.model_requests import resolve_filter, resolve_request
 from raftdoc.client.models import document_to_model, model_class, model_to_document
 from raftdoc.client.notebooks import NotebookDocuments
 from raftdoc.client.typed import decode_typed
@@ -87,8 +87,14 @@ class Note:
     ],
 )
 def test_id_in_filter_of_model_means_the_id_of_the_document_only(given: Any, sent: Any) -> None:
-    assert resolve_filter(Note, given) == sent
-    assert resolve_filter(Line, given) == resolve_filter(None, given) == given
+    others = [(name, Any) for name in ("idea", "owner", "by", "tags")]
+    assert resolve_filter(dataclasses.make_dataclass("WithId", [("id", Any), *others]), given) == sent
+    assert resolve_filter(None, given) == given
+
+
+def test_id_in_filter_of_model_without_that_field_is_rejected() -> None:
+    with pytest.raises(InvalidUse, match=r"Line has no field 'id'; did you mean _id\?"):
+        resolve_filter(Line, {"id": 1})
 
 
 def test_id_in_pipeline_is_resolved_until_documents_are_reshaped() -> None:

@@ -8,7 +8,7 @@ import datetime
 import decimal
 import threading
 from concurrent.futures import CancelledError
-from typing import Any, TypedDict, assert_type
+from typing import TYPE_CHECKING, Any, TypedDict, assert_type
 
 import pytest
 from hypothesis import given
@@ -209,10 +209,19 @@ async def test_documents_have_the_type_declared_for_their_collection() -> None:
         assert_type(await orders.get_versioned("a"), Versioned[Order] | None)
         assert_type(await orders.put("a", {"_id": "a", "qty": 1}), WriteResult)
         assert_type(orders.find(), AsyncCursor[Order])
+        assert_type(orders.find({}, ["qty"]), AsyncCursor[dict[str, Any]])
+        assert_type(orders.search("ink", projection={"qty": 1}), AsyncCursor[dict[str, Any]])
+        if TYPE_CHECKING:
+            assert_type(await orders.find_one({}, sort="qty"), Order | None)
+            assert_type(await orders.find_one({}, {"qty": 1}), dict[str, Any] | None)
+            assert_type(await orders.find_one_and_update({}, {}, projection=["qty"]), dict[str, Any] | None)
         assert_type(client.database("d")["c"], AsyncCollection[dict[str, Any]])
     blocking_orders = Client(["http://127.0.0.1:9"]).database("d").collection("orders", Order)
     assert_type(blocking_orders, Collection[Order])
     assert_type(blocking_orders.find(), Cursor[Order])
+    if TYPE_CHECKING:
+        assert_type(blocking_orders.find_one_and_delete({}), Order | None)
+        assert_type(blocking_orders.find_one(projection=["qty"]), dict[str, Any] | None)
 
 
 # Errors -------------------------------------------------------------------------------------------
