@@ -71,6 +71,7 @@ from raftdoc.client.model_requests import (
     resolve_replacement,
     resolve_request,
     validate_document,
+    validate_encoded,
 )
 from raftdoc.client.models import document_to_model, id_field_name, is_model
 from raftdoc.client.notebooks import wrap_for_notebook
@@ -220,9 +221,10 @@ class AsyncCollection(PymongoHintsMixin, Generic[DocumentT]):
         if type(stored_id) is not str or type(members.get("_id", "")) is not str:
             (named,) = await self._with_stored_ids([{"_id": stored_id, "document": members}])
             stored_id, members = named["_id"], named["document"]
-        path, body = self._document_path(stored_id), self._encode_document(members)
-        if self._kind is not None:
-            validate_document(self._kind, {"_id": stored_id, **members})
+        path, body = (
+            self._document_path(stored_id),
+            validate_encoded(self._kind, self._encode_document(members), stored_id),
+        )
         line = None
         if not conditions:
             line = BatchedCall(
@@ -258,7 +260,7 @@ class AsyncCollection(PymongoHintsMixin, Generic[DocumentT]):
         """
         key = self._get_or_create_key(self._options)
         (members,) = await self._with_stored_ids([as_dict(document)])
-        body = self._encode_document(validate_document(self._kind, self._with_id(members, DocumentIdGenerator(key), 0)))
+        body = validate_encoded(self._kind, self._encode_document(self._with_id(members, DocumentIdGenerator(key), 0)))
         response = await self._post("docs", body, self._options, key=key)
         created = response.json_object()
         if "_id" not in created:
@@ -283,7 +285,7 @@ class AsyncCollection(PymongoHintsMixin, Generic[DocumentT]):
 
         def encode_lines(each: Iterable[object], kind: type | None = None) -> list[bytes]:
             named = (self._with_id(one, ids, position) for position, one in enumerate(each))
-            return [self._encode_document(validate_document(kind, one)) for one in named]
+            return [validate_encoded(kind, self._encode_document(one)) for one in named]
 
         given: Any = documents
         if has_columns := is_frame(given):

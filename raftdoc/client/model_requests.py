@@ -58,15 +58,24 @@ def _split(parent: FieldPath, path: str) -> FieldPath:
 
 
 def validate_document(kind: type | None, document: Document) -> Document:
-    """Return a document that is about to be written, after checking that the class could read it back.
+    """Return a document that is about to be written, after `validate_encoded`."""
+    if kind is not None:
+        validate_encoded(kind, encode(document, typed=True, is_document=True))
+    return document
+
+
+def validate_encoded(kind: type | None, text: bytes, id: Any = None) -> bytes:
+    """Return the JSON of a document, after checking that the class could read it back. `id` is its id, if known.
 
     Raises:
         InvalidUse: it does not fit the class.
     """
     if kind is None:
-        return document
-    stored = decode_typed(orjson.loads(encode(document, typed=True, is_document=True)))
-    if "_id" not in stored:
+        return text
+    stored = decode_typed(orjson.loads(text))
+    if "_id" not in stored and id is not None:
+        stored["_id"] = decode_typed(orjson.loads(encode(id, typed=True)))
+    elif "_id" not in stored:
         # The document will keep its id, or get a generated one.
         hints = find_field(kind, ("_id",)).hints
         stored["_id"] = None if NoneType in hints else 1 if int in hints else _SAMPLE_ID
@@ -74,7 +83,7 @@ def validate_document(kind: type | None, document: Document) -> Document:
         document_to_model(kind, stored)
     except DocumentMismatch as error:
         raise InvalidUse(f"this is not a valid {kind.__name__}, so it was not written: {error.__cause__}") from None
-    return document
+    return text
 
 
 def resolve_replacement(kind: type | None, filter: Any, replacement: object, instead: str) -> Document:

@@ -152,7 +152,10 @@ def to_stored_value(value: Any, other: Callable[[Any], Any] = lambda value: valu
     match value:
         case Enum():
             return to_stored_value(value.value, other)
-        case None | bool() | str() | bytes() | Decimal() | datetime.datetime():
+        case dict() | Mapping():
+            items = require_single_values(value).items()
+            return {to_stored_key(name): to_stored_value(member, other) for name, member in items}
+        case str() | bytes() | Decimal() | datetime.datetime():
             return value
         case int() | float():
             return encode_number(value)
@@ -160,9 +163,6 @@ def to_stored_value(value: Any, other: Callable[[Any], Any] = lambda value: valu
             return midnight_of(value)
         case UUID():
             return to_binary_uuid(value)
-        case Mapping():
-            items = require_single_values(value).items()
-            return {to_stored_key(name): to_stored_value(member, other) for name, member in items}
         case list() | tuple() | set() | frozenset() | deque():
             return [to_stored_value(element, other) for element in value]
         case _ if is_pydantic(type(value)):
@@ -170,9 +170,14 @@ def to_stored_value(value: Any, other: Callable[[Any], Any] = lambda value: valu
             _add_unknown_fields(value, dumped)
             return to_stored_value(dumped, serialize_like_pydantic)
         case _ if is_model(type(value)):
-            members = {field.name: getattr(value, field.name) for field in dataclasses.fields(value)}
+            members = {name: getattr(value, name) for name in _attribute_names(value.__class__)}
             return {name: to_stored_value(each, other) for name, each in (members | unknown_fields_of(value)).items()}
     return other(value)
+
+
+@lru_cache(CLASS_CACHE_SIZE)
+def _attribute_names(kind: type) -> list[str]:
+    return [field.name for field in dataclasses.fields(kind)]
 
 
 def _add_unknown_fields(value: Any, dumped: Any) -> None:
@@ -201,6 +206,8 @@ def _is_read(model: Any, dumped: dict[str, Any], key: str, member: Any) -> bool:
 
 
 def to_stored_key(name: object) -> object:
+    if type(name) is str:
+        return name
     name = name.value if isinstance(name, Enum) else name
     return str(name) if type(name) in (int, UUID) else name
 
@@ -387,17 +394,16 @@ def _build_dataclass(kind: Any, members: dict[str, Any]) -> Any:
                 built[name] = from_stored_value(hint, members[name])
         except (TypeError, ValueError) as error:
             raise ValueError(f"{name}: {error}") from error
-    later = {
-        field.name: built.pop(field.name) for field in dataclasses.fields(kind) if _is_set_after_init(field, built)
-    }
+    later = {name: built.pop(name) for name in _names_set_after_init(kind) if name in built}
     model = kind(**built)
     for name, value in later.items():
         object.__setattr__(model, name, value)
     return _attach_unknown_fields(model, members, field_types_of(kind).keys())
 
 
-def _is_set_after_init(field: dataclasses.Field[Any], members: dict[str, Any]) -> bool:
-    return not field.init and field.name in members
+@lru_cache(CLASS_CACHE_SIZE)
+def _names_set_after_init(kind: type) -> list[str]:
+    return [field.name for field in dataclasses.fields(kind) if not field.init]
 
 
 def _convert_union(hints: tuple[Any, ...], value: Any) -> Any:

@@ -205,8 +205,8 @@ def encode(value: object, *, typed: bool = False, is_document: bool = False) -> 
         if typed:
             value = to_builtin_types(value, encode_uuid)
         data = _serialize(value)
-        # orjson writes null for NaN and infinities.
-        if b"null" in data and not _is_finite(value):
+        # orjson writes null for NaN and infinities. With `typed`, they are already tagged.
+        if not typed and b"null" in data and not _is_finite(value):
             data = _serialize(value := to_builtin_types(value))
         if b'{"$regex":' in data:
             data = _serialize(with_literal_patterns(value, is_stored=is_document))
