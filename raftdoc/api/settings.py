@@ -36,8 +36,8 @@ class HttpSettings:
     """The proxies whose `X-Forwarded-For` is believed."""
     cors_origins: frozenset[str] = frozenset()
     """The origins of the web pages that may use the node. `*` allows all origins."""
-    data: Path | None = None
-    """The data directory, for temporary files. If it is None, they go to the system's temporary folder."""
+    temporary_folder: Path | None = None
+    """For temporary files: the data directory. If it is None, they go to the system's temporary folder."""
     audit_file: Path | None = None
     audit: frozenset[str] = frozenset()
     """Which accesses to documents are audited: `read`, `write`, or both."""

@@ -700,6 +700,7 @@ def _http_settings(settings: Settings) -> HttpSettings:
     return settings.build_layer_settings(
         HttpSettings,
         connections_max=with_memory_defaults(settings).http_connections_max,
+        temporary_folder=settings.data,
         advertised_name=parse_host_name(urlsplit(settings.http_advertise).netloc),
         advertised_prefix=urlsplit(settings.http_advertise).path,
         # A proxy on this machine exposes even a loopback address.

@@ -250,7 +250,7 @@ async def test_copy_of_the_file_is_where_a_start_deletes_it(
     database: Any, monkeypatch: pytest.MonkeyPatch, tmp_path: Path, shop: Api
 ) -> None:
     replace_parser(monkeypatch, "import sys; print(sys.stdin.read())")
-    server = HttpServer(database, HttpSettings(data=tmp_path), Registry(), [].append)
+    server = HttpServer(database, HttpSettings(temporary_folder=tmp_path), Registry(), [].append)
     await server.start("127.0.0.1", 0)
     wire = await Wire.open(server.port)
     task = (await wire.call("POST", f"{IMPORT}?dry_run=true", TABLE.encode())).json()

@@ -204,7 +204,7 @@ class Client:
             "users": await self._list("/v1/users", "name", "roles"),
             "roles": await self._list("/v1/roles", "name"),
             "tokens": await self._list("/v1/tokens", "name"),
-            "issuers": await self._list("/v1/issuers", "name"),
+            "issuers": await self._list("/v1/issuers", "name", "banned"),
             "backups": await self._list("/v1/backups", "database"),
             "placement": (await self.send(HttpCall("GET", "/v1/cluster/placement"))).json(),
         }

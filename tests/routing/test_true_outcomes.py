@@ -7,6 +7,7 @@ import pytest
 from raftdoc.api.operation import AccessKind
 from raftdoc.api.routes.table import OPERATIONS
 from raftdoc.levels import CLUSTER_VERSION_MAX
+from tests.auth.provider import Provider
 from tests.database.broken_requests import (
     IMPLIED,
     ORDERS,
@@ -28,6 +29,8 @@ WRITES = [{"collection": "orders", **insert} for insert in INSERTS]
 JOINING = {"id": "n9", "store_id": "s9", "cluster_id": "test", "http": "http://n9", "peer": "n9:1", "host": "n9"}
 ADA = HttpCall("PUT", "/v1/users/ada", {"password": PASSWORD, "roles": ["root"]})
 BOB = HttpCall("PUT", "/v1/users/bob", {"password": PASSWORD, "roles": ["monitor"]})
+PROVIDER = HttpCall("PUT", "/v1/issuers/web", Provider().fixed_settings("read@public"))
+BAN = HttpCall("PUT", "/v1/issuers/web/bans/eve")
 ISSUER = HttpCall("PUT", "/v1/issuers/anonymous", {"roles": ["read@public"]})
 ROLE = HttpCall("PUT", "/v1/roles/clerk", {"grants": []})
 TOKEN = HttpCall("PUT", "/v1/tokens/web", {"user": "ada"})
@@ -95,6 +98,8 @@ CASES = OF_DATA | {
     "patch_user": Case(HttpCall("PATCH", BOB.path, {"roles": []}), (ADA, BOB)),
     "delete_user": Case(HttpCall("DELETE", BOB.path), (ADA, BOB)),
     "put_issuer": Case(ISSUER, (ADA,)),
+    "ban_user": Case(BAN, (ADA, PROVIDER)),
+    "unban_user": Case(HttpCall("DELETE", BAN.path), (ADA, PROVIDER, BAN)),
     "delete_issuer": Case(HttpCall("DELETE", ISSUER.path), (ADA, ISSUER)),
     "put_role": Case(ROLE, (ADA,)),
     "delete_role": Case(HttpCall("DELETE", ROLE.path), (ADA, ROLE)),

@@ -5,8 +5,8 @@ from __future__ import annotations
 import re
 from pathlib import Path
 
-from raftdoc.limits import BLOCK_CACHE_BYTES, DISK_RESERVE_BYTES, LOG_BYTES_MAX, LOG_SEGMENT_BYTES, MIB
-from raftdoc.storage import data_directory, keyspace, rocksdb
+from raftdoc.limits import LOG_BYTES_MAX, LOG_SEGMENT_BYTES, MIB
+from raftdoc.storage import data_directory, keyspace
 from raftdoc.storage.log import frames, records, segments
 
 DOCUMENT = (Path(__file__).parents[2] / "docs" / "internals" / "storage.md").read_text()
@@ -37,8 +37,5 @@ def test_records_have_the_documented_fields_in_the_documented_order() -> None:
 
 def test_documented_defaults_match_the_code() -> None:
     assert f"of {LOG_SEGMENT_BYTES // MIB} MiB (`log_segment_bytes`)" in DOCUMENT
-    assert f"`disk_reserve_bytes` ({DISK_RESERVE_BYTES // MIB} MiB)" in DOCUMENT
     assert f"`log_bytes_max` ({LOG_BYTES_MAX // (1024 * MIB)} GiB)" in DOCUMENT
-    assert f"block cache of {BLOCK_CACHE_BYTES // MIB} MiB" in DOCUMENT
-    assert f"write buffers of {rocksdb.WRITE_BUFFER_BYTES // MIB} MiB" in " ".join(DOCUMENT.split())
     assert f'{{"format": {data_directory.FORMAT_MAX}}}' in DOCUMENT

@@ -214,7 +214,7 @@ class ImportRoutes:
     async def _parse_under_lock(self, task: dict[str, Any], pieces: Sequence[bytes]) -> bytes:
         async with self._child_lock:
             # Safety: if the node is killed, its next start deletes this copy of the user's file.
-            with TemporaryDirectory(prefix=SPILL_FILE_PREFIX, dir=self._settings.data) as folder:
+            with TemporaryDirectory(prefix=SPILL_FILE_PREFIX, dir=self._settings.temporary_folder) as folder:
                 file = Path(folder, "the file")
                 await asyncio.to_thread(_write_file, file, pieces)
                 return await _run_child(task | {"file": str(file)})
