@@ -640,12 +640,13 @@ async def test_an_option_that_changes_nothing_is_accepted(client: Any, orders: A
     await orders.insert_one({"_id": 1})
     command = next(iter(IGNORED_OPTIONS[name].commands), "count")
     arguments = {"explain": {"count": "orders"}, "listCollections": 1, "listDatabases": 1, "dbStats": 1}
-    arguments |= {"create": "items", "renameCollection": "shop.orders"}
+    arguments |= {"create": "items", "renameCollection": "shop.orders", "shardCollection": "shop.orders"}
     more = {
         "aggregate": {"pipeline": [], "cursor": {}},
         "createIndexes": {"indexes": [{"key": {"a": 1}, "name": "a"}]},
         "insert": {"documents": [{}]},
         "renameCollection": {"to": "shop.items"},
+        "shardCollection": {"key": {"_id": "hashed"}},
     }
     values = {
         "changeStreamPreAndPostImages": {"enabled": True},
@@ -653,7 +654,7 @@ async def test_an_option_that_changes_nothing_is_accepted(client: Any, orders: A
         "indexOptionDefaults": {"storageEngine": {"wiredTiger": {}}},
         "storageEngine": {"wiredTiger": {}},
     }
-    database = client.admin if command in ("listDatabases", "renameCollection") else client.shop
+    database = client.admin if command in ("listDatabases", "renameCollection", "shardCollection") else client.shop
     body = {command: arguments.get(command, "orders"), **more.get(command, {}), name: values.get(name, True)}
     assert (await database.command(body))["ok"] == 1
 

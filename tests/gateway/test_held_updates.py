@@ -34,6 +34,7 @@ FILTERS: list[dict[str, Any]] = [
     {"$and": [{"_id": {"$in": ["ink"]}}, SHORT]},
     {"$and": [{"_id": "ink"}], "_id": {"$in": ["ink", *OTHERS]}, **SHORT},
     {"$or": [{"_id": "ink", **SHORT}]},
+    {"$expr": {"$eq": ["$_id", "ink"]}, **SHORT},
     {"$nor": [{"qty": {"$gte": 0}}], "name": {"$not": {"$regex": "x"}}, "$comment": "short"},
 ]
 

@@ -49,9 +49,9 @@ from raftdoc.statemachine.documents.update_steps import (
     decode_results,
 )
 from raftdoc.statemachine.outcome import Idempotency, Outcome
+from raftdoc.statemachine.transactions import transaction_limits
 from raftdoc.statemachine.transactions.checks import CheckKind
 from raftdoc.statemachine.transactions.handlers import CONFLICT
-from raftdoc.statemachine.transactions.transaction_limits import LARGE_LIMITS
 
 CONCURRENT_READS_MAX: Final = 64
 """The number of possibly hidden documents that are read concurrently. Each can be large, and come from another node."""
@@ -98,7 +98,7 @@ class TransactionCommitter:
             AccessDenied: the caller may not read a checked document, or may not write a written one.
             RaftdocError: a write was rejected. Nothing was applied.
         """
-        LARGE_LIMITS.check_counts(len(checks), len(writes))
+        transaction_limits.LARGE_LIMITS.check_counts(len(checks), len(writes))
         beside = partial(
             self._queries.run_in_thread_if_large, 0, is_brief=len(checks) + len(writes) <= ON_LOOP_STEPS_MAX
         )
@@ -174,7 +174,7 @@ class TransactionCommitter:
             if request.lease is None:
                 checks = [self._restrict_check(request, database, check) for check in checks]
             writes = [_restrict_write_to_rights(request, database, write) for write in writes]
-        LARGE_LIMITS.check_bytes(sum([write.item.byte_count for write in writes]))
+        transaction_limits.LARGE_LIMITS.check_bytes(sum([write.item.byte_count for write in writes]))
         self._reject_impossible_checks(request, database, checks)
         return checks, writes
 
