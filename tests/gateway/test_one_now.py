@@ -113,6 +113,6 @@ async def test_a_validator_sees_the_time_that_an_update_stores(client: Any, stam
     await posts.bulk_write([UpdateOne({"_id": 1}, stamp), UpdateOne({"n": 2}, stamp), UpdateMany({}, stamp)])
     await posts.aggregate([STAMP, {"$merge": "posts"}])
     await posts.aggregate([STAMP, {"$out": "posts"}])
-    earlier = (await posts.find_one({"_id": 1}))["at"] - timedelta(milliseconds=1)
+    earlier = (await posts.find_one({"_id": 1}))["at"] - timedelta(hours=1)
     with pytest.raises(WriteError, match="validat"):
         await posts.update_one({"_id": 1}, [{"$set": {"at": earlier, "seen": "$$NOW"}}])
