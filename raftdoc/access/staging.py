@@ -21,7 +21,7 @@ class StagingName(NamedTuple):
 
     target: str
     document_count: int
-    """Only in a saved result, which releases up to 0.4.0 wrote: the size of the complete result."""
+    """The only way to distinguish a complete result from a partial one left by a crashed node."""
     scope: str
     """Which documents of the target the result replaces: see `auth.permissions.write_filter_digest`."""
     epoch: int = 0

@@ -60,7 +60,7 @@ def grant_filter_of(request: Request, verb: Verb, database: str, collection: str
     permit = caller.rights.require(verb, database, collection)
     if isinstance(permit, AllDocuments):
         return None
-    # Safety: that $out would replace documents that this caller may not write.
+    # Safety: finishing that $out would replace documents that this caller may not write.
     if (
         verb == Verb.WRITE
         and (staged := parse_staging_name(collection)) is not None

@@ -44,6 +44,7 @@ the client's own classes from `raftdoc`, which also has those that no node raise
     │   ├── CollationTablesDiffer       409  the nodes would compute different keys for an index
     │   ├── LibraryMissing              409  a node cannot build this kind of index
     │   ├── Unfinished                  409  the database is being restored
+    │   ├── UnfinishedOutput            409  an $out was interrupted, or cannot be finished by this request
     │   ├── PatchConflict               409  a JSON Patch whose test fails or whose path is missing
     │   ├── DuplicateKey                409  _id, or a unique index; has the index and the key
     │   ├── TransactionConflict         409  has the checks that failed
@@ -207,6 +208,7 @@ from raftdoc.errors.state import (
     QuotaExceeded,
     TransactionConflict,
     Unfinished,
+    UnfinishedOutput,
     UpgradeUnfinished,
     suppress_missing,
 )

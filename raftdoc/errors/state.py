@@ -134,6 +134,11 @@ class Unfinished(Conflict):
         )
 
 
+class UnfinishedOutput(Conflict):
+    code = "unfinished_output"
+    title = "The saved result of an earlier $out does not allow this"
+
+
 class PatchConflict(Conflict):
     code = "patch_conflict"
     title = "The patch does not fit the document"

@@ -23,6 +23,7 @@ EXPECTED = {
     "resharded": 503,
     "locked": 503,
     "one_part_only": 409,
+    "unfinished_output": 409,
     "unfinished": 409,
     "internal": 500,
     "invalid_request": 400,

@@ -44,6 +44,8 @@ NOTES = {
     "duplicate_key": "A document has this `_id`, or the same key in a unique index. `index` and `key` say which.",
     "one_part_only": "The operation does not work in a sharded database, or not across shards.",
     "unfinished": "The database is being restored and does not have all its documents yet.",
+    "unfinished_output": "An earlier `$out` into its own source must be finished first, or this request cannot finish "
+    "it.",
     "patch_conflict": "A `test` of a JSON Patch failed, or the document has no such path.",
     "transaction_conflict": "A check of the transaction failed, and nothing was written. `errors` points to the check.",
     "limit_reached": "A [limit](limits.md) is reached, such as the number of databases.",

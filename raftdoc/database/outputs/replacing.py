@@ -28,6 +28,7 @@ from raftdoc.errors import (
     NotFound,
     TooLarge,
     TransactionConflict,
+    UnfinishedOutput,
 )
 from raftdoc.ids import GroupId
 from raftdoc.limits import ATOMIC_BATCH_BYTES_MAX
@@ -68,11 +69,16 @@ class OutStageExecutor:
     async def run(self, make: DocumentProducer) -> None:
         """Run the pipeline, and replace the documents of the collection with its result."""
         progress = self._progress
-        self._made = None if self._output.is_fed_back else await make()
+        self._made = None if self._output.reads_under_lease else await make()
         await progress.refresh()
         if progress.sort_key != COMPLETED_SORT_KEY:
             async with progress.hold_lease():
                 await self._run_under_lease(make)
+                # Safety: drop a saved result while holding the lease. The next holder would take it as a sign of an
+                # interrupted request.
+                await self._staging.drop(self._output.finishes)
+        else:
+            await self._staging.drop(self._output.finishes)
         if progress.has_switched:
             await self._switch.finish()
 
@@ -106,17 +112,22 @@ class OutStageExecutor:
     async def _prepare_result(self, make: DocumentProducer) -> OutputDocuments | None:
         """Return the documents to write, or None if another attempt, which shares the lease, has gone ahead."""
         try:
-            if self._output.is_fed_back:
-                # Another `$out` into the collection would change what the pipeline reads, so it runs under the lease.
-                self._made = await self._progress.lease.renew_during(make())
-                await self._progress.refresh()
+            if self._made is None or self._output.is_fed_back:
+                self._made = await self._produce(make)
             await self._target.check_nothing_hidden()
-        except (InvalidRequest, NotFound, DuplicateKey, AccessDenied):
+        except (InvalidRequest, NotFound, DuplicateKey, UnfinishedOutput, AccessDenied):
             # The error may be caused by that attempt's writes.
             await self._progress.refresh()
             if self._progress.sort_key != COMPLETED_SORT_KEY:
                 raise
         return self._made if self._progress.can_continue else None
+
+    async def _produce(self, make: DocumentProducer) -> OutputDocuments:
+        """Run a pipeline that has to read under the lease."""
+        made = await self._progress.lease.renew_during(make())
+        await self._staging.check_source(len(made))
+        await self._progress.refresh()
+        return made
 
     async def _replace(self, made: OutputDocuments, watches: Mapping[GroupId, Watch]) -> None:
         """Try once to replace the documents. The progress then says whether that has completed the request."""

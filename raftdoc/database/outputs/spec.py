@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 from typing import Any, Final, Literal, NamedTuple, cast, get_args
 
+from raftdoc.access.staging import parse_staging_name
 from raftdoc.document import JsonValue
 from raftdoc.document.names import parse_collection_name, parse_database_name
 from raftdoc.document.path import Path, is_object, parse_path
@@ -54,10 +55,17 @@ class OutputStage:
     """True if the pipeline reads its own target, so that after a partial write it would return a different result."""
     sources: tuple[str, ...] = ()
     """The collections and views in the target's database that the pipeline names."""
+    finishes: str | None = None
+    """The staging collection of an earlier `$out`, if this `$out` only copies it into the final target."""
     collation: Collation | None = None
     """The pipeline's collation. A `$merge` on fields other than the id uses it to match documents."""
     orders_new_target: bool = False
     """Whether a target that does not exist yet is created with the option `insertion_order`."""
+
+    @property
+    def reads_under_lease(self) -> bool:
+        """Whether another `$out` into the collection would change what the pipeline reads."""
+        return self.name == "$out" and (self.is_fed_back or self.finishes is not None)
 
     @property
     def creates_missing_target(self) -> bool:
@@ -85,6 +93,10 @@ def split_output_stage(pipeline: Any, database: str, collection: str = "") -> tu
     pointer = f"/pipeline/{len(pipeline) - 1}/{name}"
     if name == "$out":
         output = OutputStage(name, pointer, *_parse_target(name, spec, pointer, database))
+        staged = parse_staging_name(collection)
+        is_saved = staged is not None and not staged.epoch and staged.target == output.collection
+        if not rest and is_saved and database == output.database:
+            output = replace(output, finishes=collection)
     else:
         output = _parse_merge(spec, pointer, database)
     sources = (collection, *joined_collections(rest)) if output.database == database else ()

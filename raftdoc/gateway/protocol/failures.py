@@ -49,6 +49,7 @@ from raftdoc.errors import (
     SchemaViolation,
     TooLarge,
     Unavailable,
+    UnfinishedOutput,
     UnknownOption,
     UpgradeUnfinished,
 )
@@ -195,6 +196,7 @@ _CODES_BY_ERROR_CLASS: Final[tuple[tuple[type[RaftdocError], int], ...]] = (
     (LimitReached, OPERATION_FAILED),
     (KeysFull, OPERATION_FAILED),
     (OnePartOnly, NOT_SUPPORTED),
+    (UnfinishedOutput, ILLEGAL_OPERATION),
     (LastAdministrator, ILLEGAL_OPERATION),
     (RoleInUse, ILLEGAL_OPERATION),
     (UpgradeUnfinished, NOT_SUPPORTED),

@@ -17,7 +17,10 @@ from raftdoc.database.files.layout import CHUNK_BYTES, CHUNKS, UPKEEP
 from raftdoc.database.files.upload import CHUNKS_IN_FLIGHT_MAX, _Upload
 from raftdoc.database.files.versions import FileVersions, build_deletion_note
 from raftdoc.database.outputs.progress import OutputProgress
+from raftdoc.database.outputs.replacing import OutStageExecutor
+from raftdoc.database.outputs.results import OutputDocuments
 from raftdoc.database.outputs.spec import split_output_stage
+from raftdoc.database.outputs.staging import StagingCollection
 from raftdoc.database.outputs.target import OutTarget
 from raftdoc.database.store import find_first_page, find_first_page_raw, get_document_or_none
 from raftdoc.database.transactions import intent_resolver
@@ -196,6 +199,17 @@ async def test_partly_done_merge_stops_when_its_database_is_swapped(
     assert not await read_n_values(world, collection="report")
 
 
+@with_and_without_parts
+async def test_out_does_not_drop_the_saved_result_of_a_swapped_in_database(world: InProcessCluster, after: Any) -> None:
+    saved = "c.out-1-000000009c61be27"
+    for name in ("shop", "twin"):
+        await world.database("n1").create_document(world.request(), name, saved, 1, b'{"_id":1,"n":7}')
+    after(OutStageExecutor, "_replace", 1, partial(swap_databases, world))
+    await write_output(world, {"$out": "c"}, source=saved)
+    assert (await read_n_values(world, "twin"), await read_n_values(world)) == ([7], NEW)
+    assert await read_n_values(world, collection=saved) == [7]
+
+
 async def test_merge_that_starts_while_its_database_is_renamed_away_writes_nothing(
     world: InProcessCluster, after: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -278,6 +292,16 @@ async def test_collection_drop_reaches_the_shards_of_its_own_database_despite_a_
     after(PrimaryShard, "drop_or_rename", 1, partial(swap_databases, world))
     await world.database("n1").drop_collection(world.request(), "shop", "c")
     assert (await read_n_values(world, "twin"), await read_n_values(world)) == ([], NEW)
+
+
+@with_and_without_parts
+async def test_out_checks_for_a_saved_result_only_in_its_own_database(world: InProcessCluster, after: Any) -> None:
+    await world.database("n1").create_document(world.request(), "shop", "c.out-1-000000009c61be27", 1, b'{"_id":1}')
+    after(OutputDocuments, "sort_documents", 1, partial(swap_databases, world))
+    after(StagingCollection, "check_source", 1, partial(swap_databases, world))
+    # Success would mean that the half-written collection was treated as complete.
+    with pytest.raises(NotFound):
+        await write_output(world, {"$out": "c"})
 
 
 @with_and_without_parts

@@ -3,15 +3,18 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator
+from dataclasses import replace
 from typing import Any
 
 import pytest
 import pytest_asyncio
 
+from raftdoc.access.caller import Caller, Identity
 from raftdoc.access.grants import Grant, Verb
 from raftdoc.access.rights import Rights
 from raftdoc.access.staging import UNRESTRICTED_SCOPE, StagingName
 from raftdoc.database.store import find_first_page
+from raftdoc.errors import UnfinishedOutput
 from tests.database.world import InProcessCluster
 from tests.database.writing_outputs import write
 
@@ -39,14 +42,34 @@ async def read_collections(world: InProcessCluster) -> dict[str, list[dict[str, 
     }
 
 
-async def test_saved_result_can_be_copied_into_its_target(world: InProcessCluster) -> None:
+async def test_out_into_its_source_is_rejected_until_the_saved_result_is_finished(world: InProcessCluster) -> None:
+    with pytest.raises(UnfinishedOutput, match=SAVED):
+        await write(world, OUT, [], source="stock")
+    assert await read_collections(world) == {"stock": PARTIAL, SAVED: RESULT}
     await write(world, OUT, RESULT, source=SAVED, key="k")
-    assert await read_collections(world) == {"stock": RESULT, SAVED: RESULT}
+    assert await read_collections(world) == {"stock": RESULT}
+    await write(world, OUT, [], source="stock")
 
 
 async def test_another_out_keeps_the_saved_result(world: InProcessCluster) -> None:
     await write(world, OUT, [])
     assert await read_collections(world) == {"stock": [], SAVED: RESULT}
+
+
+async def test_incomplete_saved_result_neither_replaces_nor_blocks_the_target(world: InProcessCluster) -> None:
+    await write(world, {"$out": SAVED}, RESULT[:1])
+    with pytest.raises(UnfinishedOutput, match="1 of the 2"):
+        await write(world, OUT, RESULT[:1], source=SAVED)
+    assert await read_collections(world) == {"stock": PARTIAL, SAVED: RESULT[:1]}
+    await write(world, OUT, [], source="stock")
+
+
+async def test_saved_result_cannot_be_finished_with_another_write_filter(world: InProcessCluster) -> None:
+    rights = Rights("bob", [Grant("shop", "stock", {Verb.READ: None, Verb.WRITE: {"n": "new"}})])
+    request = replace(world.request(), caller=Caller(Identity("bob", "password"), rights, 0))
+    with pytest.raises(UnfinishedOutput, match="finish it as the user"):
+        await write(world, OUT, RESULT, source=SAVED, request=request)
+    assert await read_collections(world) == {"stock": PARTIAL, SAVED: RESULT}
 
 
 @pytest.mark.parametrize(("pattern", "is_granted"), [("stock", True), ("*k", True), ("stock.*", False), ("*1", False)])
