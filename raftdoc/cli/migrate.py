@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 import argparse
-from datetime import UTC, datetime
 
 from raftdoc.cli.commands import Subparsers, add_command, parse_database_argument, parse_path_argument
 from raftdoc.cli.connection import add_connection_options, create_client
-from raftdoc.tools.console import CommandFailed, format_table
+from raftdoc.tools.console import CommandFailed, format_table, format_utc_time
 from raftdoc.tools.progress import Progress, clear_line
 
 DESCRIPTION = """\
@@ -36,7 +35,7 @@ def run(arguments: argparse.Namespace) -> int:
         try:
             if arguments.status:
                 rows = [
-                    (each.name, each.state, _format_time(each.finished_ms))
+                    (each.name, each.state, "" if each.finished_ms is None else format_utc_time(each.finished_ms))
                     for each in list_migrations(database, folder)
                 ]
                 print(format_table(("MIGRATION", "STATE", "FINISHED"), rows))
@@ -56,7 +55,3 @@ def _report(progress: Progress, text: str) -> None:
         print(text, flush=True)
     else:
         progress.show_status(text)
-
-
-def _format_time(time_ms: int | None) -> str:
-    return "" if time_ms is None else datetime.fromtimestamp(time_ms / 1000, UTC).strftime("%Y-%m-%d %H:%M:%SZ")

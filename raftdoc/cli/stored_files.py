@@ -6,7 +6,6 @@ import argparse
 from collections.abc import Callable
 from contextlib import nullcontext
 from dataclasses import asdict
-from datetime import UTC, datetime
 from typing import TYPE_CHECKING
 
 from raftdoc.cli.access.grants import warn_if_reads_filtered
@@ -14,7 +13,7 @@ from raftdoc.cli.commands import Subparsers, add_command, add_group
 from raftdoc.cli.connection import add_connection_options, create_client
 from raftdoc.platform.current import system
 from raftdoc.tools.batches import BATCH_TIMEOUT_S
-from raftdoc.tools.console import EXIT_READER_GONE, CannotRun, format_table, json_line
+from raftdoc.tools.console import EXIT_READER_GONE, CannotRun, format_table, format_utc_time, json_line
 from raftdoc.tools.transfer.files.names import normalize_output_name
 
 if TYPE_CHECKING:
@@ -133,15 +132,7 @@ def _ls(database: Database, arguments: argparse.Namespace) -> int:
         for info in infos:
             print(json_line(asdict(info)))
         return 0
-    rows = [(info.length, _format_time(info.uploaded_ms), info.name) for info in infos]
+    rows = [(info.length, format_utc_time(info.uploaded_ms), info.name) for info in infos]
     if rows:
         print(format_table(("BYTES", "STORED", "NAME"), rows))
     return 0
-
-
-def _format_time(ms: int) -> str:
-    try:
-        return datetime.fromtimestamp(ms / 1000, UTC).strftime("%Y-%m-%d %H:%M:%SZ")
-    except ValueError:
-        # A MongoDB driver can store a date with any year, even one that Python cannot represent.
-        return f"{ms} ms"

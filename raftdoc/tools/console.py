@@ -9,6 +9,7 @@ import os
 import shutil
 import sys
 from collections.abc import Sequence
+from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any, Final, TextIO
 
@@ -136,3 +137,11 @@ def reject_duplicate_keys(pairs: Sequence[tuple[str, Any]]) -> dict[str, Any]:
             raise ValueError(f'the name "{name}" stands twice in one object')
         members[name] = value
     return members
+
+
+def format_utc_time(ms: int) -> str:
+    try:
+        return datetime.fromtimestamp(ms / 1000, UTC).strftime("%Y-%m-%d %H:%M:%SZ")
+    except ValueError:
+        # A MongoDB driver can store a date with any year, even one that Python cannot represent.
+        return f"{ms} ms"
