@@ -273,8 +273,8 @@ async def test_common_requests_stay_within_their_call_budgets(monkeypatch: pytes
 async def test_statement_in_a_transaction_costs_no_more_after_many_others(monkeypatch: pytest.MonkeyPatch) -> None:
     async with loaded_clients(monkeypatch) as clients:
         costs = []
-        for count in (4, 40):
-            options = await clients.begin_with_writes(count)
+        for write_count in (4, 40):
+            options = await clients.begin_with_writes(write_count)
             # The group advances, as it does all the time with concurrent clients.
             await clients.http_put()
             costs.append((await count_calls_by_module(partial(clients.update_days, [49], **options))).total())
