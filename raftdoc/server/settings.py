@@ -151,7 +151,7 @@ class Settings:
         None,
         "serializable|snapshot",
         "isolation of the transactions of MongoDB clients. Without it: `snapshot` as in MongoDB, but `serializable` "
-        "below cluster version 6. The same on every node",
+        "until an upgrade is finished. The same on every node",
     )
     mongo_unenforced_users: bool = declare_setting(
         values.parse_bool,
@@ -260,8 +260,7 @@ class Settings:
         values.parse_node_addresses,
         MappingProxyType({}),
         "ID=HOST:PORT",
-        "connect to this peer at this address instead of the one it advertises; for tests that put a proxy between "
-        "nodes",
+        "for tests: connect to this peer at this address, such as a proxy, instead of the one that it advertises",
     )
     secret: bytes = declare_setting(
         values.parse_secret,

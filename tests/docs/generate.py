@@ -14,7 +14,7 @@ from functools import partial
 from raftdoc import errors
 from raftdoc.api.protocol.errors import list_error_codes, status_of_code, title_of_code
 from raftdoc.cli.main import build_parser
-from raftdoc.gateway.options.ignored import IGNORED_OPTIONS
+from raftdoc.gateway.options.ignored import IGNORED_OPTIONS, IgnoredOption
 from raftdoc.gateway.options.unsupported import UNSUPPORTED_OPTIONS
 from raftdoc.server.crash import exit_code
 from raftdoc.server.settings import SETTINGS
@@ -25,6 +25,7 @@ from .manual import REPOSITORY, find_source_metrics, list_pages, read_page
 
 BLOCK = re.compile(r"(<!-- generated: ([\w -]+) -->\n).*?(<!-- end generated -->)", re.S)
 CONNECTION_FLAGS = ("--url", "--user", "--tls-ca", "--tls-cert", "--tls-key", "--secret-file")
+USAGE_COLUMNS = 100
 
 
 def render_table(head: Sequence[str], rows: Iterable[Sequence[object]]) -> str:
@@ -49,7 +50,11 @@ def _format_code_list(names: Iterable[str]) -> str:
 
 
 def render_settings() -> str:
-    rows = [(f"`{each.name}`", f"`{each.metavar}`", each.formatted_default, each.help) for each in SETTINGS]
+    rows = [
+        (f"`{each.name}`", f"`{each.metavar or 'true|false'}`", each.formatted_default, each.help)
+        for each in SETTINGS
+        if not each.help.startswith("for tests:")
+    ]
     return render_table(("Setting", "Value", "Default", "Description"), rows)
 
 
@@ -59,11 +64,12 @@ def render_metrics() -> str:
 
 
 def render_request_errors() -> str:
-    rows = []
+    codes: dict[tuple[int, str, str], list[str]] = {}
     for code in sorted(list_error_codes(), key=status_of_code):
         is_retryable = errors.ERROR_CLASSES_BY_CODE.get(code, errors.NotFound).retryable
         meaning = NOTES.get(code, f"{title_of_code(code)}.")
-        rows.append((f"`{code}`", status_of_code(code), "yes" if is_retryable else "", meaning))
+        codes.setdefault((status_of_code(code), "yes" if is_retryable else "", meaning), []).append(code)
+    rows = [(_format_code_list(alike), *cells) for cells, alike in codes.items()]
     return render_table(("Code", "Status", "Retryable", "Meaning"), rows)
 
 
@@ -73,15 +79,21 @@ def list_fatal_errors() -> list[type[errors.Fatal]]:
 
 
 def render_fatal_errors() -> str:
-    # The constructors differ, and the exit code depends only on the class.
-    rows = [(f"`{cls.code}`", exit_code(cls.__new__(cls)), f"{cls.title}.") for cls in list_fatal_errors()]
-    return render_table(("Code", "Exit code", "Meaning"), sorted(rows, key=lambda row: (row[1], row[0])))
+    codes: dict[int, list[str]] = {}
+    for cls in list_fatal_errors():
+        # The constructors differ, and the exit code depends only on the class.
+        codes.setdefault(exit_code(cls.__new__(cls)), []).append(cls.code)
+    rows = [(status, _format_code_list(sorted(names))) for status, names in sorted(codes.items())]
+    return render_table(("Exit code", "Codes"), rows)
 
 
 def render_ignored_options() -> str:
+    names: dict[IgnoredOption, list[str]] = {}
+    for name, option in IGNORED_OPTIONS.items():
+        names.setdefault(option, []).append(name)
     rows = [
-        (f"`{name}`", _format_code_list(option.commands) or "all", option.reason)
-        for name, option in IGNORED_OPTIONS.items()
+        (_format_code_list(alike), _format_code_list(option.commands) or "all", option.reason)
+        for option, alike in names.items()
     ]
     return render_table(("Option", "Commands", "Why it has no effect"), rows)
 
@@ -114,66 +126,60 @@ def _arguments(parser: argparse.ArgumentParser) -> list[argparse.Action]:
 def _format_argument(action: argparse.Action) -> str:
     value = str(action.metavar or ("|".join(map(str, action.choices)) if action.choices else action.dest.upper()))
     if action.option_strings:
-        return ", ".join(action.option_strings) + {"0": "", "?": f" [{value}]"}.get(str(action.nargs), f" {value}")
+        flag = next(each for each in action.option_strings if each.startswith("--"))
+        return flag + {"0": "", "?": f" [{value}]"}.get(str(action.nargs), f" {value}")
     return {"?": f"[{value}]", "*": f"[{value} ...]", "+": f"{value} ..."}.get(str(action.nargs), value)
 
 
 def _argument_row(action: argparse.Action) -> tuple[str, str]:
-    required = " (required)" if action.option_strings and action.required else ""
-    return f"`{_format_argument(action)}`", (action.help or "") % vars(action) + required
+    return f"`{_format_argument(action)}`", (action.help or "") % vars(action)
 
 
-def _connection_rows(root: argparse.ArgumentParser) -> dict[tuple[str, str], str]:
-    """Return the table rows of the shared connection options, each mapped to its flag."""
+def _connection_rows(root: argparse.ArgumentParser) -> list[tuple[str, str]]:
+    """Return the table rows of the shared connection options."""
     cluster = next(parser for parser, _ in _subcommands(root) if parser.prog == "raftdoc cluster")
     arguments = _arguments(next(_subcommands(cluster))[0])
-    return {_argument_row(each): flag for each in arguments for flag in each.option_strings if flag in CONNECTION_FLAGS}
+    return [_argument_row(each) for each in arguments for flag in each.option_strings if flag in CONNECTION_FLAGS]
 
 
-def _describe_connection_options(parser: argparse.ArgumentParser, shared: dict[tuple[str, str], str]) -> str | None:
-    """Say which connection options the command accepts. Return None if its subcommands differ in that."""
-    if subcommands := list(_subcommands(parser)):
-        texts = {_describe_connection_options(subcommand, shared) for subcommand, _ in subcommands}
-        return texts.pop() if len(texts) == 1 else None
-    rows = {_argument_row(each) for each in _arguments(parser)}
-    missing = [flag for row, flag in shared.items() if row not in rows]
-    if len(missing) == len(shared):
-        return ""
-    exceptions = f", except {_format_code_list(missing)}" if missing else ""
-    return f"Takes the [connection options](#connection-options){exceptions}."
-
-
-def _render_command(
-    parser: argparse.ArgumentParser, summary: str, shared: dict[tuple[str, str], str], *, names_shared: bool = True
-) -> Iterator[str]:
-    yield f"{'#' * len(parser.prog.split())} {parser.prog}"
-    first, *rest = (parser.description or f"{summary[:1].upper()}{summary[1:]}.").strip().split("\n\n")
-    yield _escape_cell(" ".join(first.split()))
+def _format_usage(parser: argparse.ArgumentParser, shared: list[tuple[str, str]]) -> list[str]:
+    """Return the command and its arguments, without the connection options and the settings."""
+    settings = {setting.flag for setting in SETTINGS} if parser.prog == "raftdoc serve" else set()
     arguments = _arguments(parser)
-    subcommands = list(_subcommands(parser))
-    words = [parser.prog, *(_format_argument(each) for each in arguments if not each.option_strings)]
-    usage = " ".join([*words, "COMMAND ..." if subcommands else "[OPTIONS]"])
-    yield f"    {usage}"
-    # The rest of the description teaches what the guides do, so only `--help` prints it.
-    if exit_codes := re.search(r"Exit code \d:.*?(?=\n\n|\Z)", "\n\n".join(rest), re.S):
-        yield _escape_cell(" ".join(exit_codes[0].split()))
-    flags = {setting.flag for setting in SETTINGS} if parser.prog == "raftdoc serve" else set()
-    rows = [_argument_row(each) for each in arguments if each.help and flags.isdisjoint(each.option_strings)]
-    if own := [row for row in rows if row not in shared]:
-        yield render_table(("Argument", "Description"), own)
-    connection_options = _describe_connection_options(parser, shared) if names_shared else ""
-    if connection_options:
-        yield connection_options
-    if flags:
-        yield "Every [setting](settings.md) is also a flag."
-    for subcommand, its_summary in subcommands:
-        yield from _render_command(subcommand, its_summary, shared, names_shared=connection_options is None)
+    positionals = [_format_argument(each) for each in arguments if not each.option_strings]
+    options = [
+        _format_argument(each) if each.required else f"[{_format_argument(each)}]"
+        for each in arguments
+        if each.option_strings and settings.isdisjoint(each.option_strings) and _argument_row(each) not in shared
+    ]
+    return [parser.prog, *positionals, *options, *(["[SETTINGS]"] if settings else [])]
 
 
-def render_command_index() -> str:
-    commands = _subcommands(build_parser())
-    rows = [(f"[`{parser.prog}`](#{parser.prog.replace(' ', '-')})", summary) for parser, summary in commands]
-    return render_table(("Command", "Purpose"), rows)
+def _wrap_usage(parts: Sequence[str]) -> str:
+    """Return an indented code block, with no line break inside an option."""
+    lines = [f"    {parts[0]}"]
+    for part in parts[1:]:
+        if len(f"{lines[-1]} {part}") > USAGE_COLUMNS:
+            lines.append(" " * 7)
+        lines[-1] += f" {part}"
+    return "\n".join(lines)
+
+
+def _describe_command(parser: argparse.ArgumentParser, summary: str) -> str:
+    """Return the first paragraph of the command's help, and its exit codes."""
+    first, _, rest = (parser.description or f"{summary[:1].upper()}{summary[1:]}.").strip().partition("\n\n")
+    exit_codes = re.search(r"Exit code \d:.*?(?=\n\n|\Z)", rest, re.S)
+    return _escape_cell(" ".join(f"{first} {exit_codes[0] if exit_codes else ''}".split()))
+
+
+def _render_command(parser: argparse.ArgumentParser, summary: str, shared: list[tuple[str, str]]) -> Iterator[str]:
+    yield f"## {parser.prog}"
+    yield _describe_command(parser, summary)
+    items = [
+        f"- `{' '.join(_format_usage(subcommand, shared))}`: {_describe_command(subcommand, its_summary)}"
+        for subcommand, its_summary in _subcommands(parser)
+    ]
+    yield "\n".join(items) or _wrap_usage(_format_usage(parser, shared))
 
 
 def render_connection_options() -> str:
@@ -189,7 +195,6 @@ def render_commands() -> str:
 
 
 GENERATORS: dict[str, Callable[[], str]] = {
-    "command index": render_command_index,
     "connection options": render_connection_options,
     "commands": render_commands,
     "settings": render_settings,

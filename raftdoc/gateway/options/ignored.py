@@ -26,10 +26,10 @@ IGNORED_OPTIONS: Final[Mapping[str, IgnoredOption]] = MappingProxyType(
         "allowDiskUse": IgnoredOption(("find", "aggregate"), "what does not fit in memory always goes to disk"),
         "allowPartialResults": IgnoredOption(("find",), "an answer is whole, or an error"),
         "apiDeprecationErrors": IgnoredOption((), "there is one version of each command"),
-        "apiStrict": IgnoredOption((), "likewise"),
-        "apiVersion": IgnoredOption((), "likewise"),
+        "apiStrict": IgnoredOption((), "there is one version of each command"),
+        "apiVersion": IgnoredOption((), "there is one version of each command"),
         "authorizedCollections": IgnoredOption(("listCollections",), "you see what you may read"),
-        "authorizedDatabases": IgnoredOption(("listDatabases",), "likewise"),
+        "authorizedDatabases": IgnoredOption(("listDatabases",), "you see what you may read"),
         "bypassDocumentValidation": IgnoredOption(
             (), "in a transaction, and for a user who may not change the collection, its validator applies all the same"
         ),
@@ -37,7 +37,7 @@ IGNORED_OPTIONS: Final[Mapping[str, IgnoredOption]] = MappingProxyType(
         "changeStreamPreAndPostImages": IgnoredOption(
             ("create", "collMod"), "a change stream has both if it asks for them"
         ),
-        "comment": IgnoredOption((), "nothing is done with it"),
+        "comment": IgnoredOption((), "only a [trace](../operate/tracing.md#applications) reads it"),
         "commitQuorum": IgnoredOption(("createIndexes",), "an index is ready on all nodes at once"),
         "fields": IgnoredOption(("count",), "a count has no fields"),
         "freeStorage": IgnoredOption(("dbStats", "dbstats"), "no space is reserved"),
@@ -45,7 +45,7 @@ IGNORED_OPTIONS: Final[Mapping[str, IgnoredOption]] = MappingProxyType(
         "indexOptionDefaults": IgnoredOption(("create",), "everything is stored in one way"),
         "noCursorTimeout": IgnoredOption(("find",), "a cursor closes after 10 idle minutes"),
         "numInitialChunks": IgnoredOption(SHARD_COLLECTION_NAMES, "each shard has one range of hashes"),
-        "presplitHashedZones": IgnoredOption(SHARD_COLLECTION_NAMES, "likewise"),
+        "presplitHashedZones": IgnoredOption(SHARD_COLLECTION_NAMES, "each shard has one range of hashes"),
         "primaryShard": IgnoredOption(("enableSharding", "enablesharding"), "each database has its own shards"),
         "serializationContext": IgnoredOption((), "it is for routers of MongoDB"),
         "showPrivileges": IgnoredOption(("connectionStatus",), "rights are shown by `raftdoc user`"),
