@@ -1,8 +1,8 @@
 """Manages spare segment files, and decides whether the disk is full.
 
 A *spare* is a zero-filled file of the size of a segment. It becomes the next segment, and also serves as a reserve:
-with a spare, votes can still be written when nothing else can (`Disk full` in docs/internals/consensus.md). A released
-segment becomes a spare again, so the log usually allocates nothing.
+with a spare, votes can still be written when nothing else can ("If the disk is full" in docs/internals/storage.md). A
+released segment becomes a spare again, so the log usually allocates nothing.
 
 Two threads may use this module concurrently: the writer thread takes spares, and the release thread adds and prepares
 them.
