@@ -33,4 +33,4 @@ def test_the_documented_endpoints_match_the_real_ones() -> None:
 def test_every_header_and_parameter_is_documented() -> None:
     text = "".join(read_page(page) for page in list_pages() if re.match(r"docs/reference/(http|schemas)", page))
     names = (*QUERY_PARAMETERS, *REQUEST_HEADERS, *RESPONSE_HEADERS)
-    assert [name for name in names if not re.search(f"`{name}[`:]", text)] == []
+    assert [name for name in names if not re.search(f"`{name}[`:=]", text)] == []
