@@ -221,7 +221,7 @@ class DatabaseComponents:
         self.updates = UpdateService(services, hold_rpcs, writes, reads, queries)
         self.change_settings = ChangeLogSettings(services, writes, self.primary)
         self.feeds = FeedService(services, reads, queries)
-        self.precommit_checks = PrecommitChecks(services, reads, queries)
+        self.precommit_checks = PrecommitChecks(services, reads, queries, self.primary.locator)
 
     def _build_cross_shard(self, services: NodeServices) -> None:
         """Build the components whose operations may span several groups."""

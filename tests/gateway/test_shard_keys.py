@@ -70,7 +70,11 @@ async def test_transaction_sees_its_writes_and_commits_them(tickets: Any, client
 
 async def test_transaction_gets_each_error_at_its_statement(tickets: Any, client: Any, own: AsyncClient) -> None:
     statements = [(66, "update_one", {"_id": 0}, {"$set": {"tenant": "b"}}), (2, "insert_one", {"tenant": []})]
+    statements += [(2, "insert_one", {"tenant": "long" * 1000})]
     statements += [(11000, "insert_one", {"_id": 0, "tenant": tenant}) for tenant in TENANTS]
+    await tickets.insert_one({"tenant": "a", "number": 1})
+    await tickets.create_index(["tenant", "number"], unique=True)
+    statements += [(11000, "insert_one", {"tenant": "a", "number": 1})]
     if (await own.database("desk").info())["options"].get("parts", 1) > 1:
         await tickets.delete_one({"_id": 1})
         statements += [(11000, "insert_one", {"_id": 1, "tenant": tenant}) for tenant in "acdefghijk"]

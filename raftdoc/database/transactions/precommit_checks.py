@@ -18,10 +18,12 @@ from raftdoc.database.reads.queries import QueryRunner
 from raftdoc.database.rpcs import ARE_READS_OUTDATED, ARE_UNCLAIMED, UNIQUE_KEY_HOLDERS
 from raftdoc.database.transactions.spec import TransactionCheck, TransactionRead
 from raftdoc.database.transactions.transactions import restrict_check_to_rights
+from raftdoc.database.writes.locator import DocumentLocator
 from raftdoc.document import DocumentId, check_id, encode_json
 from raftdoc.document.key import decode_key
 from raftdoc.document.path import MISSING
 from raftdoc.document.shard_hash import hash_of, shard_of
+from raftdoc.document.shard_keys import read_shard_value
 from raftdoc.errors import Moved, NotFound, NotHosted, Resharded
 from raftdoc.ids import GroupId, Index
 from raftdoc.levels import Feature
@@ -35,7 +37,10 @@ from raftdoc.statemachine.transactions.checks import CheckKind
 
 
 class PrecommitChecks:
-    def __init__(self, services: NodeServices, reads: DocumentReads, queries: QueryRunner) -> None:
+    def __init__(
+        self, services: NodeServices, reads: DocumentReads, queries: QueryRunner, locator: DocumentLocator
+    ) -> None:
+        self._locator = locator
         self._directory = services.directory
         self._placements = services.placements
         self._dispatcher = services.dispatcher
@@ -60,7 +65,7 @@ class PrecommitChecks:
         return True
 
     def constrained_fields(
-        self, request: Request, database: str, collection: str, id: DocumentId
+        self, request: Request, database: str, collection: str, id: DocumentId, *, needs_leader: bool
     ) -> list[set[str]] | None:
         """Return `DatabaseMachine.constrained_fields` according to the local replica, or None if there is none.
 
@@ -69,31 +74,48 @@ class PrecommitChecks:
         replica = self._directory.database_replica(database) or self._placements.local_replica(
             request, database, collection, id
         )
-        if replica is None:
+        if replica is None or (needs_leader and not replica.is_leader):
             return None
         request.indexes = ((replica.group, replica.machine.applied_index),)
         shard_key = self._placements.shard_key(database, collection)
         fields = database_machine(replica).constrained_fields(collection, shard_key)
         return fields if fields is None or shard_key is None else [*fields, {shard_key}]
 
-    def are_keys_free(
+    async def are_keys_free(
         self,
+        request: Request,
         database: str,
         collection: str,
-        id_keys: Iterable[bytes],
+        inserted: Mapping[bytes, bytes],
         keys: Iterable[tuple[str, bytes]],
         known: Container[str],
     ) -> bool:
-        """Return whether an unsharded leader confirms that no document has any of the ids or (index name, value key).
+        """Return whether the request's group is led here, and can take new documents and (index name, value key) pairs.
 
-        The keys are those of the `known` unique indexes, so return False if there is another one.
+        The documents are given by id key. The keys are those of the `known` unique indexes, so return False if there is
+        another one.
         """
-        replica = self._directory.database_replica(database)
-        if replica is None or not replica.is_leader or not (machine := database_machine(replica)).is_plain:
+        distribution = self._placements.distribution(database, collection)
+        if (shard_key := distribution.shard_key) is not None and inserted:
+            if None in [read_shard_value(each, shard_key) for each in inserted.values()]:
+                return False
+            own = self._dispatcher.internal_subrequest(request)
+            try:
+                located = await self._locator.locate_reads(own, database, collection, shard_key, inserted)
+            except (Moved, NotFound, Resharded):
+                return False
+            if set(located.places.values()) != {None}:
+                return False
+        directory = self._directory
+        replica = directory.group_replica(request.shard) if request.shard else directory.database_replica(database)
+        if replica is None or not replica.is_leader:
+            return False
+        machine = database_machine(replica)
+        if not (machine.allows_query_fast_path(collection, distribution) if request.shard else machine.is_plain):
             return False
         if any(index.rejects_duplicates and index.name not in known for index in machine.indexes(collection)):
             return False
-        is_id_taken = any(machine.get(collection, id_key) for id_key in id_keys)
+        is_id_taken = shard_key is None and any(machine.get(collection, id_key) for id_key in inserted)
         return not is_id_taken and not any(machine.find_key_holders(collection, keys))
 
     def guess_id(self, database: str, collection: str, filter: Filter) -> DocumentId | None:

@@ -51,7 +51,7 @@ from raftdoc.gateway.transactions.open_transactions import (
     translate_pending_write_errors,
     write_conflict_error,
 )
-from raftdoc.gateway.transactions.other_shards import find_first_duplicate
+from raftdoc.gateway.transactions.other_shards import find_first_duplicate, list_spanning_indexes
 from raftdoc.gateway.transactions.pending import TransactionQueryState, TransactionReader
 from raftdoc.gateway.transactions.unique_values import (
     EMPTY_UNIQUE_DELTA,
@@ -316,7 +316,7 @@ class TransactionWriteBuffer:
             first = [write for write in writes if write.key not in written.documents]
             await protect_documents(self._database, self._transactions, transaction, command, collection, first)
         refused = None
-        if changed is None or not self._takes_only_free_keys(transaction, written, writes, moves):
+        if changed is None or not await self._takes_only_free_keys(transaction, command, written, writes, moves):
             refused, moves = await self._find_rejected_write(transaction, command, written, writes, moves)
         if refused is not None:
             writes, moves = writes[: refused.position], moves[: refused.position]
@@ -356,23 +356,28 @@ class TransactionWriteBuffer:
             refused = _RejectedWrite(duplicate.position, duplicate.error)
         return refused, moves
 
-    def _takes_only_free_keys(
+    async def _takes_only_free_keys(
         self,
         transaction: OpenTransaction,
+        command: MongoCommand,
         written: WriteSet,
         writes: Sequence[BufferedWrite],
         moves: Sequence[UniqueValueDelta],
     ) -> bool:
         """Return whether the new ids and new unique values are known to be unused. If not, a trial decides."""
-        new_ids = [write.key for write in writes if write.before is None]
+        inserted = {write.key: write.after for write in writes if write.before is None and write.after}
         values = [value for move in moves for value in move.taken]
-        if not new_ids and not values:
+        if not inserted and not values:
             return True
         if len(set(values)) < len(values) or written.find_prerequisite_writes(writes, moves):
             return False
         checks, known = self._database.precommit_checks, written.unique.indexes if written.unique else ()
-        keys = map(split_unique_value, values)
-        return checks.are_keys_free(transaction.database, written.collection, new_ids, keys, known)
+        request, keys = command.build_step_request(), [*map(split_unique_value, values)]
+        if transaction.record is not None and transaction.record.parts:
+            request.shard, *others = {self._find_shard(command, written.collection, write) for write in writes}
+            if others or not list_spanning_indexes(self._database, command, written).isdisjoint(dict(keys)):
+                return False
+        return await checks.are_keys_free(request, transaction.database, written.collection, inserted, keys, known)
 
     def _find_changed_keys(
         self, transaction: OpenTransaction, command: MongoCommand, collection: str, writes: Sequence[BufferedWrite]
@@ -386,13 +391,14 @@ class TransactionWriteBuffer:
             return None
         if max(sizes) > LARGE_DOCUMENT_BYTES or sum(sizes) > BATCH_BYTES_MAX:
             return None
-        if transaction.record is not None and transaction.record.parts and not all(each.before for each in writes):
-            # Nothing has read the shard of a new document, so its local replica may not know the newest index.
-            return None
         request, id = command.build_step_request(), writes[0].item.id
         if transaction.record is not None and transaction.record.parts:
             request.shard = self._find_shard(command, collection, writes[0])
-        indexes = self._database.precommit_checks.constrained_fields(request, command.database, collection, id)
+        # Nothing has read the shard of a new document, so a follower may not know the newest index.
+        needs_leader = request.shard is not None and not all(each.before for each in writes)
+        checks = self._database.precommit_checks
+        indexes = checks.constrained_fields(request, command.database, collection, id, needs_leader=needs_leader)
+        shard_key = request.shard and self._database.shard_key_of(command.database, collection)
         if indexes is None:
             return None
         _record_read_indexes(transaction, request)
@@ -403,14 +409,10 @@ class TransactionWriteBuffer:
             new = decode_json(after) if after and names else {}
             changed = _find_changed_fields(decode_json(before), new, names) if before and after and names else names
             values = [new.get(name) for fields in indexes if not changed.isdisjoint(fields) for name in fields]
-            if list in map(type, values) or any(map(is_object, values)):
+            if list in map(type, values) or any(map(is_object, values)) or (before and after and shard_key in changed):
                 return None
             all_changed |= changed
-        return (
-            None
-            if request.shard and self._database.shard_key_of(command.database, collection) in all_changed
-            else all_changed
-        )
+        return all_changed
 
     def _find_shard(self, command: MongoCommand, collection: str, write: BufferedWrite) -> GroupId | None:
         return self._database.find_shard(command.database, collection, write.key, write.before or write.after)

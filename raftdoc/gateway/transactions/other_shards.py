@@ -23,6 +23,14 @@ class Duplicate(NamedTuple):
     """The id key of the document that has the value, or None if the transaction has given it the value."""
 
 
+def list_spanning_indexes(database: Database, command: MongoCommand, written: WriteSet) -> set[str]:
+    """Return the unique indexes in which documents of different shards can be duplicates."""
+    # Documents that are equal in an index on the shard key share a shard, unless a collation makes them equal.
+    shard_key = database.shard_key_of(command.database, written.collection)
+    indexes = written.unique.indexes.values() if written.unique else ()
+    return {index.name for index in indexes if index.collation is not None or shard_key not in dict(index.fields)}
+
+
 async def find_first_duplicate(
     database: Database,
     command: MongoCommand,
@@ -33,13 +41,7 @@ async def find_first_duplicate(
     """Return the first write that duplicates another document's unique value."""
     if written.unique is None:
         return None
-    # Documents that are equal in an index on the shard key share a shard, unless a collation makes them equal.
-    shard_key = database.shard_key_of(command.database, written.collection)
-    spanning = {
-        name
-        for name, index in written.unique.indexes.items()
-        if index.collation is not None or shard_key not in dict(index.fields)
-    }
+    spanning = list_spanning_indexes(database, command, written)
     moves = [
         move._replace(taken=[each for each in move.taken if split_unique_value(each)[0] in spanning]) for move in moves
     ]
