@@ -58,9 +58,19 @@ def render_settings() -> str:
     return render_table(("Setting", "Value", "Default", "Description"), rows)
 
 
+def _is_link_counter(name: str) -> bool:
+    """Return whether the metric counts traffic between nodes."""
+    return name.startswith(("raftdoc_peer_", "raftdoc_snapshot")) and name.endswith("_total")
+
+
 def render_metrics() -> str:
-    rows = [(f"`{each.name}`", each.kind, _format_code_list(each.labels), each.help) for each in find_source_metrics()]
+    metrics = [each for each in find_source_metrics() if not _is_link_counter(each.name)]
+    rows = [(f"`{each.name}`", each.kind, _format_code_list(each.labels), each.help) for each in metrics]
     return render_table(("Metric", "Type", "Labels", "Description"), rows)
+
+
+def render_link_counters() -> str:
+    return _format_code_list(each.name for each in find_source_metrics() if _is_link_counter(each.name))
 
 
 def render_request_errors() -> str:
@@ -199,6 +209,7 @@ GENERATORS: dict[str, Callable[[], str]] = {
     "commands": render_commands,
     "settings": render_settings,
     "metrics": render_metrics,
+    "link counters": render_link_counters,
     "request errors": render_request_errors,
     "fatal errors": render_fatal_errors,
     "ignored options": render_ignored_options,
