@@ -229,7 +229,9 @@ class CrossShardTransactions:
         steps = [DocumentWrite(name, item.step, item.change and item.change[1]) for name, item in writes]
         return self._chunk_access.writing(request, database, steps)
 
-    async def record_rejection(self, request: Request, database: str, error: RaftdocError) -> Outcome:
+    async def record_rejection(
+        self, request: Request, database: str, error: RaftdocError, collection: str | None = None
+    ) -> Outcome:
         """Record a rejection under the request's key. If an earlier attempt was already decided, return its outcome.
 
         Raises:
@@ -239,22 +241,26 @@ class CrossShardTransactions:
         key = request.idempotency
         if key is None:
             raise error
-        primary = (await self._placements.fetch_record(database, deadline_ns=request.deadline_ns)).group
-        command = commands.record_rejection(error.code, error_to_reason(error), idempotency=key)
-        outcome = await self._send_command(request, database, primary, command, request.deadline_ns)
-        request.merge_outcome_index(primary, outcome)
+        reason, named = error_to_reason(error), self._list_checked_collections(collection)
+        command = commands.record_rejection(error.code, reason, other_collections=named, idempotency=key)
+        outcome = await self._record_in_primary(request, database, command)
         if not outcome.replayed and outcome.code == error.code:
             raise error
-        reject_replayed_registration(outcome)
         return outcome
 
-    async def record_answer(self, request: Request, database: str, collection: str, answer: bytes) -> Outcome:
+    async def record_answer(self, request: Request, database: str, collection: str, answer: bytes | None) -> Outcome:
         """Record an answer under the request's key in the primary shard, unless the key has an outcome."""
-        primary = (await self._placements.fetch_record(database, deadline_ns=request.deadline_ns)).group
-        # If an earlier collection of this name had a shard key, one of the shards may have executed the request.
-        named = [collection] if self._directory.cluster_version >= Feature.SHARD_KEYS else []
+        named = self._list_checked_collections(collection)
         command = commands.transaction([], [], answer=answer, other_collections=named, idempotency=request.idempotency)
-        outcome = await self._send_command(request, database, primary, command, request.deadline_ns)
+        return await self._record_in_primary(request, database, command)
+
+    def _list_checked_collections(self, collection: str | None) -> list[str]:
+        """Return what a record has to name: if it has or had a shard key, a shard may have executed the request."""
+        return [] if collection is None or self._directory.cluster_version < Feature.SHARD_KEYS else [collection]
+
+    async def _record_in_primary(self, request: Request, database: str, command: bytes) -> Outcome:
+        primary = (await self._placements.fetch_record(database, deadline_ns=request.deadline_ns)).group
+        outcome = await self._send_command(request, database, primary, command, request.deadline_ns, waits=True)
         request.merge_outcome_index(primary, outcome)
         reject_replayed_registration(outcome)
         return outcome

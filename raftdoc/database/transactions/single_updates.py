@@ -201,10 +201,10 @@ class ShardedSingleUpdates:
                         # Safety: nothing has validated the document that rejects the change.
                         attempts.is_match_reused, attempts.failed_count = False, 1
                         continue
-                    if await self._has_learned_of_key(request, database, collection, plan.spec, error):
-                        break
+                    await self._check_not_applied_before_drop(request, database, error)
                     # An earlier attempt may have succeeded on another document, or before the collection was dropped.
-                    outcome = await self._transactions.record_rejection(request, database, error)
+                    reject = partial(self._transactions.record_rejection, request, database, error, collection)
+                    outcome = await self._record_in_primary(request, database, collection, plan.spec, reject)
                 except DeadlineExceeded as error:
                     if attempts.failed_count:
                         add_contention_cause(error)
@@ -218,23 +218,13 @@ class ShardedSingleUpdates:
                 attempts.failed_count += 1
         return None
 
-    async def _has_learned_of_key(
-        self, request: Request, database: str, collection: str, spec: UpdateSpec, rejection: RaftdocError
-    ) -> bool:
-        """Return whether a rejected change belongs to one value of a shard key, whose shard may have executed it.
-
-        Raises:
-            KeyExpired: the collection is gone, and a shard has executed the change.
-        """
-        if request.idempotency is None or self._directory.cluster_version < Feature.SHARD_KEYS:
-            return False
-        if isinstance(rejection, NotFound):
-            if rejection.what == "collection" and request.is_key_fresh:
-                primary = (await self._placements.fetch_record(database, deadline_ns=request.deadline_ns)).group
-                await self._primary.reject_if_applied_elsewhere(request, database, primary)
-            return False
-        await self._primary.refresh_collection(request, database, collection, creates=False)
-        return is_keyed_change(spec, self._placements.shard_key(database, collection))
+    async def _check_not_applied_before_drop(self, request: Request, database: str, rejection: RaftdocError) -> None:
+        """Raise KeyExpired if the collection is gone, and the shard of a value of its key has executed the change."""
+        is_gone = isinstance(rejection, NotFound) and rejection.what == "collection"
+        has_fresh_key = request.idempotency is not None and request.is_key_fresh
+        if is_gone and has_fresh_key and self._directory.cluster_version >= Feature.SHARD_KEYS:
+            primary = (await self._placements.fetch_record(database, deadline_ns=request.deadline_ns)).group
+            await self._primary.reject_if_applied_elsewhere(request, database, primary)
 
     async def _change_many_or_insert(
         self, request: Request, database: str, collection: str, spec: UpdateSpec
@@ -327,25 +317,19 @@ class ShardedSingleUpdates:
         plan.spec.check_not_rejected()
         shared = None if attempts.failed_count else attempts.shared
         if shared is not None and (id := await self._shared.find_target(shared, request.deadline_ns)) is not None:
-            return await self._record_target(request, database, collection, plan.spec, id)
+            return await self._record_answer(request, database, collection, plan.spec, id)
         match = await self._search_shards(request, database, collection, plan, attempts)
         if match is None:
             return Outcome(PreconditionFailed.code)
         if match.found is not None or plan.spec.upsert:
             return await self._write_match(request, database, collection, plan, attempts, match)
         self._share_result(attempts)
-        if request.idempotency is None and not match.read_sets:
-            return Outcome(OK, data={"results": ()})
+        if not match.read_sets:
+            return await self._record_answer(request, database, collection, plan.spec, None)
         await attempts.reservation.admit(match.markers)
         checks = _build_search_checks(collection, plan, match)
         return await self._transactions.commit(
-            request,
-            database,
-            checks,
-            [],
-            bytes_max=plan.spec.bytes_max,
-            answer=None,
-            undecided=SEARCH_AGAIN_CODES if checks else (),
+            request, database, checks, [], bytes_max=plan.spec.bytes_max, answer=None, undecided=SEARCH_AGAIN_CODES
         )
 
     async def _write_match(
@@ -371,7 +355,7 @@ class ShardedSingleUpdates:
         if found is not None:
             self._share_result(attempts, target_id)
             if target_id is not None:
-                return await self._record_target(request, database, collection, plan.spec, id)
+                return await self._record_answer(request, database, collection, plan.spec, id)
         # A later attempt may have a reservation, for which the open transaction's commit would wait.
         writer = self._open_documents.writers.get(database, {}).get((collection, step[1]))
         if writer is not None and not attempts.failed_count and not request.lost_targets:
@@ -417,13 +401,25 @@ class ShardedSingleUpdates:
         elif attempts.shared is not None:
             self._shared.finish(attempts.shared)
 
-    async def _record_target(
-        self, request: Request, database: str, collection: str, spec: UpdateSpec, id: DocumentId
+    async def _record_answer(
+        self, request: Request, database: str, collection: str, spec: UpdateSpec, target: DocumentId | None
     ) -> Outcome:
-        """Record under the request's key that the update continues by this id (`updates.targets`)."""
-        answer = encode_target(id)
+        """Record under the request's key that nothing matched, or the id by which it continues (`updates.targets`)."""
+        answer = None if target is None else encode_target(target)
         if request.idempotency is None:
-            return Outcome(OK, data={"results": (), "answer": answer})
+            return Outcome(OK, data={"results": ()} if answer is None else {"results": (), "answer": answer})
+        record = partial(self._transactions.record_answer, request, database, collection, answer)
+        return await self._record_in_primary(request, database, collection, spec, record)
+
+    async def _record_in_primary(
+        self,
+        request: Request,
+        database: str,
+        collection: str,
+        spec: UpdateSpec,
+        record: Callable[[], Awaitable[Outcome]],
+    ) -> Outcome:
+        """Call `record`, which stores an outcome that involves no other shard."""
         if not self._spans_shards(database, collection, spec):
             return Outcome(PreconditionFailed.code)
         # Safety: if a split has placed the collection since the search, another attempt may have run in the shard of
@@ -431,7 +427,7 @@ class ShardedSingleUpdates:
         shard_key = self._placements.shard_key(database, collection)
         request.routes = () if shard_key is None else (Route(collection, shard_key, {}),)
         try:
-            outcome = await self._transactions.record_answer(request, database, collection, answer)
+            outcome = await record()
         finally:
             request.routes = ()
         if outcome.code != Moved.code or outcome.data == RESHARDED:

@@ -96,10 +96,11 @@ def writes_documents(command: bytes) -> bool:
 
 
 def only_records_answer(command: Command) -> bool:
-    """Return whether a command is an empty transaction with an idempotency key. It may still name collections."""
+    """Return whether a command is an empty transaction or a rejection with a key. It may still name collections."""
     # A DECIDE applies its own share as a TRANSACTION, but keeps its fields.
     is_transaction = command.op == Op.TRANSACTION and "groups" not in command._fields
-    return is_transaction and command.request is not None and not (command.checks or command.writes)
+    is_rejection = command.op == Op.DECIDE and not any(command.transaction)
+    return (is_transaction or is_rejection) and command.request is not None and not (command.checks or command.writes)
 
 
 def is_schema_change(command: bytes) -> bool:

@@ -126,14 +126,20 @@ def decide(
 
 
 def record_rejection(
-    code: str, data: Any = None, *, about: tuple[str, bytes] | None = None, idempotency: Idempotency
+    code: str,
+    data: Any = None,
+    *,
+    about: tuple[str, bytes] | None = None,
+    other_collections: Sequence[str] = (),
+    idempotency: Idempotency,
 ) -> bytes:
     """Record an error under an idempotency key that has no outcome yet, using a DECIDE with no transaction.
 
     `about` is the collection and the id key of a document. A group that does not serve that document returns moved.
     """
     writes = [] if about is None else [(about[0], update_steps.delete_step(about[1]))]
-    return decide(bytes(16), ParticipantShare(writes=writes), refusal=(code, data), idempotency=idempotency)
+    share = ParticipantShare(writes=writes, other_collections=other_collections)
+    return decide(bytes(16), share, refusal=(code, data), idempotency=idempotency)
 
 
 def finish(id: bytes, *, is_committed: Verdict) -> bytes:

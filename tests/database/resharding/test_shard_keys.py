@@ -162,23 +162,32 @@ async def test_retry_of_a_multi_upsert_does_not_insert_again_after_its_collectio
     assert await shop.find(filter={"of": 9}) == [{"_id": "a", "of": 9, "n": 1}]
 
 
-async def test_update_that_is_delayed_until_its_collection_is_placed_is_not_applied_after_its_retry(
-    shop: ShopFixture, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize(
+    ("before", "record"), [({"n": 0}, "record_answer"), (None, "record_answer"), ({"n": "text"}, "record_rejection")]
+)
+async def test_update_that_is_delayed_until_its_collection_is_placed_gets_the_result_of_its_retry(
+    shop: ShopFixture, monkeypatch: pytest.MonkeyPatch, before: dict[str, Any] | None, record: str
 ) -> None:
-    await create(shop, 3, 6, is_new=True)
-    spec, record_answer = UpdateSpec(filter={"of": 3}, update={"$inc": {"n": 1}}), CrossShardTransactions.record_answer
+    await create(shop, 3, 2, is_new=True)
+    if before is not None:
+        await shop.put("late", of=3, **before)
+    spec, write_record = (
+        UpdateSpec(filter={"of": 3}, update={"$inc": {"n": 1}}),
+        getattr(CrossShardTransactions, record),
+    )
 
-    async def send() -> None:
-        await shop.database.change_documents(shop.request("k", is_fresh=True), NAME, "orders", spec)
+    async def send() -> int:
+        return (await shop.database.change_documents(shop.request("k", is_fresh=True), NAME, "orders", spec)).modified
 
-    async def split_and_retry_first(*arguments: Any) -> Any:
-        monkeypatch.setattr(CrossShardTransactions, "record_answer", record_answer)
+    async def split_and_retry_first(*arguments: Any, **options: Any) -> Any:
+        monkeypatch.setattr(CrossShardTransactions, record, write_record)
+        await shop.put("late", of=3, n=0)
         await shop.split(3)
-        await send()
-        return await record_answer(*arguments)
+        assert await send() == 1
+        return await write_record(*arguments, **options)
 
-    monkeypatch.setattr(CrossShardTransactions, "record_answer", split_and_retry_first)
-    await send()
+    monkeypatch.setattr(CrossShardTransactions, record, split_and_retry_first)
+    assert await send() == 1
     assert shop.record.layout == 1
     assert [each["n"] for each in await shop.find(filter={"of": 3})] == [1]
 
