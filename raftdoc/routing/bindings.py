@@ -12,12 +12,11 @@ from raftdoc.routing.pacing import iter_cooperatively
 from raftdoc.statemachine.commands.bindings import Places, Route, bind, wrap_with_routes
 from raftdoc.statemachine.commands.inspection import (
     only_records_answer,
-    op_of,
     unwrap_fence,
     unwrap_guard,
     writes_documents,
 )
-from raftdoc.statemachine.commands.ops import OPS, TRANSACTION_OPS, Op, decode
+from raftdoc.statemachine.commands.ops import OP_OFFSET, OPS, TRANSACTION_OPS, Op, decode
 from raftdoc.statemachine.documents.update_steps import StepKind, creates_document
 from raftdoc.statemachine.shards.service import Distribution
 from raftdoc.statemachine.transactions.checks import CheckKind
@@ -68,10 +67,10 @@ def attach_routes(command: bytes, routes: Sequence[Route]) -> bytes:
     """Wrap a command that writes documents with the parts of its request's routes that concern it."""
     if not writes_documents(command):
         return command
-    fields = decode(unwrap_guard(unwrap_fence(command)))
-    is_divisible = fields.op in TRANSACTION_OPS and not only_records_answer(fields)
-    if not is_divisible and len(routes) == 1 and len(routes[0].bindings) <= 1:
+    inner, has_one_id = unwrap_guard(unwrap_fence(command)), len(routes) == 1 and len(routes[0].bindings) <= 1
+    if has_one_id and (inner[OP_OFFSET] not in TRANSACTION_OPS or only_records_answer(decode(inner))):
         return wrap_with_routes(command, routes)
+    fields = decode(inner)
     documents = OPS[fields.op].row.documents
     named = [] if documents is None else [*documents(fields)]
     if fields.op in TRANSACTION_OPS:
@@ -86,9 +85,9 @@ def attach_routes(command: bytes, routes: Sequence[Route]) -> bytes:
 
 def find_upsert(command: bytes) -> tuple[str, bytes, bytes] | None:
     """Return the collection, id key and starting document of an upsert whose search has found nothing."""
-    if op_of(command) != Op.MODIFY:
+    if (inner := unwrap_guard(unwrap_fence(command)))[OP_OFFSET] != Op.MODIFY:
         return None
-    fields = decode(unwrap_guard(unwrap_fence(command)))
+    fields = decode(inner)
     kind, id_key, expected, *rest = fields.step
     is_creation = kind == StepKind.UPDATE and expected == 0 and creates_document(fields.step)
     return (fields.collection, id_key, rest[1]) if is_creation else None

@@ -143,8 +143,8 @@ class PlacementResolver:
         shards = [] if known is None else target_shards(known, to_query_shards(record.parts, distribution))
         return record.parts[shards[0]] if len(shards) == 1 else None
 
-    def shard_placements(self, database: str, collection: str) -> tuple[Placement, ...]:
-        """Return the placements of all shards of a collection, in a database that this node has already looked up.
+    def shard_groups(self, database: str, collection: str) -> Sequence[GroupId]:
+        """Return the groups that hold a collection, in a database that this node has already looked up.
 
         Raises:
             NotFound: the database has been dropped since.
@@ -153,7 +153,7 @@ class PlacementResolver:
         if record is None:
             raise NotFound("database", database)
         is_one = not record.parts or self._cached_distribution(record, collection).is_whole
-        return tuple(map(self.group_placement, (record.group,) if is_one else record.parts))
+        return (record.group,) if is_one else record.parts
 
     def mean_document_bytes(self, database: str, collection: str) -> int:
         """Estimate the mean document size from the shards on this node. Return 0 if they have no documents."""
@@ -269,9 +269,9 @@ class PlacementResolver:
         )
 
 
-def to_query_shards(placements: Sized, distribution: Distribution) -> CollectionShards:
+def to_query_shards(groups: Sized, distribution: Distribution) -> CollectionShards:
     """Describe the shards of a collection in the form that the query engine uses."""
-    count = len(placements)
+    count = len(groups)
     return CollectionShards(
         count, partial(distribution.shard_of, shard_count=count), distribution.shard_key, distribution.near
     )

@@ -432,8 +432,10 @@ class Router:
         self, group: GroupId, command: bytes, upsert: tuple[str, bytes, bytes] | None = None
     ) -> list[WantedUniqueKey]:
         """Return the unique index keys of a command's new documents, according to this node's view of the indexes."""
-        view = self._directory.claims_view(group)
-        if view is None or len(command) > PRECLAIM_BYTES_MAX or not writes_documents(command):
+        # An update in place has no new document, unless it is an upsert.
+        has_documents = upsert or (command[OP_OFFSET] != Op.MODIFY and writes_documents(command))
+        view = self._directory.claims_view(group) if has_documents and len(command) <= PRECLAIM_BYTES_MAX else None
+        if view is None:
             return []
         claims = view.claims_for_new_documents([upsert] if upsert else iter_whole_documents(decode(command)))
         return [

@@ -111,7 +111,7 @@ class Collection:
     @property
     def has_claims(self) -> bool:
         """Whether this is one shard of a collection with a unique index. See `statemachine.claims`."""
-        return any(index.claims for index in self.indexes)
+        return any(map(attrgetter("claims"), self.indexes))
 
     @property
     def lacks_id_index(self) -> bool:

@@ -153,6 +153,8 @@ class DatabaseState:
         self.counted_bytes = None if target.size_limit.quota_bytes is None else target.counted_bytes()
         for name, collection in target.touched.items():
             known = self.collections.get(name)
+            is_described_alike = self.keys.collection_key(name) not in target.staged.changes
+            has_same_indexes = is_described_alike and known is not None and known.derived is None
             remaining_bytes = 0 if collection is None else collection.document_bytes
             if known is not None and (freed_bytes := known.document_bytes - remaining_bytes) > 0:
                 self.engine.shrunk_ranges.record(known.prefix, freed_bytes=freed_bytes, remaining_bytes=remaining_bytes)
@@ -170,9 +172,9 @@ class DatabaseState:
                 notes = collection.columns if collection.prefix == before.prefix else ColumnChangeTracker.create_empty()
                 collection.columns = notes.record_batch(collection.prefix, target.staged.changes)
                 self.collections[name] = collection
-                if collection.indexes or collection.derived is not None:
+                if not has_same_indexes:
                     self._track_search_changes(collection, target.staged.changes)
-            self.summary.on_collection_changed(name, known, collection)
+            self.summary.on_collection_changed(name, known, collection, has_same_indexes=has_same_indexes)
         self.next_collection_id = target.next_collection_id
         self.dropped = target.dropped
         self.closed = target.closed

@@ -40,8 +40,13 @@ class CollectionSummary:
         """
         self._changed_derived: set[str] = set()
 
-    def on_collection_changed(self, name: str, before: Collection | None, after: Collection | None) -> None:
-        """Record a change of a collection. `before` is None if it is new, and `after` is None if it is gone."""
+    def on_collection_changed(
+        self, name: str, before: Collection | None, after: Collection | None, *, has_same_indexes: bool = False
+    ) -> None:
+        """Record a change of a collection. `before` is None if it is new, and `after` is None if it is gone.
+
+        `has_same_indexes` is true if only the entries of its indexes have changed, and none is a search index.
+        """
         if after is not None:
             self.document_count += after.document_count
             self.document_bytes += after.document_bytes
@@ -54,7 +59,9 @@ class CollectionSummary:
             elif _weigh(before) == largest:
                 self._largest_weight = None
         if (before is not None and before.indexes) or (after is not None and after.indexes):
-            self._track_indexes(name, before, after)
+            self.expiry.on_collection_changed(name, after)
+            if not has_same_indexes:
+                self._track_indexes(name, before, after)
         if (after is not None and after.has_collation) or name in self.lacking_id_index:
             _set_membership(self.lacking_id_index, name, after is not None and after.lacks_id_index)
 
@@ -88,7 +95,6 @@ class CollectionSummary:
         claim_states = [index.definition.state for index in indexes if index.claims is not None]
         _set_membership(self.claiming, name, bool(claim_states))
         _set_membership(self.failed_claiming, name, "failed" in claim_states)
-        self.expiry.on_collection_changed(name, after)
         if (
             before is not None
             and after is not None

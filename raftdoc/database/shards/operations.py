@@ -132,7 +132,8 @@ class ShardedOperations:
     ) -> FilterUpdateResult:
         """Run a change in the shard of its value or else of its id, as if that were an unsharded database."""
         # The following statements may be for other shards.
-        alone, id, locator = replace(spec, following=()), spec.single_target_id, self._primary.locator
+        alone = replace(spec, following=()) if spec.following else spec
+        id, locator = spec.single_target_id, self._primary.locator
 
         def send(group: GroupId, step: Request) -> Awaitable[FilterUpdateResult]:
             return self._dispatcher.dispatch_to_group(group, CHANGE_BY_FILTER, step, database, collection, alone)
@@ -270,7 +271,7 @@ class ShardedOperations:
         return 0 if info is None else info.id
 
     def _groups_of(self, database: str, collection: str) -> list[GroupId]:
-        return [placement.group for placement in self._placements.shard_placements(database, collection)]
+        return [*self._placements.shard_groups(database, collection)]
 
     async def _change_on_primary(
         self, request: Request, database: str, collection: str, spec: UpdateSpec

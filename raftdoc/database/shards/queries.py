@@ -86,7 +86,7 @@ from raftdoc.read_sets.collations import is_collated
 from raftdoc.read_sets.dependencies import own_collection_filter
 from raftdoc.routing.directory import database_machine
 from raftdoc.routing.fan_out import fan_out
-from raftdoc.routing.placement import Placement, to_query_shards
+from raftdoc.routing.placement import to_query_shards
 from raftdoc.routing.requests import ConsistentSnapshot, Request, ResponseMetadata, ShardRoute
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.catalog.records import DatabaseRecord
@@ -113,16 +113,16 @@ class _ShardedRead:
     spill: RequestSpillFiles
     """The temporary files of the whole request."""
     pending: ShardedPendingWrites | None
-    placements: Sequence[Placement]
+    groups: Sequence[GroupId]
     distribution: Distribution
 
     @property
     def shards(self) -> CollectionShards:
-        return to_query_shards(self.placements, self.distribution)
+        return to_query_shards(self.groups, self.distribution)
 
     @property
     def first_group(self) -> GroupId:
-        return self.placements[0].group
+        return self.groups[0]
 
     def resolve_collection_name(self, joined: str) -> str:
         """Return the name of a collection that the merge reads."""
@@ -332,7 +332,7 @@ class ShardedQueries:
         reading = self._prepare_read(database, collection, shared, spill, pending)
         plan = split_query(shared, reading.shards, paging)
         if not self._explains_unique_lookup(reading):
-            request.record_scatter(collection, len(plan.first), len(reading.placements), reading.distribution)
+            request.record_scatter(collection, len(plan.first), len(reading.groups), reading.distribution)
         # Without a join, a read of one shard is consistent by itself.
         is_consistent = bool(request.at) or (len(plan.first) < 2 and shared.value.kind != "aggregate")
         if request.consistency != "snapshot" or is_consistent:
@@ -347,7 +347,7 @@ class ShardedQueries:
 
     def _explains_unique_lookup(self, reading: _ShardedRead) -> bool:
         """Return whether a read explains a query that a claim sends to one shard. The explanation itself asks all."""
-        value, groups = reading.shared.value, [each.group for each in reading.placements]
+        value, groups = reading.shared.value, reading.groups
         if not value.explains or is_collated(value.body) or not can_run_inline(value.body):
             return False
         return self._search.find_local_claim(reading.collection, own_collection_filter(value.body), groups) is not None
@@ -360,11 +360,9 @@ class ShardedQueries:
         spill: RequestSpillFiles,
         pending: ShardedPendingWrites | None,
     ) -> _ShardedRead:
-        placements, distribution = (
-            self._placements.shard_placements(database, collection),
-            self._placements.distribution(database, collection),
-        )
-        return _ShardedRead(database, collection, shared, spill, pending, placements, distribution)
+        groups = self._placements.shard_groups(database, collection)
+        distribution = self._placements.distribution(database, collection)
+        return _ShardedRead(database, collection, shared, spill, pending, groups, distribution)
 
     async def _query_and_merge(self, request: Request, reading: _ShardedRead, plan: Plan[Any]) -> Any:
         """Query the shards, in several rounds if needed, and return the merged result."""
@@ -468,7 +466,7 @@ class ShardedQueries:
             reading = self._prepare_read(database, collection, shared, outer.spill, outer.pending)
             terms = split_query(shared, reading.shards).first
             if request.scatter is None:
-                request.record_scatter(collection, len(terms), len(reading.placements), reading.distribution)
+                request.record_scatter(collection, len(terms), len(reading.groups), reading.distribution)
             answers = await self._query_shards(request, reading, terms)
             return list(answers.values())
 
@@ -493,7 +491,7 @@ class ShardedQueries:
                 await self._wait_for_rename(request, reading, attempt)
                 attempt += 1
             except NotFound as missing:
-                groups = [reading.placements[shard].group for shard in terms]
+                groups = [reading.groups[shard] for shard in terms]
                 # A pinned snapshot has compared the shard's collections with the primary shard's.
                 if missing.what != "collection" or isinstance(request.at, PinnedSnapshot):
                     raise
@@ -537,14 +535,14 @@ class ShardedQueries:
     async def _dispatch_shares(
         self, request: Request, reading: _ShardedRead, terms: Mapping[int, ShardParams]
     ) -> dict[int, ShardResponse]:
-        placements, pending = reading.placements, reading.pending
+        pending = reading.pending
         # Send a long query to the leaders, so that all nodes work in parallel. A short query is cheaper on the local
         # replicas.
         is_movable = request.consistency == "linearizable" and not isinstance(request.at, PinnedSnapshot)
         is_shared_out = is_movable and self._is_large_read(reading)
 
         async def query_node(shards: Sequence[int]) -> Sequence[ShardResponse | None]:
-            groups = [placements[shard].group for shard in shards]
+            groups = [reading.groups[shard] for shard in shards]
             writes = [None if pending is None else pending.for_group(group) for group in groups]
             shares = [*zip(groups, shards, map(terms.__getitem__, shards), writes, strict=True)]
             group = groups[0]
@@ -556,7 +554,7 @@ class ShardedQueries:
             do = self._dispatcher.dispatch_to_leader if is_shared_out else self._dispatcher.dispatch_to_group
             return await do(group, rpcs.QUERY_SHARES, *arguments)
 
-        batches = self._group_shards_by_node(placements, terms, request.snapshot, is_shared_out=is_shared_out)
+        batches = self._group_shards_by_node(reading.groups, terms, request.snapshot, is_shared_out=is_shared_out)
         found: dict[int, ShardResponse | None] = {}
         for shards, answers in zip(batches, await request_all_shares(query_node, batches), strict=True):
             found |= zip(shards, answers, strict=True)
@@ -609,7 +607,7 @@ class ShardedQueries:
         """Return whether the shards have much data to read. One local shard serves as a sample for all."""
         if not reading.shared.may_read_all:
             return False
-        replicas = [self._directory.group_replica(placement.group) for placement in reading.placements]
+        replicas = [self._directory.group_replica(group) for group in reading.groups]
         replica = next((replica for replica in replicas if replica is not None), None)
         if replica is None:
             return True
@@ -624,7 +622,7 @@ class ShardedQueries:
 
     def _group_shards_by_node(
         self,
-        placements: Sequence[Placement],
+        groups: Sequence[GroupId],
         shards: Iterable[int],
         snapshot: ConsistentSnapshot | None,
         *,
@@ -637,7 +635,7 @@ class ShardedQueries:
         """
         batches: dict[NodeId | GroupId | None, list[int]] = {}
         for shard in shards:
-            group = placements[shard].group
+            group = groups[shard]
             if snapshot is not None:
                 batches.setdefault(snapshot.node_of(group), []).append(shard)
                 continue

@@ -59,7 +59,7 @@ from raftdoc.query.spec_size import SHORT_QUERY_LIMITS
 from raftdoc.routing.claims import UniqueKeyClaimer
 from raftdoc.routing.fan_out import fan_out
 from raftdoc.routing.outcomes import KEY_REUSED_MESSAGE, check_outcome, error_from_code, reject_replayed_registration
-from raftdoc.routing.placement import Placement, to_query_shards
+from raftdoc.routing.placement import to_query_shards
 from raftdoc.routing.requests import Request
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.catalog.records import DatabaseRecord
@@ -446,7 +446,7 @@ class CrossShardTransactions:
         placements, queried = self._placements, {name for name, id, _ in checks if id is None}
         layouts = {
             name: _CollectionPlacement(
-                placements.shard_placements(database, name) if name in queried else (),
+                placements.shard_groups(database, name) if name in queried else (),
                 placements.distribution(database, name),
                 placements.build_locator(database, name),
             )
@@ -516,7 +516,7 @@ class CrossShardTransactions:
 class _CollectionPlacement(NamedTuple):
     """The location of a collection's documents."""
 
-    placements: Sequence[Placement]
+    groups: Sequence[GroupId]
     """Empty unless the transaction checks a query of the collection."""
     distribution: Distribution
     group_of: Callable[[DocumentId], GroupId]
@@ -547,7 +547,7 @@ def _divide_read_check(layout: _CollectionPlacement, check: Check) -> list[tuple
     own = {group: ((group, index),) for group, index in since}
     groups: Iterable[GroupId] = own
     if not has_read_set(check):
-        groups = [each.group for each in _queried_groups(layout.placements, layout.distribution, condition, own)]
+        groups = _queried_groups(layout.groups, layout.distribution, condition, own)
     return [
         (group, with_near_option((kind, condition, own.get(group, ()), *rest), layout.distribution.rule))
         for group in groups
@@ -555,17 +555,17 @@ def _divide_read_check(layout: _CollectionPlacement, check: Check) -> list[tuple
 
 
 def _queried_groups(
-    placements: Sequence[Placement], distribution: Distribution, condition: bytes | None, token: Container[GroupId]
-) -> Sequence[Placement]:
+    groups: Sequence[GroupId], distribution: Distribution, condition: bytes | None, token: Container[GroupId]
+) -> Sequence[GroupId]:
     """Return the shards that a query with this filter has read. Its index token covers no other shards."""
-    if condition is None or len(placements) < 2:
-        return placements
-    shards = to_query_shards(placements, distribution)
+    if condition is None or len(groups) < 2:
+        return groups
+    shards = to_query_shards(groups, distribution)
     # The filter is prefixed with the caller's row filter here. The query may or may not have been routed by that.
     routed = parse_filter(normalize_filter(orjson.loads(condition)), "/filter", limits=SHORT_QUERY_LIMITS)
     choices = [*candidate_shard_sets(routed, shards)]
-    queried = next((each for each in choices if all(placements[number].group in token for number in each)), choices[0])
-    return [placements[number] for number in queried]
+    queried = next((each for each in choices if all(groups[number] in token for number in each)), choices[0])
+    return [groups[number] for number in queried]
 
 
 def _find_possible_sole_shards(participants: Mapping[GroupId, ParticipantShare], primary: GroupId) -> list[GroupId]:

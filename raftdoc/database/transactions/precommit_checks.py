@@ -176,9 +176,9 @@ class PrecommitChecks:
         Return None instead of a list if one group has all documents, because a trial run then finds them. Like an index
         check, this requires no right to read.
         """
-        if len(shards := self._placements.shard_placements(database, collection)) < 2:
+        if len(groups := self._placements.shard_groups(database, collection)) < 2:
             return None
-        own, groups = self._dispatcher.internal_subrequest(request), [shard.group for shard in shards]
+        own = self._dispatcher.internal_subrequest(request)
         if await self._are_unclaimed(own, database, collection, keys, groups):
             return [None] * len(keys)
         answers = await self._dispatcher.dispatch_to_groups(groups, UNIQUE_KEY_HOLDERS, own, database, collection, keys)

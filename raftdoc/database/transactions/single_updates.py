@@ -178,7 +178,7 @@ class ShardedSingleUpdates:
                     return await build_single_result(self._queries, redacted, plan)
 
     def _spans_shards(self, database: str, collection: str, spec: UpdateSpec) -> bool:
-        is_sharded = len(self._placements.shard_placements(database, collection)) > 1
+        is_sharded = len(self._placements.shard_groups(database, collection)) > 1
         return is_sharded and not is_keyed_change(spec, self._placements.shard_key(database, collection))
 
     async def _attempt_until_decided(
@@ -439,8 +439,8 @@ class ShardedSingleUpdates:
         self, request: Request, database: str, collection: str, plan: UpdatePlan, attempts: _Attempts
     ) -> ShardedMatch | None:
         """Search, and reserve what the earlier attempts have lost a race for. Return None to start over."""
-        shards = self._placements.shard_placements(database, collection)
-        groups, distribution = [shard.group for shard in shards], self._placements.distribution(database, collection)
+        shards = self._placements.shard_groups(database, collection)
+        groups, distribution = [*shards], self._placements.distribution(database, collection)
         if not plan.spec.upsert and plan.spec.collation is None:
             groups = [groups[number] for number in target_shards(plan.filter, to_query_shards(shards, distribution))]
         attempts.ticket = attempts.ticket or self._router.new_idempotency_key(groups[0]).key

@@ -359,10 +359,10 @@ class TransactionTurns:
     def _locate(self, database: str, held: Sequence[DocumentKey]) -> dict[tuple[str, GroupId], list[bytes]]:
         keys: dict[tuple[str, GroupId], list[bytes]] = {}
         for collection, key in held:
-            shards = self._placements.shard_placements(database, collection)
+            shards = self._placements.shard_groups(database, collection)
             distribution = self._placements.distribution(database, collection)
             for shard in [shards[distribution.shard_of(key, len(shards))]] if key else shards:
-                keys.setdefault((collection, shard.group), []).append(key)
+                keys.setdefault((collection, shard), []).append(key)
         return keys
 
     async def _acquire_holds(

@@ -67,7 +67,7 @@ CHANGE_BYTES_MAX = 1 * MIB
 ID_PATH = ("_id",)
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(frozen=True, kw_only=True)
 class UpdateSpec:
     """An update or a deletion, as the caller sent it.
 
@@ -131,7 +131,7 @@ class UpdateSpec:
         """Whether the collection's default collation applies. It does not apply to a document addressed by id."""
         return self.collation is None and self.named is None
 
-    @property
+    @cached_property
     def single_target_id(self) -> DocumentId | None:
         """The only id that the filter can match, or None if it names no id or the collation lets other ids match.
 

@@ -68,13 +68,18 @@ class DocumentLocator:
         created = {key: use.place for key, use in uses.items() if use.place is not None}
         if created and self._node.is_read_only:
             raise AccessDenied("the folder is open read-only")
-        route = await bind_ids(self._router.shard_access(record, request.deadline_ns), collection, shard_key, created)
-        others = dict.fromkeys([key for key, use in uses.items() if use.place is None and not use.is_insert_only])
-        own = self._dispatcher.internal_subrequest(request)
-        found, recorded = await self._look_up(own, record, route._replace(bindings=others), request.idempotency)
-        bindings = {**route.bindings, **found.bindings}
+        route, recorded = Route(collection, shard_key, {}), dict[GroupId, str]()
+        if created:
+            route = await bind_ids(
+                self._router.shard_access(record, request.deadline_ns), collection, shard_key, created
+            )
+        bindings = route.bindings
+        if others := {key: None for key, use in uses.items() if use.place is None and not use.is_insert_only}:
+            own = self._dispatcher.internal_subrequest(request)
+            route, recorded = await self._look_up(own, record, route._replace(bindings=others), request.idempotency)
+            route = route._replace(bindings=(bindings := {**bindings, **route.bindings}))
         places = {key: use.place if use.is_insert_only else bindings[key] for key, use in uses.items()}
-        return LocatedIds(record.parts, found._replace(bindings=bindings), places, recorded)
+        return LocatedIds(record.parts, route, places, recorded)
 
     async def locate_reads(
         self, request: Request, database: str, collection: str, shard_key: str, id_keys: Iterable[bytes]

@@ -264,8 +264,9 @@ class CommandWriter:
             with mark_errors_applied():
                 await self._primary.propagate_to_shards(record, request.deadline_ns)
             return outcome
-        # Reject an impossible write before its key is used.
-        self._placements.cached_placement(*names[:3])
+        if document is None:
+            # Reject an impossible write before its key is used.
+            self._placements.cached_placement(database, collection)
 
         def send(group: GroupId) -> Awaitable[Outcome]:
             return self._send(request, group, command, names)

@@ -11,7 +11,7 @@ so listings, feeds, counts and backups do not need to filter them out.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from hashlib import blake2b
 from struct import Struct
 from typing import Any, Final, TypeAlias
@@ -51,7 +51,7 @@ class ClaimTable:
     digest: int = 0
 
     def copy(self) -> ClaimTable:
-        return replace(self)
+        return ClaimTable(self.collection_id, self.id, self.since, self.prefix, self.count, self.digest)
 
     def claim_key_of(self, value_key: bytes) -> bytes:
         return claim_key(self.collection_id, self.id, value_key)

@@ -79,6 +79,10 @@ def check_bindings(target: DatabaseSlice, command: Command, collections: Many[Co
         name, shard_key = collection.name, collection.shard_key
         assert shard_key is not None, name
         steps = [step for each, step in writes if each == name]
+        route = target.routes.get(name)
+        if route is not None and route.place is not None and not any(map(creates_document, steps)):
+            # All documents with the filter's value are here, so an id that this shard lacks is absent.
+            continue
         checked = [key for at, kind, key, *_ in checks if kind != CheckKind.SINCE and command.collections[at] == name]
         byte_count = sum([len(field) for step in steps for field in step if type(field) is bytes])
         staged.charge_effort(DOCUMENT_EFFORT * (len(steps) + len(checked)) + byte_count // PARSED_BYTES_PER_US)
