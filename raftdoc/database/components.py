@@ -217,7 +217,9 @@ class DatabaseComponents:
         self.statuses = RequestStatusLookup(services, reads)
         self.document_holds = DocumentHolds(node)
         self.hold_rpcs = hold_rpcs = DocumentHoldClient(services)
-        self.turns = TransactionTurns(services, reads, self.intents, hold_rpcs, self.diagnostics.contention)
+        self.turns = TransactionTurns(
+            services, self.primary, reads, self.intents, hold_rpcs, self.diagnostics.contention
+        )
         self.updates = UpdateService(services, hold_rpcs, writes, reads, queries)
         self.change_settings = ChangeLogSettings(services, writes, self.primary)
         self.feeds = FeedService(services, reads, queries)

@@ -33,10 +33,11 @@ from raftdoc.database.transactions.spec import TransactionCheck, TransactionWrit
 from raftdoc.database.updates.holds import HOLD_NS_MAX
 from raftdoc.database.updates.reservation import DocumentHoldClient, HoldHandle
 from raftdoc.database.wait_queues import Age, QueuePlace, wait_for_event
+from raftdoc.database.writes.primary_shard import PrimaryShard
 from raftdoc.document import encode_json
 from raftdoc.document.key import decode_key
 from raftdoc.document.value import id_from_stored_value
-from raftdoc.errors import TRANSIENT_ERRORS, NotFound, TransactionConflict
+from raftdoc.errors import TRANSIENT_ERRORS, NotFound, RaftdocError, TransactionConflict
 from raftdoc.ids import GroupId, NodeId
 from raftdoc.limits import NS_PER_S
 from raftdoc.node.document_holds import DocumentKey
@@ -136,6 +137,7 @@ class TransactionTurns:
     def __init__(
         self,
         services: NodeServices,
+        primary: PrimaryShard,
         reads: DocumentReads,
         intents: WriteIntents,
         holds: DocumentHoldClient,
@@ -147,6 +149,7 @@ class TransactionTurns:
         self._placements = services.placements
         self._dispatcher = services.dispatcher
         self._leaders = services.leaders
+        self._primary = primary
         self._reads = reads
         self._intents = intents
         self._holds = holds
@@ -346,7 +349,9 @@ class TransactionTurns:
                 age is None or await self._intents.wait_until_free(digests, end_ns)
             ):
                 request.hold_ticket = name
-                await self._acquire_holds(request, database, self._locate(database, held), turn_ns, queued.holds)
+                await self._acquire_holds(
+                    request, database, await self._locate(request, database, held), turn_ns, queued.holds
+                )
                 if self._queued.get(name) is queued:
                     loop, queued.granted_ns = asyncio.get_running_loop(), self._now_ns()
                     queued.timer = loop.call_later(turn_ns / NS_PER_S, self._end_turn, queued)
@@ -356,14 +361,34 @@ class TransactionTurns:
         released_ns = max([self._released_ns.get(digest, 0) for digest in digests])
         return queued.timer is not None, released_ns > max(began_ns, self._now_ns() - HOLD_NS_MAX)
 
-    def _locate(self, database: str, held: Sequence[DocumentKey]) -> dict[tuple[str, GroupId], list[bytes]]:
+    async def _locate(
+        self, request: Request, database: str, held: Sequence[DocumentKey]
+    ) -> dict[tuple[str, GroupId], list[bytes]]:
+        """Group keys by collection and shard. Holds are advisory, so leave out those whose shard cannot be found."""
         keys: dict[tuple[str, GroupId], list[bytes]] = {}
-        for collection, key in held:
-            shards = self._placements.shard_groups(database, collection)
-            distribution = self._placements.distribution(database, collection)
-            for shard in [shards[distribution.shard_of(key, len(shards))]] if key else shards:
-                keys.setdefault((collection, shard), []).append(key)
+        for collection in sorted({name for name, _ in held}):
+            own = [key for name, key in held if name == collection]
+            with suppress(RaftdocError):
+                shards, group_of = await self._build_locator(request, database, collection, [*filter(None, own)])
+                for key in own:
+                    for shard in [group_of(key)] if key else shards:
+                        keys.setdefault((collection, shard), []).append(key)
         return keys
+
+    async def _build_locator(
+        self, request: Request, database: str, collection: str, id_keys: Sequence[bytes]
+    ) -> tuple[Sequence[GroupId], Callable[[bytes], GroupId]]:
+        """Return the groups of a collection, and a function that finds the group of each of these ids."""
+        own = self._dispatcher.internal_request(min(request.deadline_ns, self._now_ns() + HOLD_NS_MAX))
+        if await self._placements.has_shards(database, own.deadline_ns):
+            # This node may never have routed a request to the collection.
+            await self._primary.refresh_collection(own, database, collection, creates=False)
+        shards = self._placements.shard_groups(database, collection)
+        distribution = self._placements.distribution(database, collection)
+        if distribution.shard_key is None:
+            return shards, lambda key: shards[distribution.shard_of(key, len(shards))]
+        located = await self._primary.locator.locate_reads(own, database, collection, distribution.shard_key, id_keys)
+        return shards, located.group_of_key
 
     async def _acquire_holds(
         self,

@@ -37,7 +37,9 @@ class LocatedIds(NamedTuple):
     """The homes that know the request's idempotency key or may have evicted it, each with the code that it replays."""
 
     def group_of(self, id: DocumentId) -> GroupId:
-        key = id_key(id)
+        return self.group_of_key(id_key(id))
+
+    def group_of_key(self, key: bytes) -> GroupId:
         place = self.places[key]
         return self.shards[shard_of(hash_of(key) if place is None else hash_of_place(place), len(self.shards))]
 

@@ -31,8 +31,10 @@ from raftdoc.levels import Feature
 from raftdoc.limits import NS_PER_S
 from raftdoc.node.document_holds import DocumentHold
 from raftdoc.node.lanes import Lane
+from raftdoc.statemachine.shards.service import DEFAULT_DISTRIBUTION
 from raftdoc.telemetry.metrics import Registry
 from tests.database import test_call_budgets as loopback
+from tests.database.shards.keyed import KEYED, find_values
 from tests.database.virtual_time import let_pass
 from tests.database.world import InProcessCluster
 
@@ -136,13 +138,24 @@ class Shop:
         return [self.connect(kind) for _ in range(client_count * len(self._servers))][:: len(self._servers)]
 
 
+def build_stock(id: str) -> dict[str, Any]:
+    """Return a document that a shard key would place outside the home of its id."""
+    return {"_id": id, "n": 0, "tenant": next(find_values(3, (DEFAULT_DISTRIBUTION.shard_of(id_key(id), 3) + 1) % 3))}
+
+
 @pytest_asyncio.fixture(params=[1, 3], ids=["unsharded", "sharded"])
 async def shop(request: Any) -> AsyncIterator[Shop]:
     async with InProcessCluster(3) as world:
-        await world.database("n1").create_database(world.request(), "shop", {"parts": request.param})
+        database, is_keyed = world.database("n1"), request.param == KEYED
+        await database.create_database(world.request(), "shop", {"parts": 3 if is_keyed else request.param})
+        if is_keyed:
+            await database.create_collection(world.request(), "shop", "stock", KEYED)
         shop = Shop(world)
-        await shop.connect().send(insert="stock", documents=[{"_id": id, "n": 0} for id in "abcd"])
+        await shop.connect().send(insert="stock", documents=[build_stock(id) for id in "abcd"])
         yield shop
+
+
+also_keyed = pytest.mark.parametrize("shop", [1, 3, KEYED], ids=["unsharded", "sharded", "keyed"], indirect=True)
 
 
 def now_s() -> float:
@@ -195,6 +208,7 @@ async def test_competing_transactions_need_few_runs_and_lose_no_update(shop: Sho
 
 
 @pytest.mark.parametrize("kind", ["driver", "http"])
+@also_keyed
 async def test_transaction_commits_among_a_stream_of_plain_writes(shop: Shop, kind: str) -> None:
     buying = asyncio.ensure_future(increment(shop.connect(kind), meanwhile=lambda: let_pass(0.02)))
 
@@ -209,6 +223,7 @@ async def test_transaction_commits_among_a_stream_of_plain_writes(shop: Shop, ki
 
 
 @pytest.mark.parametrize("kind", ["driver", "http"])
+@also_keyed
 async def test_transaction_commits_among_a_stream_of_unordered_bulks(shop: Shop, kind: str) -> None:
     buying = asyncio.ensure_future(increment(shop.connect(kind), "b", lambda: let_pass(0.05)))
     viewer, updates = shop.connect(), [{"q": {"_id": id}, "u": {"$inc": {"views": 1}}} for id in "abcd" * 3]
@@ -269,6 +284,7 @@ async def test_user_gets_a_turn_only_on_documents_that_it_may_see_and_write(
 
 
 @pytest.mark.parametrize("kind", ["driver", "http"])
+@also_keyed
 async def test_plain_write_passes_an_abandoned_turn_before_its_deadline(shop: Shop, kind: str) -> None:
     for options, waited_s in (({}, HOLD_S), ({"maxTimeMS": 100}, 0.05)):
         await lose_to_plain_write(shop, shop.connect(kind))
