@@ -16,7 +16,7 @@ from raftdoc.query.plans.counters import QueryCounters
 from raftdoc.query.reads import by_index
 from raftdoc.query.reads.prepared import READ_KINDS
 from raftdoc.query.stages import join_source, stage
-from raftdoc.statemachine import commands
+from raftdoc.statemachine import commands, reader
 from raftdoc.statemachine.reader import DatabaseReader
 from tests.conformance.database import NOW, InProcessDatabase
 from tests.conformance.parts import InProcessShardedDatabase
@@ -114,6 +114,28 @@ def test_subpipeline_of_a_join_uses_an_index_for_its_filter(database: InProcessD
     )
     assert [[other["k"] for other in document["j"]] for document in found] == [[0], [1]]
     assert read_count == 2
+
+
+@pytest.mark.parametrize("is_correlated", [False, True])
+def test_join_uses_an_index_whose_first_field_only_its_pipeline_names(
+    monkeypatch: pytest.MonkeyPatch, is_correlated: bool
+) -> None:
+    database = InProcessDatabase()
+    database.add_index("others", {"fields": {"tenant": 1, "k": 1}})
+    database.insert("others", [{"_id": n, "tenant": n % 50, "k": n // 50} for n in range(300)])
+    database.insert("c", [{"_id": n, "k": n} for n in range(3)])
+    lookup = join("k", pipeline=[{"$match": {"tenant": 7}}])
+    if is_correlated:
+        pipeline = [{"$match": {"tenant": 7, "$expr": {"$eq": ["$k", "$$k"]}}}]
+        lookup = {"$lookup": {"from": "others", "let": {"k": "$k"}, "pipeline": pipeline, "as": "found"}}
+    scan, scanned = reader.CollectionReader.scan, []
+    monkeypatch.setattr(
+        reader.CollectionReader, "scan", lambda *a, **k: scanned.append(a[0].document_count) or scan(*a, **k)
+    )
+    found, read_count = run_pipeline(database, [lookup])
+    assert [[each["_id"] for each in document["found"]] for document in found] == [[7], [57], [107]]
+    assert read_count == 3
+    assert 300 not in scanned
 
 
 def test_random_filter_is_evaluated_once_per_document(database: InProcessDatabase) -> None:

@@ -8,8 +8,9 @@ from typing import Final
 
 from raftdoc.document.path import Path
 from raftdoc.query.context import JOINED_BYTES_MAX, EvaluationContext
-from raftdoc.query.filters.ast import FilterNode, In
+from raftdoc.query.filters.ast import And, CollatedComparison, Compare, FilterNode, In
 from raftdoc.query.filters.collated import apply_collation
+from raftdoc.query.filters.fields import iter_conjuncts
 from raftdoc.query.filters.filter import MATCH_ALL, Filter
 from raftdoc.query.plans.conjuncts import simple_conjuncts
 from raftdoc.query.plans.execute import Rows
@@ -92,7 +93,12 @@ class IndexedJoinFinder:
         count_max: int | None = None,
         is_natural: bool = False,
     ) -> DocumentStream:
-        return self._find_documents(_NATURAL_HEAD if is_natural else _EMPTY_HEAD, equality, context)
+        head = _NATURAL_HEAD if is_natural else _EMPTY_HEAD
+        # The index of the joined field may begin with a field that only the pipeline names, such as a tenant.
+        nodes = () if pipeline is None or pipeline.filter is None else iter_conjuncts(pipeline.filter.root)
+        if constant := tuple([node for node in nodes if isinstance(node, Compare | In | CollatedComparison)]):
+            head = head.with_condition(And(constant))
+        return self._find_documents(head, equality, context)
 
     def _find_documents(
         self, head: PipelineHead, equality: JoinEquality | None, context: EvaluationContext
