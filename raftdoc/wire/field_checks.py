@@ -9,6 +9,7 @@ something, so it must not be negative. A plain int may be any int that msgpack s
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from operator import itemgetter
 from types import NoneType, UnionType
 from typing import Any, Final, NewType, TypeAlias, Union, get_args, get_origin, get_type_hints
@@ -152,12 +153,14 @@ def _message_check(cls: Any) -> Check:
     slow = _fieldwise_check(cls._make, parts, cls.__name__)
     types = tuple(_type_of(part) for part in parts)
     numbers = [position for position, part in enumerate(parts) if _is_number(part)]
-    lowest = _lowest_of(numbers)
+    # With a single position, `itemgetter` would not return a tuple.
+    pick = itemgetter(*numbers or [0], *numbers[:1])
     nested = [(position, check_of(part)) for position, part in enumerate(parts) if not _is_leaf(part)]
-    make = cls._make
+    # Unlike `_make`, this runs no Python code. The comparison of the types checks the length.
+    make = partial(tuple.__new__, cls)
 
     def check(value: Any) -> Any:
-        if type(value) is not tuple or tuple(map(type, value)) != types or lowest(value) < 0:
+        if type(value) is not tuple or tuple(map(type, value)) != types or (numbers and min(pick(value)) < 0):
             return slow(value)
         if not nested:
             return make(value)
@@ -179,14 +182,6 @@ def _type_of(part: Any) -> type | None:
     if _is_leaf(part) or part is GroupId:
         return _leaf_type(part)
     return tuple if get_origin(part) is tuple or hasattr(part, "_fields") else None
-
-
-def _lowest_of(positions: list[int]) -> Callable[[Any], int]:
-    """Return a function that gives the minimum of the numbers at these positions."""
-    if not positions:
-        return lambda _: 0
-    pick = itemgetter(*positions)
-    return pick if len(positions) == 1 else lambda value: min(pick(value))
 
 
 def describe(value: Any) -> str:

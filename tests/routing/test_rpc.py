@@ -50,9 +50,10 @@ from raftdoc.routing.rpc.attempts import RpcAttempts, should_try_next_node
 from raftdoc.routing.rpc.client import RpcClient
 from raftdoc.routing.rpc.encoding import RpcKind, decode_response, encode_call, encode_response
 from raftdoc.routing.rpc.errors import decode_error, encode_error
-from raftdoc.routing.rpc.pieces import ResponseAssembler, ResponseChunk, ResponseSendQueue
+from raftdoc.routing.rpc.pieces import ResponseAssembler, ResponseSendQueue
 from raftdoc.routing.rpc.server import RpcServer
 from raftdoc.statemachine.outcome import CollectionInfo, Idempotency, StoredDocument
+from raftdoc.wire.messages import ResponsePiece
 
 pytestmark = pytest.mark.real_time
 
@@ -139,7 +140,7 @@ def test_long_responses_arrive_whole_with_a_bounded_number_of_pieces_in_flight(s
     answers = {number: bytes([number]) * size for number, size in enumerate(sizes)}
     incoming = {number: ResponseAssembler() for number in answers}
     arrived: dict[int, bytes] = {}
-    under_way: list[ResponseChunk] = []
+    under_way: list[ResponsePiece] = []
     for number, data in answers.items():
         under_way += outgoing.add(number, data)
     while under_way:

@@ -8,13 +8,22 @@ from functools import partial
 from typing import Final
 
 from raftdoc.access.issuers import limit_for
-from raftdoc.errors import Cancelled, DeadlineExceeded, Draining, NoLeader, OutcomeUnknown, OverBudget, RaftdocError
+from raftdoc.errors import (
+    Cancelled,
+    DeadlineExceeded,
+    Draining,
+    NoLeader,
+    OutcomeKind,
+    OutcomeUnknown,
+    OverBudget,
+    RaftdocError,
+)
 from raftdoc.ids import GroupId, NodeId
 from raftdoc.limits import ANSWERS_BYTES_MAX, CALLS_BYTES_MAX, CALLS_MAX, MIB, NS_PER_MS, NS_PER_S, PATIENT_CALLS_MAX
 from raftdoc.node.node import Node
 from raftdoc.primitives.shared_budget import SharedBudget
 from raftdoc.routing.cancellation import CANCELLED_MESSAGE, Cancellation
-from raftdoc.routing.rpc.pieces import ResponseAssembler, ResponseChunk
+from raftdoc.routing.rpc.pieces import ResponseAssembler
 from raftdoc.wire.messages import CallCancelled, DatabaseCall, ResponsePiece, ResponsePieceAck
 
 RETURN_TRIP_MS_MAX: Final = 50
@@ -44,12 +53,17 @@ class PendingRpc:
         if not self.future.done():
             self.future.set_exception(error)
 
+    def time_out(self) -> None:
+        outcome: OutcomeKind = "unknown" if self.is_write else "not_applied"
+        self.fail(DeadlineExceeded(f"{self.peer} did not answer in time", outcome=outcome))
+
 
 class RpcClient:
     """Sends the RPCs of a node."""
 
     def __init__(self, node: Node, first_request_id: int) -> None:
         self._node = node
+        self._loop = asyncio.get_running_loop()
         self._next_id = first_request_id
         """Starts at a random value on each boot, so that a response meant for an earlier process matches nothing."""
         self._waiting: dict[int, PendingRpc] = {}
@@ -104,8 +118,7 @@ class RpcClient:
             raise DeadlineExceeded("the deadline passed before the request reached the node that has the data")
         self._next_id += 1
         request_id = self._next_id
-        future = asyncio.get_running_loop().create_future()
-        waiting = PendingRpc(peer, group, future, is_write=is_write, is_patient=is_patient)
+        waiting = PendingRpc(peer, group, self._loop.create_future(), is_write=is_write, is_patient=is_patient)
         self._waiting[request_id] = waiting
         self._feeds.take(user, is_patient)
         self._sent_count.take(group, 1)
@@ -119,15 +132,12 @@ class RpcClient:
         on_departure = partial(self._withdraw, request_id, waiting)
         if departure is not None:
             departure.add_done_callback(on_departure)
+        timer = self._loop.call_later(left_ns / NS_PER_S, waiting.time_out)
         try:
             with notifying:
-                async with asyncio.timeout(left_ns / NS_PER_S):
-                    return await waiting.future
-        except TimeoutError:
-            raise DeadlineExceeded(
-                f"{peer} did not answer in time", outcome="unknown" if is_write else "not_applied"
-            ) from None
+                return await waiting.future
         finally:
+            timer.cancel()
             if departure is not None:
                 departure.remove_done_callback(on_departure)
             self._feeds.release(user, is_patient)
@@ -204,7 +214,7 @@ class RpcClient:
                 return
             waiting.reserved_bytes = message.total_bytes
             self._byte_count += message.total_bytes
-        answer = incoming.add(ResponseChunk(*message))
+        answer = incoming.add(message)
         if answer is not None:
             waiting.future.set_result(answer)
         else:

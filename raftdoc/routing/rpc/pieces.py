@@ -8,18 +8,9 @@ resent, and a response is freed once its last piece is sent.
 from __future__ import annotations
 
 from collections import deque
-from typing import NamedTuple
 
 from raftdoc.limits import ANSWER_PIECE_BYTES, ANSWER_PIECES_IN_FLIGHT, ANSWERS_IN_FLIGHT_MAX_PEER
-
-
-class ResponseChunk(NamedTuple):
-    request_id: int
-    sequence: int
-    """The 0-based number of the piece."""
-    total_bytes: int
-    """The size of the whole response."""
-    data: bytes
+from raftdoc.wire.messages import ResponsePiece
 
 
 class _OutgoingResponse:
@@ -39,22 +30,22 @@ class ResponseSendQueue:
         self.byte_count = 0
         """The total size of the responses held here."""
 
-    def add(self, request_id: int, data: bytes) -> list[ResponseChunk]:
+    def add(self, request_id: int, data: bytes) -> list[ResponsePiece]:
         """Accept a response; return the pieces to send now."""
         if len(data) <= ANSWER_PIECE_BYTES:
-            return [ResponseChunk(request_id, 0, len(data), data)]
+            return [ResponsePiece(request_id, 0, len(data), data)]
         self.byte_count += len(data)
         if len(self._active) >= ANSWERS_IN_FLIGHT_MAX_PEER:
             self._waiting.append((request_id, data))
             return []
         return self._start_response(request_id, data)
 
-    def on_ack(self, request_id: int, piece_count: int) -> list[ResponseChunk]:
+    def on_ack(self, request_id: int, piece_count: int) -> list[ResponsePiece]:
         """Record how many pieces the caller has received, and return the pieces to send now."""
         answer = self._active.get(request_id)
         return [] if answer is None else self._fill_window(request_id, answer, piece_count)
 
-    def drop(self, request_id: int) -> list[ResponseChunk]:
+    def drop(self, request_id: int) -> list[ResponsePiece]:
         """Drop a response that nobody waits for any more; return the pieces of other responses to send now."""
         if request_id in self._active:
             return self._finish_response(request_id)
@@ -65,23 +56,23 @@ class ResponseSendQueue:
                 break
         return []
 
-    def _start_response(self, request_id: int, data: bytes) -> list[ResponseChunk]:
+    def _start_response(self, request_id: int, data: bytes) -> list[ResponsePiece]:
         answer = self._active[request_id] = _OutgoingResponse(data)
         return self._fill_window(request_id, answer, 0)
 
-    def _fill_window(self, request_id: int, answer: _OutgoingResponse, taken_count: int) -> list[ResponseChunk]:
+    def _fill_window(self, request_id: int, answer: _OutgoingResponse, taken_count: int) -> list[ResponsePiece]:
         data = answer.data
-        pieces: list[ResponseChunk] = []
+        pieces: list[ResponsePiece] = []
         while answer.next_sequence < taken_count + ANSWER_PIECES_IN_FLIGHT:
             start = answer.next_sequence * ANSWER_PIECE_BYTES
             if start >= len(data):
                 return pieces + self._finish_response(request_id)
             content = data[start : start + ANSWER_PIECE_BYTES]
-            pieces.append(ResponseChunk(request_id, answer.next_sequence, len(data), content))
+            pieces.append(ResponsePiece(request_id, answer.next_sequence, len(data), content))
             answer.next_sequence += 1
         return pieces
 
-    def _finish_response(self, request_id: int) -> list[ResponseChunk]:
+    def _finish_response(self, request_id: int) -> list[ResponsePiece]:
         self.byte_count -= len(self._active.pop(request_id).data)
         return self._start_response(*self._waiting.popleft()) if self._waiting else []
 
@@ -96,7 +87,7 @@ class ResponseAssembler:
         self.taken_count = 0
         """The number of consecutive pieces received, counting from the first."""
 
-    def add(self, piece: ResponseChunk) -> bytes | None:
+    def add(self, piece: ResponsePiece) -> bytes | None:
         """Accept a piece; return the response if it is complete now."""
         if piece.sequence == 0 and len(piece.data) == piece.total_bytes:
             return piece.data

@@ -17,7 +17,7 @@ from raftdoc.node.node import Node
 from raftdoc.primitives.shared_budget import SharedBudget
 from raftdoc.routing.requests import Request
 from raftdoc.routing.rpc.encoding import RpcCall, RpcKind, decode_call, encode_failure, encode_response
-from raftdoc.routing.rpc.pieces import ResponseChunk, ResponseSendQueue
+from raftdoc.routing.rpc.pieces import ResponseSendQueue
 from raftdoc.telemetry.tracing import GROUP_ATTRIBUTE, error_type_of
 from raftdoc.wire.messages import CallCancelled, DatabaseCall, ResponsePiece, ResponsePieceAck
 
@@ -82,7 +82,7 @@ class RpcServer:
             # Safety: this runs in the node's cycle, where an exception stops the node.
             log.error("unreadable RPC peer=%s", peer, exc_info=error)
             answer = encode_failure(Request(0), error)
-            self._send(peer, group, [ResponseChunk(message.request_id, 0, len(answer), answer)])
+            self._send(peer, group, [ResponsePiece(message.request_id, 0, len(answer), answer)])
             return
         if call.parent and self._node.tracer is not None and (parent := self._node.tracer.resume(call.parent)):
             call.request.span = parent.start_child(f"rpc {call.kind.name}", {GROUP_ATTRIBUTE: group}, "server")
@@ -198,9 +198,9 @@ class RpcServer:
         if outgoing is not None:
             self._send(peer, group, outgoing.drop(request_id))
 
-    def _send(self, peer: NodeId, group: GroupId, pieces: list[ResponseChunk]) -> None:
+    def _send(self, peer: NodeId, group: GroupId, pieces: list[ResponsePiece]) -> None:
         for piece in pieces:
-            self._node.send(peer, group, ResponsePiece(*piece))
+            self._node.send(peer, group, piece)
 
 
 def _abandon(task: asyncio.Future[Any], call: RpcCall) -> None:
