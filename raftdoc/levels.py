@@ -225,6 +225,8 @@ class Feature:
     """A recovery can close a database that has lost shards even while it is being split."""
     ONE_SHARD_COMMITS: Final = 6
     """A shard decides a driver's transaction that concerns no other, and write intents are spread over the shards."""
+    SPARSE_PINGS: Final = 6
+    """Nodes that share no database group ping each other less often, and remember each other's saturation longer."""
     ONE_SHARD_QUERIES: Final = 6
     """A query that concerns one shard is sent there whole, with the distribution by which the shard was chosen."""
     UPDATE_PATHS: Final = 6

@@ -216,9 +216,9 @@ class RequestAdmission:
                 if queue.lane.running_count or queue.waiters or now_ns - queue.rejected_ns < REJECTIONS_KEPT_NS
             }
 
-    def on_peer_saturated(self) -> None:
+    def on_peer_saturated(self, rounds_per_ping: int = 1) -> None:
         """Record that a peer which runs work for this node has no CPU time to spare."""
-        self._limiting_ticks = SATURATED_TICKS
+        self._limiting_ticks = max(self._limiting_ticks, rounds_per_ping * SATURATED_TICKS)
 
     def count_connection(self) -> bool:
         """Count an accepted connection, and return whether another may be accepted in this loop iteration."""

@@ -12,8 +12,9 @@ from typing import Any, Final, Protocol
 
 from raftdoc.errors import DiskFailed, Draining, NoLeader, NotHosted, NotLeader, OverBudget, RaftdocError
 from raftdoc.ids import CATALOG_GROUP, BootId, GroupId, Index, NodeId
-from raftdoc.levels import SERVED_VERSION_MIN
+from raftdoc.levels import SERVED_VERSION_MIN, Feature
 from raftdoc.limits import (
+    HEARTBEAT_INTERVAL_MS,
     NS_PER_MS,
     QUIESCE_AFTER_MS,
     READ_QUEUE_MAX,
@@ -40,7 +41,7 @@ from raftdoc.node.relays import SUSPECT_AFTER_NS, Relays
 from raftdoc.node.replica import Replica
 from raftdoc.node.round_trips import RoundTrips
 from raftdoc.node.snapshot_stream import SnapshotHost
-from raftdoc.node.staleness import StalenessTracker
+from raftdoc.node.staleness import SPARSE_PING_ROUNDS, StalenessTracker
 from raftdoc.node.tenants import CpuLedger
 from raftdoc.node.unknown_groups import UnknownGroupBuffer
 from raftdoc.node.usage import UsageSampler
@@ -120,6 +121,7 @@ class Node:
         """The catalog index of the latest known access change that may have revoked a right."""
         self.renamed_at: Final[dict[GroupId, Index]] = {}
         """For the groups of renamed databases, the catalog index of the rename."""
+        self._pinged_catalog_index = Index(0)
         self._now_ns = clock.now_ns
         self._log, self.transport = log, transport
         self.relays = Relays(
@@ -505,10 +507,7 @@ class Node:
             self.send(peer, CATALOG_GROUP, reported)
 
     def ping(self, peers: Collection[NodeId]) -> None:
-        """Send each peer a Ping and the vote promise that its leases rely on.
-
-        The Ping asks how fresh the local state is.
-        """
+        """Send a round of Pings, which ask how fresh the local state is, and the vote promise that leases rely on."""
         ping = self.staleness.build_ping(self.quiescent.pinged.next_round(), self._now_ns(), self.clock.wall_ms())
         self.applying.on_ping_sent(ping)
         suspects, trips_ns = self.staleness.peers_silent_for(SUSPECT_AFTER_NS), self.round_trips.by_peer_ns
@@ -518,6 +517,7 @@ class Node:
                 self.staleness.expect_pong(peer)
             if not is_connected or trips_ns.get(peer, 0) > SUSPECT_AFTER_NS:
                 suspects.add(peer)
+        for peer in peers if suspects else self._select_peers_to_ping(peers):
             self.send(peer, CATALOG_GROUP, self.promise)
             self.send(peer, CATALOG_GROUP, ping)
             self.send(peer, CATALOG_GROUP, NodeHeartbeat(self.health.is_disk_stalled))
@@ -530,6 +530,31 @@ class Node:
             self.forwarding.on_peer_hung(peer, self.has_other_leader)
             for listener in self._peer_listeners:
                 listener.on_peer_hung(peer)
+
+    def _select_peers_to_ping(self, peers: Collection[NodeId]) -> Collection[NodeId]:
+        """Omit the peers that share no database group with this node, if they have responded recently and quickly.
+
+        Otherwise the idle cost of a cluster would grow with the square of its size. Silence still counts from a peer's
+        last response, so a failure is noticed no later.
+        """
+        catalog = self.replicas.get(CATALOG_GROUP)
+        if catalog is None or self.level < Feature.SPARSE_PINGS or self.round_trips.remote:
+            return peers
+        # A leader rejects this node's writes until a Ping has reported the latest change of access.
+        if self._pinged_catalog_index != catalog.machine.applied_index:
+            self._pinged_catalog_index = catalog.machine.applied_index
+            return peers
+        staleness, hosted = self.staleness, self.replicas.keys()
+        rest_ns = (SPARSE_PING_ROUNDS - 1) * HEARTBEAT_INTERVAL_MS * NS_PER_MS
+        due = staleness.peers_silent_for(rest_ns)
+        return [
+            peer
+            for peer in peers
+            if peer in due
+            or peer == catalog.core.leader
+            or not self.round_trips.was_last_within(peer, rest_ns)
+            or staleness.shares_database_group(peer, hosted)
+        ]
 
     def close(self) -> None:
         """Stop running cycles, and fail all waiting requests."""

@@ -17,6 +17,7 @@ from raftdoc.limits import (
 from raftdoc.node.forwarding import IncomingForward
 from raftdoc.node.heartbeats import split_heartbeat_responses, try_heartbeats_fast_path
 from raftdoc.node.node import Node
+from raftdoc.node.staleness import SPARSE_PING_ROUNDS
 from raftdoc.raft.messages import ReadIndexRequest, ReadIndexResponse, VoteRequest
 from raftdoc.raft.quorum import has_quorum
 from raftdoc.telemetry.tracing import Span
@@ -223,7 +224,8 @@ def _on_saturated(node: Node, peer: NodeId, _message: Saturated, _now_ns: int) -
     # The peer cannot reject the share of a sharded request, because other shards may have applied theirs. So this node
     # has to limit its requests, although its own CPU may be idle.
     if node.forwarding.is_waiting_for(peer) or (node.is_calling is not None and node.is_calling(peer)):
-        node.admission.on_peer_saturated()
+        is_near = node.staleness.shares_database_group(peer, node.replicas.keys())
+        node.admission.on_peer_saturated(1 if is_near else SPARSE_PING_ROUNDS)
 
 
 def _on_alive(node: Node, peer: NodeId, alive: NodeHeartbeat, _now_ns: int) -> None:

@@ -52,6 +52,10 @@ class RoundTrips:
         self.by_peer_ns[peer] = estimate_ns = min(samples_ns)
         self._gauges.bind(peer=peer).value = estimate_ns / NS_PER_S
 
+    def was_last_within(self, peer: NodeId, duration_ns: int) -> bool:
+        """Return whether a peer has a sample, and the latest one is shorter than a duration."""
+        return peer in self._samples_ns and self._samples_ns[peer][-1] < duration_ns
+
     def forget_peer(self, peer: NodeId) -> None:
         self._samples_ns.pop(peer, None)
         self.by_peer_ns.pop(peer, None)

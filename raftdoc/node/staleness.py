@@ -13,7 +13,7 @@ applied, that replica was current when the Ping was sent.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Container, Iterable
+from collections.abc import Container, Iterable, Set
 from statistics import median_low
 
 from raftdoc.errors import Unavailable
@@ -29,6 +29,8 @@ PEER_SILENCE_NS = PEER_SILENCE_MS_MAX * NS_PER_MS
 """A peer that does not respond to Pings for this long counts as silent."""
 PING_GAP_NS_MAX = 5 * HEARTBEAT_INTERVAL_MS * NS_PER_MS
 """If two Pings are further apart than this, the excess counts as a pause of this node."""
+SPARSE_PING_ROUNDS = 3
+"""A peer that shares no database group gets one Ping in this many rounds, well before its link would be suspect."""
 PING_COVERAGE_NS = 60_000 * NS_PER_MS
 """Within this time, a peer's Pings cover every one of its groups."""
 ROUNDING_MS = 2
@@ -69,6 +71,7 @@ class StalenessTracker:
         self._answered_ns: dict[NodeId, int] = {}
         """When each peer last responded, or was first expected to. Pauses of this node move these times forward."""
         self._asked_ns = 0
+        self._silent: frozenset[NodeId] = frozenset()
         self.catalog_confirmed_ns: int | None = None
         """When a majority last confirmed the catalog, for the grace period of logins while its staleness is unknown."""
 
@@ -78,6 +81,7 @@ class StalenessTracker:
         if pause_ns > 0:
             self._answered_ns = {peer: min(now_ns, at_ns + pause_ns) for peer, at_ns in self._answered_ns.items()}
         self._asked_ns = now_ns
+        self._silent = frozenset(self.peers_silent_for(PEER_SILENCE_NS))
         return Ping(now_ns, wall_ms, tuple((replica.group, replica.machine.applied_index) for replica in replicas))
 
     def expect_pong(self, peer: NodeId) -> None:
@@ -95,7 +99,7 @@ class StalenessTracker:
         applied = self._record_applied_indexes(peer, dict(ping.applied), now_ns)
         commits = []
         for replica in replicas:
-            is_ahead = applied.get(replica.group, 0) > replica.machine.applied_index
+            is_ahead = replica.group in applied and applied[replica.group] > replica.machine.applied_index
             if (
                 is_ahead
                 and replica.core.configuration.is_voter(peer)
@@ -141,7 +145,8 @@ class StalenessTracker:
             self._lost_ahead_ms.pop(peer, None)
             self._compared_ahead_ms = self._select_compared_clocks()
         self._answered_ns[peer] = now_ns
-        self._leads[peer] = frozenset(group for group, _ in pong.commits)
+        self._silent -= {peer}
+        self._leads[peer] = frozenset(dict(pong.commits))
         for group, commit_index in pong.commits:
             pending = self._pending.setdefault(group, deque(maxlen=PENDING_COMMITS_MAX))
             pending.append((commit_index, pong.sent_ns))
@@ -164,6 +169,7 @@ class StalenessTracker:
         self._named.pop(peer, None)
         self._leads.pop(peer, None)
         self._answered_ns.pop(peer, None)
+        self._silent -= {peer}
 
     def forget_group(self, group: GroupId) -> None:
         """Forget the age of a replica that is leaving this node.
@@ -201,13 +207,13 @@ class StalenessTracker:
         self._log_ends.clear()
         self._lacked.clear()
 
-    def silent_peers(self) -> set[NodeId]:
+    def silent_peers(self) -> frozenset[NodeId]:
         """Return the peers that have stopped responding. Their links may be up, because a hung process keeps them open.
 
         Only time during which this node sent Pings counts. Otherwise all peers would look silent after a pause of this
         node.
         """
-        return self.peers_silent_for(PEER_SILENCE_NS)
+        return self._silent
 
     def peers_silent_for(self, duration_ns: int) -> set[NodeId]:
         since_ns = self._asked_ns - duration_ns
@@ -215,6 +221,10 @@ class StalenessTracker:
 
     def has_responded(self, peer: NodeId) -> bool:
         return peer in self._leads
+
+    def shares_database_group(self, peer: NodeId, hosted: Set[GroupId]) -> bool:
+        """Return whether a peer has reported a replica of one of these groups, other than the catalog (group 0)."""
+        return not hosted.isdisjoint(filter(None, self._applied.get(peer, ())))
 
     def reported_leader(self, group: GroupId, *, but: Container[NodeId] = ()) -> NodeId | None:
         """Return a peer that last reported leading the group under a valid lease, or None.

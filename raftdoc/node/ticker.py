@@ -41,16 +41,21 @@ class Ticker:
         node.admission.tick(now_ns, lag_ns)
         self.start()
         node.tick()
-        self._maintenance.tick()
+        # The leaders' heartbeats are due at the same instants, so that they share frames with these messages.
         if now_ns >= self._next_ping_ns:
-            self._next_ping_ns = now_ns + HEARTBEAT_INTERVAL_MS * NS_PER_MS
+            self._next_ping_ns = _next_multiple(now_ns, HEARTBEAT_INTERVAL_MS * NS_PER_MS)
             node.ping(self._other_peers())
+            self._maintenance.tick()
         if now_ns >= self._next_loads_ns:
-            self._next_loads_ns = now_ns + LOAD_REPORT_INTERVAL_NS
+            self._next_loads_ns = _next_multiple(now_ns, LOAD_REPORT_INTERVAL_NS)
             node.report_loads(self._other_peers())
 
     def _other_peers(self) -> list[NodeId]:
         return [peer for peer in self._peers() if peer != self._node.node]
+
+
+def _next_multiple(now_ns: int, interval_ns: int) -> int:
+    return now_ns - now_ns % interval_ns + interval_ns
 
 
 def process_tick(node: Node, oldest_write_ns: int | None, now_ns: int) -> None:

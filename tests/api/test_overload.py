@@ -263,7 +263,7 @@ async def test_transaction_whose_later_statement_is_rejected_is_aborted_and_can_
 @pytest.mark.parametrize("overload", ["forwarded"], indirect=True)
 async def test_saturated_node_keeps_reporting_that_to_a_node_whose_request_it_runs(overload, monkeypatch):
     reports = []
-    monkeypatch.setattr(overload.world.node(overload.via).admission, "on_peer_saturated", lambda: reports.append(1))
+    monkeypatch.setattr(overload.world.node(overload.via).admission, "on_peer_saturated", lambda _: reports.append(1))
     with overload.full_lanes():
         wire = await overload.send_update("http")
         await wait_until(lambda: len(reports) >= 2)
