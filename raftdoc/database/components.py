@@ -231,7 +231,7 @@ class DatabaseComponents:
         reads, queries, writes, janitor = self.reads, self.queries, self.writes, self.transaction_janitor
         cross_shard = CrossShardTransactions(services, primary, janitor, queries, writes.chunk_access, self.turns)
         self.transactions = TransactionCommitter(services, reads, queries, writes, cross_shard, self.predecessors)
-        self.document_sizes = DocumentSizeEstimator(services, reads)
+        self.document_sizes = DocumentSizeEstimator(services, reads, self.primary.locator)
         joined = CrossShardBulks(cross_shard, router, reads.get_local_outcome, self.document_sizes.count_fitting)
         group_bulks = GroupBulks(writes, reads.get_local_outcome)
         self.bulks = ShardedBulks(services, primary, group_bulks, joined)

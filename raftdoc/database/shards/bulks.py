@@ -194,10 +194,7 @@ class ShardedBulks:
         if not all(use.is_insert_only for use in uses.values()):
             raise _NeedsBindings
         located = await self._primary.locator.locate_writes(request, bulk.database, bulk.collection, shard_key, uses)
-        pieces: dict[GroupId, list[int]] = {}
-        async for position, id in iter_cooperatively(enumerate(ids)):
-            pieces.setdefault(located.group_of(id), []).append(position)
-        return pieces, (located.route,)
+        return await located.partition(ids), (located.route,)
 
 
 async def list_bulk_id_uses(bulk: Bulk[Any, R], shard_key: str) -> dict[bytes, IdUse]:

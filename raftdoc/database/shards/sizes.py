@@ -15,6 +15,7 @@ from typing import Final
 from raftdoc.cluster.services import NodeServices
 from raftdoc.database import rpcs
 from raftdoc.database.reads.documents import DocumentReads
+from raftdoc.database.writes.locator import DocumentLocator
 from raftdoc.document import DocumentId, id_key
 from raftdoc.errors import TRANSIENT_ERRORS, Moved, NotFound, Resharded
 from raftdoc.ids import GroupId
@@ -27,11 +28,12 @@ ESTIMATE_ERRORS: Final = (*TRANSIENT_ERRORS, NotFound, Moved, Resharded)
 
 
 class DocumentSizeEstimator:
-    def __init__(self, services: NodeServices, reads: DocumentReads) -> None:
+    def __init__(self, services: NodeServices, reads: DocumentReads, locator: DocumentLocator) -> None:
         self._directory = services.directory
         self._placements = services.placements
         self._dispatcher = services.dispatcher
         self._reads = reads
+        self._locator = locator
 
     async def count_fitting(
         self, request: Request, database: str, collection: str, ids: Sequence[DocumentId], bytes_max: int
@@ -53,8 +55,8 @@ class DocumentSizeEstimator:
                 for position, byte_count in zip(positions, measured, strict=False):
                     sizes[position] = byte_count
 
-        with suppress(NotFound):
-            pieces = await self._placements.partition_ids(database, collection, ids)
+        with suppress(*ESTIMATE_ERRORS):
+            pieces = await self._partition_ids(request, database, collection, ids)
             await fan_out(starmap(measure, pieces.items()))
         return max(1, bisect_right([*accumulate(sizes)], bytes_max))
 
@@ -72,8 +74,18 @@ class DocumentSizeEstimator:
                 break
         return sizes
 
+    async def _partition_ids(
+        self, request: Request, database: str, collection: str, ids: Sequence[DocumentId]
+    ) -> dict[GroupId, list[int]]:
+        """Group the positions of the ids by the shard that has each document, which a shard key may decide."""
+        if (shard_key := self._placements.shard_key(database, collection)) is None:
+            return await self._placements.partition_ids(database, collection, ids)
+        own = self._brief_request(request)
+        located = await self._locator.locate_reads(own, database, collection, shard_key, map(id_key, ids))
+        return await located.partition(ids)
+
     async def _mean_bytes(self, request: Request, database: str, collection: str, id: DocumentId) -> int:
-        """Return the mean document size on this node or, failing that, in the shard of `id`."""
+        """Return the mean document size on this node or, failing that, in the home of `id`."""
         if here := self._placements.mean_document_bytes(database, collection):
             return here
         subrequest = self._brief_request(request)

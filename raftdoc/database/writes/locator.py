@@ -16,6 +16,7 @@ from raftdoc.errors import AccessDenied, KeyExpired, NotFound
 from raftdoc.ids import GroupId
 from raftdoc.routing.bindings import ask_homes, bind_ids
 from raftdoc.routing.outcomes import error_from_code
+from raftdoc.routing.pacing import iter_cooperatively
 from raftdoc.routing.requests import Request
 from raftdoc.statemachine.catalog.records import DatabaseRecord
 from raftdoc.statemachine.commands.bindings import Places, Route
@@ -42,6 +43,13 @@ class LocatedIds(NamedTuple):
     def group_of_key(self, key: bytes) -> GroupId:
         place = self.places[key]
         return self.shards[shard_of(hash_of(key) if place is None else hash_of_place(place), len(self.shards))]
+
+    async def partition(self, ids: Sequence[DocumentId]) -> dict[GroupId, list[int]]:
+        """Group the positions of located ids by their shard."""
+        pieces: dict[GroupId, list[int]] = {}
+        async for position, id in iter_cooperatively(enumerate(ids)):
+            pieces.setdefault(self.group_of(id), []).append(position)
+        return pieces
 
     def list_undecided_homes(self) -> set[GroupId]:
         """Return the homes that another attempt of the request may involve or have involved instead of a place."""

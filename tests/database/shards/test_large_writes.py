@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator
+from itertools import islice
 from typing import Any
 
 import orjson
@@ -23,6 +24,7 @@ from raftdoc.ids import CATALOG_GROUP
 from raftdoc.limits import MIB
 from raftdoc.statemachine.documents import update_steps
 from raftdoc.statemachine.documents.update_steps import BulkMode, ChangeKind
+from tests.database.shards.keyed import Desk, find_values, increment_item
 from tests.database.virtual_time import let_pass
 from tests.database.world import InProcessCluster
 
@@ -132,6 +134,19 @@ async def test_an_ordered_bulk_separates_a_few_large_documents_among_many_small_
         counts = record_transactions(monkeypatch)
         assert await write_bulk(world, increments([*IDS[:3], *large, *IDS[3:5]]), on=on) == ["ok"] * 8
         assert counts == [4, 1, 3]
+
+
+async def test_a_bulk_measures_the_documents_of_a_keyed_collection_where_they_are(
+    world: InProcessCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(bulks, "STORED_BYTES_MAX", 2000)
+    desk = await Desk(world).create(SHARD_COUNT)
+    tenant, large = next(find_values(SHARD_COUNT, 0)), [*islice(find_values(SHARD_COUNT, 1), 3)]
+    await desk.insert_many(dict.fromkeys(range(30), tenant))
+    await desk.insert_many(dict.fromkeys(large, tenant), filler="x" * 1500)
+    counts, desk = record_transactions(monkeypatch), Desk(world, request=world.request(key="k"))
+    assert await desk.bulk(*map(increment_item, ["absent", *large])) == [update_steps.NOT_FOUND_CODE] + ["ok"] * 3
+    assert counts == [2, 1, 1]
 
 
 @pytest.mark.parametrize("position", [4, 5, 6])
