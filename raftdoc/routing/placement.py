@@ -17,7 +17,7 @@ from functools import partial
 from typing import Final, NamedTuple
 
 from raftdoc.document import DocumentId, id_key
-from raftdoc.document.shard_hash import hash_of, shard_of
+from raftdoc.document.shard_hash import hash_of, hash_of_place, shard_of
 from raftdoc.errors import (
     Moved,
     NotFound,
@@ -34,6 +34,7 @@ from raftdoc.routing.pacing import iter_cooperatively
 from raftdoc.routing.requests import Request
 from raftdoc.routing.router import Router
 from raftdoc.statemachine.catalog.machine import DatabaseRecord
+from raftdoc.statemachine.commands.bindings import Route
 from raftdoc.statemachine.shards.service import DEFAULT_DISTRIBUTION, Distribution
 
 CACHED_DISTRIBUTIONS_MAX: Final = 10_000
@@ -125,6 +126,25 @@ class PlacementResolver:
         if distribution.shard_key is not None:
             return None
         return self._directory.group_replica(self._choose_group(record, distribution, id))
+
+    def local_holder(self, request: Request, database: str, collection: str, id: DocumentId) -> Replica | None:
+        """Like `local_replica`, but with a shard key, follow the binding in this node's replica of the id's home.
+
+        Safety: that replica may lag, so the result is good only for a read that a later check confirms.
+        """
+        if (shard_key := self.shard_key(database, collection)) is None:
+            return self.local_replica(request, database, collection, id)
+        record, key = self._directory.database_record(database), id_key(id)
+        if record is None or not record.parts or (request.bound_to or record).group != record.group:
+            return None
+        if (home := self._directory.group_replica(self._choose_group(record, DEFAULT_DISTRIBUTION, id))) is not None:
+            with suppress(Moved, NotFound, Resharded):
+                place = database_machine(home).read_bindings(Route(collection, shard_key, {key: None})).bindings[key]
+                if place is not None:
+                    return self._directory.group_replica(
+                        record.parts[shard_of(hash_of_place(place), len(record.parts))]
+                    )
+        return None
 
     def find_shard(self, database: str, collection: str, id_key: bytes, known: bytes | Filter | None) -> GroupId | None:
         """Return the shard of a document, given its text or a filter that it matches, which may have its shard key.

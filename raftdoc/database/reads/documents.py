@@ -329,7 +329,7 @@ class DocumentReads:
         """Return the request addressed to the document's shard if this node hosts that shard, or else unchanged."""
         if request.shard is not None or id is None:
             return request
-        replica = self._placements.local_replica(request, database, collection, id)
+        replica = self._placements.local_holder(request, database, collection, id)
         return request if replica is None else request.for_shard(replica.group)
 
     def get_local_document(

@@ -14,11 +14,14 @@ from raftdoc.database.changes.scope import FeedScope, FeedScopeParameters
 from raftdoc.database.changes.token import encode_token
 from raftdoc.database.updates.plan import UpdateSpec
 from raftdoc.database.updates.results import FilterUpdateResult
+from raftdoc.document import id_key
 from raftdoc.errors import NotFound, PreconditionFailed, UpdateRefused
 from raftdoc.ids import REVISION_ORDINAL_BITS
 from raftdoc.statemachine.database_machine import DatabaseMachine
 from raftdoc.statemachine.documents.update_steps import ChangeKind, ReturnDocument
 from raftdoc.statemachine.outcome import Outcome, StoredDocument
+from raftdoc.statemachine.shards.service import DEFAULT_DISTRIBUTION
+from tests.database.shards.keyed import KEYED, find_values
 from tests.database.world import InProcessCluster
 
 ELEMENTS = 20_000
@@ -111,10 +114,15 @@ async def test_a_slow_update_is_precomputed_in_a_sharded_database(world: InProce
     assert (changed.modified, off_loop_entry_count(world)) == (1, before)
 
 
-async def test_a_slow_patch_is_precomputed_in_a_sharded_database(world: InProcessCluster) -> None:
+@pytest.mark.parametrize("options", [{}, KEYED], ids=["by id", "keyed"])
+async def test_a_slow_patch_is_precomputed_in_a_sharded_database(
+    world: InProcessCluster, options: dict[str, object]
+) -> None:
     database = world.database("n1")
     await database.create_database(world.request(), "spread", {"parts": 2})
-    body = orjson.dumps({"_id": "long", "n": 0, "a": list(range(ELEMENTS))})
+    await database.create_collection(world.request(), "spread", "c", options)
+    tenant = next(find_values(2, 1 - DEFAULT_DISTRIBUTION.shard_of(id_key("long"), 2)))
+    body = orjson.dumps({"_id": "long", "tenant": tenant, "n": 0, "a": list(range(ELEMENTS))})
     await database.create_document(world.request(), "spread", "c", "long", body)
     before, request = off_loop_entry_count(world), world.request(key="once")
     for replayed in (False, True):
