@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gc
+import re
 import sys
 from collections import Counter
 from dataclasses import replace
@@ -16,11 +17,12 @@ from raftdoc.errors import InvalidQuery
 from raftdoc.locales.collators import collation_tables_version
 from raftdoc.query.aggregate import parse_pipeline
 from raftdoc.query.context import EvaluationContext
-from raftdoc.query.filters.filter import parse_filter
+from raftdoc.query.filters.filter import Filter, parse_filter
 from raftdoc.query.filters.shapes import try_parse_by_shape
 from raftdoc.query.plans import cache, planner
 from raftdoc.query.plans.cache import PlanCache, PlanReuse
 from raftdoc.query.prepared_cache import ENTRIES_MAX, get_slot
+from raftdoc.query.reads.find import choose_find_plans
 from raftdoc.query.reads.prepared import READ_KINDS, prepare_read
 from raftdoc.query.reads.requests import parse_aggregate, parse_find
 from raftdoc.query.stages.plain import Match
@@ -209,6 +211,47 @@ def test_shapes_that_never_repeat_do_not_evict_one_that_does() -> None:
     assert (get_slot.cache_info().currsize, plans.misses.value) == (ENTRIES_MAX, 1)
 
 
+def describe_tree(filter: Filter) -> str:
+    """Return the repr of a filter's tree without addresses. `==` would equate 1, 1.0 and True."""
+    return re.sub(" at 0x[0-9a-f]+", "", repr(filter.root))
+
+
+@pytest.mark.parametrize(
+    ("first", "second"),
+    [
+        ({"$regex": "^a", "$ne": "b"}, {"$regex": "c+", "$ne": 1, "$options": "i"}),
+        ({"$not": {"$regex": "a"}}, {"$not": {"$regularExpression": {"pattern": "b", "options": "m"}}}),
+        ([1, 2], {"x": [3], "y": {}}),
+        ({"$all": [1, 2], "$gt": [0]}, {"$all": ["x", [3]], "$gt": 1}),
+    ],
+)
+def test_patterns_arrays_and_objects_are_values_of_a_shape(first: Any, second: Any) -> None:
+    beside = {"$expr": {"$lt": ["$b", "$c"]}}
+    assert try_parse_by_shape({"a": first, **beside}) is not None
+    miss_count, bound = get_slot.cache_info().misses, try_parse_by_shape({"a": second, **beside})
+    assert bound is not None
+    assert get_slot.cache_info().misses == miss_count
+    assert describe_tree(bound) == describe_tree(parse_filter({"a": second, **beside}))
+
+
+def test_an_invalid_pattern_in_a_known_shape_is_reported_with_its_pointer() -> None:
+    parse_find({"filter": {"a": {"$regex": "x"}}})
+    with pytest.raises(InvalidQuery) as raised:
+        parse_find({"filter": {"a": {"$regex": "("}}})
+    assert raised.value.pointer == "/filter/a/$regex"
+
+
+def test_a_cached_plan_tests_only_what_its_ranges_do_not_decide() -> None:
+    database, plans = orders(), new_plan_cache()
+    for user in (1, 2):
+        context, reader = EvaluationContext(now=NOW), database.machine.open_reader()
+        context.budget.plans = PlanReuse(plans, allows_trials=False)
+        query = parse_find({"filter": {"user": user, "gone": {"$ne": True}}}).query
+        plan = choose_find_plans(query, reader.collection("c"), None, context).chosen
+        reader.close()
+    assert plan.residual == parse_filter({"gone": {"$ne": True}}).root
+
+
 def test_a_filter_parsed_by_its_shape_equals_the_fully_parsed_one() -> None:
     parsed_count = 0
     for seed in range(300):
@@ -217,8 +260,7 @@ def test_a_filter_parsed_by_its_shape_equals_the_fully_parsed_one() -> None:
         for spec in shape, with_other_values(shape, generator):
             if (by_shape := try_parse_by_shape(spec)) is not None:
                 whole, parsed_count = parse_filter(spec).validate_for_request(), parsed_count + 1
-                # Compare the reprs, because 1, 1.0 and True are equal in Python.
-                assert repr(by_shape.root) == repr(whole.root), spec
+                assert describe_tree(by_shape) == describe_tree(whole), spec
                 assert (by_shape.fields, by_shape.condition_count) == (whole.fields, whole.condition_count), spec
     assert parsed_count > 100
     narrowed = {"$and": [{"a": 1}, {"$nor": [{"_id": {"$gt": 7}}, {"_id": {"$type": ["string", "date"]}}]}]}

@@ -6,8 +6,9 @@ write, a projection, another node. A changed document has another key, and its o
 
 from __future__ import annotations
 
-from collections import OrderedDict
+from collections import OrderedDict, deque
 from collections.abc import Sequence
+from itertools import compress, repeat
 from typing import Final
 
 from raftdoc.limits import KIB, MIB
@@ -40,13 +41,9 @@ class BsonCache:
         self._seen_bytes = 0
 
     def get_each(self, texts: Sequence[bytes]) -> list[bytes]:
-        """Return the BSON of each text, or empty bytes for a cache miss."""
-        get, touch = self._entries.get, self._entries.move_to_end
-        found = []
-        for text in texts:
-            if document := get(text, b""):
-                touch(text)
-            found.append(document)
+        """Return the BSON of each text, or empty bytes for a cache miss. No Python code runs per text."""
+        found = [*map(self._entries.get, texts, repeat(b""))]
+        deque(map(self._entries.move_to_end, compress(texts, found)), 0)
         return found
 
     def offer(self, text: bytes, document: bytes) -> None:

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from functools import partial
+from itertools import compress, count
+from operator import not_
 from typing import Final
 
 from raftdoc.gateway.codec.cache import BsonCache
@@ -44,7 +46,7 @@ class BsonBatchConverter:
             return None
         documents = self._cache.get_each(texts)
         if not all(documents):
-            missing = [text for text, document in zip(texts, documents, strict=True) if not document]
+            missing = [*compress(texts, map(not_, documents))]
             charge_current_tenant(sum(map(len, missing)) * PARSE_COST_NS_PER_BYTE)
             self._fill_in(documents, texts, encode_documents(missing))
         return build_document_array(documents)
@@ -61,7 +63,7 @@ class BsonBatchConverter:
             return await self._parser.run(partial(_encode_array, texts), byte_count, deadline_ns, at_once_bytes=0)
         documents = self._cache.get_each(texts)
         if not all(documents):
-            missing = [text for text, document in zip(texts, documents, strict=True) if not document]
+            missing = [*compress(texts, map(not_, documents))]
             encoded = await self._parser.run(
                 partial(encode_documents, missing),
                 sum(map(len, missing)),
@@ -73,7 +75,7 @@ class BsonBatchConverter:
 
     def _fill_in(self, documents: list[bytes], texts: Sequence[bytes], encoded: list[bytes]) -> None:
         """Replace the cache misses among `documents` with their newly encoded BSON, and offer that to the cache."""
-        positions = [position for position, document in enumerate(documents) if not document]
+        positions = [*compress(count(), map(not_, documents))]
         for position, document in zip(positions, encoded, strict=True):
             documents[position] = document
             self._cache.offer(texts[position], document)

@@ -92,6 +92,7 @@ class Filter:
         "_position_root",
         "condition_count",
         "has_vector_search",
+        "is_brief",
         "root",
         "spatial",
         "spec",
@@ -111,6 +112,8 @@ class Filter:
         self.root = root
         self.spec: JsonValue = None
         """The specification in normal form, if the filter comes from `shapes`."""
+        self.is_brief = False
+        """Whether it is known to be brief: see `plans.inline_cost`."""
         self._position_root = position_root or root
         self._fault = fault
         self._fields: tuple[frozenset[str] | None] | None = None
@@ -150,9 +153,10 @@ class Filter:
             return self.match_with_cost(document)[0]
         return self.bind(context)(document)
 
-    def bind_stored(self, context: EvaluationContext | None) -> BoundFilter:
-        """Like `bind`, for a run that reads stored documents."""
-        return BoundFilter(self.bind(context), self)
+    def bind_stored(self, context: EvaluationContext | None, residual: FilterNode | None = None) -> BoundFilter:
+        """Like `bind`, for a run that reads stored documents. With a `residual`, only that part is tested."""
+        allowance = MatchBudget(is_at_apply=self._is_at_apply)
+        return BoundFilter(compile_filter(residual or self.root, context, allowance), self)
 
     def matches_json(self, document: bytes) -> bool:
         """Return whether a document in normalized JSON matches."""
@@ -237,7 +241,7 @@ class Filter:
         other._fault, other._is_at_apply, other._idle, other.spec = self._fault, self._is_at_apply, [], spec
         other.condition_count, other.uses_expressions = self.condition_count, self.uses_expressions
         other.text, other.spatial, other.has_vector_search = self.text, self.spatial, self.has_vector_search
-        other._fields = self._fields or (self.fields,)
+        other._fields, other.is_brief = self._fields or (self.fields,), False
         return other
 
     def fixed_value(self, path: Path) -> ValueOrMissing:

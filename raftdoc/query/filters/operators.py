@@ -233,10 +233,11 @@ def _parse_bit_positions(positions: list[JsonValue], pointer: str) -> list[int]:
 
 def _parse_regex_literal(path: Path, value: dict[str, JsonValue], pointer: str) -> FilterNode:
     source, options = split_regex_value(value, pointer)
-    return _parse_regex(path, {"$regex": source, "$options": options}, pointer)
+    return parse_regex(path, {"$regex": source, "$options": options}, pointer)
 
 
-def _parse_regex(path: Path, spec: dict[str, JsonValue], pointer: str) -> FilterNode:
+def parse_regex(path: Path, spec: dict[str, JsonValue], pointer: str) -> FilterNode:
+    """Parse the `$regex` and the `$options` in an object of operators."""
     source, own, options = spec["$regex"], "", spec.get("$options", "")
     if is_pattern(source):
         source, own = split_regex_value(source, child_pointer(pointer, "$regex"))
@@ -369,7 +370,7 @@ class FieldConditionParser:
             self._defer_incomparable_error(name, value, pointer)
             return reader(path, value, pointer)
         if name == "$regex":
-            return _parse_regex(path, spec, pointer.removesuffix("/$regex"))
+            return parse_regex(path, spec, pointer.removesuffix("/$regex"))
         if name == PATTERN_TAG:
             return _parse_regex_literal(path, {name: value}, pointer.removesuffix(f"/{PATTERN_TAG}"))
         if name == "$not":

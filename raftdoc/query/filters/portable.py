@@ -88,7 +88,7 @@ def extract_portable_conditions(filter: JsonValue) -> JsonValue:
 
 
 def _is_portable_spec(filter: JsonValue) -> bool:
-    return try_parse_by_shape(filter) is not None or is_portable(parse_filter(filter, may_search=True).root)
+    return is_portable((try_parse_by_shape(filter) or parse_filter(filter, may_search=True)).root)
 
 
 def _fit_to_size_limit(conditions: list[dict[str, Any]]) -> list[dict[str, JsonValue]]:

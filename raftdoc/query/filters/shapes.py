@@ -2,9 +2,9 @@
 
     {"room": "r1", "at": {"$lt": 5}}    has the shape    {"room": 0, "at": {"$lt": 0}}    and the values "r1" and 5
 
-The ordinary parser parses the shape, and each request binds its own values into a copy of the tree. Only ordinary
-scalars are values, because the parser accepts them and treats them alike whatever they are. A filter with another
-operand, such as a regex, is parsed whole. So is an invalid one, which therefore always gets the same error.
+The ordinary parser parses the shape, and each request binds its own values into a copy of the tree. The values are
+patterns, and the literals that the parser accepts and treats alike whatever they are. A short `$expr` is part of the
+shape. A filter with a search or a long list is parsed whole. So is an invalid one, which always gets the same error.
 """
 
 from __future__ import annotations
@@ -14,11 +14,11 @@ from typing import Any, Final
 
 import orjson
 
-from raftdoc.document.json_writer import encode_json_trimmed
+from raftdoc.document.json_writer import encode_json, encode_json_trimmed
 from raftdoc.document.value import JsonValue
 from raftdoc.errors import InvalidQuery
 from raftdoc.query.expressions.scope import SpecParseState
-from raftdoc.query.filters.ast import And, Compare, ElemMatch, FilterNode, In, Nor, Not, Or
+from raftdoc.query.filters.ast import All, And, Compare, ElemMatch, FilterNode, In, Nor, Not, Or, Regex
 from raftdoc.query.filters.collated import apply_collation
 from raftdoc.query.filters.filter import Filter, parse_filter
 from raftdoc.query.filters.normal import (
@@ -28,17 +28,20 @@ from raftdoc.query.filters.normal import (
     is_ordinary_scalar,
     normalize_filter,
 )
-from raftdoc.query.filters.operators import is_value_elem_match
+from raftdoc.query.filters.operators import is_value_elem_match, parse_regex
+from raftdoc.query.plans.inline_cost import INLINE_STAGE_OPERATORS, STRING_LENGTH_MAX, can_run_inline
 from raftdoc.query.prepared_cache import SHAPE_BYTES_MAX, get_slot
+from raftdoc.query.spec_size import check_spec_size
 from raftdoc.query.values.collation import Collation
+from raftdoc.query.values.regex import PATTERN_TAG
 
 MEMBERS_MAX: Final = 64
 """The most fields, branches or listed values in one place."""
 VALUES_MAX: Final = 256
 DEPTH_MAX: Final = 4
-"""With these bounds, a filter with a shape is far below the size limits, and a larger one is recognized early."""
+"""With these bounds, a filter that is too large for a shape is recognized early."""
 
-_CONSTANT_OPERATORS: Final = frozenset({"$exists", "$type", "$size"})
+_CONSTANT_OPERATORS: Final = frozenset({"$exists", "$type", "$size", "$mod"})
 """The operand of these is part of the shape."""
 
 
@@ -60,7 +63,7 @@ def prepare_filter(spec: JsonValue, collation: Collation | None = None, pointer:
             if normal is not spec:
                 _parse_whole(spec, collation, pointer)
             raise
-        filter.spec = normal
+        filter.spec, filter.is_brief = normal, can_run_inline(normal)
     return filter
 
 
@@ -69,7 +72,7 @@ def _parse_whole(spec: JsonValue, collation: Collation | None, pointer: str) -> 
 
 
 def try_parse_by_shape(spec: JsonValue, collation: Collation | None = None) -> Filter | None:
-    """Return what `parse_filter` returns, or None if the filter has no shape. Without a collation, it is portable."""
+    """Return what `parse_filter` returns, or None if the filter has no shape."""
     values: list[Any] = []
     try:
         text = encode_json_trimmed(shape := _extract_values(spec, values, DEPTH_MAX))
@@ -77,11 +80,18 @@ def try_parse_by_shape(spec: JsonValue, collation: Collation | None = None) -> F
             return None
         slot = get_slot("filter", text)
         if (template := slot.entry) is None:
-            template = slot.entry = parse_filter(shape).validate_for_request()
+            template = parse_filter(shape).validate_for_request()
+            template.is_brief, slot.entry = can_run_inline(shape), template
+        if template.uses_expressions and collation is not None:
+            return None
+        is_brief = (template.is_brief and len(encode_json(values)) <= STRING_LENGTH_MAX) or can_run_inline(spec)
+        if not is_brief:
+            check_spec_size(spec, "")
+        root = _bind_values(template.root, iter(values))
     except (_NoShape, InvalidQuery, orjson.JSONEncodeError):
         return None
-    root = _bind_values(template.root, iter(values))
     bound: Filter = template.with_values(root if collation is None else apply_collation(root, collation), spec)
+    bound.is_brief = is_brief
     return bound
 
 
@@ -91,11 +101,13 @@ def _extract_values(spec: Any, values: list[Any], depth_left: int) -> dict[str, 
         raise _NoShape
     shape: dict[str, Any] = {}
     for name, operand in spec.items():
-        if name[:1] == "$":
+        if name == "$expr" and can_run_inline(operand, INLINE_STAGE_OPERATORS):
+            shape[name] = operand
+        elif name[:1] == "$":
             if name not in LOGICAL_OPERATORS or type(operand) is not list or len(operand) > MEMBERS_MAX:
                 raise _NoShape
             shape[name] = [_extract_values(branch, values, depth_left - 1) for branch in operand]
-        elif type(operand) in SCALAR_TYPES or is_ordinary_scalar(operand):
+        elif type(operand) in SCALAR_TYPES or _is_value(operand, depth_left):
             values.append(operand)
             shape[name] = 0
         else:
@@ -108,7 +120,7 @@ def _extract_operator_values(operators: Any, values: list[Any], depth_left: int)
         raise _NoShape
     shape: dict[str, Any] = {}
     for name, operand in operators.items():
-        if name in COMPARISONS and (type(operand) in SCALAR_TYPES or is_ordinary_scalar(operand)):
+        if name in COMPARISONS and (type(operand) in SCALAR_TYPES or _is_value(operand, depth_left)):
             values.append(operand)
             shape[name] = 0
         elif name in ("$in", "$nin") and type(operand) is list and len(operand) <= MEMBERS_MAX:
@@ -118,15 +130,32 @@ def _extract_operator_values(operators: Any, values: list[Any], depth_left: int)
                 raise _NoShape
             values.append(tuple(operand))
             shape[name] = []
+        elif name == "$all" and type(operand) is list and _is_value(operand, depth_left):
+            values += operand
+            shape[name] = [0] * len(operand)
+        elif name == "$regex" or (name == PATTERN_TAG and len(operators) == 1):
+            values.append(operators if name == "$regex" else {"$regex": operators})
+            shape["$regex"] = "."
         elif name == "$elemMatch" and type(operand) is dict and not is_value_elem_match(operand):
             shape[name] = _extract_values(operand, values, depth_left - 1)
         elif name in ("$not", "$elemMatch"):
             shape[name] = _extract_operator_values(operand, values, depth_left - 1)
         elif name in _CONSTANT_OPERATORS or (name in COMPARISONS and operand is None):
             shape[name] = operand
-        else:
+        elif name != "$options" or "$regex" not in operators:
             raise _NoShape
     return shape
+
+
+def _is_value(operand: Any, depth_left: int) -> bool:
+    """Return whether an operand is an ordinary scalar, or a short array or object of values without operators."""
+    if is_ordinary_scalar(operand):
+        return True
+    if type(operand) not in (list, dict) or len(operand) > MEMBERS_MAX or not depth_left:
+        return False
+    if type(operand) is list:
+        return all(_is_value(each, depth_left - 1) for each in operand)
+    return all(name[:1] != "$" and _is_value(each, depth_left - 1) for name, each in operand.items())
 
 
 def _bind_values(node: FilterNode, values: Iterator[Any]) -> FilterNode:
@@ -136,6 +165,10 @@ def _bind_values(node: FilterNode, values: Iterator[Any]) -> FilterNode:
         return type(node)(tuple([_bind_values(child, values) for child in node.children]))
     if type(node) is In:
         return In(node.path, next(values))
+    if type(node) is Regex:
+        return parse_regex(node.path, next(values), "")
+    if type(node) is All:
+        return All(node.path, tuple([_bind_values(child, values) for child in node.children]))
     if type(node) is ElemMatch:
         return ElemMatch(node.path, _bind_values(node.child, values), node.is_value)
     return Not(_bind_values(node.child, values)) if type(node) is Not else node

@@ -145,7 +145,7 @@ class AccessPaths:
         """Return the plan that reads the documents in the order of their ids."""
         (field,) = ID_FIELDS
         bounds = self._field_bounds(field)
-        is_exact = not self._remaining_conjuncts([] if bounds is None else bounds.decided)
+        undecided = self._remaining_conjuncts([] if bounds is None else bounds.decided)
         order = None
         if self._requirements.is_ordered and len(self._keys) == 1 and self._can_use_index_order():
             order = find_scan_order(ID_FIELDS, 0, self._keys, is_unique=True)
@@ -156,10 +156,11 @@ class AccessPaths:
             order is not None and order.reverse,
             self._sort_kind(order),
             False,
-            is_exact,
+            not undecided,
             order=order,
             are_points=bounds is not None and bounds.are_points,
-            needs_predicate=not is_exact,
+            needs_predicate=bool(undecided),
+            undecided=undecided,
             bounding_conditions=() if bounds is None else [bounds.conditions],
         )
 
@@ -184,9 +185,9 @@ class AccessPaths:
             return []
         bounds = self._leading_field_bounds(fields, is_sparse=index.sparse)
         decided = [condition for each in bounds for condition in each.decided]
-        is_exact = not self._remaining_conjuncts(decided)
+        undecided = self._remaining_conjuncts(decided)
         key_filter, needs_predicate = (
-            (None, False) if is_exact else self._build_key_filter(fields, len(bounds), decided)
+            self._build_key_filter(fields, len(bounds), decided) if undecided else (None, False)
         )
         values_field = None if needs_predicate else self._distinct_field_position(fields)
         ranges = self._build_key_ranges(fields, bounds)
@@ -203,7 +204,7 @@ class AccessPaths:
                     order is not None and order.reverse,
                     self._sort_kind(order),
                     is_covered,
-                    is_exact,
+                    not undecided,
                     order=order,
                     run_count=run_count,
                     bounded_count=len(bounds),
@@ -213,6 +214,7 @@ class AccessPaths:
                     needs_id=ID_PATH in self._paths_needed(),
                     values_field=values_field,
                     bounding_conditions=[each.conditions for each in bounds],
+                    undecided=undecided,
                 )
                 plans.append(plan)
         return plans

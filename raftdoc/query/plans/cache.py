@@ -14,22 +14,23 @@ that the ranges of the plan have few entries.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Generator, Sequence
+from collections.abc import Callable, Generator, Iterator, Sequence
 from dataclasses import dataclass, fields
 from functools import reduce
+from itertools import chain
 from operator import attrgetter
 from typing import Any, Final, NamedTuple, Protocol, TypeAlias, TypeVar
 
 from raftdoc.document.key import BYTE_INVERSION_TABLE, ascending_key
 from raftdoc.query.context import QueryBudget
-from raftdoc.query.filters.ast import CollatedComparison, Compare, Exists, FilterNode, In, Not, TypeIs
+from raftdoc.query.filters.ast import And, CollatedComparison, Compare, Exists, FilterNode, In, Not, Or, TypeIs
 from raftdoc.query.filters.fields import iter_conjuncts
 from raftdoc.query.filters.normal import SCALAR_TYPES, is_ordinary_scalar
 from raftdoc.query.indexes.definition import IndexDefinition
 from raftdoc.query.indexes.searches import KeyRange
 from raftdoc.query.plans.access import AccessPaths
 from raftdoc.query.plans.bounds import PathCondition, plain_intervals
-from raftdoc.query.plans.conjuncts import Conjuncts, analyze_conjunct
+from raftdoc.query.plans.conjuncts import Conjunct, Conjuncts, analyze_conjunct
 from raftdoc.query.plans.intervals import (
     append_field_ranges,
     are_points,
@@ -56,6 +57,8 @@ UNTRIED_KEYS_MAX: Final = 128
 """Without a trial, a plan may have this many entries in its ranges. No other plan could save more than it costs."""
 KEY_CHARS_MAX: Final = 4 * SHAPE_BYTES_MAX
 
+_INEQUALITIES: Final = frozenset({"$gt", "$gte", "$lt", "$lte"})
+_PATH_OF: Final = attrgetter("path")
 _PLAN_FIELDS: Final = [field.name for field in fields(Plan)]
 _FIELDS_AFTER_RANGES: Final = attrgetter(
     *_PLAN_FIELDS[_PLAN_FIELDS.index("ranges") + 1 : _PLAN_FIELDS.index("branches")]
@@ -81,7 +84,7 @@ class PlanCache:
 class QueryShape:
     """The conjuncts of a query's filter, which are analyzed only as far as necessary."""
 
-    __slots__ = ("_analyses", "_granted_count", "nodes", "wanted")
+    __slots__ = ("_analyses", "_granted_count", "leaves", "nodes", "wanted")
 
     def __init__(self, wanted: PlanRequirements) -> None:
         self.wanted = wanted
@@ -89,6 +92,8 @@ class QueryShape:
         self.nodes = iter_conjuncts(root)
         self._granted_count = 0 if own is root else len(self.nodes) - len(iter_conjuncts(own))
         self._analyses: dict[int, Conjuncts] = {}
+        self.leaves: list[Any] = []
+        """The plain comparisons and lists that `describe` has found, also in the branches of an `$or`."""
 
     def describe(self) -> tuple[object, ...] | None:
         """Return the structure of the filter, or None if it is too large to cache."""
@@ -99,6 +104,10 @@ class QueryShape:
             node: Any = whole.child if type(whole) is Not else whole
             if (form := _describe_plain(node)) is not None:
                 parts += node is whole, node.path, form
+                self.leaves.append(node)
+            elif branches := self._list_plain_branches(position):
+                parts.append(tuple([tuple([(leaf.path, _describe_plain(leaf)) for leaf in each]) for each in branches]))
+                self.leaves += chain.from_iterable(branches)
             elif type(node) is Exists or type(node) is TypeIs or (type(node) is Compare and node.value is None):
                 parts += node is whole, node.path, (getattr(node, "op", None), getattr(node, "aliases", None))
             elif (structure := _describe_conjuncts(self._analyze(position), [])) is not None:
@@ -107,12 +116,44 @@ class QueryShape:
                 return None
         return tuple(parts)
 
+    def _list_plain_branches(self, position: int) -> list[Sequence[Any]]:
+        """Return the conjuncts of each branch, if a node is an `$or` whose analysis does not depend on its values."""
+        node = self.nodes[position]
+        if type(node) is not Or or position < self._granted_count or len(node.children) > CONDITIONS_MAX:
+            return []
+        branches: list[Sequence[Any]] = [*map(iter_conjuncts, node.children)]
+        leaves = [*chain.from_iterable(branches)]
+        if not all(branches) or len(leaves) > CONDITIONS_MAX or None in map(_describe_plain, leaves):
+            return []
+        # Branches with the same paths may be factored: see `build_disjunction`.
+        return branches if len({tuple(map(_PATH_OF, branch)) for branch in branches}) > 1 else []
+
+    def map_sources(self) -> dict[int, tuple[int, int | None]]:
+        """Return the source of each condition, by its `id`: see `_FieldTemplate`."""
+        sources: dict[int, tuple[int, int | None]] = {}
+        leaf = 0
+        for position, node in enumerate(self.nodes):
+            conditions = self.list_conditions(position)
+            sources |= {id(condition): (position, number) for number, condition in enumerate(conditions)}
+            is_leaf = _describe_plain(node.child if type(node) is Not else node) is not None
+            count = is_leaf or sum(map(len, self._list_plain_branches(position)))
+            if count and type(node) is not Not:
+                # Each leaf has one condition. These follow the conditions that an `$or` derives from all branches.
+                sources |= {id(each): (at, None) for at, each in enumerate(conditions[-count:], leaf)}
+            leaf += count
+        return sources
+
+    def find_undecided(self, plan: Plan) -> tuple[int, ...]:
+        """Return the positions of the nodes that the ranges of a plan do not decide."""
+        left = {id(conjunct) for part in plan.branches or (plan,) for conjunct in part.undecided}
+        return tuple([at for at in range(len(self.nodes)) if not left.isdisjoint(map(id, _walk(self._analyze(at))))])
+
     def list_conjuncts(self) -> Conjuncts:
         return [conjunct for position in range(len(self.nodes)) for conjunct in self._analyze(position)]
 
     def list_conditions(self, position: int) -> list[PathCondition]:
         """Return the conditions of one node, including those in branches, in an order that the shape determines."""
-        return _list_conditions(self._analyze(position))
+        return [condition for each in _walk(self._analyze(position)) for condition in each.conjunction.conditions]
 
     def _analyze(self, position: int) -> Conjuncts:
         if position not in self._analyses:
@@ -125,50 +166,69 @@ class _FieldTemplate(NamedTuple):
     """How to compute the ranges of one field of an index."""
 
     sources: tuple[tuple[int, int | None], ...]
-    """For each bounding condition, the position of its node, and its position among the conditions of that node. The
-    latter is None for a plain comparison or list.
+    """For each bounding condition, the position of its node, and its position among the conditions of that node. For a
+    plain comparison or list, they are its position among the leaves, and None.
     """
     is_descending: bool
     interval_count: int
     are_points: bool
     """The order in which entries are read, and whether they are merged, depends on this and on `interval_count`."""
+    is_range: bool
+    """Whether the field has one range, and all sources are plain inequalities."""
+
+    def bind(self, shape: QueryShape) -> Sequence[tuple[bytes, bytes]] | None:
+        """Return the ranges for the conditions of a query, or None if their intervals are of another form."""
+        sources, is_descending, interval_count, were_points, is_range = self
+        if is_range:
+            start, stop = b"", b"\xff"
+            for position, _ in sources:
+                low, high = plain_intervals(shape.leaves[position])[0].key_range(is_descending=is_descending)
+                start, stop = max(start, low), min(stop, high)
+            return [(start, stop)] if start < stop else None
+        intervals: Any = None
+        for position, number in sources:
+            own = (
+                plain_intervals(shape.leaves[position])
+                if number is None
+                else shape.list_conditions(position)[number][1]
+            )
+            intervals = own if intervals is None else intersection(intervals, own)
+        is_alike = len(intervals) == interval_count and are_points(intervals) == were_points
+        return intervals_to_ranges(intervals, is_descending=is_descending) if is_alike else None
 
 
 class _PlanTemplate(NamedTuple):
     definition: IndexDefinition | None
     """The index of the plan."""
     equalities: tuple[tuple[int, bool], ...]
-    """For each leading field that a plain equality fixes, the position of that node, and whether the field descends."""
+    """For each leading field that a plain equality fixes, the position of that leaf, and whether the field descends."""
     fields: tuple[_FieldTemplate, ...]
     """The bounded fields after these."""
     unbounded_ranges: Sequence[KeyRange]
     """The ranges if no field is bounded."""
     attributes: tuple[Any, ...]
     branches: tuple[_PlanTemplate, ...]
+    undecided: tuple[int, ...] = ()
+    """The positions of the nodes that form the `residual` of the plan."""
 
     def bind(self, shape: QueryShape) -> Plan | None:
         """Return the plan for the conditions of a query, or None if their intervals are of another form."""
-        nodes: Sequence[Any] = shape.nodes
+        definition, equalities, fields, unbounded_ranges, attributes, templates, undecided = self
         prefix = b""
-        for position, is_descending in self.equalities:
-            key = ascending_key(nodes[position].value)
+        for position, is_descending in equalities:
+            key = ascending_key(shape.leaves[position].value)
             prefix += key.translate(BYTE_INVERSION_TABLE) if is_descending else key
-        ranges: Sequence[Any] = [(prefix, prefix_successor(prefix))] if prefix else self.unbounded_ranges
-        for count, (sources, is_descending, interval_count, were_points) in enumerate(self.fields, len(prefix)):
-            intervals = None
-            for position, number in sources:
-                own = plain_intervals(nodes[position]) if number is None else shape.list_conditions(position)[number][1]
-                intervals = own if intervals is None else intersection(intervals, own)
-            if intervals is None or len(intervals) != interval_count or are_points(intervals) != were_points:
+        ranges: Sequence[Any] = [(prefix, prefix_successor(prefix))] if prefix else unbounded_ranges
+        for count, field in enumerate(fields, len(prefix)):
+            if (field_ranges := field.bind(shape)) is None:
                 return None
-            field_ranges = intervals_to_ranges(intervals, is_descending=is_descending)
             ranges = append_field_ranges(ranges, field_ranges) if count else field_ranges
-        branches = []
-        for branch in self.branches:
-            if (plan := branch.bind(shape)) is None:
-                return None
-            branches.append(plan)
-        return Plan(self.definition, ranges, *self.attributes, tuple(branches))  # type: ignore[call-arg]  # see the getter
+        branches: tuple[Any, ...] = tuple([each.bind(shape) for each in templates]) if templates else ()
+        if not all(branches):
+            return None
+        left = tuple(map(shape.nodes.__getitem__, undecided))
+        residual = None if not left else left[0] if len(left) == 1 else And(left)
+        return Plan(definition, ranges, *attributes, branches, residual)  # type: ignore[call-arg]  # see the getter
 
 
 class _IndexChoice(NamedTuple):
@@ -240,7 +300,9 @@ class PlanReuse:
         self._cache.misses.value += 1
         plans, is_ideal = choose(wanted, shape.list_conjuncts(), reader)
         if structure is not None and (entry is None or entry.template is not None):
-            entry = _CacheEntry(key, reader.indexes, _build_template(plans[0], shape) or _choice_of(plans[0]))
+            template = _build_template(plans[0], shape, shape.map_sources())
+            template = template and template._replace(undecided=shape.find_undecided(plans[0]))
+            entry = _CacheEntry(key, reader.indexes, template or _choice_of(plans[0]))
             if is_ideal:
                 _store(entry)
             elif allows_trial:
@@ -341,37 +403,33 @@ def _describe_conjuncts(conjuncts: Conjuncts, conditions: list[PathCondition]) -
     return tuple(parts)
 
 
-def _list_conditions(conjuncts: Conjuncts) -> list[PathCondition]:
-    conditions: list[PathCondition] = []
-    for _, (own, _), branches in conjuncts:
-        conditions += own
-        for branch in branches:
-            conditions += _list_conditions(branch)
-    return conditions
+def _walk(conjuncts: Conjuncts) -> Iterator[Conjunct]:
+    """Yield each conjunct, followed by the conjuncts of its branches."""
+    for conjunct in conjuncts:
+        yield conjunct
+        for branch in conjunct.branches:
+            yield from _walk(branch)
 
 
-def _build_template(plan: Plan, shape: QueryShape) -> _PlanTemplate | None:
+def _build_template(plan: Plan, shape: QueryShape, sources: dict[int, tuple[int, int | None]]) -> _PlanTemplate | None:
     """Return the template of a plan, or None if more than its ranges depends on the values of the query."""
     index = plan.index
     if plan.key_filter is not None or (index is not None and not is_usable_for_any_values(index)):
         return None
-    branches = [each for branch in plan.branches if (each := _build_template(branch, shape)) is not None]
+    branches = [each for branch in plan.branches if (each := _build_template(branch, shape, sources)) is not None]
     if len(branches) < len(plan.branches):
         return None
-    sources = {
-        id(condition): (position, None if _describe_plain(node) is not None else number)
-        for position, node in enumerate(shape.nodes if plan.bounding_conditions else ())
-        for number, condition in enumerate(shape.list_conditions(position))
-    }
     equalities, bounded = list[tuple[int, bool]](), list[_FieldTemplate]()
     for field, bounding in zip(plan.fields, plan.bounding_conditions, strict=False):
         own = tuple([sources[id(each)] for each in bounding])
-        if not bounded and len(own) == 1 and _describe_plain(shape.nodes[own[0][0]]) == "$eq":
+        forms = [_describe_plain(shape.leaves[at]) if number is None else None for at, number in own]
+        if not bounded and forms == ["$eq"]:
             equalities.append((own[0][0], field.is_descending))
         else:
             intervals = reduce(intersection, [each.intervals for each in bounding])
-            bounded.append(_FieldTemplate(own, field.is_descending, len(intervals), are_points(intervals)))
-    ranges = () if sources else plan.ranges
+            is_range = not are_points(intervals) and _INEQUALITIES.issuperset(forms)
+            bounded.append(_FieldTemplate(own, field.is_descending, len(intervals), are_points(intervals), is_range))
+    ranges = () if plan.bounding_conditions else plan.ranges
     return _PlanTemplate(index, tuple(equalities), tuple(bounded), ranges, _FIELDS_AFTER_RANGES(plan), tuple(branches))
 
 

@@ -51,10 +51,12 @@ def ordered_entries(
     """
     if after is None and (few := _try_sort_few_entries(plan, reader, counters)) is not None:
         return iter((few,))
-    parts = [(each, ranges) for each in plan.branches or (plan,) for ranges in _split_into_runs(each)]
-    ids_max = max(RUN_IDS_MIN, IDS_PER_PASS_MAX // max(1, len(parts)))
     # One more entry shows whether there are more rows.
     wanted = None if row_count is None else row_count + 1
+    if after is None and plan.run_count == 1 and plan.order is not None and plan.order.groups == "read":
+        return EntryScan(plan, reader, counters, wanted).iter_chunks(plan.ranges, reverse=plan.reverse)
+    parts = [(each, ranges) for each in plan.branches or (plan,) for ranges in _split_into_runs(each)]
+    ids_max = max(RUN_IDS_MIN, IDS_PER_PASS_MAX // max(1, len(parts)))
     ids_first = ids_max if wanted is None or plan.needs_predicate else min(ids_max, wanted)
     share = wanted if wanted is None or len(parts) <= 1 else wanted // len(parts) + 2
     runs = [
@@ -69,19 +71,25 @@ def _try_sort_few_entries(plan: Plan, reader: DocumentReader, counters: QueryCou
 
     Most queries find only a few, and setting up their runs would cost more than reading them.
     """
-    order, are_keys = plan.order, plan.has_unique_points
-    if plan.index is None or order is None or len(plan.ranges) >= CHUNK_SIZE_MAX:
-        return None
-    if not order.needs_full_sort and (len(order.keys) > 1 or not (are_keys or plan.run_count > 1)):
-        return None
-    entries = reader.read_ranges(plan.index, plan.ranges, CHUNK_SIZE_MAX, are_keys)
-    if len(entries) == CHUNK_SIZE_MAX:
-        return None
-    if plan.key_filter is None:
-        counters.keys_examined += len(entries)
-    elif entries:
-        entries = EntryScan(plan, reader, counters).filter_entries(entries, reverse=False)
-    return entries if len(entries) < 2 else _sort_by_id(entries, order)
+    found: list[IndexEntry] = []
+    left = CHUNK_SIZE_MAX
+    for part in plan.branches or (plan,):
+        order, are_keys = part.order, part.are_points and part.has_unique_points
+        if part.index is None or order is None or len(part.ranges) >= left:
+            return None
+        is_merged_by_id = len(order.keys) == 1 and (are_keys or plan.branches or part.run_count > 1)
+        if not is_merged_by_id and (plan.branches or not order.needs_full_sort):
+            return None
+        entries = reader.read_ranges(part.index, part.ranges, left, are_keys)
+        if not (left := left - len(entries)):
+            return None
+        if part.key_filter is not None and entries:
+            entries = EntryScan(part, reader, QueryCounters(budget=counters.budget)).filter_entries(
+                entries, reverse=False
+            )
+        found += entries
+    counters.keys_examined += CHUNK_SIZE_MAX - left
+    return found if len(found) < 2 or order is None else _sort_by_id(found, order)
 
 
 def _sort_by_id(entries: list[IndexEntry], order: ScanOrder) -> list[IndexEntry]:

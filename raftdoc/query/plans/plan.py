@@ -10,9 +10,11 @@ from typing import Any, Final, Literal
 from raftdoc.document import decode_key
 from raftdoc.document.path import Path
 from raftdoc.errors import StateCorrupt
+from raftdoc.query.filters.ast import FilterNode
 from raftdoc.query.indexes.definition import ID_INDEX_NAME, IndexDefinition
 from raftdoc.query.indexes.searches import KeyRange
 from raftdoc.query.plans.bounds import PathCondition
+from raftdoc.query.plans.conjuncts import Conjuncts
 from raftdoc.query.plans.key_filter import KeyFilter
 from raftdoc.query.plans.orders import ID_FIELDS, IndexField, ScanOrder, get_index_fields
 from raftdoc.query.sort import Sort
@@ -65,6 +67,8 @@ class Plan:
     """For `distinct`, the position of the index field that supplies the values."""
     branches: tuple[Plan, ...] = ()
     """The plans for the branches of an `$or`. They share one order, in which they are merged."""
+    residual: FilterNode | None = None
+    """The part of the filter that the ranges do not decide, or None if the whole filter is tested."""
     searched_paths: tuple[Path, ...] = ()
     """If the index computes its keys: the paths whose conditions narrow the ranges."""
     insertions: Literal["forward", "backward"] | None = None
@@ -73,6 +77,8 @@ class Plan:
     """A prefix of the sort by which the rows already arrive ordered. It lets an in-memory sort stop early."""
     bounding_conditions: Sequence[Sequence[PathCondition]] = ()
     """For each bounded field, the conditions from which its ranges were computed: see `cache`."""
+    undecided: Conjuncts = ()
+    """The conjuncts that the ranges do not decide, from which `cache` derives `residual`."""
 
     @property
     def name(self) -> str:

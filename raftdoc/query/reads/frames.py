@@ -92,7 +92,7 @@ def prepare_pipeline(specs: Value, collation: Collation | None, collation_spec: 
     stages, is_brief, head = list(template.pipeline.stages), template.is_brief, template.head
     for position, filter in filters.items():
         stages[position] = Match(filter, filter.spec, f"{PIPELINE_POINTER}/{position}/$match", filter.fields)
-        is_brief = is_brief and can_run_inline(filter.spec)
+        is_brief = is_brief and (filter.is_brief or can_run_inline(filter.spec, INLINE_STAGE_OPERATORS))
         # Where a later filter can move depends on its fields.
         head = None if position or head is None else head.with_first_filter(filter)
     return PreparedPipeline(Pipeline(tuple(stages)), is_brief, head, template.joined)

@@ -145,8 +145,8 @@ class PlanExecution:
         may_race = plans.rejected and row_count is not None and query.documents_max is None
         self._contention = _find_plans_to_race(plans) if may_race else None
         may_scan = self._contention or (plan.insertions and not query.filter.is_match_all)
-        tests = plan.needs_predicate or may_scan
-        self._predicate = query.filter.bind_stored(context) if tests and plans.search is None else None
+        tests = (plan.needs_predicate or may_scan) and plans.search is None
+        self._predicate = query.filter.bind_stored(context, None if may_scan else plan.residual) if tests else None
 
     @property
     def plan(self) -> Plan:

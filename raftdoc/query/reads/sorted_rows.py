@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
-from itertools import takewhile
+from collections.abc import Generator, Iterable, Iterator
+from itertools import chain, takewhile
 from operator import itemgetter
 from typing import Final
 
@@ -42,6 +42,12 @@ def sort_top_rows(
     row_count = skip + limit + 1
     chosen = None if scan is None else (yield from scan.find_top_candidates(sort, row_count))
     rows, presorted = (run.rows(None), run.plan.presorted) if chosen is None else (chosen, None)
+    if after is None and presorted is None:
+        batch, is_full = yield from _take_batch(rows)
+        if not is_full and len(batch) <= ROWS_PER_PAUSE:
+            yield from _sort_few_rows(batch, sort)
+            return
+        rows = chain(batch, rows)
     last_key = b"" if after is None else after.first + after.id_key
     sorter = ExternalSorter(row_count if row_count < reader.document_count else None, "/sort", context)
     # A document larger than its share of the memory is fetched again later: a page of large documents ends long before
@@ -51,11 +57,11 @@ def sort_top_rows(
     takes, add = sorter.takes, sorter.add
     if presorted is not None:
         rows = takewhile(lambda row: row is None or takes(presorted.key(row.decode_document())), rows)
-    for batch in _iter_keyed_batches(rows, sort):
-        if batch is None:
+    for pairs in _iter_keyed_batches(rows, sort):
+        if pairs is None:
             yield None
             continue
-        keyed = [(key, row) for sort_key, row in batch if (key := sort_key + row.position.id_key) > last_key]
+        keyed = [(key, row) for sort_key, row in pairs if (key := sort_key + row.position.id_key) > last_key]
         for key, (position, body, document) in sorted(keyed, key=itemgetter(0))[:row_count]:
             if not takes(key):
                 break
@@ -66,16 +72,26 @@ def sort_top_rows(
     yield from _iter_sorted_rows(sorter, reader)
 
 
+def _sort_few_rows(rows: list[MatchedRow], sort: Sort) -> list[MatchedRow]:
+    """Sort rows without a sorter, which would cost more to set up. Their positions sort like their keys."""
+    placed = [
+        MatchedRow(
+            CursorPosition("s", 0, sort.key(document := row.decode_document()), row.position.id_key), row.body, document
+        )
+        for row in rows
+    ]
+    return sorted(placed, key=itemgetter(0))
+
+
 def _iter_keyed_batches(rows: Rows, sort: Sort) -> Iterator[Iterable[tuple[bytes, MatchedRow]] | None]:
     """Yield batches of (sort key, row) pairs, and None as pauses.
 
     While the sort values are scalars, only the part of each document that contains them is decoded.
     """
-    names, has_scalars = {field.path[0] for field in sort.fields}, True
-    for batch in _iter_batches(rows):
-        if batch is None:
-            yield None
-        elif has_scalars and (keys := sort.scalar_keys(_decode_batch(batch, names))) is not None:
+    names, has_scalars, is_full = {field.path[0] for field in sort.fields}, True, True
+    while is_full:
+        batch, is_full = yield from _take_batch(rows)
+        if batch and has_scalars and (keys := sort.scalar_keys(_decode_batch(batch, names))) is not None:
             yield zip(keys, batch, strict=True)
         else:
             has_scalars = False
@@ -92,9 +108,10 @@ def _decode_batch(batch: list[MatchedRow], names: set[str]) -> list[Document]:
     return [row.decode_document(names) for row in batch]
 
 
-def _iter_batches(rows: Rows) -> Iterator[list[MatchedRow] | None]:
-    """Yield lists of rows, and None as pauses."""
-    batch, byte_count = list[MatchedRow](), 0
+def _take_batch(rows: Rows) -> Generator[None, None, tuple[list[MatchedRow], bool]]:
+    """Return the next rows, and whether they fill a batch. Yields pauses."""
+    batch: list[MatchedRow] = []
+    byte_count = 0
     for row in rows:
         if row is None:
             yield None
@@ -102,10 +119,8 @@ def _iter_batches(rows: Rows) -> Iterator[list[MatchedRow] | None]:
         batch.append(row)
         byte_count += len(row.body or b"")
         if len(batch) >= BATCH_ROWS or byte_count >= BATCH_BYTES:
-            yield batch
-            batch, byte_count = [], 0
-    if batch:
-        yield batch
+            return batch, True
+    return batch, False
 
 
 def _iter_sorted_rows(sorter: ExternalSorter, reader: DocumentReader) -> Rows:
