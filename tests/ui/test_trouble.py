@@ -6,6 +6,7 @@ import re
 import shlex
 import subprocess
 import sys
+from base64 import b64encode
 from collections.abc import Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -14,7 +15,7 @@ import pytest
 
 from raftdoc import Client
 from raftdoc.client.control import call
-from raftdoc.testing import LocalCluster
+from raftdoc.testing import LocalCluster, LocalIssuer
 from tests.cli.dev_process import wait_for_leader, wait_until
 from tests.integration.processes import free_port
 
@@ -22,7 +23,7 @@ from .conftest import PATIENCE_MS, BrowserTab, expect, open_tab
 from .test_data import IMPORT, OF_A_NODE, import_one_document, result_of_import
 
 if TYPE_CHECKING:
-    from playwright.sync_api import Browser, Page, Route
+    from playwright.sync_api import Browser, Locator, Page, Route
 
 pytestmark = [pytest.mark.extended, pytest.mark.processes]
 
@@ -119,6 +120,7 @@ def test_node_joins_with_the_displayed_command_and_can_be_removed(
         row.get_by_role("button", name="Drain n4").click()
         page.get_by_role("dialog").get_by_role("button", name="Drain").click()
         row.get_by_role("button", name="End the drain").click()
+        page.get_by_role("dialog").get_by_role("button", name="End the drain").click()
         expect(row.get_by_role("cell", name="member")).to_be_visible()
         row.get_by_role("button", name="Remove n4").click()
         page.get_by_label("to confirm").fill("n4")
@@ -145,6 +147,7 @@ def test_leadership_can_be_transferred_from_the_members_page(browser: Browser, c
     leader = choice.input_value()
     to = next(node for node in cluster.nodes if node != leader)
     choice.select_option(to)
+    page.get_by_role("button", name="Transfer").click()
     # The key reflects the leader that the node reports, not the option that was selected.
     expect(page.locator(f'[aria-label="Leader of moved"][data-key$="-{to}"]')).to_be_visible()
     page.context.close()
@@ -160,7 +163,7 @@ def locked() -> Iterator[LocalCluster]:
         yield cluster
 
 
-def log_in(page: Page, password: str, user: str = "ada") -> None:
+def log_in(page: Page | Locator, password: str, user: str = "ada") -> None:
     page.get_by_label("User").fill(user)
     page.get_by_label("Password").fill(password)
     page.get_by_role("button", name="Log in").click()
@@ -181,38 +184,115 @@ def test_cluster_with_authentication_requires_login_and_keeps_unsaved_edits(
     fill_document_editor(page, '{"n": 2}')
     # Block the periodic polls, so that the save is the request that discovers the expired session.
     page.route(re.compile("/v1/(cluster|diagnostics)"), lambda _route: None)
+    prompt = page.get_by_role("dialog", name="Your session has ended")
+    page.route("**/v1/me", lambda route: route.continue_() if prompt.count() else route.abort())
     page.context.clear_cookies()
     page.get_by_role("button", name="Save").click()
-    expect(page.get_by_role("dialog", name="Your session has ended")).to_be_visible()
+    expect(prompt).to_be_visible()
     log_in(page, "correct horse")
     expect(page.get_by_text("Saved", exact=True)).to_be_visible()
+    page.unroute("**/v1/me")
     page.get_by_role("button", name="Log out").click()
     expect(page.get_by_role("button", name="Log in")).to_be_visible()
     page.context.close()
     assert look.faults == []
 
 
+def log_in_elsewhere(look: BrowserTab, user: str, password: str) -> None:
+    """Replace the session cookie, as a login in another tab does."""
+    headers = {"Raftdoc-Page": "1", "Authorization": f"Basic {b64encode(f'{user}:{password}'.encode()).decode()}"}
+    assert look.page.request.post(f"{look.url}/v1/login", headers=headers).ok
+
+
 def test_import_retried_as_another_user_is_not_reported_as_unwritten(browser: Browser, locked: LocalCluster) -> None:
     with Client(locked.urls, user="ada", password="correct horse") as client:
 
-        def drop_response_and_delete_user(route: Route) -> None:
+        def drop_response_and_change_user(route: Route) -> None:
             route.fetch()
-            client.drop_user("bob")
+            log_in_elsewhere(look, "ada", "correct horse")
             route.abort()
 
-        client.create_user("bob", password="battery staple", roles=["owner@shop"])
+        client.create_user("bea", password="battery staple", roles=["owner@shop"])
         client["shop"].create_collection("caps")
-        page = open_tab(browser, locked.urls[0]).open_page("data/shop/caps")
-        log_in(page, "battery staple", "bob")
+        look = open_tab(browser, locked.urls[0])
+        page = look.open_page("data/shop/caps")
+        log_in(page, "battery staple", "bea")
+        expect(page.get_by_text("No documents yet")).to_be_visible()
+        # The retry comes before the page notices the other user.
+        page.route("**/v1/me", lambda _route: None)
         page.route(IMPORT, lambda route: route.continue_())
-        page.route(IMPORT, drop_response_and_delete_user, times=1)
+        page.route(IMPORT, drop_response_and_change_user, times=1)
         import_one_document(page)
-        log_in(page, "correct horse")
         told = result_of_import(page)
         page.context.close()
         count = client["shop"]["caps"].count_documents({})
         client["shop"].drop_collection("caps")
     assert (count, "may be there" in told, "not written" in told) == (1, True, False), told
+
+
+def test_next_user_gets_nothing_of_the_previous_one(browser: Browser, locked: LocalCluster) -> None:
+    with Client(locked.urls, user="ada", password="correct horse") as client:
+        client.create_user("ben", password="battery staple", roles=["root"])
+        client.create_user("nia", password="battery staple")
+        look = open_tab(browser, locked.urls[0])
+        page = look.open_page("query/shop/orders?filter=secret")
+        log_in(page, "correct horse")
+        expect(page.get_by_text("No document matches")).to_be_visible()
+        look.open_page("operations/users")
+        page.get_by_role("button", name="Delete the user nia").click()
+        page.get_by_role("dialog").get_by_role("button", name="Delete").evaluate("button => { window.last = button }")
+        page.context.clear_cookies()
+        # A poll may have noticed the end of the session, and hidden the button.
+        page.evaluate("last.click()")
+        prompt = page.get_by_role("dialog", name="Your session has ended")
+        expect(prompt).to_be_visible()
+        page.keyboard.press("Escape")
+        expect(prompt).to_be_visible()
+        assert "nia" not in page.locator("body").inner_text()
+        log_in(prompt, "battery staple", "ben")
+        expect(page.locator(".user-name")).to_have_text("ben")
+        assert "secret" not in page.evaluate("JSON.stringify([localStorage, sessionStorage])")
+        # The deletion that waited for the login was not sent as the next user.
+        assert client.user("nia")["name"] == "nia"
+    expect(look.open_page("operations/users").get_by_role("region", name="Users")).to_be_visible()
+    log_in_elsewhere(look, "nia", "battery staple")
+    page.evaluate("dispatchEvent(new Event('focus'))")
+    expect(page.locator(".user-name")).to_have_text("nia")
+    assert "ada" not in page.locator("main").inner_text()
+    page.context.close()
+    assert look.faults == []
+
+
+def test_issuers_and_visitors_are_shown_with_their_roles_and_changed(browser: Browser, locked: LocalCluster) -> None:
+    def submit(button: str) -> None:
+        page.get_by_role("dialog").get_by_role("button", name=button).click()
+        expect(page.get_by_role("dialog")).to_have_count(0)
+
+    with Client(locked.urls, user="ada", password="correct horse") as client:
+        client.create_role("public", [{"database": "shop", "verbs": ["read"]}])
+        client.create_role("member", [], roles=["public"])
+        LocalIssuer(client, roles=["member"])
+        look = open_tab(browser, locked.urls[0])
+        page = look.open_page("operations/users")
+        log_in(page, "correct horse")
+        page.get_by_role("button", name="Admit visitors").click()
+        page.get_by_role("dialog").get_by_label("Roles").fill("public")
+        submit("Admit")
+        expect(page.get_by_text("Visitors get in without a login, with these roles: public")).to_be_visible()
+        expect(page.get_by_text("all visitors, all users of test (through member)")).to_be_visible()
+        assert call("GET", f"{look.url}/v1/me").json()["user"] == "anonymous:visitor"
+        page.get_by_role("button", name="Delete the issuer anonymous").click()
+        submit("Delete")
+        expect(page.get_by_text("everybody has to log in")).to_be_visible()
+        # A change keeps the other settings, and a ban that the page has not seen.
+        page.get_by_role("button", name="Change the issuer test").click()
+        client.ban_user("test", "eve")
+        (before,) = client.issuers()
+        page.get_by_role("dialog").get_by_label("Roles").fill("public")
+        submit("Change")
+        assert client.issuers() == [before | {"roles": ["public"]}]
+    page.context.close()
+    assert look.faults == []
 
 
 def test_read_only_user_sees_data_and_is_shown_the_missing_permission(browser: Browser, locked: LocalCluster) -> None:
@@ -317,7 +397,7 @@ def test_editing_a_user_preserves_large_integers_in_grant_filters(browser: Brows
         page = look.open_page("operations/users")
         log_in(page, "correct horse")
         page.get_by_role("button", name="Change the user bob").click()
-        page.get_by_label("Roles").fill("monitor")
+        page.get_by_role("dialog").get_by_label("Roles").fill("monitor")
         page.get_by_role("button", name="Change", exact=True).click()
         expect(page.locator("tr").filter(has_text="bob")).to_contain_text("monitor")
         assert client.user("bob")["grants"][0]["verbs"] == own

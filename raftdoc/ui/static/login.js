@@ -1,25 +1,52 @@
-/** Logging in and out. The session is a cookie that scripts cannot read. */
+/**
+ * Logging in and out. The session is a cookie that scripts cannot read.
+ *
+ * A loaded page serves one user. When another one logs in, it reloads, which discards all that the previous user has seen,
+ * typed or left waiting to be sent.
+ */
 
 import * as api from "./core/api.js";
 import * as store from "./core/store.js";
 import { h } from "./core/dom.js";
-import { openDialog, problemBox } from "./widgets/dialog.js";
+import { setUnsavedCheck, unsavedWarning } from "./core/router.js";
+import { confirm, openDialog, problemBox } from "./widgets/dialog.js";
 
 /**
  * @param {string} user
  * @param {string} password
  */
-export async function logIn(user, password) {
+async function logIn(user, password) {
   const bytes = new TextEncoder().encode(`${user}:${password}`);
   const basic = btoa(Array.from(bytes, (byte) => String.fromCharCode(byte)).join(""));
   await api.send("POST", "/v1/login", { headers: { Authorization: `Basic ${basic}` }, noLogin: true });
-  store.set({ me: await api.get("/v1/me", { noLogin: true }) });
+  await refreshUser({ noLogin: true });
+}
+
+/** Find out whose session the cookie holds. Another tab can replace it at any time. @param {api.Options} [options] */
+export async function refreshUser(options) {
+  const me = await api.get("/v1/me", options);
+  const previous = store.get().me?.user;
+  if (previous && previous !== me.user) await restart();
+  if (localStorage.getItem(store.OWNER_KEY) !== String(me.user)) store.clearStorage();
+  localStorage.setItem(store.OWNER_KEY, String(me.user));
+  store.set({ me });
 }
 
 export async function logOut() {
+  const warning = unsavedWarning();
+  if (warning && !(await confirm({ title: warning.title, text: h("p", null, warning.text), action: "Log out" }))) return;
   await api.send("POST", "/v1/logout", { noLogin: true });
-  sessionStorage.clear();
+  await restart();
+}
+
+/** Reload at the start page. The promise never settles, so that no waiting request is resent as the next user. */
+function restart() {
+  setUnsavedCheck(null);
+  store.clearStorage();
+  document.body.replaceChildren();
+  history.replaceState(null, "", location.pathname);
   location.reload();
+  return new Promise(() => {});
 }
 
 /** @param {() => void} done */
@@ -74,21 +101,20 @@ export function loginPage(frame) {
 /** @type {Promise<void> | null} */
 let pendingLogin = null;
 
-/** Prompt for a login in a dialog after the session has expired, so that input on the page is preserved. */
+/** Prompt for a login after the session has ended. The page is hidden meanwhile, and keeps its input for the same user. */
 export function promptForLogin() {
-  pendingLogin ??= new Promise((/** @type {(value: void) => void} */ resolve, reject) => {
-    let isDone = false;
-    const finish = () => {
-      isDone = true;
+  pendingLogin ??= new Promise((/** @type {(value: void) => void} */ resolve) => {
+    /** @type {HTMLDialogElement} */
+    let dialog;
+    const form = loginForm(() => {
+      pendingLogin = null;
       dialog.close();
-    };
-    const dialog = openDialog("Your session has ended", loginForm(finish), {
-      onclose: () => {
-        pendingLogin = null;
-        if (isDone) resolve();
-        else reject(new Error("You are not logged in."));
-      },
     });
+    const open = () => {
+      dialog = openDialog("Your session has ended", form, { onclose: () => (pendingLogin ? open() : resolve()) });
+      dialog.classList.add("session-ended");
+    };
+    open();
   });
   return pendingLogin;
 }

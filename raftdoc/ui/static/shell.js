@@ -19,7 +19,7 @@ import { h, loading, show } from "./core/dom.js";
 import { icon } from "./core/icons.js";
 import { address, go, link, markDisplayed, restoreAddress, setUnsavedCheck, unsavedWarning } from "./core/router.js";
 import { confirm, notifyProblem, problemBox, setNotificationRegion } from "./widgets/dialog.js";
-import { loginPage, logOut, promptForLogin } from "./login.js";
+import { loginPage, logOut, promptForLogin, refreshUser } from "./login.js";
 
 /** @type {Entry[]} */
 const PAGES = [
@@ -59,6 +59,9 @@ export async function openShell(body) {
   const forever = new AbortController().signal;
   api.poll(CLUSTER_POLL_MS, forever, refreshCluster);
   api.poll(HEALTH_POLL_MS, forever, refreshHealth);
+  api.poll(CLUSTER_POLL_MS, forever, refreshUser);
+  // The user may come from a tab with a new login. The poll reports a failure.
+  addEventListener("focus", () => refreshUser().catch(() => {}));
   followAddress(main);
 }
 
@@ -86,8 +89,7 @@ export async function refreshHealth() {
 async function loadCurrentUser(frame) {
   for (;;) {
     try {
-      store.set({ me: await api.get("/v1/me", { noLogin: true }) });
-      return;
+      return await refreshUser({ noLogin: true });
     } catch (error) {
       if (!(error instanceof api.Problem)) throw error;
       if (error.status === 401) await loginPage(frame);
@@ -177,7 +179,7 @@ function healthLink({ health, cluster, clusterError, isConnected }) {
   const lost = cluster?.members.filter((/** @type {any} */ member) => !member.alive).length;
   const status = health?.status ?? (lost ? "warning" : "ok");
   const worst = health?.findings.find((/** @type {any} */ finding) => finding.severity !== "notice");
-  const text = status === "ok" ? (health ? "All is well" : "All nodes answer") : (worst?.text ?? `${lost} of ${cluster?.members.length} nodes do not answer`);
+  const text = status === "ok" ? store.calmSummary() : (worst?.text ?? `${lost} of ${cluster?.members.length} nodes do not answer`);
   return stateLink(status, text);
 }
 

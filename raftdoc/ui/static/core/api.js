@@ -47,13 +47,8 @@ let logIn = () => Promise.reject(new Problem(401, { detail: "Log in first." }));
 
 /** The node enforces the deadlines. The session is a cookie, so a login provides no token. */
 const DEFAULTS = { headers: { "Raftdoc-Page": "1" }, timeoutMs: Infinity, retryMs: 0 };
-const client = new Client("/", { ...DEFAULTS, token: async ({ rejection }) => void (rejection && (await logIn().catch(giveUp))) });
+const client = new Client("/", { ...DEFAULTS, token: async ({ rejection }) => void (rejection && (await logIn())) });
 const clientWithoutLogin = new Client("/", DEFAULTS);
-
-/** Fail the requests that wait for a login that the user has cancelled, instead of prompting again. @param {Error} error */
-function giveUp(error) {
-  throw new Problem(401, { detail: error.message, retryable: false });
-}
 
 /**
  * Set the function that prompts for a login.

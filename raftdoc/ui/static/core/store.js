@@ -64,6 +64,16 @@ export function watch(keys, signal, draw) {
   draw(state);
 }
 
+/** In `localStorage`, the user to whom the other entries belong. */
+export const OWNER_KEY = "raftdoc-user";
+export const QUERIES_KEY = "raftdoc-queries";
+
+/** Delete what the browser has stored for a user. */
+export function clearStorage() {
+  sessionStorage.clear();
+  localStorage.removeItem(QUERIES_KEY);
+}
+
 /** Return the suffix for an empty-list message: with authentication enabled, lists omit what the user may not access. */
 export function visibilitySuffix() {
   return state.me?.locked ? " that you may see" : "";
@@ -72,4 +82,11 @@ export function visibilitySuffix() {
 /** Return whether some databases are hidden because the user has no permissions on them. */
 export function hidesDatabases() {
   return state.cluster?.groups.some((/** @type {any} */ group) => group.id !== 0 && group.database === null) ?? false;
+}
+
+/** Return the summary of a cluster without warnings. A single node is not expected to have several copies. */
+export function calmSummary() {
+  if (!state.health) return "All nodes answer";
+  const hasFewCopies = state.health.findings.some((/** @type {any} */ { code }) => code === "few_replicas");
+  return hasFewCopies && state.cluster?.members.length > 1 ? "Some data has too few copies to survive a failure" : "All is well";
 }

@@ -93,7 +93,7 @@ function healthSummary({ health, cluster, clusterError, isConnected }) {
   const catalog = cluster.groups.find((/** @type {any} */ group) => group.id === 0);
   const isOld = catalog?.replicas.some((/** @type {any} */ replica) => replica.applied_index > catalog.commit_index);
   return [
-    h("h1", null, serious ? `${pluralize(serious, "thing needs", "things need")} attention` : health ? "All is well" : "All nodes answer"),
+    h("h1", null, serious ? `${pluralize(serious, "thing needs", "things need")} attention` : store.calmSummary()),
     h("p", { class: "muted" }, `${pluralize(cluster.members.length, "node")}, ${pluralize(databases, "database")}${areAll ? "" : " that you may see"}. `, databases === 0 && areAll && h("a", { href: link("data") }, "Create the first database")),
     isOld && h("p", null, "This view is old: the node may show dropped databases and miss new ones. Ask another node."),
     findings.length > 0 && h("ul", { class: "findings" }, findings.map(findingRow)),

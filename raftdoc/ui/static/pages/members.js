@@ -105,27 +105,60 @@ function memberTable(members, cluster, begin) {
           h("td", { class: "wide-only" }, member.version ?? "–"),
           h("td", { class: "number wide-only" }, count(member.groups?.length ?? 0)),
           h("td", { class: "number" }, count(leads(member.id))),
-          h("td", null, memberActions(member, begin)),
+          h("td", null, memberActions(member, cluster, begin)),
         ),
       ),
     ),
   );
 }
 
-/** @param {any} member @param {Begin} begin */
-function memberActions(member, begin) {
+/**
+ * Say what happens to the replicas of a node that is drained or removed.
+ *
+ * @param {string} id
+ * @param {any} cluster
+ */
+function describeDeparture(id, cluster) {
+  // The processes n1, n1~2 and so on share a machine, which holds at most one replica of a group.
+  const machineOf = (/** @type {string} */ node) => node.split("~")[0];
+  /** @type {any[]} */
+  const others = cluster.members.filter((/** @type {any} */ member) => member.id !== id && member.alive && member.state === "member");
+  /** @type {Map<number, Set<string>>} the databases whose replica no node can take, by the number of voters that remain */
+  const reduced = new Map();
+  for (const group of cluster.groups) {
+    const voters = votersOf(group);
+    const kept = voters.filter((node) => node !== id).map(machineOf);
+    if (group.id === 0 || !voters.includes(id) || others.some((member) => !kept.includes(machineOf(member.id)))) continue;
+    reduced.set(kept.length, (reduced.get(kept.length) ?? new Set()).add(groupName(group.id, group.database)));
+  }
+  if (!reduced.size) return [h("p", null, "Its copies and leaderships move to other nodes, as far as the placement of each database allows.")];
+  const outcomes = [...reduced].map(([left, names]) => h("li", null, `${[...names].join(", ")}: ${pluralize(left, "copy", "copies")} instead of ${left + 1}.`, left < 3 && " The failure of one more node stops all writes."));
+  return [
+    h("p", { class: "warn" }, `No other live node can take these copies from ${id}. Until you add one, there will be fewer:`),
+    h("ul", null, outcomes),
+    h("p", null, "The change waits instead if a node that is down could take them, or if a database's placement sets its replicas or regions."),
+  ];
+}
+
+/** @param {any} group @returns {string[]} */
+function votersOf(group) {
+  return group.replicas.map((/** @type {any} */ { node }) => node).filter((/** @type {string} */ node) => !group.read_replicas?.includes(node));
+}
+
+/** @param {any} member @param {any} cluster @param {Begin} begin */
+function memberActions(member, cluster, begin) {
   if (member.state === "removed" || member.state === "leaving") return null;
   const isDraining = member.state === "draining";
   const drain = async () => {
-    const isSure =
-      isDraining ||
-      (await confirm({ title: `Drain ${member.id}?`, text: h("p", null, "Its copies and leaderships move to other nodes. The node stays, and can have copies again later."), action: "Drain" }));
+    const isSure = isDraining
+      ? await confirm({ title: `End the drain of ${member.id}?`, text: h("p", null, "Copies and leaderships move back to it in the background."), action: "End the drain" })
+      : await confirm({ title: `Drain ${member.id}?`, text: [...describeDeparture(member.id, cluster), h("p", null, "The node stays, and can have copies again later.")], action: "Drain" });
     if (isSure) await begin(() => api.change("POST", "/v1/cluster/drain", isDraining ? { node: member.id, undo: true } : { node: member.id }));
   };
   const remove = async () => {
     const isSure = await confirm({
       title: `Remove ${member.id}?`,
-      text: h("p", null, "Its copies move to other nodes, then it leaves permanently. Its name and its data directory cannot be used again."),
+      text: [...describeDeparture(member.id, cluster), h("p", null, "The node leaves permanently. Its name and its data directory cannot be used again.")],
       action: "Remove the node",
       typed: member.id,
     });
@@ -148,6 +181,7 @@ function memberActions(member, begin) {
 function leaderSection(cluster, begin) {
   const groups = cluster.groups.filter((/** @type {any} */ group) => group.replicas.length > 1);
   if (!groups.length) return null;
+  const isUp = (/** @type {string} */ id) => cluster.members.some((/** @type {any} */ member) => member.id === id && member.alive && member.state === "member");
   return h(
     "section",
     { class: "part" },
@@ -162,12 +196,13 @@ function leaderSection(cluster, begin) {
         null,
         groups.map((/** @type {any} */ group) => {
           const name = `${groupName(group.id, group.database)}${group.part === null || group.part === undefined ? "" : `, shard ${group.part}`}`;
-          const change = (/** @type {Event} */ event) => {
+          const change = async (/** @type {Event} */ event) => {
             const select = /** @type {HTMLSelectElement} */ (event.currentTarget);
             const to = select.value;
             // The transfer can fail, so show the current leader until the cluster reports a new one.
             select.value = group.leader ?? "none";
-            begin(() => api.call("POST", "/v1/cluster/transfer-leader", { group: group.id, to }));
+            const text = h("p", null, `${to} takes over its writes, which wait for a moment. None is lost.`);
+            if (await confirm({ title: `Let ${to} lead ${name}?`, text, action: "Transfer" })) await begin(() => api.call("POST", "/v1/cluster/transfer-leader", { group: group.id, to }));
           };
           return h(
             "tr",
@@ -180,7 +215,7 @@ function leaderSection(cluster, begin) {
                 "select",
                 { "aria-label": `Leader of ${name}`, "data-key": `leader-${group.id}-${group.leader}`, onchange: change },
                 !group.leader && h("option", { selected: true }, "none"),
-                group.replicas.map((/** @type {any} */ { node }) => h("option", { selected: node === group.leader }, node)),
+                votersOf(group).filter((node) => node === group.leader || isUp(node)).map((node) => h("option", { selected: node === group.leader }, node)),
               ),
             ),
           );

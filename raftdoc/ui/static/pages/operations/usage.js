@@ -4,6 +4,7 @@ import * as api from "../../core/api.js";
 import * as store from "../../core/store.js";
 import { h, show } from "../../core/dom.js";
 import { bytes, compactNumber, count, duration, groupName } from "../../core/format.js";
+import { address, link, replaceAddress } from "../../core/router.js";
 import { namespaceLink, scrollableTable, unreachableWarning } from "./common.js";
 
 const POLL_MS = 3_000;
@@ -19,11 +20,12 @@ const PERIODS = [
  * @param {AbortSignal} signal
  */
 export async function open(view, signal) {
-  let period = "per_s";
+  let period = address().query.period === "total" ? "total" : "per_s";
   /** @type {any} */
   let usage;
   const choose = (/** @type {string} */ chosen) => {
     period = chosen;
+    replaceAddress(link("operations", ["usage"], { period }));
     draw();
   };
   const draw = () =>

@@ -1,12 +1,16 @@
-/** Users, roles and their permissions. */
+/** Users and roles: what they may do, and who holds each role. */
 
 import * as api from "../../core/api.js";
 import * as store from "../../core/store.js";
 import { h, show } from "../../core/dom.js";
 import { parse, pretty, same, write } from "../../core/json.js";
-import { confirm, notifyProblem, openForm } from "../../widgets/dialog.js";
+import { refreshUser } from "../../login.js";
+import { openForm } from "../../widgets/dialog.js";
 import { describeQuota, quotaFields } from "../../widgets/quota.js";
+import { actions, add, remove, requireUnchanged } from "./accounts.js";
 import { field, notifyPendingNodes, refreshAfterChange, scrollableTable, splitNames } from "./common.js";
+import { grantList } from "./grants.js";
+import { issuerSection, VISITORS } from "./issuers.js";
 
 const PASSWORD_CHARS_MIN = 8;
 const ROLES_HELP = "root: everything. monitor: the state of the cluster. read, write, owner: all databases; read@shop: one.";
@@ -19,24 +23,37 @@ const GRANTS_HELP =
  */
 export async function open(view, signal) {
   const refresh = async () => {
-    const [{ users }, { roles }] = await Promise.all([api.get("/v1/users", { signal, exact: ["grants"] }), api.get("/v1/roles", { signal, exact: ["grants"] })]);
-    const own = roles.filter((/** @type {any} */ role) => !role.built_in);
+    const lists = await Promise.all(["users", "roles", "issuers", "tokens"].map((kind) => api.get(api.path(kind), { signal, exact: ["grants"] })));
+    /** @type {Accounts} */
+    const accounts = Object.assign({}, ...lists);
+    const { users, roles, issuers } = accounts;
+    const own = roles.filter((role) => !role.built_in);
     show(
       view,
       h(
         "div",
         { class: "tools" },
-        h("p", { class: users.length ? "muted" : "warn" }, users.length ? "The cluster is locked: everybody has to log in." : "The cluster is open: everybody who reaches it may do everything. The first user locks it."),
+        h("p", { class: users.length ? "muted" : "warn" }, describeAccess(accounts)),
         h("button", { type: "button", class: "main", onclick: () => editUser(null, users.length === 0, refresh) }, users.length ? "Add a user" : "Create the first user"),
       ),
       users.length > 0 && userTable(users, refresh),
-      users.length > 0 && h("section", { class: "part" }, h("h2", null, "Roles of your own"), own.length ? roleTable(own, refresh) : h("p", { class: "muted" }, "None. A role is a list of rights with a name."), h("p", null, h("button", { type: "button", onclick: () => editRole(null, refresh) }, "Add a role"))),
+      users.length > 0 && issuerSection(issuers, refresh),
+      users.length > 0 && h("section", { class: "part" }, h("h2", null, "Roles of your own"), own.length ? roleTable(own, accounts, refresh) : h("p", { class: "muted" }, "None. A role is a list of rights with a name."), h("p", null, h("button", { type: "button", onclick: () => editRole(null, refresh) }, "Add a role"))),
     );
   };
   await refresh();
 }
 
-/** @typedef {() => Promise<void>} Refresh */
+/** @typedef {import("./accounts.js").Refresh} Refresh */
+/** @typedef {Record<"users" | "roles" | "issuers" | "tokens", any[]>} Accounts */
+
+/** @param {Accounts} accounts */
+function describeAccess({ users, issuers }) {
+  if (!users.length) return "The cluster is open: everybody who reaches it may do everything. The first user locks it.";
+  const visitors = issuers.find(({ name }) => name === VISITORS);
+  if (visitors) return `Visitors get in without a login, with these roles: ${visitors.roles.join(", ") || "none"}.`;
+  return `The cluster is locked: everybody has to log in${issuers.length ? ", here or at an identity provider" : ""}.`;
+}
 
 /** @param {any[]} users @param {Refresh} refresh */
 function userTable(users, refresh) {
@@ -48,86 +65,41 @@ function userTable(users, refresh) {
       cells: [
         [user.name, user.name === store.get().me?.user && h("span", { class: "muted" }, " you"), !user.has_password && h("span", { class: "muted" }, " without a password"), Boolean(user.quota) && h("span", { class: "muted" }, ` at most ${describeQuota(user.quota)}`)],
         user.roles.join(", ") || "–",
-        user.grants.length ? h("code", null, write(user.grants)) : "–",
-        actions(`user ${user.name}`, () => editUser(user, false, refresh), () => remove("users", user.name, refresh)),
+        user.grants.length ? grantList(user.grants) : "–",
+        actions(`user ${user.name}`, () => editUser(user, false, refresh), () => remove("users", user.name, "The user, with all sessions and tokens, is locked out at once.", refresh)),
       ],
     })),
   );
 }
 
-/** @param {any[]} roles @param {Refresh} refresh */
-function roleTable(roles, refresh) {
+/** @param {any[]} roles @param {Accounts} accounts @param {Refresh} refresh */
+function roleTable(roles, accounts, refresh) {
+  const consequence = "The cluster refuses this while a user, token or role has the role, or an identity provider.";
   return scrollableTable(
     "Roles",
-    ["Role", "Rights", ""],
+    ["Role", "Rights", "Held by", ""],
     roles.map((role) => ({
       key: role.name,
-      cells: [role.roles?.length ? `${role.name} (inherits ${role.roles.join(", ")})` : role.name, h("code", null, write(role.grants)), actions(`role ${role.name}`, () => editRole(role, refresh), () => remove("roles", role.name, refresh))],
+      cells: [
+        role.name,
+        [grantList(role.grants), role.roles?.length > 0 && h("p", null, `All rights of ${role.roles.join(", ")}`)],
+        holdersOf(role.name, accounts).join(", ") || h("span", { class: "muted" }, "nobody"),
+        actions(`role ${role.name}`, () => editRole(role, refresh), () => remove("roles", role.name, consequence, refresh)),
+      ],
     })),
   );
 }
 
-/**
- * @param {string} what
- * @param {() => void} change
- * @param {() => void} drop
- */
-function actions(what, change, drop) {
-  return h(
-    "div",
-    { class: "buttons row-actions" },
-    h("button", { type: "button", class: "quiet", "aria-label": `Change the ${what}`, onclick: change }, "Change"),
-    h("button", { type: "button", class: "quiet", "aria-label": `Delete the ${what}`, onclick: drop }, "Delete"),
-  );
-}
-
-/**
- * @param {"users" | "roles"} kind
- * @param {string} name
- * @param {Refresh} refresh
- */
-async function remove(kind, name, refresh) {
-  const text = kind === "users" ? "The user, with all sessions and tokens, is locked out at once." : "The cluster refuses this while a user, token or role has the role.";
-  if (!(await confirm({ title: `Delete ${name}?`, text: h("p", null, text), action: "Delete" }))) return;
-  try {
-    notifyPendingNodes(await api.change("DELETE", api.path(kind, name)));
-    await refreshAfterChange(refresh);
-  } catch (error) {
-    notifyProblem(error);
-  }
-}
-
-/**
- * Create a user or a role. The cluster checks that the name is free, because the list on the page may be stale.
- *
- * @param {"user" | "role"} kind
- * @param {string} name
- * @param {any} body
- */
-async function add(kind, name, body) {
-  try {
-    return await api.change("PUT", api.path(`${kind}s`, name), body, { headers: { "If-None-Match": "*" } });
-  } catch (error) {
-    if (error instanceof api.Problem && error.status === 412) throw new Error(`There is a ${kind} ${name} already. It stays as it is: choose another name.`);
-    throw error;
-  }
-}
-
-/**
- * Throw if the permissions have changed since the page loaded them. The requests that update users and roles are
- * unconditional, so a change between this check and the update goes undetected.
- *
- * @param {"users" | "roles"} kind
- * @param {any} known updated to the current permissions, so that the next attempt overwrites them
- * @param {string[]} members the fields that are about to be replaced
- */
-async function requireUnchanged(kind, known, members) {
-  if (!members.length) return;
-  const present = await api.get(api.path(kind, known.name), { exact: ["grants"] });
-  const changed = members.filter((member) => !same(present[member], known[member]));
-  if (!changed.length) return;
-  for (const member of changed) known[member] = present[member];
-  throw new Error(`The rights were changed meanwhile. Press Change again to replace them. They are now: ${changed.map((member) => write(present[member])).join(" and ")}`);
+/** Return who holds a role, directly or through a role that inherits it. @param {string} name @param {Accounts} accounts */
+function holdersOf(name, { users, roles, issuers, tokens }) {
+  const heirs = new Set([name]);
+  for (const heir of heirs) for (const role of roles) if (role.roles?.includes(heir)) heirs.add(role.name);
+  const list = (/** @type {any[]} */ holders, /** @type {(name: string) => string} */ label) =>
+    holders.flatMap((holder) => {
+      const held = [...heirs].find((heir) => holder.roles?.includes(heir));
+      return held ? [`${label(holder.name)}${held === name ? "" : ` (through ${held})`}`] : [];
+    });
+  return [...list(issuers, (issuer) => (issuer === VISITORS ? "all visitors" : `all users of ${issuer}`)), ...list(users, String), ...list(tokens, (token) => `the token ${token}`)];
 }
 
 /**
@@ -163,7 +135,7 @@ function editUser(user, isFirst, refresh) {
       if (user) await requireUnchanged("users", known, rights.map(([member]) => member));
       notifyPendingNodes(await (user ? api.change("PATCH", api.path("users", user.name), body) : add("user", name.value.trim(), body)));
       await refreshAfterChange(async () => {
-        if (isFirst) store.set({ me: await api.get("/v1/me") });
+        if (isFirst) await refreshUser();
         await refresh();
       });
     },

@@ -2,22 +2,22 @@
 
 import { h } from "../../core/dom.js";
 import { ago, duration } from "../../core/format.js";
-import { openDialog } from "../../widgets/dialog.js";
+import { QUERIES_KEY } from "../../core/store.js";
+import { confirm, openDialog } from "../../widgets/dialog.js";
 
-const STORAGE_KEY = "raftdoc-queries";
 const ENTRIES_MAX = 100;
 
 /** @typedef {{at: number, to: string, text: string, place: string, ms: number}} HistoryEntry `to` is the link that runs the query again */
 
 /** @returns {HistoryEntry[]} newest first */
 function loadHistory() {
-  return JSON.parse(localStorage.getItem(STORAGE_KEY) ?? "[]");
+  return JSON.parse(localStorage.getItem(QUERIES_KEY) ?? "[]");
 }
 
 /** @param {Omit<HistoryEntry, "at">} entry */
 export function addToHistory(entry) {
   const others = loadHistory().filter(({ to }) => to !== entry.to);
-  localStorage.setItem(STORAGE_KEY, JSON.stringify([{ ...entry, at: Date.now() }, ...others].slice(0, ENTRIES_MAX)));
+  localStorage.setItem(QUERIES_KEY, JSON.stringify([{ ...entry, at: Date.now() }, ...others].slice(0, ENTRIES_MAX)));
 }
 
 export function historyButton() {
@@ -26,8 +26,9 @@ export function historyButton() {
 
 function openHistory() {
   const all = loadHistory();
-  const forget = () => {
-    localStorage.removeItem(STORAGE_KEY);
+  const forget = async () => {
+    if (!(await confirm({ title: "Forget the queries?", text: h("p", null, "This browser has the only copy of the list."), action: "Forget" }))) return;
+    localStorage.removeItem(QUERIES_KEY);
     dialog.close();
   };
   const content = all.length
@@ -41,6 +42,6 @@ function openHistory() {
         ),
         h("footer", { class: "buttons" }, h("button", { type: "button", onclick: forget }, "Forget them")),
       ]
-    : h("p", { class: "muted" }, "What you ask here is kept in this browser, and listed here.");
+    : h("p", { class: "muted" }, "What you ask here is listed here, and kept in this browser until you log out.");
   const dialog = openDialog("Earlier queries", content, { isWide: true });
 }
