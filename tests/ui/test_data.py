@@ -9,6 +9,8 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
+from raftdoc.client.errors import MigrationFailed
+from raftdoc.client.migrations.runner import migrate
 from tests.document.later_values import LATER
 
 from .conftest import PATIENCE_MS, BrowserTab, expect
@@ -33,6 +35,11 @@ SUGGESTED = """{
 
 def document_editor(page: Page) -> Any:
     return page.get_by_label("Document as JSON")
+
+
+def delete_document(page: Page) -> None:
+    page.get_by_role("button", name="Delete", exact=True).click()
+    page.get_by_role("dialog").get_by_role("button", name="Delete").click()
 
 
 def hold_first_request(page: Page, pattern: str | re.Pattern[str]) -> list[Any]:
@@ -127,10 +134,14 @@ def test_concurrent_edits_never_overwrite_each_other(look: BrowserTab, raftdoc_d
 
 
 @pytest.mark.extended
-def test_deleted_document_can_be_restored_with_undo(look: BrowserTab, raftdoc_database: Any, goods: Any) -> None:
+def test_deletion_needs_a_confirmation_and_can_be_undone(look: BrowserTab, raftdoc_database: Any, goods: Any) -> None:
     page = look.open_page(f"data/{raftdoc_database.name}/goods")
     page.get_by_role("button", name="pen").click()
     page.get_by_role("button", name="Delete", exact=True).click()
+    expect(page.get_by_role("dialog", name="Delete pen?")).to_contain_text("only until you reload")
+    page.get_by_role("button", name="Cancel").click()
+    assert goods.exists("pen")
+    delete_document(page)
     expect(page.get_by_role("button", name="pen")).to_have_count(0)
     assert [each["_id"] for each in goods.find()] == ["ink"]
     page.get_by_role("button", name="Undo").click()
@@ -165,7 +176,7 @@ def test_undo_restores_the_saved_version_even_if_reloading_it_failed(
     page.get_by_role("button", name="Save").click()
     expect(page.get_by_text("Saving…")).to_have_count(0)
     told = page.locator(".panel-status").inner_text()
-    page.get_by_role("button", name="Delete", exact=True).click()
+    delete_document(page)
     expect(page.get_by_role("button", name="pen")).to_have_count(0)
     page.get_by_role("button", name="Undo").click()
     expect(page.get_by_role("button", name="pen")).to_be_visible()
@@ -336,7 +347,7 @@ def test_document_stays_open_until_its_write_gets_a_response(
     page = look.open_page(f"data/{raftdoc_database.name}/goods?id=%22pen%22")
     expect(document_editor(page)).to_have_value(re.compile("Pen"))
     held = hold_first_request(page, "**/docs/pen")
-    page.get_by_role("button", name="Delete", exact=True).click()
+    delete_document(page)
     page.get_by_role("button", name="ink").click()
     while not held:
         page.wait_for_timeout(10)
@@ -369,6 +380,64 @@ def test_shard_keys_and_the_balance_of_shards_are_shown(look: BrowserTab, raftdo
     expect(page.get_by_role("table", name="Shards")).to_contain_text("100%")
     page.get_by_role("link", name="tickets").click()
     expect(page.get_by_text("shard key tenant")).to_be_visible()
+
+
+@pytest.mark.extended
+def test_finished_and_failed_migrations_are_listed(look: BrowserTab, raftdoc_database: Any, tmp_path: Path) -> None:
+    (tmp_path / "1_seed.py").write_text("def up(db): db['goods'].put('ink', {})")
+    (tmp_path / "2_broken.py").write_text("def up(db): raise ValueError")
+    with pytest.raises(MigrationFailed):
+        migrate(raftdoc_database, tmp_path)
+    rows = look.open_page(f"data/{raftdoc_database.name}").get_by_role("region", name="Migrations").locator("tbody tr")
+    expect(rows).to_have_text([re.compile("2_broken.*not finished"), re.compile("1_seed.*done after")])
+
+
+@pytest.mark.extended
+def test_address_keeps_the_meaning_of_its_filter(look: BrowserTab, raftdoc_database: Any) -> None:
+    towns = raftdoc_database["towns"]
+    towns.insert_many([{"_id": n, "zip": "75001"} if n >= 60 else {"_id": n} for n in range(130)])
+    page = look.open_page(f"data/{raftdoc_database.name}/towns")
+    expect(page.get_by_text("130 found")).to_be_visible()
+    page.get_by_role("combobox", name="Filter").fill("zip >= 75001")
+    page.keyboard.press("Enter")
+    expect(page.get_by_text("70 found")).to_be_visible()
+    # From now on, the first documents suggest a number.
+    towns.insert_many([{"_id": -n, "zip": 80000} for n in range(1, 201)])
+    page.reload()
+    expect(page.locator(".found")).to_contain_text("found")
+    assert page.locator(".found").inner_text() == "70 found"
+    expect(page.get_by_role("combobox", name="Filter")).to_have_value("zip >= 75001")
+
+
+@pytest.mark.extended
+def test_filter_rows_address_and_export_agree(look: BrowserTab, raftdoc_database: Any, goods: Any) -> None:
+    goods.put("cap", {"name": "Cap", "stock": 50})
+    page = look.open_page(f"data/{raftdoc_database.name}/goods?filter=name = Pen")
+    field, ids = page.get_by_role("combobox", name="Filter"), page.locator(".row-button")
+    expect(ids).to_have_text(["pen"])
+    field.fill("stock > 10")
+    ids.click()
+    expect(page.get_by_text("Not applied yet")).to_be_visible()
+    expect(page).to_have_url(re.compile(r"filter=name.*&id="))
+    page.get_by_role("button", name="stock").click()
+    expect(ids).to_have_text(["cap", "ink"])
+    assert "filter=stock" in page.url
+    field.fill("stock > 5")
+    with page.expect_download() as download:
+        page.get_by_role("button", name="Export").click()
+    assert re.findall(r'"_id":"(\w+)"', download.value.path().read_text()) == ["pen", "cap", "ink"]
+    expect(ids).to_have_text(["pen", "cap", "ink"])
+
+
+@pytest.mark.extended
+def test_table_stays_if_it_cannot_be_sorted(look: BrowserTab, raftdoc_database: Any) -> None:
+    raftdoc_database["rows"].insert_many([{"_id": "a", "No.": 2}, {"_id": "b", "No.": 1}])
+    page = look.open_page(f'data/{raftdoc_database.name}/rows?sort={{"No.":1}}')
+    expect(page.get_by_text("The documents are not sorted by No.")).to_be_visible()
+    page.get_by_role("button", name="No.").click()
+    expect(page.get_by_text("because its name has a dot")).to_be_visible()
+    expect(page.locator(".row-button")).to_have_text(["a", "b"])
+    assert "sort" not in page.url
 
 
 @pytest.mark.extended

@@ -62,6 +62,15 @@ def test_column_that_cannot_take_the_stored_type_gets_a_warning(
     expect(dialog.get_by_label("Type of name")).to_have_value("text")
 
 
+def test_column_takes_the_type_of_a_field_that_the_first_documents_lack(
+    look: BrowserTab, raftdoc_database: Any
+) -> None:
+    raftdoc_database["towns"].insert_many([*({"_id": n} for n in range(250)), {"_id": 250, "zip": "01067"}])
+    dialog = choose_file(look.open_page(f"data/{raftdoc_database.name}/towns"), b"zip,No.,new\n75001,1,2\n")
+    expect(dialog.get_by_label("Type of zip")).to_have_value("text")
+    expect(dialog.get_by_label("Type of new")).to_have_value("number")
+
+
 def test_typed_options_choose_the_encoding_and_the_id(look: BrowserTab, raftdoc_database: Any, goods: Any) -> None:
     page = look.open_page(f"data/{raftdoc_database.name}/goods")
     dialog = choose_file(page, "item no,name\nbag,서울\n".encode("euc_kr"))

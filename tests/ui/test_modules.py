@@ -131,10 +131,10 @@ def test_typed_filter_is_parsed_into_the_intended_query(run: Any, typed: str, fi
 )
 def test_a_bare_value_for_a_list_has_the_type_of_its_elements(run: Any, typed: str, element: str) -> None:
     read = """async (m, text, documents) => {
-        const [{ Fields }, json] = await Promise.all([import("/ui/core/fields.js"), import("/ui/core/json.js")]);
-        const fields = new Fields();
-        fields.addDocuments(json.parse(documents));
-        return json.write(new m.FilterField({ text, fields, run() {} }).read());
+        const json = await import("/ui/core/json.js"), field = new m.FilterField({ run() {} });
+        field.fields.addDocuments(json.parse(documents));
+        field.input.value = text;
+        return json.write(field.read());
     }"""
     documents = f'[{{"tags":[]}},{{"tags":[null,null,{element}]}}]'
     assert run("widgets/filter-field.js", read, f"tags = {typed}", documents) == f'{{"tags":{element}}}'
@@ -533,18 +533,48 @@ def test_false_schema_is_shown_and_saved_as_a_schema(run: Any) -> None:
     assert "refuse" in run_page_script(run, "pages/data/databases.js", script, answers)
 
 
-def test_rejected_leader_transfer_does_not_change_the_displayed_leader(run: Any) -> None:
-    group = {"id": 1, "database": "shop", "leader": "n1", "replicas": [{"node": "n1"}, {"node": "n2"}]}
-    answers = {
-        "GET /v1/cluster/members": {"members": []},
-        "GET /v1/cluster": {"members": [], "groups": [group]},
-        "POST /v1/cluster/transfer-leader": REFUSED,
-    }
+def describe_cluster(is_alive: dict[str, bool]) -> dict[str, Any]:
+    """Return the responses of a cluster whose database has replicas on n1, n2 and n3."""
+    members = [{"id": id, "alive": alive, "state": "member"} for id, alive in is_alive.items()]
+    group = {"id": 1, "database": "shop", "leader": "n1", "replicas": [{"node": f"n{n}"} for n in (1, 2, 3)]}
+    return {"GET /v1/cluster/members": {"members": members}, "GET /v1/cluster": {"members": members, "groups": [group]}}
+
+
+def test_leader_changes_only_after_a_confirmed_transfer_to_a_live_node(run: Any) -> None:
+    answers = describe_cluster({"n1": True, "n2": True, "n3": False}) | {"POST /v1/cluster/transfer-leader": REFUSED}
     script = """await m.open(view, signal);
         find("select").value = "n2";
         find("select").dispatchEvent(new Event("change"));
-        return [await noted(), find("select").value];"""
-    assert run_page_script(run, "pages/members.js", script, answers) == ["You may not.", "n1"]
+        await question();
+        const early = asked.filter(({request}) => request.startsWith("POST")).length;
+        await agree();
+        return [early, await noted(), find("select").value, find("select").textContent];"""
+    assert run_page_script(run, "pages/members.js", script, answers) == [0, "You may not.", "n1", "n1n2"]
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("action", ["Drain", "Remove"])
+def test_departure_dialog_says_whether_copies_move_or_are_lost(run: Any, action: str) -> None:
+    script = f"""await m.open(view, signal);
+        find("[aria-label='{action} n3']").click();
+        await question();
+        return find("form").textContent;"""
+    three = {"n1": True, "n2": True, "n3": True}
+    for spare, moves in ({}, False), ({"n4": False}, False), ({"n1~2": True}, False), ({"n4": True}, True):
+        text = run_page_script(run, "pages/members.js", script, describe_cluster(three | spare))
+        assert ("move to other nodes" in text, "shop: 2 copies instead of 3" in text) == (moves, not moves), spare
+
+
+def test_cluster_with_too_few_copies_is_not_called_well(run: Any) -> None:
+    summary = """(m) => {
+        const {health, cluster} = m.get();
+        m.set({health: {status: "ok", findings: [{code: "few_replicas", severity: "notice"}]}});
+        m.set({cluster: {members: [{id: "n1"}, {id: "n2"}], groups: []}});
+        const text = document.querySelector(".health").textContent;
+        m.set({health, cluster});
+        return text;
+    }"""
+    assert "too few copies" in run("core/store.js", summary)
 
 
 @pytest.mark.extended
@@ -667,6 +697,27 @@ def test_list_reload_failure_is_not_reported_as_a_failed_save(run: Any, name: st
     assert told == "That is done, but the list cannot be read: You may not."
 
 
+@pytest.mark.extended
+def test_grants_are_put_into_words_without_losing_a_condition(run: Any) -> None:
+    words = """async (m, text) => [...m.grantList((await import("/ui/core/json.js")).parse(text))
+        .querySelectorAll("strong, p")].map((each) => each.textContent)"""
+    joined = {"$inLookup": {"from": "members", "field": "room", "filter": {"user": "$user.name"}}}
+    either = {"$or": [{"room": joined, "n": {"$gt": 1, "$size": 2}}, {"<b> or": "x"}], "tags": {"$exists": True}}
+    verbs = {"read": {"filter": either}, "update": {"after": {"$nor": [{"a": 1}]}, "fields": ["a"], "now": ["at"]}}
+    grants = [
+        {"database": "chat", "collection": "posts", "when": {"$user.claims.roles": "staff"}, "verbs": verbs},
+        {"verbs": ["monitor"]},
+    ]
+    assert run("pages/operations/grants.js", words, json.dumps(grants)) == [
+        'chat / posts, if the user\'s claim roles has "staff"',
+        "read where ((room is in (room of members where user is the user's name) and n > 1 and n $size 2) "
+        'or "<b> or" is "x") and tags matches {"$exists":true}',
+        "update if afterwards not (a is 1); setting only a; with the server's time in at",
+        "The cluster",
+        "monitor",
+    ]
+
+
 def test_role_deletion_dialog_says_that_a_role_in_use_cannot_be_deleted(run: Any) -> None:
     script = """await m.open(view, signal);
         find("[aria-label='Delete the role clerk']").click();
@@ -683,7 +734,7 @@ def test_export_result_mentions_its_filter(run: Any) -> None:
             const body = '{}\\n{}\\n{"$end": {"count": 2, "cursor": null, "stats": {}}}\\n';
             return new Response(body, {headers: {"Raftdoc-Node": "n1"}});
         };
-        await m.exportDocuments({database: "shop", name: "orders"}, new Map([["a", 1]]));
+        await m.exportDocuments("shop", "orders", {filter: new Map([["a", 1]])}, "ndjson");
         return find("[role=status]").textContent;"""
     told = run_page_script(run, "pages/data/export.js", script, {})
     assert told == '2 documents are in shop-orders-filtered.ndjson: only those that match {"a":1}.'
@@ -691,7 +742,7 @@ def test_export_result_mentions_its_filter(run: Any) -> None:
 
 FOLLOWED = {
     "GET /v1/dbs": {"databases": [{"name": "shop"}]},
-    f"GET {SHOP}": {"changes": {}},
+    f"GET {SHOP}": {"changes": {"old": True}},
     f"GET {SHOP}/collections": {"collections": [{"name": "orders"}]},
     f"POST {ORDERS}/query": NOTHING,
 }

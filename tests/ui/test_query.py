@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import json
+import re
 from typing import Any
 
 import pytest
@@ -68,6 +70,39 @@ def test_a_pipeline_shows_the_documents_after_each_stage(look: BrowserTab, raftd
     expect(stages.nth(2).locator(".problem")).to_be_visible()
 
 
+def test_pipeline_result_is_whole_and_does_not_wait_for_its_stages(
+    look: BrowserTab, raftdoc_database: Any, orders: Any
+) -> None:
+    timeout = {"code": "deadline_exceeded", "detail": "Too slow."}
+    look.page.route("**/explain", lambda route: route.fulfill(status=504, json=timeout))
+    group = {"$group": {"_id": {"$mod": ["$_id", 7]}, "n": {"$sum": 1}, "note": {"$first": "=<b>"}}}
+    page = look.open_page(f"query/{raftdoc_database.name}/orders?pipeline={json.dumps([group, {'$sort': {'_id': 1}}])}")
+    result = page.get_by_role("region", name="Result")
+    expect(result.get_by_role("cell", name="=<b>")).to_have_count(7)
+    expect(page.get_by_text("Not counted")).to_have_count(2)
+    with page.expect_download() as download:
+        result.get_by_role("button", name="Export as CSV").click()
+    assert download.value.path().read_text().splitlines()[1:] == [f"{n},{285 + (n < 5)},'=<b>" for n in range(7)]
+
+
+def test_pipeline_survives_a_reload_as_it_was_typed(look: BrowserTab, raftdoc_database: Any, orders: Any) -> None:
+    page = look.open_page(f'query/{raftdoc_database.name}/orders?pipeline=[{{"$match":{{}}}},{{"$count":"n"}}]')
+    page.get_by_role("button", name="Draw a chart").click()
+    page.get_by_label("$match, as JSON").fill("{total: ")
+    page.get_by_role("checkbox", name="$match").uncheck()
+    page.get_by_label("Try it on").select_option("1000")
+    expect(page).to_have_url(re.compile("sample=1000"))
+    page.reload()
+    expect(page.get_by_role("region", name="Chart")).to_contain_text("This is a sample")
+    expect(page.get_by_role("cell", name="1000")).to_be_visible()
+    expect(page.get_by_label("$match, as JSON")).to_have_value("{total: ")
+    expect(page.get_by_role("checkbox", name="$match")).not_to_be_checked()
+    # Opening a link runs its pipeline, so it must not write.
+    look.open_page(f'query/{raftdoc_database.name}/orders?pipeline=[{{"$out":"copy"}}]')
+    expect(page.get_by_text("The page does not run $out")).to_be_visible()
+    assert raftdoc_database.list_collection_names() == ["orders"]
+
+
 def test_suggested_index_is_created_from_the_query_page(look: BrowserTab, raftdoc_database: Any, orders: Any) -> None:
     page = look.open_page(f"query/{raftdoc_database.name}/orders?filter=total%20%3D%207")
     how = page.get_by_role("region", name="How it was run")
@@ -100,6 +135,9 @@ def test_changes_are_shown_as_they_come(look: BrowserTab, raftdoc_database: Any,
     while changes.count() == 0:
         goods.update_one({"_id": "pen"}, {"$inc": {"stock": 1}})
         page.wait_for_timeout(50)
+    # The page has never seen this document.
+    goods.update_one({"_id": "ink"}, {"$set": {"barcode": 5}})
+    expect(changes.first).to_contain_text("changedinkbarcode: 9007199254740993 → 5")
     goods.put("map", {"name": "Map"})
     expect(changes.first).to_contain_text("createdmapname: Map")
     goods.update_one({"_id": "map"}, {"$set": {"name": "Atlas"}})
@@ -109,7 +147,7 @@ def test_changes_are_shown_as_they_come(look: BrowserTab, raftdoc_database: Any,
     expect(page.get_by_text("1 new since the pause")).to_be_visible()
     page.get_by_role("button", name="Continue").click()
     expect(changes.first).to_contain_text("deletedmap")
-    # A change is counted and becomes the base for the next diff, even if the list is too full to show it.
+    # A change is counted even if the list is too full to show it.
     page.get_by_role("button", name="Pause").click()
     goods.put("pen", {"stock": 1})
     goods.insert_many([{"_id": n} for n in range(300)])
@@ -130,6 +168,9 @@ def test_changes_are_shown_as_they_come(look: BrowserTab, raftdoc_database: Any,
     expect(page.get_by_text("Waiting for changes")).to_be_visible()
     page.get_by_role("button", name="Continue").click()
     assert changes.count() == 0
+    # The log is on now, so the page does not ask again.
+    page.reload()
+    expect(page.get_by_role("combobox", name="Only changes")).to_have_value("stock > 1000")
 
 
 def test_an_unreadable_query_shows_no_earlier_results(look: BrowserTab, raftdoc_database: Any, goods: Any) -> None:

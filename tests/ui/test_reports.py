@@ -51,7 +51,7 @@ def test_dates_are_drawn_as_a_line_to_scale_and_truncation_is_reported(look: Bro
     days = [{"_id": {"$date": {"$numberLong": str(day * 86_400_000)}}, "sum": day} for day in range(1001)]
     raftdoc_database["sales"].insert_many(days)
     chart = draw_chart(look, raftdoc_database, [{"$sort": {"_id": -1}}])
-    expect(chart).to_contain_text("only the first 1,000 of 1,001 documents")
+    expect(chart).to_contain_text("only the first 1,000 documents")
     expect(chart.locator(".chart-across span")).to_have_text(["1970-07", "1971-01", "1971-07", "1972-01", "1972-07"])
     line = chart.locator(".chart-line").get_attribute("d")
     assert (line[:7], line[-6:]) == ("M0 99.9", "L100 0")

@@ -40,6 +40,8 @@ def test_each_kind_of_search_index_is_made_and_searched(look: BrowserTab, raftdo
         page.get_by_label("Search for").fill(text)
         page.get_by_role("button", name="Search", exact=True).click()
         expect(page.locator("main tbody a")).to_have_text([*ids])
+    page.reload()
+    expect(page.locator("main tbody a")).to_have_text(["b", "a"])
     page.get_by_label("Search for").fill("north")
     page.get_by_label("Search for").press("Enter")
     expect(page.get_by_text("north is not a number")).to_be_visible()

@@ -78,6 +78,8 @@ def test_leaving_before_the_response_warns_that_the_change_may_be_applied(
     if button == "Create":
         press(page, "New document")
         page.get_by_label("Document as JSON").fill("{n: 1}")
+    else:
+        press(page, "Delete")
     request = press_and_hold(page, button, method, "**/docs" if button == "Create" else "**/docs/pen")
     page.get_by_role("link", name="Schema").click()
     expect(page.get_by_role("dialog")).to_contain_text("may be done")
@@ -112,7 +114,7 @@ def test_back_button_closes_an_open_dialog(look: BrowserTab, raftdoc_database: A
 
 def test_undo_keeps_the_open_document_selected(look: BrowserTab, raftdoc_database: Any) -> None:
     page = look.open_page(f"data/{raftdoc_database.name}/goods")
-    for name in ("pen", "Delete"):
+    for name in ("pen", "Delete", "Delete"):
         press(page, name)
     expect(page.get_by_text("1 found")).to_be_visible()
     for name in ("ink", "Undo"):
@@ -123,7 +125,7 @@ def test_undo_keeps_the_open_document_selected(look: BrowserTab, raftdoc_databas
 
 def test_undo_on_another_page_does_not_navigate_away(look: BrowserTab, raftdoc_database: Any) -> None:
     page = look.open_page(f"data/{raftdoc_database.name}/goods")
-    for name in ("pen", "Delete"):
+    for name in ("pen", "Delete", "Delete"):
         press(page, name)
     page.get_by_role("button", name="Undo").hover()
     look.open_page("members")
@@ -135,6 +137,9 @@ def test_undo_on_another_page_does_not_navigate_away(look: BrowserTab, raftdoc_d
 def test_unsaved_schema_is_not_discarded_without_confirmation(look: BrowserTab, raftdoc_database: Any) -> None:
     page = look.open_page(f"data/{raftdoc_database.name}/goods?tab=rules")
     page.get_by_label("JSON Schema").fill("{}")
+    page.get_by_role("button", name="Suggest a schema").click()
+    press(page, "Cancel")
+    expect(page.get_by_label("JSON Schema")).to_have_value("{}")
     page.get_by_role("link", name="Documents").click()
     expect(page.get_by_role("dialog")).to_contain_text("is not saved")
     press(page, "Leave")
@@ -173,6 +178,8 @@ def test_document_list_shows_the_newer_version_after_a_conflict(
     page.get_by_label("Document as JSON").fill('{_id: "pen", name: "Quill"}')
     goods.put("pen", {"name": "Quill"})
     press(page, button)
+    if button == "Delete":
+        press(page, "Delete")
     expect(page.get_by_text("Somebody else")).to_be_visible()
     assert "Quill" in page.get_by_role("row", name="pen").inner_text()
 
@@ -203,8 +210,8 @@ def test_deleted_document_can_be_restored_after_renames(look: BrowserTab, raftdo
 
     name = raftdoc_database.name
     page = look.open_page(f"data/{name}/goods")
-    press(page, "pen")
-    press(page, "Delete")
+    for button in ("pen", "Delete", "Delete"):
+        press(page, button)
     expect(page.get_by_role("button", name="pen")).to_have_count(0)
     choose_menu_item(page, "Rename the collection")
     rename("wares")
@@ -244,8 +251,8 @@ def test_the_page_does_not_create_a_renamed_collection_again(
     page = look.open_page(f"data/{raftdoc_database.name}/goods" + ("?tab=indexes" if act == "index" else ""))
     expect(page.get_by_text("2 documents, ")).to_be_visible()
     if act == "Undo":
-        press(page, "pen")
-        press(page, "Delete")
+        for name in ("pen", "Delete", "Delete"):
+            press(page, name)
     elif act == "Create":
         press(page, "New document")
         page.get_by_label("Document as JSON").fill("{stock: 1}")

@@ -45,7 +45,19 @@ function mostFrequent(counts) {
   return types.sort(([, one], [, other]) => other - one)[0]?.[0] ?? null;
 }
 
+/** @param {string} path @param {number} depth @returns {Field} */
+function newField(path, depth) {
+  return { path, depth, count: 0, types: new Map(), comparedTypes: new Map(), values: new Map(), hasTimes: false, width: 0 };
+}
+
 export class Fields {
+  /** Return fields for which `comparedTypesAt` gives these results. @param {Record<string, Type[]>} typesByPath */
+  static withTypes(typesByPath) {
+    const fields = new Fields();
+    for (const [path, types] of Object.entries(typesByPath)) fields.all.set(path, { ...newField(path, 1), comparedTypes: new Map(types.map((type) => [type, 1])) });
+    return fields;
+  }
+
   constructor() {
     /** @type {Map<string, Field>} */
     this.all = new Map();
@@ -81,7 +93,7 @@ export class Fields {
     let field = this.all.get(path);
     if (!field) {
       if (this.all.size >= FIELDS_MAX) return;
-      field = { path, depth, count: 0, types: new Map(), comparedTypes: new Map(), values: new Map(), hasTimes: false, width: 0 };
+      field = newField(path, depth);
       this.all.set(path, field);
     }
     if (!seen.has(path)) field.count++;
@@ -119,6 +131,12 @@ export class Fields {
     // In an array such as ["ink", 3], the most frequent type says nothing about a particular position.
     const types = [...(this.all.get(this.withoutPositions(path))?.comparedTypes.keys() ?? [])].filter((type) => type !== "null");
     return types.length === 1 ? types[0] : null;
+  }
+
+  /** Return all types that a filter value may need, the most frequent first. @param {string} path @returns {Type[]} */
+  comparedTypesAt(path) {
+    const usual = this.comparedTypeAt(path);
+    return usual ? [...new Set([usual, ...(this.all.get(path)?.comparedTypes.keys() ?? [])])].filter((type) => type !== "null") : [];
   }
 
   /** Return `lines.sku` for `lines.0.sku`, if `lines` is an array. @param {string} path */

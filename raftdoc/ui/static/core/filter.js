@@ -147,7 +147,7 @@ class FilterParser {
   readValues(token, name, operator) {
     const field = this.fields?.all.get(name);
     const usual = this.typeAt(name);
-    const others = !this.fields ? [] : usual ? [...(field?.comparedTypes.keys() ?? [])].filter((type) => type !== "null") : UNSEEN_TYPES;
+    const others = !this.fields ? [] : usual ? this.fields.comparedTypesAt(name) : UNSEEN_TYPES;
     const values = [usual, ...others].map((type) => this.convertToken(token, type));
     if (field?.hasTimes && tagOf(values[0]) === "$date" && !token.text.includes("T") && operator !== "<" && operator !== ">=") {
       throw new Error(`${token.text} means 00:00, but ${name} has times of day. Use < or >=, or add a time.`);

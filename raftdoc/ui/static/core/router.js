@@ -10,7 +10,7 @@
 
 /** @returns {Address} */
 export function address() {
-  const [path, query = ""] = location.hash.replace(/^#\/?/, "").split("?", 2);
+  const [path, query = ""] = location.hash.replace(/^#\/?/, "").split(/\?(.*)/s);
   const [page = "", ...rest] = path.split("/").filter(Boolean).map(decodeSegment);
   return { page, path: rest, query: Object.fromEntries(new URLSearchParams(query)) };
 }

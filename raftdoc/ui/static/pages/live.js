@@ -3,7 +3,6 @@
 import * as api from "../core/api.js";
 import { previewValue, shortId } from "../core/cells.js";
 import { h, loading, show } from "../core/dom.js";
-import { Fields } from "../core/fields.js";
 import { count, time } from "../core/format.js";
 import { parse, pretty, same, tagOf, write } from "../core/json.js";
 import { merge } from "../core/merge.js";
@@ -15,14 +14,9 @@ import { highlightJson } from "../widgets/json-text.js";
 import { chooseCollection } from "../widgets/collection-chooser.js";
 
 const ROWS_MAX = 300;
-/** The number of documents whose last state is cached, to show what an update changed. */
-const CACHED_DOCUMENTS_MAX = 2_000;
 const RECONNECT_MS = 1_000;
-const SAMPLE_SIZE = 50;
 /** Characters of context on each side of a difference. */
 const CONTEXT_CHARACTERS = 20;
-
-/** @typedef {{change: Map<string, any>, before: any}} Seen `before` is the document before the change, if it was seen */
 
 const OPERATION_LABELS = /** @type {Record<string, string>} */ ({
   insert: "created",
@@ -43,7 +37,7 @@ const OPERATION_LABELS = /** @type {Record<string, string>} */ ({
 export async function open(view, signal, address) {
   const namespace = await chooseCollection(view, signal, address);
   if (!namespace) return;
-  await new Feed(view, signal, namespace).begin(address.query.filter);
+  await new Feed(view, signal, namespace).begin(address.query);
 }
 
 class Feed {
@@ -56,14 +50,11 @@ class Feed {
     this.signal = signal;
     this.namespace = namespace;
     this.view = view;
-    this.fields = new Fields();
-    /** @type {Map<string, any>} */
-    this.known = new Map();
     this.seen = 0;
     this.sinceMs = Date.now();
     this.seenBeforePause = 0;
     this.isPaused = false;
-    /** @type {Seen[]} */
+    /** @type {Map<string, any>[]} */
     this.waiting = [];
     /** @type {number[]} the groups that the feed reports it is waiting for */
     this.awaited = [];
@@ -72,25 +63,23 @@ class Feed {
     this.late = h("p", { class: "warn", role: "status", hidden: true });
     this.list = h("ol", { class: "changes" });
     this.pauseButton = h("button", { type: "button", onclick: () => this.togglePause() }, "Pause");
-    this.filter = new FilterField({ fields: this.fields, run: () => this.restart(), label: "Only changes of documents that match" });
+    this.filter = new FilterField({ run: () => this.restart(), label: "Only changes of documents that match" });
   }
 
-  /** @param {string | undefined} filter */
-  async begin(filter) {
+  /** @param {Record<string, string>} query */
+  async begin(query) {
     const { database, collection, element } = this.namespace;
-    this.filter.input.value = filter ?? "";
     this.content = h("div", null, loading());
     this.view.replaceChildren(h("div", { class: "head" }, h("h1", null, "Live"), element), this.content);
     const { changes } = await api.get(api.path("dbs", database), { signal: this.signal });
-    const sample = await api.callExact("POST", api.collectionPath(database, collection, "query"), { limit: SAMPLE_SIZE }, { signal: this.signal });
-    this.fields.addDocuments(sample.get("documents"));
-    if (changes) this.open();
+    await this.filter.restore(query, database, collection, this.signal);
+    if (changes.old) this.open();
     else this.promptToStart();
   }
 
   /**
-   * Ask before starting the feed. The first reader enables the change log, which slows down writes, so merely opening this
-   * page must not start it.
+   * Ask before starting the feed. It makes the change log keep each document's previous state, which slows down writes, so
+   * merely opening this page must not start it.
    */
   promptToStart() {
     show(
@@ -98,8 +87,8 @@ class Feed {
       h(
         "div",
         { class: "empty" },
-        h("h2", null, "Nobody follows this database yet"),
-        h("p", null, `To show changes, ${this.namespace.database} has to keep a log of them. Writes then cost a little more. It ends by itself when nobody has followed for 7 days.`),
+        h("h2", null, "Follow this collection?"),
+        h("p", null, `To show changes, ${this.namespace.database} has to keep a log of them, with the documents as they were before. Writes then cost a little more. It ends by itself when nobody has followed for 7 days.`),
         h("button", { type: "button", class: "main", onclick: () => this.open() }, "Follow the changes"),
       ),
     );
@@ -114,14 +103,12 @@ class Feed {
   restart() {
     const filter = this.filter.read();
     if (!filter) return;
-    replaceAddress(link("live", [this.namespace.database, this.namespace.collection], { filter: this.filter.text }));
+    replaceAddress(link("live", [this.namespace.database, this.namespace.collection], this.filter.query));
     this.following.abort();
     this.following = new AbortController();
     this.seen = this.seenBeforePause = 0;
     this.sinceMs = Date.now();
     this.waiting = [];
-    // The cached states go stale, because changes between the old and the new feed are missed.
-    this.known.clear();
     this.list.replaceChildren();
     this.drawDelayWarning([]);
     this.follow(filter, AbortSignal.any([this.signal, this.following.signal]));
@@ -136,7 +123,7 @@ class Feed {
     let isLost = false;
     this.status.textContent = "Waiting for changes…";
     while (!signal.aborted) {
-      const path = api.collectionPath(this.namespace.database, this.namespace.collection, "changes") + api.queryString({ since: token, filter: filter.size ? write(filter) : null });
+      const path = api.collectionPath(this.namespace.database, this.namespace.collection, "changes") + api.queryString({ since: token, previous: true, filter: filter.size ? write(filter) : null });
       try {
         for await (const lines of api.streamLines(path, { signal })) {
           const changes = lines.map((line) => parse(line));
@@ -171,29 +158,9 @@ class Feed {
   addChanges(changes) {
     if (!changes.length) return;
     this.seen += changes.length;
-    const seen = changes.map((change) => this.cacheState(change));
-    if (this.isPaused) this.waiting = [...this.waiting, ...seen].slice(-ROWS_MAX);
-    else this.draw(seen);
+    if (this.isPaused) this.waiting = [...this.waiting, ...changes].slice(-ROWS_MAX);
+    else this.draw(changes);
     this.drawStatus();
-  }
-
-  /**
-   * Cache the document's state after a change, even if the change is never displayed.
-   *
-   * @param {Map<string, any>} change
-   * @returns {Seen}
-   */
-  cacheState(change) {
-    if (["drop", "rename"].includes(change.get("op"))) this.known.clear();
-    const key = write(change.get("_id"));
-    const before = this.known.get(key);
-    this.known.delete(key);
-    if (change.get("document")) this.known.set(key, change.get("document"));
-    if (this.known.size > CACHED_DOCUMENTS_MAX) {
-      const [oldest] = this.known.keys();
-      this.known.delete(oldest);
-    }
-    return { change, before };
   }
 
   drawStatus() {
@@ -225,15 +192,15 @@ class Feed {
     this.drawStatus();
   }
 
-  /** @param {Seen[]} seen */
-  draw(seen) {
-    const rows = seen.slice(-ROWS_MAX).map((each) => this.row(each));
+  /** @param {Map<string, any>[]} changes */
+  draw(changes) {
+    const rows = changes.slice(-ROWS_MAX).map((each) => this.row(each));
     this.list.prepend(...rows.reverse());
     while (this.list.children.length > ROWS_MAX) this.list.lastChild?.remove();
   }
 
-  /** @param {Seen} seen */
-  row({ change, before }) {
+  /** @param {Map<string, any>} change */
+  row(change) {
     const [operation, id, document] = [change.get("op"), change.get("_id"), change.get("document")];
     const key = id === undefined ? "" : write(id);
     const label = typeof id === "string" ? id : id !== undefined && tagOf(id) ? previewValue(id) : key;
@@ -245,7 +212,7 @@ class Feed {
       h("time", { class: "muted", datetime: new Date(moment ?? Date.now()).toISOString() }, time(moment ?? Date.now())),
       h("span", { class: "change-word" }, OPERATION_LABELS[operation] ?? operation),
       id !== undefined && h("a", { href: link("data", [database, collection], { id: key }), "aria-label": label }, shortId(label)),
-      document && h("details", null, h("summary", null, changeText(before, document)), h("pre", { class: "json" }, ...highlightJson(pretty(document)))),
+      document && h("details", null, h("summary", null, changeText(change.get("previous"), document)), h("pre", { class: "json" }, ...highlightJson(pretty(document)))),
     );
   }
 }

@@ -1,7 +1,11 @@
 /**
  * The filter input. It completes field names and values from the collection, and shows the resulting JSON filter below.
+ *
+ * The types of the fields decide what an unquoted value means, and are guessed from documents, which change. So the address
+ * stores the guess together with the text.
  */
 
+import * as api from "../core/api.js";
 import { h, uniqueId } from "../core/dom.js";
 import { complete, readFilter } from "../core/filter.js";
 import { Fields } from "../core/fields.js";
@@ -9,16 +13,19 @@ import { write } from "../core/json.js";
 
 /** @typedef {import("../core/filter.js").Completion} Completion */
 
+const SAMPLE_SIZE = 200;
+
 export class FilterField {
   /**
    * @param {object} options
-   * @param {string} [options.text]
-   * @param {Fields} options.fields the data for completion, filled in by the caller
-   * @param {(filter: Map<string, any>, text: string) => void} options.run called with Enter, and when the text is cleared
+   * @param {() => void} options.run called with Enter, and when the text is cleared
    * @param {string} [options.label]
    */
-  constructor({ text = "", fields, run, label = "Filter" }) {
-    this.fields = fields;
+  constructor({ run, label = "Filter" }) {
+    /** The caller adds the documents that it loads. */
+    this.fields = new Fields();
+    /** The parameters of the address for the filter that was last read. @type {{filter?: string, types?: string}} */
+    this.query = {};
     this.run = run;
     /** @type {Completion[]} */
     this.offers = [];
@@ -47,7 +54,6 @@ export class FilterField {
       onblur: () => this.close(),
       onclick: () => this.open(),
     });
-    this.input.value = text;
     this.element = h("div", { class: "filter", "data-own": true }, h("div", { class: "filter-box" }, this.input, this.list), this.feedback);
   }
 
@@ -55,10 +61,37 @@ export class FilterField {
     return this.input.value.trim();
   }
 
+  /**
+   * Take the filter from an address, and sample the collection's fields.
+   *
+   * @param {Record<string, string>} query
+   * @param {string} database
+   * @param {string} collection
+   * @param {AbortSignal} signal
+   */
+  async restore({ filter = "", types }, database, collection, signal) {
+    this.input.value = filter;
+    this.query = { filter: this.text, types };
+    try {
+      const response = await api.callExact("POST", api.collectionPath(database, collection, "query"), { limit: SAMPLE_SIZE }, { signal });
+      this.fields.addDocuments(response.get("documents"));
+    } catch (error) {
+      // The request that uses the filter displays the error.
+      if (!(error instanceof api.Problem)) throw error;
+    }
+  }
+
   /** Return the filter. If the input is invalid, display the error and return null. */
   read() {
     try {
-      const filter = readFilter(this.text, (path) => this.fields.comparedTypeAt(path), this.fields);
+      const fields = this.query.types && this.text === this.query.filter ? Fields.withTypes(JSON.parse(this.query.types)) : this.fields;
+      const types = new Map();
+      const recordTypes = (/** @type {string} */ path) => {
+        types.set(path, fields.comparedTypesAt(path));
+        return fields.comparedTypeAt(path);
+      };
+      const filter = readFilter(this.text, recordTypes, fields);
+      this.query = { filter: this.text, types: types.size ? write(types) : undefined };
       this.feedback.className = "filter-told muted";
       this.feedback.replaceChildren(...(this.text && !this.text.startsWith("{") ? [h("code", null, write(filter))] : []));
       this.input.removeAttribute("aria-invalid");
@@ -73,13 +106,14 @@ export class FilterField {
 
   submit() {
     this.close();
-    const filter = this.read();
-    if (filter) this.run(filter, this.text);
+    if (this.read()) this.run();
   }
 
   onInput() {
-    if (this.text) this.open();
-    else this.submit();
+    if (!this.text) return this.submit();
+    this.feedback.className = "filter-told muted";
+    this.feedback.textContent = "Not applied yet: press Enter.";
+    this.open();
   }
 
   open() {

@@ -6,6 +6,7 @@ import { h, show, uniqueId } from "../../core/dom.js";
 import { bytes, count, date, documentBytes, pluralize } from "../../core/format.js";
 import { go, link } from "../../core/router.js";
 import { confirm, notify, notifyProblem, openForm } from "../../widgets/dialog.js";
+import { MIGRATIONS, showMigrations } from "./migrations.js";
 import { openPlacementForm } from "./placement.js";
 import { openQuotaForm, showQuota } from "./quota.js";
 import { shardKeyText, showShards } from "./shards.js";
@@ -103,6 +104,8 @@ export async function openDatabase(view, signal, name) {
   showQuota(name, quota, signal);
   const shards = h("div");
   showShards(name, shards, signal);
+  const migrations = h("div");
+  if (collections.some((/** @type {any} */ each) => each.name === MIGRATIONS)) showMigrations(name, migrations, signal);
   view.replaceChildren(
     h("p", { class: "crumbs" }, h("a", { href: link("data") }, "Data")),
     h(
@@ -127,6 +130,7 @@ export async function openDatabase(view, signal, name) {
       ? h("div", { class: "scroll" }, collectionTable(name, collections))
       : h("div", { class: "empty" }, h("p", null, `This database has no collection${store.visibilitySuffix()}. Create a collection, then write documents into it or drop a file on it.`)),
     shards,
+    migrations,
   );
 }
 

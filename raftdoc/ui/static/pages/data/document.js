@@ -324,6 +324,8 @@ export class DocumentPanel {
   }
 
   async delete() {
+    const consequence = `It is deleted from ${this.namespace.name}. You can undo this only until you reload or close the page.`;
+    if (!(await confirm({ title: `Delete ${idText(this.id)}?`, text: h("p", null, consequence), action: "Delete" }))) return;
     await this.runExclusive(async () => {
       this.status.textContent = "Deleting…";
       const text = this.stored;

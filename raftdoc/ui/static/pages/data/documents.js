@@ -4,11 +4,10 @@ import * as api from "../../core/api.js";
 import * as store from "../../core/store.js";
 import { previewValue, shortId, tableCell } from "../../core/cells.js";
 import { h, show } from "../../core/dom.js";
-import { Fields } from "../../core/fields.js";
 import { count } from "../../core/format.js";
 import { idText, parse, pretty, write } from "../../core/json.js";
 import { link, replaceAddress } from "../../core/router.js";
-import { notifyProblem, problemBox } from "../../widgets/dialog.js";
+import { notify, notifyProblem, problemBox } from "../../widgets/dialog.js";
 import { VirtualTable } from "../../widgets/endless.js";
 import { FilterField } from "../../widgets/filter-field.js";
 import { highlightJson } from "../../widgets/json-text.js";
@@ -22,7 +21,6 @@ import { undoDelete } from "./undo.js";
 
 /** Stop sampling fields after this many documents: later ones rarely add fields. */
 const SAMPLED_DOCUMENTS_MAX = 1_000;
-const SAMPLE_SIZE = 50;
 const COLUMNS_MAX = 12;
 const COLUMN_MIN_CH = 7;
 const COLUMN_MAX_CH = 34;
@@ -37,7 +35,7 @@ const COUNT_TIMEOUT_MS = 1_000;
  */
 export async function openDocuments(view, signal, namespace, address) {
   const list = new DocumentList(view, signal, namespace, address.query);
-  await list.open();
+  await list.open(address.query);
 }
 
 class DocumentList {
@@ -50,7 +48,6 @@ class DocumentList {
   constructor(view, signal, namespace, query) {
     this.signal = signal;
     this.namespace = namespace;
-    this.fields = new Fields();
     this.sort = /** @type {Map<string, number>} */ (query.sort ? parse(query.sort) : new Map());
     this.isJson = query.view === "json";
     /** @type {string[] | null} */
@@ -59,12 +56,12 @@ class DocumentList {
     this.filter = new Map();
     /** @type {string | null} the id of the open document, as JSON */
     this.shownId = null;
-    this.firstId = query.id;
     this.errorBox = h("div", { role: "alert" });
     this.found = h("span", { class: "muted found", "aria-live": "polite" });
     this.empty = h("div", { class: "empty" });
     this.empty.hidden = true;
-    this.field = new FilterField({ text: query.filter, fields: this.fields, run: () => this.search() });
+    this.field = new FilterField({ run: () => this.search() });
+    this.fields = this.field.fields;
     this.grid = new VirtualTable({
       label: `Documents of ${namespace.name}`,
       signal,
@@ -105,22 +102,12 @@ class DocumentList {
     acceptFiles(view, namespace, signal, () => this.refresh());
   }
 
-  async open() {
-    // Load the fields first: they determine how unquoted values are parsed, and which completions are offered.
-    if (this.field.text) await this.sampleFields();
+  /** @param {Record<string, string>} query */
+  async open(query) {
+    // Without a filter, the first page serves as the sample.
+    if (query.filter) await this.field.restore(query, this.namespace.database, this.namespace.name, this.signal);
     await this.search();
-    if (this.firstId) this.show(parse(this.firstId));
-  }
-
-  async sampleFields() {
-    const path = api.collectionPath(this.namespace.database, this.namespace.name, "query");
-    try {
-      const response = await api.callExact("POST", path, { limit: SAMPLE_SIZE }, { signal: this.signal });
-      this.fields.addDocuments(response.get("documents"));
-    } catch (error) {
-      // The search that follows displays the error.
-      if (!(error instanceof api.Problem)) throw error;
-    }
+    if (query.id) this.show(parse(query.id));
   }
 
   drawActions() {
@@ -137,7 +124,7 @@ class DocumentList {
     const { namespace } = this;
     return [
       { label: "Import", run: () => chooseFile(namespace, () => this.refresh()) },
-      { label: "Export", run: () => exportDocuments(namespace, this.filter) },
+      { label: "Export", run: () => this.export("ndjson") },
     ];
   }
 
@@ -148,11 +135,19 @@ class DocumentList {
       { label: "Refresh", run: () => this.refresh() },
       // On a small screen, these actions have no buttons of their own.
       ...this.fileActions(),
-      { label: "Export as CSV", run: () => exportDocuments(namespace, this.filter, "csv") },
+      { label: "Export as CSV", run: () => this.export("csv") },
       { label: "Rename the collection…", run: () => namespace.rename() },
       { label: "Delete the collection…", run: () => namespace.drop().catch(notifyProblem) },
       ...deleted.map((each) => ({ label: `Bring back ${idText(each.id)}`, run: () => undoDelete(each).then(() => this.refresh(), notifyProblem) })),
     ];
+  }
+
+  /** Export what the input says, and show the same. @param {"ndjson" | "csv"} format */
+  async export(format) {
+    const applied = this.field.query.filter;
+    if (!this.field.read()) return;
+    if (applied !== this.field.text) await this.search();
+    await exportDocuments(this.namespace.database, this.namespace.name, { filter: this.filter, sort: this.sort.size ? this.sort : undefined }, format);
   }
 
   // What is shown ------------------------------------------------------------------------------------
@@ -176,14 +171,14 @@ class DocumentList {
     this.total = null;
     this.found.replaceChildren();
     this.drawSwitch();
-    await this.grid.open(this.isJson ? { load: this.loadLines, draw: this.drawLine, isText: true } : { load: this.loadDocuments, draw: this.drawRow });
-    if (this.signal.aborted) return;
+    const opening = this.grid.open(this.isJson ? { load: this.loadLines, draw: this.drawLine, isText: true } : { load: this.loadDocuments, draw: this.drawRow });
+    const { signal } = this.grid.loading;
+    await opening;
+    if (signal.aborted) return;
     const isEmpty = this.grid.count === 0 && this.grid.isComplete;
     this.grid.element.hidden = isEmpty || (this.grid.count === 0 && this.errorBox.hasChildNodes());
     this.empty.hidden = !isEmpty;
     if (isEmpty) this.drawEmpty();
-    // Parse the filter again, now that the field types are known.
-    this.field.read();
     this.countAll().catch(() => {
       // The count timed out or is not permitted, so the number of loaded rows stays on display.
     });
@@ -223,9 +218,19 @@ class DocumentList {
   };
 
   /** @param {string | null} cursor @param {number} limit @param {AbortSignal} signal */
-  fetchPage(cursor, limit, signal) {
-    const body = { filter: this.filter.size ? this.filter : undefined, sort: this.sort.size ? this.sort : undefined, limit, cursor: cursor ?? undefined };
-    return api.callExact("POST", api.collectionPath(this.namespace.database, this.namespace.name, "query"), body, { signal });
+  async fetchPage(cursor, limit, signal) {
+    const body = { filter: this.filter.size ? this.filter : undefined, limit, cursor: cursor ?? undefined };
+    const query = (/** @type {Map<string, number> | undefined} */ sort) => api.callExact("POST", api.collectionPath(this.namespace.database, this.namespace.name, "query"), { ...body, sort }, { signal });
+    if (!this.sort.size) return query(undefined);
+    return query(this.sort).catch(async (error) => {
+      if (cursor !== null || ![400, 504].includes(error.status)) throw error;
+      // Keep the table if only its order is impossible.
+      const unsorted = await query(undefined);
+      this.errorBox.replaceChildren(h("p", { class: "warn" }, `The documents are not sorted by ${[...this.sort.keys()].join(", ")}.`), problemBox(error));
+      this.sort = new Map();
+      this.updateAddress();
+      return unsorted;
+    });
   }
 
   async countAll() {
@@ -273,7 +278,7 @@ class DocumentList {
     const { namespace } = this;
     replaceAddress(
       link("data", [namespace.database, namespace.name], {
-        filter: this.field.text,
+        ...this.field.query,
         sort: this.sort.size ? write(this.sort) : "",
         view: this.isJson ? "json" : "",
         columns: this.columns && write(this.columns),
@@ -319,9 +324,11 @@ class DocumentList {
   /** @param {string} path */
   sortBy(path) {
     const direction = this.sort.get(path);
+    // A sort would read the dot as a step into an object.
+    if ((this.fields.all.get(path)?.depth ?? Infinity) < path.split(".").length) return notify(`The documents cannot be sorted by ${path}, because its name has a dot.`);
+    if (!this.field.read()) return;
     this.sort = direction === -1 ? new Map() : new Map([[path, direction === 1 ? -1 : 1]]);
-    this.updateAddress();
-    this.reload();
+    this.search();
   }
 
   /** @param {JsonObject} document */
@@ -375,9 +382,9 @@ class DocumentList {
 
   /** @param {boolean} isJson */
   setView(isJson) {
+    if (!this.field.read()) return;
     this.isJson = isJson;
-    this.updateAddress();
-    this.reload();
+    this.search();
   }
 
   chooseColumns() {

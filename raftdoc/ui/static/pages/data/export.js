@@ -8,6 +8,10 @@ import { parse, write } from "../../core/json.js";
 import { openDialog, problemBox } from "../../widgets/dialog.js";
 
 const PAGE_SIZE = 5_000;
+/** The first response waits for a whole sort or pipeline, and the user can cancel. This is the most that a node accepts. */
+export const PATIENT = { "Raftdoc-Timeout": "600s" };
+
+/** @typedef {{filter?: Map<string, any>, sort?: Map<string, number>, pipeline?: Map<string, any>[]}} Selection */
 
 /** @typedef {{take: (lines: string) => void, blob: () => Blob}} Writer consumes pages of NDJSON and builds the file */
 const WRITERS = {
@@ -25,20 +29,23 @@ const WRITERS = {
 };
 
 /**
- * @param {import("./collection.js").Namespace} namespace
- * @param {Map<string, any>} filter
- * @param {keyof typeof WRITERS} [format]
+ * @param {string} database
+ * @param {string} collection
+ * @param {Selection} selection
+ * @param {keyof typeof WRITERS} format
  */
-export async function exportDocuments(namespace, filter, format = "ndjson") {
+export async function exportDocuments(database, collection, selection, format) {
+  const { filter = new Map(), pipeline } = selection;
   const stopping = new AbortController();
   const statusLine = h("p", { role: "status" }, "Reading the documents…");
   const footer = h("footer", { class: "buttons" }, h("button", { type: "button", onclick: () => dialog.close() }, "Cancel"));
-  const dialog = openDialog(`Export ${namespace.name}`, h("div", { class: "prose" }, statusLine, footer), { onclose: () => stopping.abort() });
+  const dialog = openDialog(`Export ${collection}`, h("div", { class: "prose" }, statusLine, footer), { onclose: () => stopping.abort() });
   try {
     const writer = WRITERS[format]();
-    const { documents, isNarrowed } = await fetchAllPages(namespace, filter, writer, stopping.signal, (seen, size) => (statusLine.textContent = `${count(seen)} documents, ${bytes(size)}`));
+    const path = api.collectionPath(database, collection, pipeline ? "aggregate" : "query");
+    const { documents, isNarrowed } = await fetchAllPages(path, selection, writer, stopping.signal, (seen, size) => (statusLine.textContent = `${count(seen)} documents, ${bytes(size)}`));
     // Mark a partial export in the file name, so that it is not mistaken for a complete copy.
-    const name = `${namespace.database}-${namespace.name}${filter.size || isNarrowed ? "-filtered" : ""}.${format}`;
+    const name = `${database}-${collection}${pipeline ? "-result" : filter.size || isNarrowed ? "-filtered" : ""}.${format}`;
     download(writer.blob(), name);
     statusLine.textContent = `${count(documents)} documents are in ${name}${filter.size ? `: only those that match ${write(filter)}` : ""}.`;
     if (isNarrowed) statusLine.append(" You may read only the documents that match the filter of a grant: the file has no others.");
@@ -49,21 +56,21 @@ export async function exportDocuments(namespace, filter, format = "ndjson") {
 }
 
 /**
- * @param {import("./collection.js").Namespace} namespace
- * @param {Map<string, any>} filter
+ * @param {string} path
+ * @param {Selection} selection
  * @param {Writer} writer
  * @param {AbortSignal} signal
  * @param {(documents: number, size: number) => void} onProgress
  */
-async function fetchAllPages(namespace, filter, writer, signal, onProgress) {
+async function fetchAllPages(path, selection, writer, signal, onProgress) {
   let documents = 0;
   let size = 0;
   let isNarrowed = false;
   /** @type {string | null} */
   let cursor = null;
   do {
-    const body = { filter, limit: PAGE_SIZE, cursor: cursor ?? undefined };
-    const response = await api.send("POST", api.collectionPath(namespace.database, namespace.name, "query"), { body, headers: { Accept: "application/x-ndjson" }, signal });
+    const body = { ...selection, limit: PAGE_SIZE, cursor: cursor ?? undefined };
+    const response = await api.send("POST", path, { body, headers: { ...PATIENT, Accept: "application/x-ndjson" }, signal });
     const text = await response.text();
     // The last line reports whether the response is complete.
     const end = text.lastIndexOf("\n", text.length - 2) + 1;

@@ -14,6 +14,8 @@ const TYPES = ["text", "number", "decimal", "boolean", "date", "json", "auto"];
 /** The column type that yields each type of a stored value. @type {Record<string, string>} */
 const COLUMN_TYPES = { string: "text", number: "number", $numberDecimal: "decimal", boolean: "boolean", $date: "date", array: "json", object: "json" };
 const SAMPLE_SIZE = 200;
+/** Proving that no document has a field takes a scan. */
+const SAMPLE_TIMEOUT_MS = 2_000;
 const LINES_SHOWN = 10;
 
 /** @typedef {{name: string, types: string[], example: any}} Column */
@@ -69,7 +71,8 @@ export function chooseFile(namespace, done) {
  * @param {() => void} done
  */
 async function openImportDialog(namespace, file, done) {
-  const stored = await sampleTypes(namespace);
+  /** The types that the columns have in the collection. @type {Map<string, string>} */
+  let stored = new Map();
   /** The explicit types, by column name. @type {Map<string, string>} */
   const types = new Map();
   /** @type {Column[]} */
@@ -145,7 +148,10 @@ async function openImportDialog(namespace, file, done) {
     try {
       let summary = await read();
       columns = summary.columns;
-      if (!hasAdoptedTypes) summary = (await adoptStoredTypes(read)) ?? summary;
+      if (!hasAdoptedTypes) {
+        stored = await sampleTypes(namespace, columns.map(({ name }) => name), signal);
+        summary = (await adoptStoredTypes(read)) ?? summary;
+      }
       hasAdoptedTypes = true;
       columns = summary.columns;
       statusLine.textContent = `${pluralize(summary.documents, "document")} for ${namespace.name}.${columns.length ? "" : " The first one:"}`;
@@ -204,17 +210,29 @@ async function openImportDialog(namespace, file, done) {
 }
 
 /**
- * Return the most frequent type of each field in a sample of the collection, by path.
+ * Return the most frequent type of each field in a sample of the collection, by path. The sample includes documents with
+ * the wanted fields, even if the first documents lack them.
  *
  * @param {import("./collection.js").Namespace} namespace
+ * @param {string[]} wanted
+ * @param {AbortSignal} signal
  */
-async function sampleTypes({ database, name }) {
+async function sampleTypes({ database, name }, wanted, signal) {
   const fields = new Fields();
+  let unseen = wanted.filter((path) => path.split(".").every((step) => step && !step.startsWith("$")));
+  let filter = {};
   try {
-    fields.addDocuments((await api.callExact("POST", api.collectionPath(database, name, "query"), { limit: SAMPLE_SIZE })).get("documents"));
+    for (;;) {
+      const response = await api.callExact("POST", api.collectionPath(database, name, "query"), { filter, limit: SAMPLE_SIZE, max_time_ms: "$or" in filter ? SAMPLE_TIMEOUT_MS : undefined }, { signal });
+      fields.addDocuments(response.get("documents"));
+      const rest = unseen.filter((path) => !fields.typeAt(path));
+      if (!rest.length || response.get("cursor") === null || ("$or" in filter && rest.length === unseen.length)) break;
+      unseen = rest;
+      filter = { $or: unseen.map((path) => ({ [path]: { $ne: null } })) };
+    }
   } catch (error) {
-    // An import needs neither the collection nor the right to read it.
-    if (!(error instanceof api.Problem && [403, 404].includes(error.status))) throw error;
+    // An import needs neither the collection nor the right to read it, and the search for rare fields may fail.
+    if (!(error instanceof api.Problem && ([403, 404].includes(error.status) || "$or" in filter))) throw error;
   }
   return new Map([...fields.all.keys()].map((path) => [path, COLUMN_TYPES[fields.typeAt(path) ?? ""] ?? fields.typeAt(path)]));
 }

@@ -49,7 +49,7 @@ export async function openPlacementForm(name, signal) {
     title: `Placement of ${name}`,
     action: "Save",
     content: [
-      h("p", null, `Now: ${describe(effective, database.replicas.length)}. An empty field follows the cluster's default.`),
+      h("p", null, `Now: ${describe(effective, database.replicas.length)}. An empty field follows the cluster's default. Saving moves, adds or deletes replicas to match.`),
       h("label", { class: "field", for: replicas.id }, "Replicas", replicas, h("small", null, "The voters of each shard. Three survive one failure, and five survive two.")),
       ...(regions.length
         ? [h("label", { class: "field", for: leader.id }, "Leader region", leader, h("small", null, "Writes are fastest from there.")), regionTable(rows)]

@@ -6,7 +6,7 @@ import { count, pluralize } from "../../core/format.js";
 import { idText, parse, pretty, write } from "../../core/json.js";
 import { link, NOT_SAVED, setUnsavedCheck } from "../../core/router.js";
 import { suggestSchema } from "../../core/suggest-schema.js";
-import { actionProblemBox, notify, problemBox } from "../../widgets/dialog.js";
+import { actionProblemBox, confirm, notify, problemBox } from "../../widgets/dialog.js";
 import { JsonField } from "../../widgets/json-text.js";
 
 const SAMPLE_SIZE = 500;
@@ -36,8 +36,9 @@ export async function openSchema(view, signal, namespace) {
   const suggest = async () => {
     const response = await api.callExact("POST", `${path}/query`, { limit: SAMPLE_SIZE }, { signal });
     const documents = response.get("documents");
-    if (documents.length) field.text = pretty(suggestSchema(documents));
-    else notify("There are no documents to learn from.");
+    if (!documents.length) return notify("There are no documents to learn from.");
+    const mayReplace = typed() === saved || (await confirm({ title: "Replace your text?", text: h("p", null, NOT_SAVED.text), action: "Replace" }));
+    if (mayReplace) field.text = pretty(suggestSchema(documents));
   };
   const form = h(
     "form",

@@ -4,7 +4,7 @@ import * as api from "../../core/api.js";
 import { previewValue } from "../../core/cells.js";
 import { h } from "../../core/dom.js";
 import { write } from "../../core/json.js";
-import { link } from "../../core/router.js";
+import { link, replaceAddress } from "../../core/router.js";
 import { problemBox } from "../../widgets/dialog.js";
 
 const SHOWN_MAX = 20;
@@ -55,8 +55,9 @@ const SEARCH_MODES = {
  * @param {HTMLElement} view
  * @param {AbortSignal} signal
  * @param {import("./collection.js").Namespace} namespace
+ * @param {import("../../core/router.js").Address} address
  */
-export async function openSearch(view, signal, namespace) {
+export async function openSearch(view, signal, namespace, { query }) {
   const { database, name } = namespace;
   const { indexes } = await api.get(api.collectionPath(database, name, "indexes"), { signal, exact: ["fields"] });
   const choices = choicesOf(indexes);
@@ -65,8 +66,8 @@ export async function openSearch(view, signal, namespace) {
     view.replaceChildren(h("div", { class: "empty" }, h("p", null, "A search needs an index of words, vectors or shapes."), create));
     return;
   }
-  const chooser = h("select", { "aria-label": "Index", onchange: () => chosen() }, choices.map(({ label }) => h("option", null, label)));
-  const input = h("input", { type: "search", "aria-label": "Search for", required: true, autocapitalize: "none", spellcheck: "false" });
+  const chooser = h("select", { "aria-label": "Index", onchange: () => chosen() }, choices.map(({ label }) => h("option", { selected: label === query.index }, label)));
+  const input = h("input", { type: "search", value: query.for, "aria-label": "Search for", required: true, autocapitalize: "none", spellcheck: "false" });
   const results = h("div", { "aria-live": "polite" });
   let searchCount = 0;
   const chosen = () => {
@@ -74,9 +75,10 @@ export async function openSearch(view, signal, namespace) {
     input.placeholder = choices[chooser.selectedIndex].way.asks;
     results.replaceChildren();
   };
-  /** @param {Event} event */
+  /** @param {Event} [event] */
   const search = async (event) => {
-    event.preventDefault();
+    event?.preventDefault();
+    replaceAddress(link("data", [database, name], { tab: "search", index: choices[chooser.selectedIndex].label, for: input.value }));
     const number = ++searchCount;
     const shown = await runSearch(namespace, choices[chooser.selectedIndex], input.value, signal).catch(problemBox);
     // Ignore the response if a newer search has started.
@@ -84,6 +86,7 @@ export async function openSearch(view, signal, namespace) {
   };
   chosen();
   view.replaceChildren(h("form", { class: "tools", onsubmit: search }, chooser, input, h("button", { type: "submit", class: "main" }, "Search")), results);
+  if (choices.some(({ label }) => label === query.index) && query.for) await search();
 }
 
 /** @typedef {{label: string, index: string, path: string, way: SearchMode}} Choice */

@@ -19,7 +19,7 @@ export async function showShards(name, container, signal) {
   const total = shards.reduce((sum, shard) => sum + (shard.document_bytes ?? 0), 0);
   const head = h("tr", null, ["Shard", "Leader"].map((title) => h("th", { scope: "col" }, title)), COLUMNS.map((title) => h("th", { scope: "col", class: "number" }, title)));
   const rows = shards.map((shard, index) => h("tr", null, h("td", null, `${index + 1}`), h("td", null, shard.leader ?? "unknown"), cellsOf(shard, total).map((text) => h("td", { class: "number" }, text))));
-  show(container, h("h2", null, "Shards"), h("div", { class: "scroll" }, h("table", { class: "plain", "aria-label": "Shards" }, h("thead", null, head), h("tbody", null, rows))));
+  show(container, h("section", { class: "part" }, h("h2", null, "Shards"), h("div", { class: "scroll" }, h("table", { class: "plain", "aria-label": "Shards" }, h("thead", null, head), h("tbody", null, rows)))));
 }
 
 /** Return the values of `COLUMNS`. A shard that does not respond has no sizes. @param {any} shard @param {number} total */

@@ -3,7 +3,7 @@
 import * as api from "../../core/api.js";
 import { h, show, uniqueId } from "../../core/dom.js";
 import { count } from "../../core/format.js";
-import { notify, notifyProblem, openForm } from "../../widgets/dialog.js";
+import { confirm, notify, notifyProblem, openForm } from "../../widgets/dialog.js";
 
 const POLL_MS = 500;
 
@@ -52,7 +52,10 @@ export async function followSplit(name, container, signal, isAwaited = false) {
     return;
   }
   if (split) {
-    const cancel = () => api.change("DELETE", api.path("dbs", name, "split")).catch(notifyProblem);
+    const cancel = async () => {
+      const isSure = await confirm({ title: "Cancel the split?", text: h("p", null, `What has been copied is discarded, and ${name} keeps its present shards.`), action: "Discard the copies" });
+      if (isSure) await api.change("DELETE", api.path("dbs", name, "split")).catch(notifyProblem);
+    };
     const progress = split.total ? `, ${count(split.done)} of ${count(split.total)} documents` : "";
     show(container, h("p", null, `Splitting into ${split.parts} shards: ${split.state}${progress}${split.detail ? `; ${split.detail}` : ""}. `, split.state === "copying" ? h("button", { type: "button", onclick: cancel }, "Cancel the split") : ""));
   }

@@ -2,7 +2,6 @@
 
 import * as api from "../../core/api.js";
 import { h, show, uniqueId } from "../../core/dom.js";
-import { Fields } from "../../core/fields.js";
 import { pluralize } from "../../core/format.js";
 import { dense, parse, write } from "../../core/json.js";
 import { readNames, sortText } from "../../core/names.js";
@@ -14,8 +13,6 @@ import { planView } from "../../widgets/plan.js";
 import { copyButton } from "./copy-button.js";
 import { addToHistory } from "./history.js";
 
-const SAMPLE_SIZE = 50;
-
 /**
  * @param {HTMLElement} view
  * @param {AbortSignal} signal
@@ -24,10 +21,9 @@ const SAMPLE_SIZE = 50;
  */
 export async function openFind(view, signal, namespace, address) {
   const path = (/** @type {string} */ operation) => api.collectionPath(namespace.database, namespace.collection, operation);
-  const fields = new Fields();
   const plan = h("section", { class: "part", "aria-label": "How it was run" });
   const results = h("section", { class: "part", "aria-label": "Results" });
-  const filter = new FilterField({ text: address.query.filter, fields, run: () => run() });
+  const filter = new FilterField({ run: () => run() });
   const sort = h("input", { id: uniqueId("sort"), placeholder: "-created, name", autocapitalize: "none", spellcheck: "false" });
   const chosen = h("input", { id: uniqueId("fields"), placeholder: "all", autocapitalize: "none", spellcheck: "false" });
   const limit = h("input", { id: uniqueId("limit"), type: "number", min: 1, max: 1000, value: address.query.limit ?? 20 });
@@ -64,21 +60,22 @@ export async function openFind(view, signal, namespace, address) {
     running.abort();
     running = new AbortController();
     const now = AbortSignal.any([signal, running.signal]);
-    const to = link("query", [namespace.database, namespace.collection], { filter: filter.text, sort: request.has("sort") ? write(request.get("sort")) : "", fields: chosen.value, limit: limit.value });
+    const to = link("query", [namespace.database, namespace.collection], { ...filter.query, sort: request.has("sort") ? write(request.get("sort")) : "", fields: chosen.value, limit: limit.value });
     replaceAddress(to);
     show(results, h("p", { class: "muted", role: "status" }, "Asking…"));
     plan.replaceChildren();
+    let errorArea = results;
     try {
       const response = await api.callExact("POST", path("query"), request, { signal: now });
       const documents = response.get("documents");
-      fields.addDocuments(documents);
+      filter.fields.addDocuments(documents);
       results.replaceChildren(resultsView(documents, response.get("cursor") !== null));
       addToHistory({ to, text: filter.text, place: `${namespace.database}/${namespace.collection}`, ms: Number(response.get("stats").get("time_ms")) });
+      errorArea = plan;
       const explained = await api.call("POST", path("explain"), request, { signal: now, exact: ["index"] });
       plan.replaceChildren(h("h2", null, "How it was run"), planView(explained, namespace));
     } catch (error) {
-      if (now.aborted) return;
-      results.replaceChildren(problemBox(error));
+      if (!now.aborted) errorArea.replaceChildren(problemBox(error));
     }
   };
 
@@ -108,8 +105,7 @@ export async function openFind(view, signal, namespace, address) {
     ),
     h("div", { class: "query-answer" }, results, plan),
   );
-  const sample = await api.callExact("POST", path("query"), { limit: SAMPLE_SIZE }, { signal });
-  fields.addDocuments(sample.get("documents"));
+  await filter.restore(address.query, namespace.database, namespace.collection, signal);
   await run();
 }
 

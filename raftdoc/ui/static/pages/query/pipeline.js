@@ -1,20 +1,25 @@
 /**
- * The pipeline editor. For each stage it shows the number of output documents, the first few of them, and the time taken.
- * The final result can be charted.
+ * The pipeline editor. It shows the result, and then for each stage the number of output documents, the first few of them,
+ * and the time taken.
+ *
+ * The address holds the stages as they are typed. Beside its operator, a stage there can have `off`, and `draft` if its body
+ * is a string that is not valid JSON yet.
  */
 
 import * as api from "../../core/api.js";
 import { h, uniqueId } from "../../core/dom.js";
 import { duration, pluralize } from "../../core/format.js";
 import { icon } from "../../core/icons.js";
-import { dense, parse, write } from "../../core/json.js";
+import { dense, JsonSyntaxError, parse, write } from "../../core/json.js";
 import { link, replaceAddress } from "../../core/router.js";
-import { problemBox } from "../../widgets/dialog.js";
+import { notify, problemBox } from "../../widgets/dialog.js";
 import { highlightJson, JsonField } from "../../widgets/json-text.js";
 import { planView } from "../../widgets/plan.js";
+import { PATIENT } from "../data/export.js";
 import { copyButton } from "./copy-button.js";
 import { addToHistory } from "./history.js";
-import { CHARTED_MAX, ResultChart } from "./result-chart.js";
+import { ResultChart } from "./result-chart.js";
+import { resultTable, ROWS_MAX } from "./result-table.js";
 
 /** The initial text of each new stage. */
 const STAGE_TEMPLATES = /** @type {Record<string, string>} */ ({
@@ -43,6 +48,10 @@ const STAGE_TEMPLATES = /** @type {Record<string, string>} */ ({
 });
 const PREVIEW_DOCUMENTS = 5;
 const STAGE_TIMEOUT_MS = 5_000;
+/** Safari throws if a page changes its address more than 100 times in 30 seconds. */
+const ADDRESS_INTERVAL_MS = 700;
+/** Safety: opening a link runs its pipeline. */
+const WRITING_STAGES = ["$out", "$merge"];
 
 /**
  * @typedef {object} Stage
@@ -60,7 +69,7 @@ const STAGE_TIMEOUT_MS = 5_000;
  * @param {import("../../core/router.js").Address} address
  */
 export async function openPipeline(view, signal, namespace, address) {
-  await new Pipeline(view, signal, namespace).begin(address.query.pipeline);
+  await new Pipeline(view, signal, namespace).begin(address.query);
 }
 
 class Pipeline {
@@ -76,10 +85,11 @@ class Pipeline {
     this.stages = [];
     this.running = new AbortController();
     this.list = h("ol", { class: "stages" });
-    this.chart = new ResultChart();
-    this.isCharted = false;
+    this.result = h("section", { "aria-label": "Result" });
+    this.chart = new ResultChart(() => this.updateAddress());
+    this.isAddressThrottled = false;
     this.plan = h("section", { class: "part", "aria-label": "How it was run" });
-    this.sample = h("select", { id: uniqueId("sample"), onchange: () => this.clear() }, h("option", { value: "" }, "all documents"), h("option", { value: "1000" }, "the first 1,000"), h("option", { value: "10000" }, "the first 10,000"));
+    this.sample = h("select", { id: uniqueId("sample"), onchange: () => this.onEdit(0) }, h("option", { value: "" }, "all documents"), h("option", { value: "1000" }, "the first 1,000"), h("option", { value: "10000" }, "the first 10,000"));
     const add = h("select", { id: uniqueId("stage"), onchange: () => this.addChosen(add) }, h("option", { value: "" }, "Add a stage…"), Object.keys(STAGE_TEMPLATES).map((name) => h("option", null, name)));
     view.replaceChildren(
       h(
@@ -92,19 +102,17 @@ class Pipeline {
         }),
         h("label", { class: "field-inline", for: this.sample.id }, "Try it on", this.sample),
       ),
-      this.list,
-      h("label", { class: "hidden", for: add.id }, "Add a stage"),
-      add,
-      this.chart.element,
-      this.plan,
+      h("div", { class: "pipeline" }, h("div", null, this.list, h("label", { class: "hidden", for: add.id }, "Add a stage"), add), h("div", null, this.result, this.chart.element, this.plan)),
     );
   }
 
-  /** @param {string} text */
-  async begin(text) {
-    for (const stage of parse(text, { relaxed: true })) {
+  /** @param {Record<string, string>} query */
+  async begin({ pipeline, sample = "", chart }) {
+    this.sample.value = sample;
+    this.chart.chosen = chart ? JSON.parse(chart) : null;
+    for (const stage of parse(pipeline, { relaxed: true })) {
       const [name, body] = [...stage][0];
-      this.add(name, dense(body, 60));
+      this.add(name, stage.has("draft") ? body : dense(body, 60), !stage.has("off"));
     }
     if (!this.stages.length) this.add("$match", "{}");
     await this.run();
@@ -115,12 +123,17 @@ class Pipeline {
     if (!select.value) return;
     this.add(select.value, STAGE_TEMPLATES[select.value]).field.input.focus();
     select.value = "";
+    this.onEdit(this.stages.length);
   }
 
   /** @param {string} name @param {string} text */
-  add(name, text) {
-    const field = new JsonField({ label: `${name}, as JSON`, text, rows: Math.min(12, text.split("\n").length), onsubmit: () => this.run(), oninput: () => (field.input.rows = Math.min(12, field.text.split("\n").length)) });
-    const isOn = h("input", { type: "checkbox", id: uniqueId("on"), checked: true, onchange: () => this.setEnabled(stage, isOn.checked) });
+  add(name, text, isEnabled = true) {
+    const oninput = () => {
+      field.input.rows = Math.min(12, field.text.split("\n").length);
+      this.onEdit(this.stages.indexOf(stage));
+    };
+    const field = new JsonField({ label: `${name}, as JSON`, text, rows: Math.min(12, text.split("\n").length), onsubmit: () => this.run(), oninput });
+    const isOn = h("input", { type: "checkbox", id: uniqueId("on"), checked: isEnabled, onchange: () => this.setEnabled(stage, isOn.checked) });
     const after = h("div", { class: "stage-after", role: "status" });
     const button = (/** @type {string} */ label, /** @type {import("../../core/icons.js").IconName} */ name, /** @type {() => void} */ onclick) =>
       h("button", { type: "button", class: "quiet", "aria-label": label, title: label, onclick }, icon(name));
@@ -143,7 +156,7 @@ class Pipeline {
       after,
     );
     /** @type {Stage} */
-    const stage = { name, field, isOn: true, element, after };
+    const stage = { name, field, isOn: isEnabled, element, after };
     this.stages.push(stage);
     this.list.append(element);
     return stage;
@@ -152,7 +165,7 @@ class Pipeline {
   /** @param {Stage} stage @param {boolean} isOn */
   setEnabled(stage, isOn) {
     stage.isOn = isOn;
-    this.clear();
+    this.onEdit(0);
   }
 
   /** @param {Stage} stage @param {number} step */
@@ -160,8 +173,12 @@ class Pipeline {
     const at = this.stages.indexOf(stage);
     const to = at + step;
     if (to < 0 || to >= this.stages.length) return;
-    this.stages.splice(at, 1);
-    this.stages.splice(to, 0, stage);
+    this.setStages(this.stages.toSpliced(at, 1).toSpliced(to, 0, stage));
+  }
+
+  /** @param {Stage[]} stages */
+  setStages(stages) {
+    this.stages = stages;
     const focused = document.activeElement;
     this.list.replaceChildren(...this.stages.map(({ element }) => element));
     if (focused instanceof HTMLElement) focused.focus();
@@ -170,9 +187,9 @@ class Pipeline {
 
   /** @param {Stage} stage */
   remove(stage) {
-    this.stages = this.stages.filter((each) => each !== stage);
-    stage.element.remove();
-    this.run();
+    const at = this.stages.indexOf(stage);
+    this.setStages(this.stages.toSpliced(at, 1));
+    notify(`${stage.name} is removed.`, { label: "Undo", run: () => this.setStages(this.stages.toSpliced(at, 0, stage)) });
   }
 
   /** Return the enabled stages. If one is not valid JSON, display the error and return null. */
@@ -180,114 +197,128 @@ class Pipeline {
     const pipeline = [];
     for (const { name, field, isOn } of this.stages) {
       if (!isOn) continue;
-      const read = field.read();
+      const read = WRITING_STAGES.includes(name) ? field.showError(`The page does not run ${name}, which writes to a collection.`) : field.read();
       if (!read) return null;
       pipeline.push(new Map([[name, read.value]]));
     }
     return pipeline;
   }
 
-  /** Clear the results and abort the running requests, which belong to an earlier pipeline. */
-  clear() {
+  /** Clear what belongs to the earlier pipeline, from the output of a stage on, and abort its requests. @param {number} start */
+  clear(start) {
     this.running.abort();
+    this.result.replaceChildren(h("p", { class: "muted" }, "Press Run to see the result."));
     this.chart.clear();
     this.plan.replaceChildren();
-    for (const stage of this.stages) stage.after.replaceChildren();
+    for (const stage of this.stages.slice(start)) stage.after.replaceChildren();
+  }
+
+  /** @param {number} start the index of the first stage whose output may differ */
+  onEdit(start) {
+    this.clear(start);
+    if (this.isAddressThrottled) return;
+    this.updateAddress();
+    this.isAddressThrottled = true;
+    setTimeout(() => {
+      this.isAddressThrottled = false;
+      this.updateAddress();
+    }, ADDRESS_INTERVAL_MS);
+  }
+
+  updateAddress() {
+    const query = { pipeline: write(this.stages.map(encodeStage)), sample: this.sample.value, chart: this.chart.chosen && write(this.chart.chosen) };
+    const to = link("query", [this.namespace.database, this.namespace.collection], query);
+    // After a navigation, the address belongs to the next page.
+    if (!this.signal.aborted) replaceAddress(to);
+    return to;
   }
 
   async run() {
-    this.clear();
-    const pipeline = this.read();
-    if (!pipeline) return;
+    this.clear(0);
+    const to = this.updateAddress();
+    const stages = this.read();
+    if (!stages) return;
     this.running = new AbortController();
     const signal = AbortSignal.any([this.signal, this.running.signal]);
-    const to = link("query", [this.namespace.database, this.namespace.collection], { pipeline: write(pipeline) });
-    replaceAddress(to);
     const sample = this.sample.value ? [new Map([["$limit", Number(this.sample.value)]])] : [];
-    const isOn = this.stages.filter((stage) => stage.isOn);
-    let before = 0;
-    for (const [index, stage] of isOn.entries()) {
-      stage.after.replaceChildren(h("p", { class: "muted" }, "Asking…"));
-      try {
-        const part = [...sample, ...pipeline.slice(0, index + 1)];
-        const [documents, explained] = await this.previewAndExplain(part, signal);
-        const took = explained.stats.time_ms;
-        stage.after.replaceChildren(stageOutputView(documents, explained.returned, took, Math.max(0, took - before)));
-        before = took;
-        if (index === isOn.length - 1) {
-          this.offerChart(part, explained.returned, signal);
-          this.plan.replaceChildren(h("h2", null, "How it was run"), planView(explained, this.namespace));
-          addToHistory({ to, text: write(pipeline), place: `${this.namespace.database}/${this.namespace.collection}`, ms: took });
-        }
-      } catch (error) {
-        if (!signal.aborted) stage.after.replaceChildren(problemBox(error));
-        return;
-      }
+    const pipeline = [...sample, ...stages];
+    this.result.replaceChildren(h("p", { class: "muted", role: "status" }, "Asking…"));
+    try {
+      const response = await api.callExact("POST", this.path("aggregate"), { pipeline: [...pipeline, { $limit: ROWS_MAX + 1 }] }, { signal, headers: PATIENT });
+      this.showResult(response.get("documents"), pipeline);
+      addToHistory({ to, text: write(pipeline), place: `${this.namespace.database}/${this.namespace.collection}`, ms: Number(response.get("stats").get("time_ms")) });
+    } catch (error) {
+      if (signal.aborted) return;
+      this.result.replaceChildren(problemBox(error));
     }
+    await this.explainStages(pipeline, sample.length, signal);
+  }
+
+  /** @param {Map<string, any>[]} documents @param {Map<string, any>[]} pipeline */
+  showResult(documents, pipeline) {
+    const caveats = [
+      this.sample.value && `This is a sample: the pipeline has read only ${this.sample.selectedOptions[0].text} documents of the collection.`,
+      documents.length > ROWS_MAX && `Shown are only the first ${pluralize(ROWS_MAX, "document")} of the result. The export has all.`,
+    ].filter(Boolean);
+    const shown = documents.slice(0, ROWS_MAX);
+    this.result.replaceChildren(resultTable(shown, caveats.join(" "), this.namespace, pipeline));
+    if (shown.length) this.chart.offer(shown, caveats.join(" "));
   }
 
   /**
-   * Show a button for the chart, or the chart itself once the user has requested one. A chart reads many more documents than
-   * the preview.
+   * Run the pipeline up to each stage, which can take much longer than the whole of it.
    *
    * @param {Map<string, any>[]} pipeline
-   * @param {number} returned
+   * @param {number} start the index of the user's first stage
    * @param {AbortSignal} signal
    */
-  offerChart(pipeline, returned, signal) {
-    const draw = async () => {
-      this.isCharted = true;
-      this.chart.element.replaceChildren(h("p", { class: "muted" }, "Asking…"));
+  async explainStages(pipeline, start, signal) {
+    let before = 0;
+    for (const [index, stage] of this.stages.filter(({ isOn }) => isOn).entries()) {
+      const part = pipeline.slice(0, start + index + 1);
       try {
-        this.chart.show(await this.fetchFirst(pipeline, CHARTED_MAX, signal), returned);
+        const preview = await api.callExact("POST", this.path("aggregate"), { pipeline: [...part, { $limit: PREVIEW_DOCUMENTS }], max_time_ms: STAGE_TIMEOUT_MS }, { signal });
+        stage.after.replaceChildren(previewView(preview.get("documents")));
+        const explained = await api.call("POST", this.path("explain"), { pipeline: part, max_time_ms: STAGE_TIMEOUT_MS }, { signal, exact: ["index"] });
+        stage.after.prepend(countView(explained.returned, explained.stats.time_ms, before));
+        before = explained.stats.time_ms;
+        if (part.length === pipeline.length) this.plan.replaceChildren(h("h2", null, "How it was run"), planView(explained, this.namespace));
       } catch (error) {
-        if (!signal.aborted) this.chart.element.replaceChildren(problemBox(error));
+        if (signal.aborted) return;
+        if (!(error instanceof api.Problem && error.code === "deadline_exceeded")) return stage.after.replaceChildren(problemBox(error));
+        stage.after.prepend(h("p", { class: "muted" }, `Not counted: that takes more than ${duration(STAGE_TIMEOUT_MS)}.`));
       }
-    };
-    if (!returned) return;
-    if (this.isCharted) draw();
-    else this.chart.element.replaceChildren(h("button", { type: "button", onclick: draw }, "Draw a chart"));
-  }
-
-  /**
-   * @param {Map<string, any>[]} pipeline
-   * @param {number} limit
-   * @param {AbortSignal} signal
-   * @returns {Promise<any[]>}
-   */
-  async fetchFirst(pipeline, limit, signal) {
-    const response = await api.callExact("POST", this.path("aggregate"), { pipeline: [...pipeline, { $limit: limit }], max_time_ms: STAGE_TIMEOUT_MS }, { signal });
-    return response.get("documents");
+    }
   }
 
   /** @param {string} operation */
   path(operation) {
     return api.collectionPath(this.namespace.database, this.namespace.collection, operation);
   }
+}
 
-  /**
-   * @param {Map<string, any>[]} pipeline
-   * @param {AbortSignal} signal
-   * @returns {Promise<[any[], any]>}
-   */
-  async previewAndExplain(pipeline, signal) {
-    const documents = await this.fetchFirst(pipeline, PREVIEW_DOCUMENTS, signal);
-    const explained = await api.call("POST", this.path("explain"), { pipeline, max_time_ms: STAGE_TIMEOUT_MS }, { signal, exact: ["index"] });
-    return [documents, explained];
+/** Return a stage as the address stores it. @param {Stage} stage */
+function encodeStage({ name, field, isOn }) {
+  const off = isOn ? undefined : true;
+  try {
+    return { [name]: parse(field.text, { relaxed: true }), off };
+  } catch (error) {
+    if (!(error instanceof JsonSyntaxError)) throw error;
+    return { [name]: field.text, off, draft: true };
   }
 }
 
 /**
- * @param {any[]} documents
  * @param {number} returned
  * @param {number} took the time for all stages up to and including this one
- * @param {number} more the time that this stage adds
+ * @param {number} before the time for the earlier stages
  */
-function stageOutputView(documents, returned, took, more) {
-  return h(
-    "div",
-    null,
-    h("p", null, h("strong", null, pluralize(returned, "document")), h("span", { class: "muted", title: `All stages up to here: ${duration(took)}` }, ` +${duration(more)}`)),
-    documents.length > 0 && h("div", { class: "stage-documents", tabindex: "0", role: "region", "aria-label": "The first documents after this stage" }, documents.map((document) => h("pre", { class: "json" }, ...highlightJson(dense(document, 60))))),
-  );
+function countView(returned, took, before) {
+  const time = h("span", { class: "muted", title: `All stages up to here: ${duration(took)}` }, ` +${duration(Math.max(0, took - before))}`);
+  return h("p", null, h("strong", null, pluralize(returned, "document")), time, returned > PREVIEW_DOCUMENTS && h("span", { class: "muted" }, `. The first ${PREVIEW_DOCUMENTS}:`));
+}
+
+/** @param {any[]} documents */
+function previewView(documents) {
+  return h("div", { class: "stage-documents", tabindex: "0", role: "group", "aria-label": "The first documents after this stage" }, documents.map((document) => h("pre", { class: "json" }, ...highlightJson(dense(document, 60)))));
 }

@@ -3,16 +3,17 @@
 import { chartableFields, layOutChart } from "../../core/charted.js";
 import { valuesByPath } from "../../core/columns.js";
 import { h, uniqueId } from "../../core/dom.js";
-import { count } from "../../core/format.js";
 import { Chart, COLOURS, legend } from "../../widgets/chart.js";
 
-export const CHARTED_MAX = 1_000;
+/** @typedef {{across?: string, up?: string[], marks?: "bars" | "lines"}} Choice */
 
 export class ResultChart {
-  constructor() {
+  /** @param {() => void} onChoose called when `chosen` has changed */
+  constructor(onChoose) {
+    this.onChoose = onChoose;
     this.element = h("section", { class: "part result-chart", "aria-label": "Chart" });
-    /** @type {{across?: string, up?: string[], marks?: "bars" | "lines"}} */
-    this.chosen = {};
+    /** Null until the user asks for a chart. @type {Choice | null} */
+    this.chosen = null;
   }
 
   clear() {
@@ -20,25 +21,35 @@ export class ResultChart {
   }
 
   /**
-   * @param {Map<string, any>[]} documents the first documents of the result
-   * @param {number} returned the total number of documents in the result
+   * Show a button for the chart, or the chart itself once the user has asked for one.
+   *
+   * @param {Map<string, any>[]} documents
+   * @param {string} caveat in what way the documents are incomplete, or ""
    */
-  show(documents, returned) {
+  offer(documents, caveat) {
+    if (this.chosen) this.show(documents, caveat);
+    else this.element.replaceChildren(h("button", { type: "button", onclick: () => this.show(documents, caveat) }, "Draw a chart"));
+  }
+
+  /** @param {Map<string, any>[]} documents @param {string} caveat */
+  show(documents, caveat) {
+    const chosen = (this.chosen ??= {});
     const rows = documents.map((document) => new Map(valuesByPath(document)));
     const offered = chartableFields(rows);
     if (!offered.numeric.length) {
       this.element.replaceChildren(h("h2", null, "Chart"), h("p", { class: "muted" }, "The result has no numbers to draw. A stage such as $group makes some."));
       return;
     }
-    const kept = this.chosen.up?.filter((path) => offered.numeric.includes(path)) ?? [];
+    const kept = chosen.up?.filter((path) => offered.numeric.includes(path)) ?? [];
     const choice = {
-      across: offered.paths.find((path) => path === this.chosen.across) ?? offered.across,
+      across: offered.paths.find((path) => path === chosen.across) ?? offered.across,
       up: kept.length ? kept : [offered.up],
-      marks: this.chosen.marks ?? (offered.isOverTime ? "lines" : "bars"),
+      marks: chosen.marks ?? (offered.isOverTime ? "lines" : "bars"),
     };
     const figure = h("div");
-    const choose = (/** @type {ResultChart["chosen"]} */ change) => {
-      Object.assign(this.chosen, change);
+    const choose = (/** @type {Choice} */ change) => {
+      Object.assign(chosen, change);
+      this.onChoose();
       const drawing = layOutChart(rows, Object.assign(choice, change));
       const chart = new Chart();
       chart.draw(drawing);
@@ -50,6 +61,7 @@ export class ResultChart {
     for (const box of boxes) box.onchange = () => choose({ up: boxes.filter((each) => each.checked).map((each) => each.value) });
     this.element.replaceChildren(
       h("h2", null, "Chart"),
+      h("p", { class: "warn" }, caveat),
       h(
         "div",
         { class: "tools" },
@@ -59,7 +71,6 @@ export class ResultChart {
       ),
       figure,
     );
-    if (returned > rows.length) this.element.append(h("p", { class: "warn" }, `The chart has only the first ${count(rows.length)} of ${count(returned)} documents.`));
     choose({});
   }
 }
