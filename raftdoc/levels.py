@@ -217,6 +217,8 @@ class Feature:
     """A node can abort the transactions of drivers' sessions on the other nodes."""
     KEYED_FEEDS: Final = 6
     """A feed can require values of a changed document, and reads only one shard if they name it."""
+    STRICTER_INDEXES: Final = 6
+    """An index that rejects duplicates satisfies a request for one that allows them. A conflict says what differs."""
     DEFINITION_FEEDS: Final = 6
     """The change log records every change of an index, and a feed can report options and indexes for backups."""
     SCHEDULES_BY_NAME: Final = 6

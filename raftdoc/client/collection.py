@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
 from datetime import date
 from decimal import Decimal
+from http import HTTPStatus
 from typing import Any, Final, Generic, Literal, Unpack, cast, overload
 from uuid import UUID
 
@@ -56,6 +57,7 @@ from raftdoc.client.index_build import (
     POLL_INTERVAL_S_MAX,
     IndexChanges,
     IndexFields,
+    build_wait_timeout_error,
     check_wait_timeout,
     index_fields,
     wait_until_built,
@@ -687,14 +689,26 @@ class AsyncCollection(PymongoHintsMixin, Generic[DocumentT]):
         current = self.with_options(consistency="linearizable", max_staleness_ms=None)
         await wait_until_built(index, lambda: current.index(index["name"]), timeout_s)
 
-    async def change_index(self, name: str, **changes: Unpack[IndexChanges]) -> dict[str, Any]:
+    async def change_index(
+        self, name: str, *, wait_timeout_s: float = 3600.0, **changes: Unpack[IndexChanges]
+    ) -> dict[str, Any]:
         """Change the options of an existing index, and return its updated description.
 
-        `hidden=True` stops queries from using the index. `expire_after_s=None` stops documents from expiring. Only
-        the options that redefine a vector or search index, such as `fields`, cause a rebuild.
+        `hidden=True` stops queries from using the index. `expire_after_s=None` stops documents from expiring.
+        `unique=True` builds the index again while the old one serves, and waits up to `wait_timeout_s` for that. The
+        options that redefine a vector or search index, such as `fields`, also cause a rebuild.
+
+        Raises:
+            DuplicateKey: two documents have the same key, so the index stays as it was.
+            IndexNotReady: the wait timed out. The same call completes the change.
         """
-        path = self._index_path(name)
-        return (await self._call("PATCH", path, is_write=True, body=self._encode_request(changes))).json_object()
+        check_wait_timeout(wait_timeout_s)
+        path, body, loop = self._index_path(name), self._encode_request(changes), asyncio.get_running_loop()
+        end_s = loop.time() + wait_timeout_s
+        while (response := await self._call("PATCH", path, is_write=True, body=body)).status == HTTPStatus.ACCEPTED:
+            if loop.time() >= end_s:
+                raise build_wait_timeout_error(response.json_object(), wait_timeout_s)
+        return response.json_object()
 
     async def indexes(self) -> list[dict[str, Any]]:
         """Return the indexes, each with its definition, state and size."""

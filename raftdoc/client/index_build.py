@@ -13,7 +13,7 @@ POLL_INTERVAL_S_MIN: Final = 0.01
 POLL_INTERVAL_S_MAX: Final = 0.5
 POLL_INTERVAL_GROWTH: Final = 1.05
 """With this growth of the polling interval, the caller waits at most about 5% longer than the build takes."""
-INDEX_DEFINITION_FIELDS: Final = ("fields", "unique", "sparse", "partial", "expire_after_s", "projection")
+INDEX_DEFINITION_FIELDS: Final = ("fields", "sparse", "partial", "expire_after_s", "projection")
 
 IndexFields: TypeAlias = str | Mapping[str, int | str] | Sequence[str | tuple[str, int | str]]
 """The same forms as a sort, except that a direction can also be an index type such as "hashed"."""
@@ -43,6 +43,14 @@ def check_wait_timeout(timeout_s: object) -> None:
         raise InvalidUse(f"wait_timeout_s must be a number, not {timeout_s!r:.60}")
 
 
+def build_wait_timeout_error(index: Mapping[str, Any], timeout_s: float) -> IndexNotReady:
+    detail = (
+        f"the index {index.get('name')} is still being built after {timeout_s:g} s; this continues. "
+        "To wait longer, make the same call again"
+    )
+    return IndexNotReady(detail, code="index_building", retryable=True, index=index)
+
+
 async def wait_until_built(
     index: Mapping[str, Any], look: Callable[[], Awaitable[Mapping[str, Any]]], timeout_s: float
 ) -> None:
@@ -60,11 +68,7 @@ async def wait_until_built(
             detail = f"the index {name} cannot be built: {index.get('failure')}"
             raise IndexNotReady(detail, code="index_failed", index=index)
         if loop.time() + pause_s >= deadline_s:
-            detail = (
-                f"the index {name} is still being built after {timeout_s:g} s; this continues. "
-                "To wait longer, make the same call again"
-            )
-            raise IndexNotReady(detail, code="index_building", retryable=True, index=index)
+            raise build_wait_timeout_error(index, timeout_s)
         await asyncio.sleep(pause_s)
         pause_s = min(POLL_INTERVAL_GROWTH * pause_s, POLL_INTERVAL_S_MAX)
         try:
@@ -76,6 +80,8 @@ async def wait_until_built(
                 # The request that created the index has succeeded.
                 error.outcome = "applied"
                 raise
-        if any(index.get(member) != created.get(member) for member in INDEX_DEFINITION_FIELDS):
+        # Another client may make the index unique meanwhile.
+        is_weaker = created.get("unique") and not index.get("unique")
+        if is_weaker or any(index.get(member) != created.get(member) for member in INDEX_DEFINITION_FIELDS):
             detail = f"the index {name} was dropped or has failed, and another index has its name now"
             raise IndexNotReady(detail, index=created)

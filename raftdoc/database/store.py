@@ -549,6 +549,12 @@ class DocumentStore:
         change = self.components.index_changes.change
         return await self._retries.run_bound(change, request, database, collection, name, changes)
 
+    async def make_index_unique(
+        self, request: Request, database: str, collection: str, name: str, changes: dict[str, Any]
+    ) -> ChangedIndex | IndexStatus:
+        change = self.components.index_changes.make_unique
+        return await self._retries.run_bound(change, request, database, collection, name, changes)
+
     async def list_indexes(self, request: Request, database: str, collection: str) -> list[IndexStatus]:
         statuses = await self.list_indexes_with_hidden(request, database, collection)
         return [status for status in statuses if status.info.definition.name not in INTERNAL_INDEX_NAMES]

@@ -82,6 +82,27 @@ def test_unique_index_is_enforced_once_create_index_returns(raftdoc_database: Da
         docs.create_index("mail", unique=True)
 
 
+@pytest.mark.processes
+def test_conflict_names_the_collection_the_index_and_what_differs(raftdoc_database: Database) -> None:
+    users = raftdoc_database["users"]
+    users.create_indexes([{"fields": "email"}, {"fields": {"title": "text"}}])
+    for options, message in [
+        ({"fields": "email", "unique": True}, "email_1 .*unique is not set, but the request has true. Use change_"),
+        ({"fields": "email", "hidden": True}, "email_1 .*hidden is not set"),
+        ({"fields": {"body": "text"}}, "only one text index, and this one has title_text"),
+        ({"fields": "email", "name": "e2"}, "e2 exists under the name email_1"),
+        ({"fields": "age", "name": "email_1"}, 'fields is {"email":1}, but the request has {"age":1}. Drop it'),
+    ]:
+        for create in (users.create_index, lambda **options: users.create_indexes([options])):
+            with pytest.raises(errors.Conflict, match=f"in the collection users, .*{message}"):
+                create(**options)
+
+
+async def test_create_index_accepts_an_index_that_becomes_unique_while_it_waits() -> None:
+    unique = http_response(200, b'{"name":"a_1","unique":true,"state":"ready"}')
+    assert await run_create_index([index_response("building"), unique]) == ("a_1", ["POST", "GET"])
+
+
 async def test_create_index_raises_if_a_different_index_takes_its_name() -> None:
     wanted = http_response(201, b'{"name":"a_1","unique":true,"state":"building"}')
     other = http_response(200, b'{"name":"a_1","unique":false,"state":"ready"}')

@@ -227,7 +227,7 @@ class Client:
             # In a sharded database, the first write creates its collection in a separate step. The empty collection
             # remains if the write then fails.
             if not IMPLIED.endswith(f"/{name}"):
-                state[collection] = options, await self._list(f"{collection}/indexes", "name", "hidden")
+                state[collection] = options, await self._list(f"{collection}/indexes", "name", "hidden", "unique")
             state |= {f"{collection}/docs/{each['_id']}": each for each in await self._list(f"{collection}/docs")}
         return state
 

@@ -35,6 +35,7 @@ ISSUER = HttpCall("PUT", "/v1/issuers/anonymous", {"roles": ["read@public"]})
 ROLE = HttpCall("PUT", "/v1/roles/clerk", {"grants": []})
 TOKEN = HttpCall("PUT", "/v1/tokens/web", {"user": "ada"})
 INDEX = HttpCall("POST", f"{ORDERS}/indexes", {"name": "by_n", "fields": {"n": 1}})
+DISTINCT = INDEX._replace(body={"name": "by_id", "fields": {"n": 1, "_id": 1}})
 FILE = HttpCall("PUT", f"{SHOP}/files/note", b"text", "text/plain")
 BACKUP = HttpCall("PUT", f"{SHOP}/backup", {"to": "/backups/shop"})
 OLD = HttpCall("PUT", f"{NEW}/docs/old", {})
@@ -69,6 +70,7 @@ OF_DATA = {
     "create_index": Case(INDEX),
     "create_indexes": Case(HttpCall("POST", f"{ORDERS}/create-indexes", {"indexes": [{"fields": {"n": 1}}]})),
     "change_index": Case(HttpCall("PATCH", f"{ORDERS}/indexes/by_n", {"hidden": True}), (INDEX,)),
+    "change_index unique": Case(HttpCall("PATCH", f"{ORDERS}/indexes/by_id", {"unique": True}), (DISTINCT,)),
     "delete_index": Case(HttpCall("DELETE", f"{ORDERS}/indexes/by_n"), (INDEX,)),
     "put_file": Case(FILE),
     "put_file again": Case(FILE._replace(body=b"other text"), (FILE,)),

@@ -103,7 +103,7 @@ _CHANGEABLE_OPTIONS: Final[Schema] = {
     "hidden": _INDEX_OPTIONS["hidden"],
     "prepare_unique": _INDEX_OPTIONS["prepare_unique"],
     "expire_after_s": COUNT_OR_NULL_SCHEMA | {"description": "Null: documents do not expire any more."},
-    "unique": {"enum": [True], "description": "A ready unique index with the same fields and options takes its place."},
+    "unique": {"enum": [True], "description": "Builds a unique index, which then takes the place of this one."},
     "suspended": {
         "type": "boolean",
         "description": "With a collation. True removes the entries, so that the nodes can get other tables; false "
@@ -166,7 +166,7 @@ class IndexRoutes:
         request="IndexRequest",
         responses=(
             ResponseSpec(201, "The index was created.", "Index", headers=("Location",)),
-            ResponseSpec(200, "The same index existed already.", "Index"),
+            ResponseSpec(200, "The same index existed already, or has been made unique.", "Index"),
         ),
     )
     async def create_index(self, call: Call) -> Response:
@@ -208,16 +208,23 @@ class IndexRoutes:
 
     @PATCH(
         path=INDEX_PATH,
-        summary="Hide an index, or change its expiry time or its uniqueness, without a build.",
+        summary="Hide an index, or change its expiry time or its uniqueness.",
         needs=SCHEMA,
         body=BodyKind.OPTIONS,
         request="IndexChanges",
         query=("name_type",),
-        responses=(ResponseSpec(200, "Its new state.", "Index"),),
+        responses=(
+            ResponseSpec(200, "Its new state.", "Index"),
+            ResponseSpec(202, "The unique index is still being built. Repeat the request immediately.", "Index"),
+        ),
     )
     async def change_index(self, call: Call) -> Response:
         (database, collection), name = validate_namespace(call.parameters), _parse_index_name(call)
-        done = await self._database.change_index(call.request, database, collection, name, parse_object(call.body))
+        changes = parse_object(call.body)
+        change = self._database.make_index_unique if changes.get("unique") is True else self._database.change_index
+        done = await change(call.request, database, collection, name, changes)
+        if isinstance(done, IndexStatus):
+            return json_response(_describe_index(call, done), 202)
         return json_response(_describe_index(call, done.status), 200, format_replay_headers(call, done.outcome))
 
     @GET(

@@ -9,6 +9,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
 from hashlib import blake2b
+from http import HTTPStatus
 from typing import Any, Final, TypeAlias
 from urllib.parse import parse_qsl, unquote
 
@@ -195,7 +196,8 @@ class StepSender:
             begun = {"key": self.sender.keys.next_long_lived_key(), "created_ms": created_ms, "digest": step.digest}
             await self.journal.store(step, Record("begun", begun))
         result = await send(key=begun["key"]) if begun["created_ms"] == created_ms else _build_result({})
-        await self.journal.store(step, Record("read" if "problem" in result else "done", result))
+        is_done = "problem" not in result and result["status"] != HTTPStatus.ACCEPTED
+        await self.journal.store(step, Record("done" if is_done else "read", result))
         return result
 
     async def _backfill(self, step: Step, begun: Any, collection: str, request: Document) -> Result:

@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from functools import partial
+from itertools import count
 from typing import Any, Final, NamedTuple
 
 import orjson
@@ -16,20 +17,38 @@ from raftdoc.database.indexes.collations import IndexCollations
 from raftdoc.database.indexes.indexes import add_index_name_to_errors, find_created_index, find_index_by_name
 from raftdoc.database.rpcs import INDEXES
 from raftdoc.database.writes.writes import CommandWriter
-from raftdoc.errors import DeadlineExceeded, NotFound, UnknownOption, escape_pointer_token, format_for_message
-from raftdoc.limits import INDEXES_MAX
+from raftdoc.errors import (
+    TRANSIENT_ERRORS,
+    Conflict,
+    DeadlineExceeded,
+    DuplicateKey,
+    NotFound,
+    UnknownOption,
+    escape_pointer_token,
+    format_for_message,
+    suppress_missing,
+)
+from raftdoc.limits import INDEXES_MAX, NS_PER_S
+from raftdoc.primitives.backoff import exponential_backoff
 from raftdoc.query.indexes.definition import (
     ANALYSIS_OPTIONS,
     ID_INDEX_NAME,
+    INTERNAL_INDEX_NAMES,
     NO_REBUILD_OPTIONS,
     SEARCH_QUERY_OPTIONS,
     IndexDefinition,
     build_invalid_index_error,
 )
-from raftdoc.query.indexes.kinds import parse_index_definition, with_implied_segmentation
+from raftdoc.query.indexes.kinds import (
+    apply_definition_changes,
+    define_unique_replacement,
+    parse_index_definition,
+    with_implied_segmentation,
+)
 from raftdoc.routing.outcomes import mark_errors_applied
 from raftdoc.routing.requests import Request
 from raftdoc.statemachine import commands
+from raftdoc.statemachine.growth import OVER_QUOTA_WORDS
 from raftdoc.statemachine.outcome import Outcome
 
 CHANGEABLE_OPTIONS: Final = (
@@ -44,6 +63,7 @@ CHANGEABLE_OPTIONS: Final = (
 )
 """The options that can be changed. Those after `suspended` apply only to search indexes."""
 BUILD_POLL_S: Final = 0.05
+BUILD_POLL_S_MAX: Final = 0.5
 
 
 class CreatedIndexes(NamedTuple):
@@ -151,6 +171,75 @@ class IndexChanges:
                 await self._collations.truncate_logs(request)
             return ChangedIndex(outcome, parse_index_definition(orjson.loads(outcome.data)), status)
 
+    async def make_unique(
+        self, request: Request, database: str, collection: str, name: str, changes: dict[str, Any]
+    ) -> ChangedIndex | IndexStatus:
+        """Like `change` with `unique`, but first build the index that replaces this one.
+
+        If that takes half of the request's time, return the status of the unchanged index. The build continues, and
+        the same request completes the change, on any node.
+
+        Raises:
+            DuplicateKey, Conflict: the build has failed. The index is unchanged, and the replacement was dropped.
+        """
+        try:
+            unchanged = await self._build_replacement(request, database, collection, name, changes)
+            return unchanged or await self.change(request, database, collection, name, changes)
+        except TRANSIENT_ERRORS as error:
+            # The replacement may exist, and reject duplicates.
+            error.outcome = "unknown"
+            raise
+
+    async def _build_replacement(
+        self, request: Request, database: str, collection: str, name: str, changes: dict[str, Any]
+    ) -> IndexStatus | None:
+        """Return None when `change` can proceed or will reject the request, and otherwise the index's status."""
+        stop_ns = (self._now_ns() + request.deadline_ns) // 2
+        requested: IndexDefinition | None = None
+        conflict: Conflict | None = None
+        for poll in count():
+            others: dict[str, IndexStatus] = {}
+            with suppress_missing("collection"):
+                listed = await self._dispatcher.dispatch(INDEXES, request.subrequest(), database, collection)
+                others = {each.info.definition.name: each for each in listed}
+            status = others.pop(name, None)
+            if status is None or not _needs_replacement(status.info.definition, changes):
+                if requested is not None and conflict is None and requested.name in others:
+                    # A concurrent request has dropped the index or made it unique.
+                    await self._drop_replacement(request, database, collection, requested)
+                break
+            wanted = apply_definition_changes(status.info.definition, changes)
+            found = next((each.info for each in others.values() if each.info.definition.has_same_entries(wanted)), None)
+            # Repeat a build that had failed before this request, because the duplicates may be gone by now.
+            if found is None or (found.definition.state == "failed" and poll == 0):
+                if conflict is not None:
+                    raise conflict
+                requested = define_unique_replacement(status.info.definition)
+                specification = requested.to_specification()
+                try:
+                    with suppress_missing("index"):
+                        await self.create_all(request.subrequest(), database, collection, [specification])
+                except Conflict as error:
+                    # The next poll shows whether a concurrent request has just completed the change.
+                    conflict = error
+            elif found.definition.state == "ready":
+                break
+            elif found.definition.state == "failed":
+                await self._drop_replacement(request, database, collection, found.definition)
+                failure = found.failure.replace(f"index {found.definition.name} ", f"index {name} ")
+                detail = f"the index {name} cannot become unique: {failure}"
+                raise Conflict(detail) if OVER_QUOTA_WORDS in failure else DuplicateKey(detail, index=name)
+            elif (left_s := (stop_ns - self._now_ns()) / NS_PER_S) <= 0:
+                return status
+            else:
+                await asyncio.sleep(exponential_backoff(BUILD_POLL_S, poll, bound=min(left_s, BUILD_POLL_S_MAX)))
+        return None
+
+    async def _drop_replacement(self, request: Request, database: str, collection: str, index: IndexDefinition) -> None:
+        command = commands.drop_index_with_fields(collection, index.name, index.fields)
+        with suppress(NotFound):
+            await self._writes.write(request.subrequest(), database, command, collection=collection)
+
     async def add_id_index(self, request: Request, database: str, collection: str) -> None:
         """Start to build the index of the ids in a collection from an earlier cluster version."""
         command = commands.rebuild_index(collection, ID_INDEX_NAME, await self._collations.get_tables_version(request))
@@ -162,3 +251,8 @@ class IndexChanges:
         if self._now_ns() >= request.deadline_ns:
             raise DeadlineExceeded(f"the deadline passed before the index {name} was ready, and its build continues")
         await asyncio.sleep(BUILD_POLL_S)
+
+
+def _needs_replacement(index: IndexDefinition, changes: Mapping[str, Any]) -> bool:
+    is_replaceable = index.state != "failed" and not index.is_suspended and index.name not in INTERNAL_INDEX_NAMES
+    return is_replaceable and not index.unique and changes.keys() <= {*NO_REBUILD_OPTIONS}

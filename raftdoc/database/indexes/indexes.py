@@ -52,7 +52,7 @@ class IndexService:
     ) -> tuple[Outcome, IndexStatus]:
         """Create an index. It is usable once its state is ready.
 
-        If the same index already exists, the outcome's `created` is false.
+        If the same index already exists, or has since been made unique, the outcome's `created` is false.
 
         Raises:
             InvalidQuery, UnknownOption: the definition is not valid. Nothing was written.
@@ -150,7 +150,7 @@ def find_created_index(statuses: Iterable[IndexStatus], definition: IndexDefinit
         NotFound: the index is gone. A different index may have taken its name.
     """
     status = find_index_by_name(statuses, definition.name)
-    if not status.info.definition.is_same_index(definition):
+    if not status.info.definition.covers(definition):
         gone = NotFound("index", definition.name)
         gone.detail = f"the index {definition.name} was dropped or has failed, and another index has its name now"
         raise gone

@@ -35,7 +35,7 @@ from raftdoc.gateway.request.command import MongoCommand, parse_flag
 from raftdoc.gateway.request.listed_indexes import find_single_index, is_id_index, visible_indexes
 from raftdoc.limits import TTL_S_MAX
 from raftdoc.query.indexes.definition import IndexDefinition
-from raftdoc.query.indexes.kinds import apply_definition_changes, to_stored_index_name
+from raftdoc.query.indexes.kinds import apply_definition_changes, define_unique_replacement
 
 INDEX_FIELDS: Final = frozenset({"index", "dryRun"})
 """The fields of collMod that `change_index` reads."""
@@ -147,9 +147,7 @@ async def _build_unique_replacement(
     Raises:
         CommandRefused: there are duplicates.
     """
-    # The new index is hidden so that no cursor depends on it, because a dry run drops it again.
-    specification = apply_definition_changes(index, {"unique": True, "hidden": True}).to_specification()
-    specification["name"] = to_stored_index_name(f"{index.name}-unique")
+    specification = define_unique_replacement(index).to_specification()
     made = await database.create_indexes(command.build_step_request(), command.database, collection, [specification])
     successor = made.indexes[0].info.definition
     try:

@@ -227,6 +227,18 @@ class IndexDefinition(NamedTuple):
         """
         return self.is_same_index(other._replace(expire_after_s=self.expire_after_s))
 
+    def covers(self, other: IndexDefinition) -> bool:
+        """Like `is_same_index`, but this index may have been made unique."""
+        return self.is_same_index(other._replace(unique=other.unique or self.unique))
+
+    def satisfies(self, wanted: IndexDefinition) -> bool:
+        """Return whether a request to create `wanted` has nothing left to do.
+
+        This index may be stricter, because the old version of an application still creates it as it was.
+        """
+        is_strict_enough = self.rejects_duplicates or not wanted.rejects_duplicates
+        return self.covers(wanted) and self.hidden == wanted.hidden and is_strict_enough
+
     def has_same_toggles(self, other: IndexDefinition) -> bool:
         return all(getattr(self, name) == getattr(other, name) for name in TOGGLE_OPTIONS)
 

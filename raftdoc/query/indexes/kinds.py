@@ -126,6 +126,15 @@ def apply_definition_changes(definition: IndexDefinition, changes: Mapping[str, 
     return parse_index_definition(kept)
 
 
+def define_unique_replacement(index: IndexDefinition) -> IndexDefinition:
+    """Return the index that is built to make this one unique, and then takes its place.
+
+    Until then it serves no cursor and expires no document, so that it can be dropped or abandoned.
+    """
+    changes = {"name": to_stored_index_name(f"{index.name}-unique"), "hidden": True, "expire_after_s": None}
+    return apply_definition_changes(index, {**changes, "unique": True})
+
+
 def to_stored_index_name(name: str) -> str:
     """Return the name if it is plain, or else a substitute derived from it. Indexes are stored under the result, so
     this mapping must never change.

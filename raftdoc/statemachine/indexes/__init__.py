@@ -3,6 +3,7 @@
     records         an index and its stored entries
     handlers        CREATE_INDEX, DROP_INDEX, BUILD_INDEX and EXPIRE
     definitions     CREATE_INDEXES (atomic), SET_INDEX and REBUILD_INDEX
+    conflicts       compares a requested index with the existing ones
     maintenance     updates the indexes for one write
     growth          a fast path for a long array that has grown
     holders         finds duplicates in an index that is not unique yet
@@ -20,5 +21,5 @@
 Where to find the logic for:
 
 - whether a write violates a unique index: `maintenance._check_unique`
-- whether a new index conflicts with an existing one: `handlers.create_index`, `definitions.describe_conflict`
+- whether a new index conflicts with an existing one: `handlers.create_index`, `conflicts.describe_conflict`
 """

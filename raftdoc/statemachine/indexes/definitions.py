@@ -7,7 +7,7 @@ the proposer crashes.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 
 import orjson
 
@@ -16,13 +16,13 @@ from raftdoc.errors import InvalidRequest
 from raftdoc.levels import Feature
 from raftdoc.query.indexes.definition import ID_INDEX_NAME, INTERNAL_INDEX_NAMES, NO_REBUILD_OPTIONS, IndexDefinition
 from raftdoc.query.indexes.kinds import apply_definition_changes, parse_index_definition
-from raftdoc.query.indexes.text import are_both_text_indexes
 from raftdoc.statemachine.changes.log import CREATE_INDEX, DROP_INDEX
 from raftdoc.statemachine.collection import Collection
 from raftdoc.statemachine.commands.ops import Command
 from raftdoc.statemachine.database_slice import DatabaseSlice
 from raftdoc.statemachine.documents.update_steps import deterministic_reason
 from raftdoc.statemachine.documents.validation import build_view_write_error
+from raftdoc.statemachine.indexes.conflicts import describe_conflict
 from raftdoc.statemachine.indexes.handlers import add_id_index, add_index, exceeds_index_limit, remove_index, request_id
 from raftdoc.statemachine.indexes.records import CollectionIndex
 from raftdoc.statemachine.outcome import OK, Outcome
@@ -39,7 +39,7 @@ def create_indexes(target: DatabaseSlice, command: Command) -> Outcome:
     known = [each.definition for each in alive if each.definition.state != "failed"]
     new: list[IndexDefinition] = []
     for definition in wanted:
-        if detail := describe_conflict(definition, [*known, *new]):
+        if detail := describe_conflict(command, definition, [*known, *new]):
             return Outcome("conflict", data={"detail": detail}, time_ms=staged.time_ms)
         if all(each.name != definition.name for each in [*known, *new]):
             new.append(definition)
@@ -61,26 +61,6 @@ def create_indexes(target: DatabaseSlice, command: Command) -> Outcome:
         log_index(target, collection, definition)
     data = {"last_request": request, "names": tuple([each.name for each in new])}
     return Outcome(OK, created=bool(new), data=data, time_ms=staged.time_ms)
-
-
-def describe_conflict(wanted: IndexDefinition, others: Iterable[IndexDefinition]) -> str:
-    """Return an error message if an index conflicts with any of `others`, or "" otherwise.
-
-    An identical index with the same name is not a conflict.
-    """
-    others = list(others)
-    for other in [each for each in others if each.name == wanted.name] or others:
-        if other.name == wanted.name:
-            if not other.is_same_index(wanted) or not other.has_same_toggles(wanted):
-                return f"the index {other.name} exists with other fields or options"
-        elif other.is_same_index(wanted):
-            return f"the index {wanted.name} exists under the name {other.name}"
-        elif are_both_text_indexes(other, wanted):
-            return f"a collection can have only one text index, and this one has {other.name}"
-        elif other.has_same_entries(wanted) and None not in (other.expire_after_s, wanted.expire_after_s):
-            # Safety: the shorter expiry time would delete documents that the longer one is meant to keep.
-            return f"the index {other.name} has the same fields as {wanted.name}, and another expiry time"
-    return ""
 
 
 def set_index(target: DatabaseSlice, command: Command) -> Outcome:
@@ -106,8 +86,9 @@ def set_index(target: DatabaseSlice, command: Command) -> Outcome:
         detail = f"to make {index_name} unique, first build a unique index with the same fields and options"
         return Outcome("conflict", data={"detail": detail}, time_ms=time_ms)
     others = [each.definition for each in collection.indexes if each is not index and each is not successor]
+    others = [each for each in others if each.state != "failed"]
     is_redefined = not wanted.is_same_index(before)
-    if is_redefined and (detail := describe_conflict(wanted, [each for each in others if each.state != "failed"])):
+    if is_redefined and (detail := describe_conflict(command, wanted, others)):
         return Outcome("conflict", data={"detail": detail}, time_ms=time_ms)
     if is_redefined and before.is_atlas_search:
         _replace_search_index(target, collection, index, wanted)

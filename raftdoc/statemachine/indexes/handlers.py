@@ -39,6 +39,7 @@ from raftdoc.statemachine.documents.validation import build_view_write_error
 from raftdoc.statemachine.documents.writes import delete_document
 from raftdoc.statemachine.growth import measure_if_limited, reject_growth
 from raftdoc.statemachine.indexes.batches import try_build_batch
+from raftdoc.statemachine.indexes.conflicts import describe_conflict
 from raftdoc.statemachine.indexes.maintenance import (
     add_document,
     is_indexable,
@@ -67,12 +68,14 @@ def create_index(target: DatabaseSlice, command: Command) -> Outcome:
     if collection.is_view:
         raise build_view_write_error(target.staged, command.collection)
     known = collection.find_index(definition.name)
-    if known is not None and known.definition.state != "failed":
-        is_same = known.definition.is_same_index(definition) and known.definition.has_same_toggles(definition)
-        return Outcome(OK if is_same else "conflict", time_ms=time_ms)
+    existing = [] if known is None or known.definition.state == "failed" else [known.definition]
     others = [index.definition for index in collection.indexes if index is not known]
-    if any(other.is_same_index(definition) or are_both_text_indexes(other, definition) for other in others):
-        return Outcome("conflict", time_ms=time_ms)
+    twins = [other for other in others if other.is_same_index(definition) or are_both_text_indexes(other, definition)]
+    if detail := describe_conflict(command, definition, existing or twins):
+        data = {"detail": detail} if command.level >= Feature.STRICTER_INDEXES else None
+        return Outcome("conflict", data=data, time_ms=time_ms)
+    if existing:
+        return Outcome(OK, time_ms=time_ms)
     if known is None and exceeds_index_limit([*others, definition]):
         return Outcome("limit_reached", time_ms=time_ms)
     collection.indexes = [index for index in collection.indexes if index is not known]

@@ -108,3 +108,13 @@ def test_prepare_unique_rejects_new_duplicates_and_keeps_old_ones(is_one_entry: 
     outcomes = runner.run(*sent) if is_one_entry else [*map(runner.run_one, sent)]
     assert [each.code for each in outcomes] == [code for _, code in steps]
     assert is_state_consistent(runner)
+
+
+@pytest.mark.parametrize(("level", "code"), [(5, "conflict"), (6, "ok")])
+def test_unique_index_satisfies_a_request_for_a_plain_one_from_cluster_version_6(level: int, code: str) -> None:
+    runner, plain = MachineRunner(level=level), UNIQUE | {"unique": False}
+    _, single, several = runner.run(
+        create(UNIQUE), commands.create_index("c", parse_index_definition(plain)), create(plain)
+    )
+    assert (single.code, single.data, several.code) == (code, None, code)
+    assert [each.unique for each in runner.machine.indexes("c")] == [True]
