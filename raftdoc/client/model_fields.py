@@ -7,9 +7,9 @@ from __future__ import annotations
 
 import datetime
 import re
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from enum import Enum
-from functools import lru_cache, partial
+from functools import lru_cache
 from importlib import import_module
 from typing import Annotated, Any, Final, Literal, NamedTuple, TypeAlias, get_args, get_origin
 from uuid import UUID
@@ -31,7 +31,48 @@ class _Serialized(NamedTuple):
     """The hint of a value that a custom pydantic serializer converts, to a form that the class does not declare."""
 
     hint: Any
-    serialize: Callable[[Any], Any]
+    model: Any
+    name: str
+    """The field of `model` that has the serializer."""
+
+    def accepts(self, value: Any) -> bool:
+        return any(isinstance(value, each) for each in map(_origin, _flatten([self.hint])) if _is_class(each))
+
+    def serialize_once(self, value: Any) -> Any:
+        """Return the stored form of an attribute's value, or of a value from `model_dump` that has the same type.
+
+        Raises:
+            InvalidUse: the two would be stored differently, and the class cannot tell which this is.
+        """
+        # A failed serializer raises a ValueError. Then it does not take the stored form, which is unambiguous.
+        dumped = value
+        try:
+            dumped = self._dump(value)
+            if not self.accepts(dumped) or self._dump(dumped) == dumped:
+                return dumped
+        except ValueError:
+            if dumped is not value:
+                return dumped
+        detail = f"{self.model.__name__}.{self.name} cannot tell whether this value is already serialized"
+        remedy = "pass its value in model_dump() to the collection without the class"
+        try:
+            # A validator that accepts both forms, as one that decrypts must for the constructor, settles it.
+            attribute = self._validate(value)
+            if self._validate(attribute) == attribute == self._validate(dumped := self._dump(attribute)):
+                return dumped
+        except Exception as error:  # a validator can raise anything
+            raise InvalidUse(f"{detail} ({error!s:.200}): {remedy}") from error
+        raise InvalidUse(f"{detail}: {remedy}")
+
+    def _dump(self, value: Any) -> Any:
+        model = self.model.model_construct(**{self.name: value})
+        (dumped,) = model.model_dump(include={self.name}, by_alias=True, round_trip=True, warnings=False).values()
+        return dumped
+
+    def _validate(self, value: Any) -> Any:
+        model = self.model.model_construct()
+        self.model.__pydantic_validator__.validate_assignment(model, self.name, value, strict=False)
+        return getattr(model, self.name)
 
 
 class Field(NamedTuple):
@@ -71,10 +112,10 @@ def find_field(kind: type, path: FieldPath) -> Field:
 def store_value(kind: type, path: FieldPath, value: Any) -> Any:
     """Return a value in the form in which the field at `path` stores it. The names in a dict are checked too."""
     field = find_field(kind, path)
-    for hint, serialize in field.serializers:
+    for serialized in field.serializers:
         # A value of another type is already in the stored form.
-        if any(isinstance(value, each) for each in map(_origin, _flatten([hint])) if _is_class(each)):
-            return store_constant(serialize(value), is_in_pydantic=True)
+        if serialized.accepts(value):
+            return store_constant(serialized.serialize_once(value), is_in_pydantic=True)
     if isinstance(value, Mapping):
         members = {models.to_stored_key(name): each for name, each in require_single_values(value).items()}
         return {name: store_value(kind, (*path, str(name)), each) for name, each in members.items()}
@@ -107,7 +148,8 @@ def to_generated_id(kind: type | None, id: str | None) -> str | UUID | None:
 
 
 def _serialize_unless_encodable(value: Any) -> Any:
-    is_encodable = isinstance(value, re.Pattern | bytearray) or is_numpy(value)
+    # Leave an iterator for the encoder to reject. pydantic would turn its dates and UUIDs into strings.
+    is_encodable = isinstance(value, re.Pattern | bytearray | Iterator) or is_numpy(value)
     return value if is_encodable else models.serialize_like_pydantic(value)
 
 
@@ -125,7 +167,7 @@ def _flatten(hints: Iterable[Any]) -> Iterator[Any]:
     for hint in hints:
         origin, arguments = get_origin(hint), get_args(hint)
         if origin is Annotated and any(hasattr(each, "when_used") for each in arguments[1:]):
-            yield _Serialized(arguments[0], partial(_dump_field, _wrapper_model(hint), "value"))
+            yield _Serialized(arguments[0], _wrapper_model(hint), "value")
         elif origin is Annotated or origin in models.UNION_TYPES:
             yield from _flatten(arguments[:1] if origin is Annotated else arguments)
         elif hasattr(hint, "__supertype__"):
@@ -173,7 +215,7 @@ def _stored_fields(kind: Any) -> dict[str, Any]:
     for name, field in kind.model_fields.items():
         hint = field.rebuild_annotation()
         if serialized & {name, "*"}:
-            hint = _Serialized(field.annotation, partial(_dump_field, kind, name))
+            hint = _Serialized(field.annotation, kind, name)
         # No document has the name of an attribute that has an alias, even if the class would accept it.
         earlier = [
             each for each in getattr(field.validation_alias, "choices", ()) if type(each) is str and each != name
@@ -185,12 +227,6 @@ def _stored_fields(kind: Any) -> dict[str, Any]:
 def _wrapper_model(hint: Any) -> Any:
     config = {"arbitrary_types_allowed": True}
     return import_module("pydantic").create_model("Wrapper", __config__=config, value=(hint, ...))
-
-
-def _dump_field(kind: Any, name: str, value: Any) -> Any:
-    model = kind.model_construct(**{name: value})
-    (dumped,) = model.model_dump(include={name}, by_alias=True, round_trip=True, warnings=False).values()
-    return dumped
 
 
 def _suggest(parent: Field, name: str, *, is_top: bool) -> str:

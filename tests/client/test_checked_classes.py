@@ -10,12 +10,22 @@ from typing import Annotated, Any
 from uuid import UUID
 
 import pytest
-from pydantic import BaseModel, ConfigDict, Field, HttpUrl, PlainSerializer, SecretStr, field_serializer
+from pydantic import (
+    BaseModel,
+    ConfigDict,
+    Field,
+    HttpUrl,
+    PlainSerializer,
+    SecretStr,
+    field_serializer,
+    field_validator,
+)
 
 from raftdoc import AsyncClient, Database, DocumentMismatch, InsertOne, InvalidUse, ReplaceOne, Transaction, UpdateOne
 from raftdoc.client.model_requests import resolve_request
 from raftdoc.client.options import CallOptions
 from raftdoc.client.transaction import unpack_result
+from raftdoc.client.values import encode
 from raftdoc.testing import LocalCluster
 
 pytestmark = pytest.mark.one_node
@@ -46,8 +56,13 @@ class User(BaseModel):
     code: str = Field(max_length=9)
 
     @field_serializer("code")
-    def _reverse(self, code: str) -> str:
-        return code[::-1]
+    def _encrypt(self, code: str) -> str:
+        return f"#{code[::-1]}"
+
+    @field_validator("code")
+    @classmethod
+    def _decrypt(cls, code: str) -> str:
+        return code[:0:-1] if code.startswith("#") else code
 
 
 class Profile(BaseModel):
@@ -92,6 +107,40 @@ def test_field_goes_by_its_alias_and_an_open_class_accepts_any_name() -> None:
     with pytest.raises(InvalidUse, match=r"did you mean homepage\?"):
         resolve_request(User, {"filter": {"site": 1}})
     assert resolve_request(Open, {"filter": {"a.b": 1}}) == {"filter": {"a.b": 1}}
+
+
+def test_serializer_is_applied_once_to_an_attribute_and_to_its_dump() -> None:
+    class Plan(BaseModel):
+        days: list[date]
+        name: Annotated[str, PlainSerializer(str.lower)]
+
+        @field_serializer("days")
+        def _format(self, days: list[date]) -> list[str]:
+            return [day.isoformat() for day in days]
+
+    for model, names in ((new_user("ada", 1), {"code"}), (Plan(days=[date(2026, 3, 5)], name="A"), {"days", "name"})):
+        dumped = model.model_dump(include=names)
+        for given in (dumped, {name: getattr(model, name) for name in names}):
+            resolved = resolve_request(type(model), {"filter": given, "update": {"$set": given}})
+            assert resolved == {"filter": dumped, "update": {"$set": dumped}}
+
+
+def test_value_that_may_already_be_serialized_is_rejected() -> None:
+    class Price(BaseModel):
+        cents: int
+
+        @field_serializer("cents")
+        def _scale(self, cents: int) -> int:
+            return 100 * cents
+
+    with pytest.raises(InvalidUse, match=r"Price\.cents cannot tell whether this value is already serialized"):
+        resolve_request(Price, {"update": {"$set": {"cents": 500}}})
+
+
+def test_iterator_in_a_filter_is_rejected_instead_of_losing_its_types() -> None:
+    request = resolve_request(Profile, {"filter": {"day": {"$nin": iter([date(2026, 3, 5)])}}})
+    with pytest.raises(InvalidUse, match="iterator has no JSON type"):
+        encode(request, typed=True)
 
 
 def test_stored_result_cannot_name_anything_but_a_loaded_model_class() -> None:

@@ -269,6 +269,21 @@ def test_failed_index_build_is_started_again(raftdoc_database, tmp_path):
     assert raftdoc.migrate(raftdoc_database, tmp_path) == ["0001_a"]
 
 
+def test_migration_finds_and_keeps_the_binary_uuids_of_a_typed_handle(raftdoc_database, tmp_path):
+    typed, id = raftdoc_database["c"].with_options(typed=True), uuid4()
+    typed.put(id, {"owner": id, "n": 0})
+    source = f"""
+        from uuid import UUID
+        def up(db):
+            db["c"].update_many({{"owner": {id!r}}}, {{"$inc": {{"n": 1}}}})
+            db["c"].update_one({{"_id": {id!r}}}, {{"$inc": {{"n": 1}}}}, upsert=True)
+            db["c"].put(db["c"].get({id!r}) | {{"saved": True}})
+    """
+    write(tmp_path, "0001_a", source)
+    raftdoc.migrate(raftdoc_database, tmp_path)
+    assert typed.find().to_list() == [{"_id": id, "owner": id, "n": 2, "saved": True}]
+
+
 def test_run_that_differs_from_the_recorded_one_writes_nothing(raftdoc_database, tmp_path):
     write(tmp_path, "0001_a", "import uuid\ndef up(db):\n    db['c'].put(uuid.uuid4().hex, {})\n    1 / 0\n")
     for message in ("line 4: ZeroDivisionError", "line 3: InvalidUse: this run differs"):
