@@ -80,7 +80,7 @@ def validate_encoded(kind: type | None, text: bytes, id: Any = None) -> bytes:
         hints = find_field(kind, ("_id",)).hints
         stored["_id"] = None if NoneType in hints else 1 if int in hints else _SAMPLE_ID
     try:
-        document_to_model(kind, stored)
+        document_to_model(kind, stored, is_check=True)
     except DocumentMismatch as error:
         raise InvalidUse(f"this is not a valid {kind.__name__}, so it was not written: {error.__cause__}") from None
     return text

@@ -152,27 +152,36 @@ def to_stored_value(value: Any, other: Callable[[Any], Any] = lambda value: valu
     match value:
         case Enum():
             return to_stored_value(value.value, other)
-        case dict() | Mapping():
-            items = require_single_values(value).items()
-            return {to_stored_key(name): to_stored_value(member, other) for name, member in items}
-        case str() | bytes() | Decimal() | datetime.datetime():
-            return value
+        case dict():
+            return _to_stored_members(require_single_values(value), other)
+        case list() | tuple() | set() | frozenset() | deque():
+            return [each if type(each) in _STORED_TYPES else to_stored_value(each, other) for each in value]
         case int() | float():
             return encode_number(value)
+        case _ if is_model(type(value)):
+            if not is_pydantic(type(value)):
+                members = {name: getattr(value, name) for name in _attribute_names(value.__class__)}
+                return _to_stored_members(members | unknown_fields_of(value), other)
+            dumped = value.model_dump(by_alias=True, round_trip=True)
+            _add_unknown_fields(value, dumped)
+            return to_stored_value(dumped, serialize_like_pydantic)
+        case str() | bytes() | Decimal() | datetime.datetime():
+            return value
         case datetime.date():
             return midnight_of(value)
         case UUID():
             return to_binary_uuid(value)
-        case list() | tuple() | set() | frozenset() | deque():
-            return [to_stored_value(element, other) for element in value]
-        case _ if is_pydantic(type(value)):
-            dumped = value.model_dump(by_alias=True, round_trip=True)
-            _add_unknown_fields(value, dumped)
-            return to_stored_value(dumped, serialize_like_pydantic)
-        case _ if is_model(type(value)):
-            members = {name: getattr(value, name) for name in _attribute_names(value.__class__)}
-            return {name: to_stored_value(each, other) for name, each in (members | unknown_fields_of(value)).items()}
+        case Mapping():
+            return _to_stored_members(require_single_values(value), other)
     return other(value)
+
+
+def _to_stored_members(members: Mapping[Any, Any], other: Callable[[Any], Any]) -> dict[Any, Any]:
+    stored = {}
+    for name, each in members.items():
+        key = name if type(name) is str else to_stored_key(name)
+        stored[key] = each if type(each) in _STORED_TYPES else to_stored_value(each, other)
+    return stored
 
 
 @lru_cache(CLASS_CACHE_SIZE)
@@ -206,8 +215,6 @@ def _is_read(model: Any, dumped: dict[str, Any], key: str, member: Any) -> bool:
 
 
 def to_stored_key(name: object) -> object:
-    if type(name) is str:
-        return name
     name = name.value if isinstance(name, Enum) else name
     return str(name) if type(name) in (int, UUID) else name
 
@@ -225,8 +232,10 @@ def _numpy_to_python(value: Any) -> Any:
     return value.tolist()
 
 
-def document_to_model(kind: Any, document: dict[str, Any]) -> Any:
+def document_to_model(kind: Any, document: dict[str, Any], *, is_check: bool = False) -> Any:
     """Build a model instance from a document with decoded Python values. It carries the fields that its class lacks.
+
+    With `is_check`, the caller discards the object, so it need not carry them.
 
     Raises:
         DocumentMismatch: the document does not fit the class.
@@ -239,6 +248,8 @@ def document_to_model(kind: Any, document: dict[str, Any]) -> Any:
             members["_id"] = members[name]
         members[name] = id
     try:
+        if is_check and is_pydantic(kind):
+            return kind.model_validate(members, strict=False)
         return from_stored_value(kind, members)
     except InvalidUse:
         raise
@@ -255,16 +266,17 @@ def from_stored_value(hint: Any, value: Any) -> Any:
     """
     if type(value) is hint and hint in SCALAR_HINTS:
         return value
-    origin, arguments = get_origin(hint) or hint, get_args(hint)
+    origin: Any
+    origin, arguments = (hint, ()) if isinstance(hint, type) else (get_origin(hint) or hint, get_args(hint))
     if origin in UNION_TYPES:
         return _convert_union(arguments, value)
     if origin is Literal:
         return next((each for each in arguments if to_stored_value(each) == value), None) or _require_choice(
             arguments, value
         )
-    if is_pydantic(origin):
-        return _restore_dropped(origin.model_validate(value, strict=False), value)
     if is_model(origin):
+        if is_pydantic(origin):
+            return _restore_dropped(origin.model_validate(value, strict=False), value)
         return _build_dataclass(origin, _require_type(dict, value))
     if origin in SEQUENCE_TYPES:
         elements = _require_type(list, value)
@@ -387,18 +399,19 @@ def _convert_scalar(kind: Any, value: Any) -> Any:
 
 
 def _build_dataclass(kind: Any, members: dict[str, Any]) -> Any:
-    built = {}
-    for name, hint in field_types_of(kind).items():
+    built, hints = {}, field_types_of(kind)
+    for name, hint in hints.items():
         try:
             if name in members:
-                built[name] = from_stored_value(hint, members[name])
+                value = members[name]
+                built[name] = value if type(value) is hint and hint in SCALAR_HINTS else from_stored_value(hint, value)
         except (TypeError, ValueError) as error:
             raise ValueError(f"{name}: {error}") from error
     later = {name: built.pop(name) for name in _names_set_after_init(kind) if name in built}
     model = kind(**built)
     for name, value in later.items():
         object.__setattr__(model, name, value)
-    return _attach_unknown_fields(model, members, field_types_of(kind).keys())
+    return _attach_unknown_fields(model, members, hints.keys())
 
 
 @lru_cache(CLASS_CACHE_SIZE)

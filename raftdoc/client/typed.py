@@ -12,6 +12,7 @@ import decimal
 import math
 import re
 import uuid
+from binascii import a2b_base64
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from enum import Enum
@@ -238,24 +239,27 @@ def untag_longs(value: Any) -> Any:
 
 
 def _decode_tags(value: Any, decoders: Mapping[str, Callable[[Any], Any]]) -> Any:
-    if isinstance(value, list):
-        return [each if type(each) in SCALAR_TYPES else _decode_tags(each, decoders) for each in value]
     if not isinstance(value, dict):
+        if isinstance(value, list):
+            return [each if type(each) in SCALAR_TYPES else _decode_tags(each, decoders) for each in value]
         return value
     if len(value) == 1:
-        ((name, member),) = value.items()
-        reader = decoders.get(name)
-        if reader is not None:
+        (name,) = value
+        if name in decoders:
             try:
-                found = reader(member)
+                found = decoders[name](value[name])
             except (ValueError, TypeError, KeyError, ArithmeticError):
                 return value
             return value if found is None else found
-    return {name: each if type(each) in SCALAR_TYPES else _decode_tags(each, decoders) for name, each in value.items()}
+    decoded = dict(value)
+    for name, each in value.items():
+        if type(each) not in SCALAR_TYPES:
+            decoded[name] = _decode_tags(each, decoders)
+    return decoded
 
 
 def _read_binary(member: Any) -> bytes | uuid.UUID | None:
-    data = base64.b64decode(member["base64"], validate=True)
+    data = a2b_base64(member["base64"], strict_mode=True)
     match member["subType"]:
         case "00":
             return data

@@ -34,11 +34,10 @@ class _Carrier:
 
 
 def unknown_fields_of(model: Any) -> dict[str, Any]:
-    # Bypass `__getattr__`, which is slow in pydantic.
-    try:
-        fields: dict[str, Any] = object.__getattribute__(model, _ATTRIBUTE)
-    except AttributeError:
-        return {}
+    # Avoid a missing attribute, which is slow, above all in pydantic.
+    if isinstance(model, _Carrier):
+        return getattr(model, _ATTRIBUTE, {})
+    fields: dict[str, Any] = getattr(model, "__dict__", {}).get(_ATTRIBUTE, {})
     return fields
 
 

@@ -204,7 +204,7 @@ def encode(value: object, *, typed: bool = False, is_document: bool = False) -> 
     try:
         if typed:
             value = to_builtin_types(value, encode_uuid)
-        data = _serialize(value)
+        data = orjson.dumps(value, _encode_unknown_type, _ORJSON_OPTIONS) if typed else _serialize(value)
         # orjson writes null for NaN and infinities. With `typed`, they are already tagged.
         if not typed and b"null" in data and not _is_finite(value):
             data = _serialize(value := to_builtin_types(value))
@@ -229,6 +229,8 @@ def _serialize(value: object) -> bytes:
 
 
 def _encode_unknown_type(value: Any) -> Any:
+    if type(value) in _UNCHANGED_TYPES:
+        return encode_tagged(value)
     if is_object_array(value):
         return to_builtin_types(value)
     return models.to_stored_value(value) if models.is_model(type(value)) else encode_tagged(value)
@@ -241,17 +243,16 @@ def _reject_subclass(value: object) -> None:
 
 def to_builtin_types(value: Any, convert_uuid: Callable[[UUID], Any] = encode_tagged) -> Any:
     """Convert the containers, numbers and UUIDs in a value to the built-in types that are written for them."""
-    if isinstance(value, float | Long):
-        return encode_number(value)
-    if isinstance(value, dict | Mapping):
-        return {
-            str.__str__(name) if isinstance(name, str) else name: (
-                member if type(member) in _UNCHANGED_TYPES else to_builtin_types(member, convert_uuid)
-            )
-            for name, member in require_single_values(value).items()
-        }
+    if type(value) is dict or isinstance(value, Mapping):
+        members = {}
+        for name, member in require_single_values(value).items():
+            key = str.__str__(name) if type(name) is not str and isinstance(name, str) else name
+            members[key] = member if type(member) in _UNCHANGED_TYPES else to_builtin_types(member, convert_uuid)
+        return members
     if isinstance(value, list | tuple):
         return [each if type(each) in _UNCHANGED_TYPES else to_builtin_types(each, convert_uuid) for each in value]
+    if isinstance(value, float | Long):
+        return encode_number(value)
     if isinstance(value, UUID):
         return convert_uuid(value)
     if is_object_array(value):
