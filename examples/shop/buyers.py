@@ -8,23 +8,26 @@ import time
 from collections import Counter
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
+from pathlib import Path
 from random import Random
 from typing import Any
 
-from model import VISITOR, Line, Shop
+from model import VISITOR, Line, Order, Shop, scoped_id
 
 from raftdoc import RaftdocError
 
 INKS = ("Amber", "Bone black", "Cobalt", "Indigo", "Iron gall", "Moss", "Oxblood", "Sepia", "Slate", "Violet")
 PAPERS = ("Bristol", "Cartridge", "Cotton", "Japan", "Kraft", "Laid", "Linen", "Onionskin", "Tracing", "Vellum")
 PRODUCTS = len(INKS) + len(PAPERS)
+MERCHANTS = ("bob", "ada")
+"""They have the products with even and with odd numbers."""
 STOCK = 400
 """The stock of each product. A long run orders more than this, so that selling out is tested too."""
 SLOW_S = 0.5
 CARTS = 50
 """The number of abandoned carts, which must expire."""
 SETTLE_S_MAX = 60.0
-"""The time limit for expired carts to be deleted, and for the last parcels to be packed."""
+"""The time limit for expired carts to be deleted, and for the last jobs to be done."""
 
 
 @dataclass
@@ -79,21 +82,22 @@ async def buy(shop: Shop, user: str, until_s: float, random: Random, tally: Tall
     while time.monotonic() < until_s:
         number += 1
         order = f"{user}-{number}"
-        chosen = random.sample(range(PRODUCTS), random.randint(1, 3))
+        first = random.randrange(len(MERCHANTS))
+        merchant, chosen = MERCHANTS[first], random.sample(range(first, PRODUCTS, len(MERCHANTS)), random.randint(1, 3))
         lines = [Line(f"p{product}", random.randint(1, 2)) for product in chosen]
         started_s = time.monotonic()
-        state = await _insist(shop, order, user, lines, tally)
+        state = await _insist(shop, merchant, order, user, lines, tally)
         tally.slowest_s = max(tally.slowest_s, time.monotonic() - started_s)
         if state == "confirmed":
-            tally.confirmed[order] = {line.product: line.count for line in lines}
+            tally.confirmed[scoped_id(merchant, order)] = {line.product: line.count for line in lines}
         else:
             tally.sold_out += 1
 
 
-async def _insist(shop: Shop, order: str, user: str, lines: list[Line], tally: Tally) -> str:
+async def _insist(shop: Shop, merchant: str, order: str, user: str, lines: list[Line], tally: Tally) -> str:
     while True:
         try:
-            return await shop.place(order, user, lines)
+            return await shop.place(merchant, order, user, lines)
         except RaftdocError as error:
             # The order may or may not have been placed. Retrying with the same id cannot duplicate it.
             tally.interrupted += 1
@@ -106,7 +110,7 @@ async def leave_carts(shop: Shop) -> None:
     """Fill carts without checking out."""
     async with asyncio.TaskGroup() as tasks:
         for number in range(CARTS):
-            tasks.create_task(shop.put_in_cart(f"idler{number}", Line(f"p{number % PRODUCTS}", 1)))
+            tasks.create_task(shop.put_in_cart(MERCHANTS[0], f"idler{number}", Line("p0", 1)))
 
 
 async def settle(left: Callable[[], Awaitable[int]]) -> int:
@@ -118,43 +122,42 @@ async def settle(left: Callable[[], Awaitable[int]]) -> int:
     return await left()
 
 
-async def audit(shop: Shop, tally: Tally) -> list[str]:
+async def audit(shop: Shop, tally: Tally, mail: Path) -> list[str]:
     """Compare the database with the results that the buyers observed, and return the differences."""
     left = await settle(lambda: shop.carts.count_documents({}))
     faults = [f"{left} carts were never forgotten"] if left else []
     products = {product["_id"]: product async for product in shop.products.find()}
-    orders = {order["_id"]: order async for order in shop.orders.find()}
+    orders = {order.id: order async for order in shop.orders.find()}
     for product in products.values():
         faults += _product_faults(product, orders)
-    confirmed = {id for id, order in orders.items() if order["state"] == "confirmed"}
+    confirmed = set(orders)
     faults += [
         f"order {id} was confirmed to its buyer and is not in the books" for id in tally.confirmed.keys() - confirmed
     ]
     # Orders from the web page are not in the tally, but they also reduce the stock.
-    ours = {id for id, order in orders.items() if order["user"] != VISITOR}
-    faults += [
-        f"order {id} is in the books and was never confirmed" for id in confirmed & ours - tally.confirmed.keys()
-    ]
+    ours = {id for id, order in orders.items() if order.user != VISITOR}
+    faults += [f"order {id} is in the books and was never confirmed" for id in ours - tally.confirmed.keys()]
     faults += [
         f"order {id} has other goods than were bought"
         for id, bought in tally.confirmed.items()
-        if id in orders and orders[id]["lines"] != bought
+        if id in orders and orders[id].lines != bought
     ]
-    return faults + await _parcel_faults(shop, confirmed)
+    return faults + await _delivery_faults(shop, confirmed, mail)
 
 
-async def _parcel_faults(shop: Shop, confirmed: set[str]) -> list[str]:
-    async def unpacked() -> int:
-        return len(confirmed) - await shop.parcels.count_documents({})
-
-    await settle(unpacked)
+async def _delivery_faults(shop: Shop, confirmed: set[str], mail: Path) -> list[str]:
+    # Packing fills the outbox, so wait for it first.
+    await settle(lambda: shop.packing.jobs.count_documents({}))
+    await settle(lambda: shop.outbox.jobs.count_documents({}))
     parcels = Counter([parcel["order"] async for parcel in shop.parcels.find()])
-    return [f"order {id} has {parcels[id]} parcels" for id in confirmed if parcels[id] != 1]
+    mails = await asyncio.to_thread(lambda: Counter(path.read_text().partition(" ")[0] for path in mail.iterdir()))
+    wrong = [id for id in confirmed if (parcels[id], mails[id]) != (1, 1)]
+    return [f"order {id} has {parcels[id]} parcels and {mails[id]} mails" for id in wrong]
 
 
-def _product_faults(product: dict[str, Any], orders: dict[str, dict[str, Any]]) -> list[str]:
+def _product_faults(product: dict[str, Any], orders: dict[str, Order]) -> list[str]:
     id, stock, sold = product["_id"], product["stock"], product.get("sold", 0)
-    ordered = sum(order["lines"].get(id, 0) for order in orders.values() if order["state"] == "confirmed")
+    ordered = sum(order.lines.get(id, 0) for order in orders.values())
     faults = [f"{id} is oversold: stock {stock}"] if stock < 0 else []
     if sold != ordered or stock + sold != STOCK:
         faults.append(f"{id}: {ordered} ordered, {sold} taken, {stock} of {STOCK} left")

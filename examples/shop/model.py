@@ -1,15 +1,14 @@
-"""The shop: users, merchants, products, carts and orders, as documents.
+"""The shop: users, merchants, products, carts and orders. Each merchant is a tenant.
 
-The pictures of the products are files of the same database.
+Three rules keep the books right:
 
-Two rules keep the books right:
-
-- **Stock and order change in one transaction**, or not at all. The filter `{"stock": {"$gte": n}}` is evaluated at
+- **Every order names its merchant**, in its id and in each filter. So it cannot touch another tenant's documents.
+- **Stock, order and packing job change in one transaction.** The filter `{"stock": {"$gte": n}}` is evaluated at
   commit, so nothing is oversold. Buyers of the same goods do not conflict: a transaction is retried only if
   something that it has read was changed, and this one does not read the stock.
 - **The buyer chooses the id of the order.** After a lost response, the order can be retried without being duplicated.
 
-`fulfilment.py` packs what was ordered.
+`worker.py` packs what was ordered.
 """
 
 from __future__ import annotations
@@ -18,16 +17,19 @@ from collections import Counter
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
+from pathlib import Path
 from typing import Any
 
-from raftdoc import AsyncClient, AsyncTransaction, DuplicateKey, NotFound
+from jobs import Queue
+
+from raftdoc import AsyncClient, AsyncTransaction, DuplicateKey, NotFound, migrate_async
 
 DATABASE = "shop"
+SHARDS = 2
+MIGRATIONS = Path(__file__).with_name("migrations")
 CART_LIFETIME = timedelta(minutes=30)
 VISITOR = "visitor"
 """The user who orders on the page."""
-LOOK_DIMENSIONS = 3
-"""A product's `look` is a vector embedding of its picture. A real shop would get it from a model."""
 SIMILAR_COUNT = 4
 PRICE_BOUNDARIES = [0, 150, 200, 250, 10**9]
 """The price ranges of the search box, in cents."""
@@ -47,6 +49,15 @@ class Line:
             raise ValueError(f"count must be at least 1, not {self.count}")
 
 
+@dataclass(frozen=True)
+class Order:
+    id: str
+    merchant: str
+    user: str
+    lines: dict[str, int]
+    placed: datetime
+
+
 class Shop:
     def __init__(self, client: AsyncClient, cart_lifetime: timedelta = CART_LIFETIME) -> None:
         self._client = client
@@ -56,19 +67,16 @@ class Shop:
         self.merchants = self.database.collection("merchants")
         self.products = self.database.collection("products")
         self.carts = self.database.collection("carts")
-        self.orders = self.database.collection("orders")
+        self.orders = self.database.collection("orders", Order)
         self.parcels = self.database.collection("parcels")
-        self.workers = self.database.collection("workers")
+        self.packing = Queue(self.database, "jobs")
+        self.outbox = Queue(self.database, "outbox")
 
     async def set_up(self) -> None:
-        """Create the database and its indexes. Existing ones stay as they are."""
-        await self._client.create_database(DATABASE)
-        await self.users.create_index("email", unique=True)
-        await self.products.create_index([("merchant", 1), ("name", 1)])
-        await self.products.create_search_index(["name", "merchant", "price_cents"], languages={"name": "english"})
-        await self.products.create_vector_index("look", LOOK_DIMENSIONS, similarity="euclidean")
-        await self.orders.create_index([("user", 1), ("placed", -1)])
-        await self.carts.create_index("expires", expire_after_s=0)
+        """Create the database, and run the migrations that are due. Every instance calls this when it starts."""
+        if DATABASE not in await self._client.list_database_names():
+            await self._client.create_database(DATABASE, {"parts": SHARDS})
+        await migrate_async(self.database, MIGRATIONS)
 
     # People and goods -----------------------------------------------------------------------------
 
@@ -94,7 +102,10 @@ class Shop:
         picture: bytes | None = None,
         look: Sequence[float] = (),
     ) -> None:
-        """Put a product on the shelf. Its picture, an SVG, is a file of the same database."""
+        """Put a product on the shelf. Its picture, an SVG, is a file of the same database.
+
+        `look` is a vector embedding of the picture. A real shop would get it from a model.
+        """
         if picture is not None:
             await self.database.upload(picture_of(product), picture)
         document = {"merchant": merchant, "name": name, "price_cents": price_cents, "stock": stock, "look": [*look]}
@@ -166,36 +177,37 @@ class Shop:
 
     # Carts ----------------------------------------------------------------------------------------
 
-    async def put_in_cart(self, user: str, line: Line) -> None:
+    async def put_in_cart(self, merchant: str, user: str, line: Line) -> None:
         """Add goods to a user's cart. The cart expires some time after its last change."""
         change = {"$inc": {f"lines.{line.product}": line.count}, "$set": {"expires": now() + self._cart_lifetime}}
-        await self.carts.update_one({"_id": user}, change, upsert=True)
+        await self.carts.update_one({"_id": scoped_id(merchant, user)}, change, upsert=True)
 
     # Orders ---------------------------------------------------------------------------------------
 
-    async def place(self, order: str, user: str, lines: Sequence[Line]) -> str:
-        """Order goods. Return `confirmed` (also for a retry of an earlier order) or `sold out`."""
-        counts: Counter[str] = Counter()
+    async def place(self, merchant: str, order: str, user: str, lines: Sequence[Line]) -> str:
+        """Order a merchant's goods. Return `confirmed` (also for a retry of an earlier order) or `sold out`."""
+        id, counts = scoped_id(merchant, order), Counter[str]()
         for line in lines:
             counts[line.product] += line.count
 
         async def buy(txn: AsyncTransaction) -> str:
-            if not await txn["orders"].get(order):
-                _sell(txn, order, user, dict(counts))
+            if not await txn["orders"].exists(id):
+                self._sell(txn, Order(id, merchant, user, dict(counts), now()))
             return "confirmed"
 
         return await self._buy(buy)
 
-    async def check_out(self, user: str, order: str) -> str:
+    async def check_out(self, merchant: str, order: str, user: str) -> str:
         """Order the goods in the cart, and empty the cart. Return the same as `place`, or `empty`."""
+        id = scoped_id(merchant, order)
 
         async def buy(txn: AsyncTransaction) -> str:
-            if not await txn["orders"].get(order):
-                cart = await txn["carts"].get(user)
+            if not await txn["orders"].exists(id):
+                cart = await txn["carts"].get(scoped_id(merchant, user))
                 if not cart:
                     return "empty"
-                _sell(txn, order, user, cart["lines"])
-                txn["carts"].delete_one({"_id": user})
+                self._sell(txn, Order(id, merchant, user, cart["lines"], now()))
+                txn["carts"].delete_one({"_id": cart["_id"]})
             return "confirmed"
 
         return await self._buy(buy)
@@ -203,17 +215,24 @@ class Shop:
     async def _buy(self, buy: Callable[[AsyncTransaction], Awaitable[str]]) -> str:
         try:
             return await self.database.transaction(buy)
-        except NotFound:
-            # A product did not match its filter, so its stock is too low. Nothing was written.
+        except NotFound as error:
+            if error.code != "document_not_found":
+                raise
+            # A product did not match its filter, so the merchant has too few of it. Nothing was written.
             return "sold out"
 
+    def _sell(self, txn: AsyncTransaction, order: Order) -> None:
+        """Take the goods out of stock, write the order, and have it packed."""
+        for product, count in order.lines.items():
+            enough = {"merchant": order.merchant, "_id": product, "stock": {"$gte": count}}
+            txn["products"].update_one(enough, {"$inc": {"stock": -count, "sold": count}})
+        txn.collection("orders", Order).insert_one(order)
+        self.packing.add(txn, {"merchant": order.merchant, "order": order.id})
 
-def _sell(txn: AsyncTransaction, order: str, user: str, lines: dict[str, int]) -> None:
-    """Take the goods out of stock, and write the order."""
-    for product, count in lines.items():
-        enough = {"_id": product, "stock": {"$gte": count}}
-        txn["products"].update_one(enough, {"$inc": {"stock": -count, "sold": count}})
-    txn["orders"].insert_one({"_id": order, "user": user, "lines": lines, "state": "confirmed", "placed": now()})
+
+def scoped_id(merchant: str, name: str) -> str:
+    """Return the id for a name that is unique only within a tenant. A merchant's id has no slash."""
+    return f"{merchant}/{name}"
 
 
 def _next_boundary(price: int) -> int:

@@ -159,10 +159,11 @@ def make_app(shop: Shop) -> web.Application:
         product, id = body.get("product"), body.get("order")
         if not isinstance(id, str):
             return web.json_response({"detail": "an order must have an id"}, status=400)
-        if not isinstance(product, str) or not await shop.products.exists(product):
+        if not isinstance(product, str) or not (found := await shop.products.get(product)):
             return web.json_response({"detail": "there is no such product"}, status=400)
         name = f"{VISITOR}-{id}"
-        return web.json_response({"order": name, "state": await shop.place(name, VISITOR, [Line(product, 1)])})
+        state = await shop.place(found["merchant"], name, VISITOR, [Line(product, 1)])
+        return web.json_response({"order": name, "state": state})
 
     async def picture(request: web.Request) -> web.StreamResponse:
         """Stream a picture from the database in chunks."""

@@ -1,9 +1,9 @@
-"""Start three nodes and the shop's page, buy under load, kill the leader in the middle, and check the books.
+"""Start three nodes and the shop, buy under load, kill a node and a worker meanwhile, and check the books.
 
     python examples/shop/run.py                      20 seconds of load, then the audit
     python examples/shop/run.py --keep               and continue to serve the page until Ctrl-C
 
-Exit code 0: no order was lost or duplicated, nothing was oversold, and every order was packed once.
+Exit code 0: no order was lost or duplicated, nothing was oversold, and every order got one parcel and one mail.
 """
 
 from __future__ import annotations
@@ -11,15 +11,18 @@ from __future__ import annotations
 import argparse
 import asyncio
 import signal
+import subprocess
 import sys
 import time
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager
 from datetime import timedelta
+from pathlib import Path
 from random import Random
+from tempfile import TemporaryDirectory
 
 from aiohttp import web
 from buyers import CARTS, Tally, audit, buy, leave_carts, stock_up
-from fulfilment import fulfil
 from model import DATABASE, Shop
 from page import make_app
 
@@ -56,13 +59,16 @@ async def leader_of(client: AsyncClient) -> str:
         await asyncio.sleep(0.1)
 
 
-async def pack(shop: Shop, seconds: float) -> None:
-    """Run the worker, and cancel it once at an arbitrary point. A second worker takes over."""
-    with suppress(TimeoutError):
-        async with asyncio.timeout(seconds):
-            await fulfil(shop)
-    print("stopped the worker; the next one continues", flush=True)
-    await fulfil(shop)
+@contextmanager
+def running_worker(cluster: LocalCluster, mail: Path) -> Iterator[None]:
+    """Run a worker process, and kill it without warning at the end of the block."""
+    command = [sys.executable, str(Path(__file__).with_name("worker.py")), str(mail), *cluster.urls]
+    # In its own session, the worker does not get the terminal's Ctrl-C.
+    with subprocess.Popen(command, stderr=sys.stdout, start_new_session=True) as worker:
+        try:
+            yield
+        finally:
+            worker.kill()
 
 
 async def under_load(cluster: LocalCluster, client: AsyncClient, shop: Shop, arguments: argparse.Namespace) -> Tally:
@@ -90,7 +96,7 @@ async def until_interrupted() -> None:
     await interrupted.wait()
 
 
-async def run(cluster: LocalCluster, arguments: argparse.Namespace) -> int:
+async def run(cluster: LocalCluster, mail: Path, arguments: argparse.Namespace) -> int:
     async with AsyncClient(cluster.urls, call_options=CallOptions(timeout_s=15)) as client:
         shop = Shop(client)
         await shop.set_up()
@@ -98,15 +104,16 @@ async def run(cluster: LocalCluster, arguments: argparse.Namespace) -> int:
         # Use a lifetime short enough to see carts expire. The default is half an hour.
         await leave_carts(Shop(client, cart_lifetime=timedelta(seconds=arguments.seconds / 2)))
         runner = await serve(shop, arguments.port)
-        packing = asyncio.create_task(pack(shop, arguments.seconds / 2))
         try:
-            tally = await under_load(cluster, client, shop, arguments)
-            faults = await audit(shop, tally)
-            report(tally, faults, arguments.seconds)
-            if arguments.keep:
-                await until_interrupted()
+            with running_worker(cluster, mail):
+                with running_worker(cluster, mail):
+                    tally = await under_load(cluster, client, shop, arguments)
+                print("killed a worker; the other takes over its jobs", flush=True)
+                faults = await audit(shop, tally, mail)
+                report(tally, faults, arguments.seconds)
+                if arguments.keep:
+                    await until_interrupted()
         finally:
-            packing.cancel()
             await runner.cleanup()
     return 1 if faults else 0
 
@@ -118,7 +125,7 @@ def report(tally: Tally, faults: list[str], seconds: float) -> None:
     print(f"{tally.interrupted} orders interrupted and taken up again; the slowest took {tally.slowest_s:.1f} s")
     if not faults:
         print(f"{CARTS} carts that were left standing are forgotten")
-        print("the books agree: no order lost, none doubled, nothing oversold, all packed once", flush=True)
+        print("the books agree: no order lost, none doubled, nothing oversold, all packed and mailed once", flush=True)
     for fault in faults:
         print(f"WRONG: {fault}", flush=True)
 
@@ -127,10 +134,10 @@ def main() -> int:
     arguments = parse_arguments()
     # Treat SIGTERM like Ctrl-C, so that the nodes are always stopped with this program.
     signal.signal(signal.SIGTERM, signal.default_int_handler)
-    with LocalCluster(nodes=3) as cluster:
+    with LocalCluster(nodes=3) as cluster, TemporaryDirectory() as mail:
         print("three nodes:", *cluster.urls, flush=True)
         try:
-            return asyncio.run(run(cluster, arguments))
+            return asyncio.run(run(cluster, Path(mail), arguments))
         except KeyboardInterrupt:
             # The books were not checked.
             return 130

@@ -1,25 +1,26 @@
-"""The shop example stays consistent when its leader is killed under load, and its page works in a browser."""
+"""The shop example stays consistent when a node and a worker are killed under load, and its page works in a browser."""
 
 from __future__ import annotations
 
 import importlib
 import re
+import shutil
 import subprocess
 import sys
 from collections.abc import AsyncIterator, Iterator
 from contextlib import contextmanager
+from datetime import timedelta
 from pathlib import Path
 from typing import Any
 
 import pytest
 from aiohttp import test_utils
 
-from raftdoc import AsyncClient
-from raftdoc.client.errors import NotFound
+from raftdoc import AsyncClient, Client, migrate_async
 from raftdoc.testing import LocalCluster
 from tests.chromium import CHROMIUM
 
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.processes, pytest.mark.one_node]
 RUN = Path(__file__).parents[2] / "examples" / "shop" / "run.py"
 
 
@@ -29,8 +30,8 @@ def test_no_order_is_lost_doubled_or_oversold_and_each_is_packed_once() -> None:
     done = subprocess.run(command, capture_output=True, text=True, timeout=110, check=False)
     assert (done.returncode, done.stderr) == (0, "")
     assert "killed n" in done.stdout
-    assert "stopped the worker" in done.stdout
-    assert "the books agree: no order lost, none doubled, nothing oversold, all packed once" in done.stdout
+    assert "killed a worker" in done.stdout
+    assert "the books agree: no order lost, none doubled, nothing oversold, all packed and mailed once" in done.stdout
     assert "50 carts that were left standing are forgotten" in done.stdout
     confirmed = re.search(r"^(\d+) orders confirmed", done.stdout, re.MULTILINE)
     assert confirmed is not None
@@ -81,54 +82,84 @@ def test_the_page_shows_goods_stock_and_nodes_in_a_browser(tmp_path: Path) -> No
     assert shot.stat().st_size > 10_000
 
 
+@pytest.fixture(scope="module")
+def urls(raftdoc_cluster: LocalCluster) -> Iterator[list[str]]:
+    """The tests share the shop's database, so that it is migrated only once."""
+    yield raftdoc_cluster.urls
+    with Client(raftdoc_cluster.urls) as client:
+        client.drop_database("shop")
+
+
 @pytest.fixture
-async def shop(raftdoc_cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Any]:
+async def shop(urls: list[str], monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Any]:
     monkeypatch.syspath_prepend(str(RUN.parent))
     model = importlib.import_module("model")
-    async with AsyncClient(raftdoc_cluster.urls) as client:
+    async with AsyncClient(urls) as client:
         shop = model.Shop(client)
         await shop.set_up()
         await shop.offer("p", merchant="m", name="P", price_cents=1, stock=5)
         yield shop
-        await client.drop_database(model.DATABASE)
+        for name in await shop.database.list_collection_names():
+            if not name.startswith("_"):
+                await shop.database[name].delete_many({})
 
 
 async def test_a_retried_checkout_returns_the_original_order(shop: Any) -> None:
     line = importlib.import_module("model").Line
-    await shop.put_in_cart("u", line("p", 2))
-    assert await shop.check_out("u", "first") == "confirmed"
+    await shop.put_in_cart("m", "u", line("p", 2))
+    assert await shop.check_out("m", "first", "u") == "confirmed"
     # Retry as if the response was lost, after the user has filled a new cart.
-    await shop.put_in_cart("u", line("p", 4))
-    assert await shop.check_out("u", "first") == "confirmed"
+    await shop.put_in_cart("m", "u", line("p", 4))
+    assert await shop.check_out("m", "first", "u") == "confirmed"
     assert (await shop.products.get("p"))["stock"] == 3
-    assert await shop.check_out("u", "second") == "sold out"
-    assert (await shop.carts.get("u"))["lines"] == {"p": 4}
-    assert await shop.check_out("nobody", "third") == "empty"
+    assert await shop.check_out("m", "second", "u") == "sold out"
+    assert (await shop.carts.get("m/u"))["lines"] == {"p": 4}
+    assert await shop.check_out("m", "third", "nobody") == "empty"
 
 
 @pytest.mark.extended
-async def test_only_one_of_two_workers_at_the_same_token_packs_the_parcel(shop: Any) -> None:
-    fulfilment = importlib.import_module("fulfilment")
-    await shop.place("o", "u", [importlib.import_module("model").Line("p", 1)])
-    await shop.workers.put(fulfilment.WORKER, {"token": None})
-    async for change in shop.orders.watch(snapshot=True):
-        await fulfilment.pack(shop, change, None)
-        with pytest.raises(NotFound):
-            await fulfilment.pack(shop, change, None)
-        break
-    assert [parcel["order"] async for parcel in shop.parcels.find()] == ["o"]
+async def test_workers_whose_leases_have_expired_add_no_parcel_and_no_mail(shop: Any, tmp_path: Path) -> None:
+    worker = importlib.import_module("worker")
+    await shop.place("m", "o", "u", [importlib.import_module("model").Line("p", 1)])
+    first, second, last = [await shop.packing.lease(timedelta(hours=hours)) for hours in (-1, -1, 1)]
+    assert await shop.packing.lease(timedelta(hours=1)) is None
+    for job, parcel_count in ((first, 0), (last, 1), (last, 1), (second, 1)):
+        await worker.pack(shop, job)
+        assert await shop.parcels.count_documents({}) == await shop.outbox.jobs.count_documents({}) == parcel_count
+    for job in [await shop.outbox.lease(timedelta(hours=-1)) for _ in range(2)]:
+        await worker.send_mail(shop, tmp_path, job)
+    assert await shop.packing.jobs.count_documents({}) == await shop.outbox.jobs.count_documents({}) == 0
+    assert [path.read_text() for path in tmp_path.glob("*.txt")] == ["m/o is on its way"]
+
+
+@pytest.mark.extended
+async def test_an_order_of_another_tenant_takes_no_goods(shop: Any) -> None:
+    lines = [importlib.import_module("model").Line("p", 1)]
+    assert await shop.place("m", "o", "u", lines) == "confirmed"
+    assert await shop.place("other", "o", "u", lines) == "sold out"
+
+
+@pytest.mark.extended
+async def test_the_second_migration_makes_existing_addresses_unique(shop: Any, tmp_path: Path) -> None:
+    await shop.database.drop_collection("_migrations")
+    await shop.users.drop()
+    shutil.copy(RUN.with_name("migrations") / "0001_collections.py", tmp_path)
+    await migrate_async(shop.database, tmp_path)
+    await shop.users.put("ada", {"email": "Ada@example.org"})
+    await shop.set_up()
+    assert not await shop.register("eve", "ADA@example.org")
 
 
 async def test_the_counts_of_a_product_that_is_listed_twice_are_added(shop: Any) -> None:
     line = importlib.import_module("model").Line
-    assert await shop.place("o", "u", [line("p", 2), line("p", 1)]) == "confirmed"
-    assert (await shop.orders.get("o"))["lines"] == {"p": 3}
-    assert await shop.place("more", "u", [line("p", 2), line("p", 1)]) == "sold out"
+    assert await shop.place("m", "o", "u", [line("p", 2), line("p", 1)]) == "confirmed"
+    assert (await shop.orders.get("m/o")).lines == {"p": 3}
+    assert await shop.place("m", "more", "u", [line("p", 2), line("p", 1)]) == "sold out"
 
 
 async def test_an_order_with_a_negative_quantity_is_rejected(shop: Any) -> None:
     with pytest.raises(ValueError, match="at least 1"):
-        await shop.place("o", "u", [importlib.import_module("model").Line("p", -3)])
+        await shop.place("m", "o", "u", [importlib.import_module("model").Line("p", -3)])
 
 
 async def test_an_order_that_the_page_sends_again_is_placed_once(shop: Any) -> None:
@@ -162,7 +193,7 @@ async def test_the_facets_of_a_search_count_its_products_and_narrow_it_down(shop
 
         async def search(**chosen: str) -> tuple[list[str], dict[str, int]]:
             state = await (await browser.get("/state", params={"search": "ink", **chosen})).json()
-            return [each["_id"] for each in state["products"]], {
+            return sorted(each["_id"] for each in state["products"]), {
                 each["label"]: each["count"] for each in state["facets"]
             }
 
