@@ -13,6 +13,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Sequence
 from functools import partial
+from itertools import takewhile
 from typing import Final, NamedTuple, TypeVar
 
 from raftdoc.cluster.services import NodeServices
@@ -166,8 +167,8 @@ class DatabaseHistory:
         """
         record = self._directory.database_record(database)
         groups = () if record is None else (record.group, *record.parts)
-        replicas = [self._directory.group_replica(group) for group in groups]
-        return min([0 if replica is None else _operation_time_of(replica) for replica in replicas], default=0)
+        replicas = [*takewhile(bool, map(self._directory.group_replica, groups))]
+        return min(map(_operation_time_of, filter(None, replicas)), default=0) if len(replicas) == len(groups) else 0
 
     async def _get_groups(self, request: Request, database: str) -> Sequence[GroupId]:
         record = await self._get_record(request, database)

@@ -120,7 +120,8 @@ class ClaimMaintainer:
             # Deletes do not change the claim count. But this shard gets its share of the deletes too, so this
             # difference changes.
             count = table.claim_count - table.of.entry_count
-            if count == known[table.ref]:
+            # Every shard asks all others for their entries, which is not worthwhile after a small change.
+            if abs(count - known[table.ref]) <= SURPLUS_CLAIMS_MIN // 8:
                 continue
             if (
                 table.claim_count
