@@ -6,8 +6,8 @@ These checks are read-only. If one finds a problem, the commit would be rejected
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Container, Iterable, Mapping, Sequence
-from contextlib import closing
+from collections.abc import Container, Mapping, Sequence
+from contextlib import closing, suppress
 from typing import Any
 
 from raftdoc.access.grants import Verb
@@ -27,6 +27,7 @@ from raftdoc.document.shard_keys import read_shard_value
 from raftdoc.errors import Moved, NotFound, NotHosted, Resharded
 from raftdoc.ids import GroupId, Index
 from raftdoc.levels import Feature
+from raftdoc.node.replica import Replica
 from raftdoc.query.filters.filter import Filter
 from raftdoc.routing.directory import database_machine
 from raftdoc.routing.fan_out import fan_out
@@ -41,7 +42,7 @@ class PrecommitChecks:
         self, services: NodeServices, reads: DocumentReads, queries: QueryRunner, locator: DocumentLocator
     ) -> None:
         self._locator = locator
-        self._directory = services.directory
+        self._directory, self._replicas = services.directory, services.node.replicas
         self._placements = services.placements
         self._dispatcher = services.dispatcher
         self._reads = reads
@@ -63,6 +64,24 @@ class PrecommitChecks:
         except (NotFound, NotHosted):
             return False
         return True
+
+    def find_led_shard(self, database: str, collection: str, preferred: GroupId | None) -> Replica | None:
+        """Return a shard that this node leads under a lease, and that has a part of a collection, or None.
+
+        A change of indexes or options reaches all shards before it is acknowledged. So any of them can stand in for the
+        shard of a document, which may be on other nodes.
+        """
+        record, distribution = (
+            self._directory.database_record(database),
+            self._placements.distribution(database, collection),
+        )
+        if record is None or preferred not in record.parts:
+            return None
+        for replica in filter(None, map(self._replicas.get, (preferred, *record.parts))):
+            is_current = replica.can_serve_lease_read(self._reads.now_ns())
+            if is_current and database_machine(replica).allows_query_fast_path(collection, distribution):
+                return replica
+        return None
 
     def constrained_fields(
         self, request: Request, database: str, collection: str, id: DocumentId, *, needs_leader: bool
@@ -87,10 +106,10 @@ class PrecommitChecks:
         database: str,
         collection: str,
         inserted: Mapping[bytes, bytes],
-        keys: Iterable[tuple[str, bytes]],
+        keys: Sequence[tuple[str, bytes]],
         known: Container[str],
     ) -> bool:
-        """Return whether the request's group is led here, and can take new documents and (index name, value key) pairs.
+        """Return whether the request's group is known to accept new documents and (index name, value key) pairs.
 
         The documents are given by id key. The keys are those of the `known` unique indexes, so return False if there is
         another one.
@@ -109,11 +128,20 @@ class PrecommitChecks:
         directory = self._directory
         replica = directory.group_replica(request.shard) if request.shard else directory.database_replica(database)
         if replica is None or not replica.is_leader:
+            replica = None if shard_key is None else self.find_led_shard(database, collection, request.shard)
+        if replica is None:
             return False
         machine = database_machine(replica)
         if not (machine.allows_query_fast_path(collection, distribution) if request.shard else machine.is_plain):
             return False
         if any(index.rejects_duplicates and index.name not in known for index in machine.indexes(collection)):
+            return False
+        if request.shard is not None and request.shard != replica.group:
+            own, ask = self._dispatcher.internal_subrequest(request), self._dispatcher.dispatch_to_group
+            with suppress(Moved, NotFound, Resharded):
+                return not keys or not any(
+                    await ask(request.shard, UNIQUE_KEY_HOLDERS, own, database, collection, keys)
+                )
             return False
         is_id_taken = shard_key is None and any(machine.get(collection, id_key) for id_key in inserted)
         return not is_id_taken and not any(machine.find_key_holders(collection, keys))

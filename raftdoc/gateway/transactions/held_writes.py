@@ -308,7 +308,10 @@ class TransactionWriteBuffer:
         moves = [EMPTY_UNIQUE_DELTA] * len(writes)
         if changed is None or changed:
             written.unique = written.unique or await fetch_unique_indexes(
-                self._database, command, collection, self._find_shard(command, collection, writes[0])
+                self._database,
+                command,
+                collection,
+                self._find_shard_for_indexes(transaction, command, collection, writes[0]),
             )
             moves = await self._compute_unique_value_moves(command, written.unique, writes, changed)
         await self._take_intents(transaction, command, collection, writes, moves)
@@ -393,7 +396,7 @@ class TransactionWriteBuffer:
             return None
         request, id = command.build_step_request(), writes[0].item.id
         if transaction.record is not None and transaction.record.parts:
-            request.shard = self._find_shard(command, collection, writes[0])
+            request.shard = self._find_shard_for_indexes(transaction, command, collection, writes[0])
         # Nothing has read the shard of a new document, so a follower may not know the newest index.
         needs_leader = request.shard is not None and not all(each.before for each in writes)
         checks = self._database.precommit_checks
@@ -416,6 +419,15 @@ class TransactionWriteBuffer:
 
     def _find_shard(self, command: MongoCommand, collection: str, write: BufferedWrite) -> GroupId | None:
         return self._database.find_shard(command.database, collection, write.key, write.before or write.after)
+
+    def _find_shard_for_indexes(
+        self, transaction: OpenTransaction, command: MongoCommand, collection: str, write: BufferedWrite
+    ) -> GroupId | None:
+        """Return the shard of a write, or one that knows the same indexes and needs no RPC."""
+        shard, checks = self._find_shard(command, collection, write), self._database.precommit_checks
+        # Without a snapshot, the statement also has to learn how far the shard is, to check the earlier reads.
+        led = transaction.snapshot and shard and checks.find_led_shard(command.database, collection, shard)
+        return led.group if led else shard
 
     async def _take_intents(
         self,

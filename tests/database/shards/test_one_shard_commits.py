@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from functools import partial
 from itertools import count
 from typing import Any
 
@@ -13,7 +14,7 @@ from tests.database.resharding.shop import CoordinatorGate, ShopFixture, record_
 from tests.database.shards.costs import SHARD_COUNTS, MeteredDatabase, metered_database
 
 COLLECTIONS: dict[str, dict[str, Any]] = {"orders": {"near": "/"}}
-NO_SUCH_TRANSACTION = 251
+NO_SUCH_TRANSACTION, DUPLICATE_KEY = 251, 11000
 OTHER_SESSION = {"id": Binary(bytes(16), 4)}
 NODE_JS = {"driver": {"name": "nodejs", "version": "6.0.0"}}
 
@@ -45,6 +46,31 @@ async def test_transaction_in_one_shard_adds_no_entry_to_the_primary_shard(shard
         await shop.run("admin", hello=1, client=NODE_JS)
         cost = await shop.measure(transact)
         assert (cost.shard_entries, cost.primary_entries) == (2, 0)
+
+
+@pytest.mark.extended
+async def test_every_node_checks_the_writes_of_a_transaction_without_a_trial_and_knows_a_new_index() -> None:
+    async with metered_database(5, {"tickets": {"shard_key": "tenant"}}, 5) as shop:
+        numbers = count(1)
+
+        async def send(node: str, **command: Any) -> dict[str, Any]:
+            number = in_transaction(next(numbers))
+            response = await shop.send("shop", node, **command, startTransaction=True, **number)
+            await shop.send("admin", node, abortTransaction=1, **number)
+            return response
+
+        async def insert(node: str, **document: Any) -> int | None:
+            response = await send(node, insert="tickets", documents=[{"_id": 2, "tenant": "a", **document}])
+            return response["writeErrors"][0]["code"] if "writeErrors" in response else response.get("code")
+
+        await shop.run(insert="tickets", documents=[{"_id": 1, "tenant": "a", **dict.fromkeys(shop.world.ids, 7)}])
+        for node in shop.world.ids:
+            assert await insert(node, **{node: 7}) is None
+            index = {"key": {"tenant": 1, node: 1}, "name": node, "unique": True}
+            await shop.run(createIndexes="tickets", indexes=[index])
+            assert await insert(node, **{node: 7}) == await insert(node, _id=1, tenant="b") == DUPLICATE_KEY
+            assert await insert(node, **{node: 8}) is None
+            assert "shard_query" not in (await shop.measure(partial(insert, node, **{node: 8}))).rpcs
 
 
 async def test_commit_stays_in_the_primary_shard_while_a_node_of_the_last_release_may_recover_it() -> None:
