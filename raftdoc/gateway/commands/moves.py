@@ -117,10 +117,9 @@ class CollectionMover:
         """Reject a move that would fail only after the collection was copied."""
         if source.collection in FILE_COLLECTIONS or target.collection in FILE_COLLECTIONS:
             raise CommandRefused("the collections of GridFS cannot be renamed or replaced", ILLEGAL_OPERATION)
-        if "cap_bytes" in contents.options or "time_series" in contents.options:
-            detail = (
-                "a capped collection or a time series cannot move to another database: use mongodump and mongorestore"
-            )
+        if not contents.options.keys().isdisjoint(("cap_bytes", "time_series", "shard_key")):
+            what = "a capped collection, a time series or a collection with a shard key"
+            detail = f"{what} cannot move to another database: use mongodump and mongorestore"
             raise CommandRefused(detail, ILLEGAL_OPERATION)
         if not drop_target and await find_collection(self._database, command.build_step_request(), *target) is not None:
             raise Conflict(f"there is a collection {target} already")
