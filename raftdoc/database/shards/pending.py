@@ -10,7 +10,7 @@ from raftdoc.database.writes.locator import DocumentLocator, expose_replacement
 from raftdoc.document import DocumentId, check_id, format_id
 from raftdoc.document.key import decode_key
 from raftdoc.document.value import id_from_stored_value
-from raftdoc.errors import DuplicateKey, RaftdocError
+from raftdoc.errors import DuplicateKey, InvalidRequest, RaftdocError
 from raftdoc.ids import GroupId
 from raftdoc.query.reads.requests import GetManyQuery
 from raftdoc.routing.fan_out import fan_out
@@ -19,8 +19,12 @@ from raftdoc.routing.placement import PlacementResolver
 from raftdoc.routing.requests import Request
 from raftdoc.statemachine.commands.bindings import Places
 from raftdoc.statemachine.commands.ops import Command, decode, reencode_transaction
-from raftdoc.statemachine.documents.shard_keys import RESERVED_ID_DETAIL
-from raftdoc.statemachine.documents.update_steps import ChangeKind, EncodedChange, StepKind
+from raftdoc.statemachine.documents.shard_keys import (
+    RESERVED_ID_DETAIL,
+    SHARD_KEY_NOT_FOUND,
+    UPSERT_WITHOUT_VALUE_DETAIL,
+)
+from raftdoc.statemachine.documents.update_steps import ChangeKind, EncodedChange, StepKind, creates_document
 from raftdoc.statemachine.outcome import Outcome
 from raftdoc.statemachine.shards.bindings import IdUse, list_id_uses
 
@@ -87,6 +91,7 @@ async def divide_pending_writes(
 
     Raises:
         DuplicateKey: an id is reserved for another value of a shard key.
+        InvalidRequest: an upsert names no value of it.
     """
     fields = await queries.run_in_thread_if_large(len(pending), decode, pending)
     locators = [placements.build_locator(database, name) for name in fields.collections]
@@ -99,20 +104,30 @@ async def divide_pending_writes(
             ]
             uses = await queries.run_in_thread_if_large(len(pending), list_id_uses, shard_key, steps)
             located = await locator.locate_pending(request, database, name, shard_key, uses)
-            _reject_reserved_ids(fields, number, uses, located.places)
+            _reject_misplaced_writes(fields, number, shard_key, uses, located.places)
             locators[number] = located.group_of
     return await queries.run_in_thread_if_large(len(pending), ShardedPendingWrites, fields, locators)
 
 
-def _reject_reserved_ids(fields: Command, collection: int, uses: Mapping[bytes, IdUse], places: Places) -> None:
-    """Reject the first insert whose id is bound to another place. The shard of the insert cannot always tell."""
-    for position, (number, (kind, key, *_)) in enumerate(fields.writes):
-        if number == collection and kind == StepKind.INSERT and uses[key].place not in (None, places[key]):
-            names = {"collection": fields.collections[number], "document": format_id(check_id(decode_key(key)[0]))}
+def _reject_misplaced_writes(
+    fields: Command, collection: int, shard_key: str, uses: Mapping[bytes, IdUse], places: Places
+) -> None:
+    """Reject the first insert whose id is bound elsewhere, or upsert without a place. Its shard cannot always tell."""
+    for position, (number, step) in enumerate(fields.writes):
+        kind, key, *_ = step
+        if number != collection:
+            continue
+        if kind == StepKind.INSERT and uses[key].place not in (None, places[key]):
             outcome = Outcome(DuplicateKey.code, data={"detail": RESERVED_ID_DETAIL})
-            error = error_for_item(outcome, "pending write", position, names)
-            error.pointer = f"/pending/{position}"
-            raise error
+        elif kind == StepKind.UPDATE and creates_document(step) and places[key] is None:
+            reason = {"detail": UPSERT_WITHOUT_VALUE_DETAIL.format(shard_key), "mongo_code": SHARD_KEY_NOT_FOUND}
+            outcome = Outcome(InvalidRequest.code, data=reason)
+        else:
+            continue
+        names = {"collection": fields.collections[number], "document": format_id(check_id(decode_key(key)[0]))}
+        error = error_for_item(outcome, "pending write", position, names)
+        error.pointer = f"/pending/{position}"
+        raise error
 
 
 async def request_all_shares(ask: Callable[[S], Awaitable[T]], shares: Iterable[S]) -> list[T]:
