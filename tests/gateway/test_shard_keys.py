@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator
+from functools import partial
 from typing import Any
 
 import pytest
@@ -13,6 +14,7 @@ from pymongo.errors import BulkWriteError, OperationFailure
 from raftdoc.api.server import HttpServer
 from raftdoc.api.settings import HttpSettings
 from raftdoc.client.client import AsyncClient
+from raftdoc.client.errors import InvalidRequest
 from raftdoc.telemetry.metrics import Registry
 from tests.database.world import InProcessCluster
 
@@ -128,3 +130,34 @@ async def test_replacement_is_upserted_by_its_id_and_value(tickets: Any, client:
     async with client.start_session() as session, await session.start_transaction():
         await tickets.replace_one({"_id": 15, "tenant": "d"}, {"tenant": "d"}, upsert=True, session=session)
     assert [(await tickets.find_one(id))["tenant"] for id in range(10, 16)] == [*"axbccd"]
+
+
+@pytest.mark.parametrize("tickets", [4], indirect=True)
+async def test_python_transaction_reports_an_upsert_without_a_value_as_such(tickets: Any, own: AsyncClient) -> None:
+    async def upsert(id: int, transaction: Any) -> None:
+        transaction["tickets"].update_one({"_id": id}, {"$inc": {"n": 1}}, upsert=True)
+        await transaction["tickets"].count_documents({})
+
+    await own.database("desk").transaction(partial(upsert, 0))
+    for id in range(10, 14):
+        with pytest.raises(InvalidRequest, match="must name one value"):
+            await own.database("desk").transaction(partial(upsert, id))
+
+
+@pytest.mark.parametrize("tickets", [4], indirect=True)
+async def test_transaction_commits_although_its_check_cannot_have_the_whole_filter(
+    tickets: Any, own: AsyncClient
+) -> None:
+    async def work(filter: dict[str, Any], runs: list[None], transaction: Any) -> None:
+        runs.append(None)
+        # The first commit may conflict, because the change log is off.
+        assert len(runs) <= 2, [*filter]
+        assert await transaction["tickets"].count_documents(filter) == 1
+        transaction["tickets"].update_one({"_id": 1}, {"$inc": {"n": 1}})
+
+    await own.database("desk").transaction(partial(work, {"tenant": {"$eq": "a", "$regex": "^a"}}, []))
+
+
+async def test_keyed_collection_does_not_move_to_another_database(tickets: Any, client: Any) -> None:
+    with pytest.raises(OperationFailure, match="cannot move to another database"):
+        await client.admin.command("renameCollection", "desk.tickets", to="other.tickets")

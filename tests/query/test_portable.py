@@ -46,6 +46,8 @@ def test_filter_that_depends_on_a_library_is_not_portable(query: Any, portable: 
         ({}, None),
         ({"_id": {"$all": ["x", PATTERN]}}, {"$and": [{"_id": {"$all": ["x"]}}]}),
         ({"_id": {"$all": [PATTERN]}}, None),
+        ({"a": {"$eq": "x", "$regex": "x"}}, {"$and": [{"a": {"$eq": "x"}}]}),
+        ({"a": {"b": 1, "$eq": 2}, "c": {"$regex": "x"}}, {"$and": [{"a": {"b": 1, "$eq": 2}}]}),
         ({"_id": {"$eq": 1, "$comment": "one"}, "a": {"$regex": "x"}}, {"$and": [{"_id": 1}]}),
     ],
 )

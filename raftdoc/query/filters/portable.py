@@ -38,6 +38,7 @@ from raftdoc.query.filters.ast import (
 from raftdoc.query.filters.equalities import implied_equalities
 from raftdoc.query.filters.filter import parse_filter
 from raftdoc.query.filters.normal import normalize_filter
+from raftdoc.query.filters.operators import is_operator_object
 from raftdoc.query.filters.shapes import try_parse_by_shape
 from raftdoc.query.spec_size import PORTABLE_QUERY_LIMITS, SHORT_QUERY_LIMITS, is_within_size_limits
 from raftdoc.query.values.regex import is_pattern
@@ -126,9 +127,9 @@ def _iter_conjuncts(filter: Any) -> Iterator[dict[str, JsonValue]]:
         if name == "$and":
             for part in value:
                 yield from _iter_conjuncts(part)
-        elif name == "_id" and isinstance(value, dict) and value.keys() & _EQUALITY_OPERATORS:
-            # These operators determined which shards the query was sent to, so they must be kept even if a regex on the
-            # same field is dropped.
+        elif name[:1] != "$" and is_operator_object(value) and value.keys() & _EQUALITY_OPERATORS:
+            # On `_id` or a shard key, these operators determined which shards the query was sent to. So they must be
+            # kept even if a regex on the same field is dropped.
             for operator in sorted(value.keys() & _EQUALITY_OPERATORS):
                 operand = value[operator]
                 if operator == "$all":
