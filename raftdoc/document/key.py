@@ -27,6 +27,9 @@ This is an on-disk format: it can be extended, but existing encodings must never
 from __future__ import annotations
 
 import struct
+from collections.abc import Sequence
+from itertools import repeat
+from math import copysign
 from operator import itemgetter
 from typing import Any, Final
 
@@ -107,27 +110,29 @@ def ascending_key(value: JsonValue) -> bytes:
     return tag + rest
 
 
-def ascending_keys(values: list[JsonValue]) -> list[bytes]:
+def ascending_keys(values: Sequence[Any]) -> list[bytes]:
     """Return the ascending keys of many values. Raises like `encode_key`.
 
-    There are fast paths for a list of only strings, only ObjectIds or only dates.
+    There are fast paths for a list of only strings, only ObjectIds, only dates or only numbers that are not negative.
     """
-    keys = _try_encode_strings(values) or _try_encode_object_ids(values)
-    return keys or _encode_date_keys(try_parse_utc_dates_ms(values)) or [*map(ascending_key, values)]
+    kinds, keys = {*map(type, values)}, None
+    if kinds == {str}:
+        keys = _try_encode_strings(values)
+    elif kinds == {dict}:
+        keys = _try_encode_object_ids(values) or _encode_date_keys(try_parse_utc_dates_ms(values))
+    elif kinds and kinds <= {int, float} and min(values) >= 0 and max(values) <= _DOUBLE_EXACT_MAX:
+        keys = [*map(_NUMBER_KEY.pack, repeat(KEY_NUMBER), map(copysign, values, repeat(-1.0)), repeat(0x00))]
+    return keys or [*map(ascending_key, values)]
 
 
-def _try_encode_strings(values: list[Any]) -> list[bytes] | None:
-    try:
-        text = "".join(values)
-    except TypeError:
-        return None
-    if not values or "\0" in text or "\1" in text:
+def _try_encode_strings(values: Sequence[str]) -> list[bytes] | None:
+    if "\0" in (text := "".join(values)) or "\1" in text:
         return None
     # No string needs an escape, so the byte 0x01 can separate the keys.
     return (b"\x30%b\x00" % "\x00\x01\x30".join(values).encode()).split(b"\x01")
 
 
-def _try_encode_object_ids(values: list[Any]) -> list[bytes] | None:
+def _try_encode_object_ids(values: Sequence[Any]) -> list[bytes] | None:
     try:
         texts = [*map(itemgetter(OBJECT_ID_TAG), values)]
         return None if sum(map(len, values)) > len(values) else try_encode_object_id_keys(texts)

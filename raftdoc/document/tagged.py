@@ -25,8 +25,8 @@ import re
 from collections.abc import Sequence
 from datetime import UTC, date, datetime
 from decimal import Decimal
-from itertools import repeat
-from operator import sub
+from itertools import chain, repeat
+from operator import itemgetter, sub
 from typing import Any, Final
 
 from raftdoc.document.value import JsonValue
@@ -82,6 +82,13 @@ def tag_of(value: dict[str, JsonValue]) -> str | None:
         return None
     (name,) = value
     return name if name in TAGS else None
+
+
+def are_all_tagged(values: list[Any]) -> bool:
+    """Return whether a list has only tagged scalars, and at least one. No Python code runs per value."""
+    return (
+        {*map(type, values)} == {dict} and {*map(len, values)} == {1} and TAGS.issuperset(chain.from_iterable(values))
+    )
 
 
 def decimal_of(value: dict[str, JsonValue]) -> Decimal:
@@ -193,7 +200,7 @@ def object_id_of(value: dict[str, JsonValue]) -> bytes:
 def try_parse_object_ids(values: Sequence[Any]) -> list[bytes] | None:
     """Apply `object_id_of` to many values in a third of the time. Return None unless all are valid ObjectIds."""
     try:
-        texts = [value[OBJECT_ID_TAG] for value in values]
+        texts = [*map(itemgetter(OBJECT_ID_TAG), values)]
         if sum(map(len, values)) == len(values) and {*map(type, texts), *map(len, texts)} == {str, OBJECT_ID_DIGITS}:
             return [*map(binascii.unhexlify, texts)]
     except (TypeError, KeyError, ValueError):

@@ -8,17 +8,16 @@ in the order of their ids, so a sorted list can be continued after any of them.
 from __future__ import annotations
 
 from functools import lru_cache
-from itertools import chain, repeat
+from itertools import repeat
 from typing import Any, Final, NamedTuple
 
 from raftdoc.document import encode_key, id_key
 from raftdoc.document.key import BYTE_INVERSION_TABLE, ascending_key, ascending_keys
 from raftdoc.document.path import MISSING, Path, ValueOrMissing, is_array_index, parse_path
-from raftdoc.document.tagged import tag_of
+from raftdoc.document.tagged import are_all_tagged, tag_of
 from raftdoc.document.value import JsonValue
 from raftdoc.errors import format_for_message
 from raftdoc.errors.mongo_codes import FAILED_TO_PARSE
-from raftdoc.primitives.type_tags import TAGS
 from raftdoc.query.expressions.scope import SpecParseState
 from raftdoc.query.filters.allowance import PATH_VALUE_COST, MatchBudget
 from raftdoc.query.filters.named import extract_filter_id
@@ -191,9 +190,7 @@ def _parse_meta_field(value: dict[str, JsonValue], pointer: str, reading: SpecPa
 
 def _are_scalars(values: list[Any]) -> bool:
     tagged = [value for value in values if type(value) not in _SCALAR_TYPES]
-    return not tagged or (
-        {*map(type, tagged)} == {dict} and {*map(len, tagged)} == {1} and TAGS.issuperset(chain.from_iterable(tagged))
-    )
+    return not tagged or are_all_tagged(tagged)
 
 
 def _get_unless_array(document: dict[str, JsonValue], path: Path) -> Any:

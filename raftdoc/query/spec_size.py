@@ -15,7 +15,7 @@ from __future__ import annotations
 
 from typing import Final, NamedTuple
 
-from raftdoc.document.tagged import tag_of
+from raftdoc.document.tagged import are_all_tagged, tag_of
 from raftdoc.document.value import JsonValue
 from raftdoc.errors import InvalidQuery
 from raftdoc.errors.mongo_codes import BAD_VALUE
@@ -133,7 +133,9 @@ class SpecSizeBudget:
         self.has_long_list |= len(elements) > self._limits.listed_count
         if self._tagged_left and len(elements) <= self._values_left and dict in map(type, elements):
             others: list[JsonValue] = []
-            for each in elements:
+            are_tagged = len(elements) <= self._tagged_left and are_all_tagged(elements)
+            self._tagged_left -= are_tagged and len(elements)
+            for each in () if are_tagged else elements:
                 if self._tagged_left and isinstance(each, dict) and tag_of(each):
                     self._tagged_left -= 1
                 else:

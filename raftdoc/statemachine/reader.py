@@ -14,6 +14,7 @@ from __future__ import annotations
 import zlib
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
 from functools import lru_cache, partial
+from itertools import repeat
 from operator import itemgetter
 from typing import Final
 
@@ -372,8 +373,9 @@ class CollectionReader:
 
     def read_keys(self, index: IndexDefinition | None, start: bytes, stop: bytes | None, count: int) -> list[bytes]:
         first, end = self._key_range(start, stop, index)
-        length = len(first) - len(start)
-        return [key[length:] for key in self._snapshot.keys(first, end, count)]
+        return [
+            *map(bytes.removeprefix, self._snapshot.keys(first, end, count), repeat(first[: len(first) - len(start)]))
+        ]
 
     def scan_index(
         self,

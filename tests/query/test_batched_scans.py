@@ -50,6 +50,6 @@ def test_filling_pages_in_batches_changes_no_page(monkeypatch: pytest.MonkeyPatc
     for projection, direction, limit, bytes_max in product(projections, (1, -1), (2, 17, 100), (900, 10**6)):
         body = {"filter": filter_, "sort": {"_id": direction}, "limit": limit, **projection}
         with monkeypatch.context() as patch:
-            patch.setattr(find._PageBuilder, "capacity", 0)
+            patch.setattr(find.PageBuilder, "capacity", 0)
             expected = read_pages(database, body, bytes_max)
         assert read_pages(database, body, bytes_max) == expected, (body, bytes_max)

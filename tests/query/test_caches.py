@@ -8,6 +8,7 @@ import sys
 from collections import Counter
 from dataclasses import replace
 from functools import partial
+from itertools import product
 from typing import Any
 
 import orjson
@@ -232,6 +233,17 @@ def test_patterns_arrays_and_objects_are_values_of_a_shape(first: Any, second: A
     assert bound is not None
     assert get_slot.cache_info().misses == miss_count
     assert describe_tree(bound) == describe_tree(parse_filter({"a": second, **beside}))
+
+
+@pytest.mark.parametrize("projection", [None, {"_id": 1}, {"user": 0}, {"twice": {"$multiply": ["$user", 2]}}])
+def test_a_pipeline_that_is_only_a_find_returns_what_the_find_returns(projection: Body | None) -> None:
+    database, filter = orders(), {"user": {"$gte": 1}}
+    for sort, skip, limit in product([{"user": 1}, {"_id": -1}, {"missing": 1}], (0, 3), (1, 17, 1000)):
+        stages = [{"$match": filter}, {"$sort": sort}, {"$skip": skip}, {"$limit": limit}]
+        body = {"pipeline": [*stages, *([{"$project": projection}] if projection else [])]}
+        assert parse_aggregate(body).query.head.is_find
+        find = {"filter": filter, "sort": sort, "skip": skip, "limit": limit, "projection": projection}
+        assert run_read(database, "aggregate", body, None).documents == run_read(database, "find", find, None).documents
 
 
 def test_an_invalid_pattern_in_a_known_shape_is_reported_with_its_pointer() -> None:

@@ -11,11 +11,10 @@ from dataclasses import dataclass
 from functools import cached_property
 from typing import Any, Final, Literal, NamedTuple, TypeAlias
 
-from raftdoc.document.key import ascending_key
+from raftdoc.document.key import ascending_key, ascending_keys
 from raftdoc.document.order import rank_of, sort_key
 from raftdoc.document.path import Path
-from raftdoc.document.tagged import try_parse_object_ids
-from raftdoc.document.types import KEY_OBJECT_ID, RANK_ARRAY, RANK_BINARY, RANK_OBJECT
+from raftdoc.document.types import RANK_ARRAY, RANK_BINARY, RANK_OBJECT
 from raftdoc.document.value import JsonValue
 from raftdoc.query.context import EvaluationContext
 from raftdoc.query.expressions.expression import Expression
@@ -36,7 +35,7 @@ BitsOp = Literal["$bitsAllSet", "$bitsAllClear", "$bitsAnySet", "$bitsAnyClear"]
 LARGE_VALUE_RANKS: Final = frozenset({RANK_ARRAY, RANK_BINARY, RANK_OBJECT})
 """The ranks of values that may be large. The work to compare them is counted."""
 BATCHED_VALUES_MIN: Final = 8
-"""From this length on, it pays to test whether a list has only ObjectIds."""
+"""From this length on, it pays to encode the keys of a list together."""
 _SELF_KEYED_TYPES: Final = frozenset({int, float, str})
 
 
@@ -105,9 +104,7 @@ class In:
     @cached_property
     def index_keys(self) -> list[bytes]:
         """The sorted, distinct index keys of the values. Cached, because each page of results is planned again."""
-        may_be_ids = len(self.values) >= BATCHED_VALUES_MIN and type(self.values[0]) is dict
-        ids = try_parse_object_ids(self.values) if may_be_ids else None
-        keys = map(ascending_key, self.values) if ids is None else map(bytes([KEY_OBJECT_ID]).__add__, ids)
+        keys = map(ascending_key, self.values) if len(self.values) < BATCHED_VALUES_MIN else ascending_keys(self.values)
         return sorted(dict.fromkeys(keys))
 
     @cached_property

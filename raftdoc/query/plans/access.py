@@ -96,7 +96,7 @@ class AccessPaths:
         for condition in conditions_of(conjuncts):
             self._by_path.setdefault(condition.path, []).append(condition)
         self._known_bounds: dict[tuple[Path, bool, bool, int], _FieldBounds | None] = {}
-        self._known_ranges: dict[tuple[int, bool], list[tuple[bytes, bytes]]] = {}
+        self._known_ranges: dict[tuple[int, bool], Sequence[tuple[bytes, bytes]]] = {}
         """Cached, because many indexes may share a field."""
         self._implication: ImplicationChecker | None = None
         """Created lazily for the first sparse or partial index."""
@@ -306,7 +306,7 @@ class AccessPaths:
             self._known_bounds[key] = _bounds_from_conditions(conditions, self._choice, is_multikey=field.is_multikey)
         return self._known_bounds[key]
 
-    def _field_ranges(self, field: IndexField, bounds: _FieldBounds) -> list[tuple[bytes, bytes]]:
+    def _field_ranges(self, field: IndexField, bounds: _FieldBounds) -> Sequence[tuple[bytes, bytes]]:
         key = id(bounds), field.is_descending
         if key not in self._known_ranges:
             self._known_ranges[key] = intervals_to_ranges(bounds.intervals, is_descending=field.is_descending)
@@ -338,7 +338,7 @@ class AccessPaths:
         """Return the filter on keys, given that the first `ranged` fields form the ranges, and whether documents must
         be tested too.
         """
-        ranges: list[list[tuple[bytes, bytes]] | None] = [None] * ranged
+        ranges: list[Sequence[tuple[bytes, bytes]] | None] = [None] * ranged
         for field in fields[ranged:]:
             bounds = None if field.is_multikey else self._field_bounds(field)
             ranges.append(None if bounds is None else self._field_ranges(field, bounds))

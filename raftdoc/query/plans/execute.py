@@ -30,7 +30,7 @@ from raftdoc.query.plans.fetch import fetch_chunks, split_into_chunks
 from raftdoc.query.plans.first_entries import deduplicate_multikey_entries
 from raftdoc.query.plans.index_order import ordered_entries
 from raftdoc.query.plans.inline_cost import LARGE_DOCUMENT_BYTES
-from raftdoc.query.plans.intervals import prefix_successor
+from raftdoc.query.plans.intervals import PointRanges, prefix_successor
 from raftdoc.query.plans.key_fields import clip_ranges
 from raftdoc.query.plans.long_scans import can_filter_batches, scan_candidates
 from raftdoc.query.plans.plan import Plan
@@ -365,7 +365,8 @@ def _read_by_id(
     ranges = ranges[::-1] if plan.reverse else ranges
     if plan.are_points:
         # The start of a point's range is the whole id key, so `bytes` returns it as it is.
-        chunks = fetch_chunks(split_into_chunks(map(itemgetter(0), ranges)), bytes, reader, counters.budget)
+        id_keys = ranges.keys if type(ranges) is PointRanges else map(itemgetter(0), ranges)
+        chunks = fetch_chunks(split_into_chunks(id_keys), bytes, reader, counters.budget)
         return chain.from_iterable(batch or _PAUSE_PLACEHOLDERS for batch in chunks)
     if len(ranges) == 1 and not plan.reverse and predicate is not None and can_filter_batches(predicate, counters):
         candidates = scan_candidates(ranges[0], reader, predicate, counters)

@@ -9,7 +9,7 @@ from __future__ import annotations
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import pairwise
-from typing import Final, NamedTuple, TypeAlias, overload
+from typing import Any, Final, NamedTuple, TypeAlias, overload
 
 from raftdoc.document import encode_key
 from raftdoc.document.key import BYTE_INVERSION_TABLE
@@ -17,6 +17,8 @@ from raftdoc.document.number_key import NAN_KEY
 from raftdoc.document.types import KEY_NUMBER
 from raftdoc.document.value import JsonValue
 
+EAGER_RANGES_MAX: Final = 64
+"""The ranges of more values are `PointRanges`."""
 _NEXT_BYTES: Final = [bytes([byte + 1]) for byte in range(0xFF)]
 
 
@@ -57,11 +59,6 @@ def prefix_successor(key: bytes) -> bytes:
     trimmed = key.rstrip(b"\xff")
     assert trimmed, key
     return trimmed[:-1] + _NEXT_BYTES[trimmed[-1]]
-
-
-def _prefix_successors(keys: Sequence[bytes]) -> list[bytes]:
-    """Apply `prefix_successor` to many keys, in half the time."""
-    return [key[:-1] + _NEXT_BYTES[key[-1]] if key[-1] != 0xFF else prefix_successor(key) for key in keys]
 
 
 def interval_around_key(key: bytes) -> Interval:
@@ -107,6 +104,25 @@ class PointIntervals(Sequence[Interval]):
         )
 
 
+class PointRanges(Sequence[tuple[bytes, bytes]]):
+    """The ranges of whole keys, each computed on demand. A long list is planned for each page, which reads a part."""
+
+    __slots__ = ("keys",)
+
+    def __init__(self, keys: Sequence[bytes]) -> None:
+        self.keys = keys
+
+    def __len__(self) -> int:
+        return len(self.keys)
+
+    def __iter__(self) -> Iterator[tuple[bytes, bytes]]:
+        return zip(self.keys, map(prefix_successor, self.keys), strict=True)
+
+    def __getitem__(self, position: Any) -> Any:
+        found = self.keys[position]
+        return PointRanges(found) if type(position) is slice else (found, prefix_successor(found))
+
+
 def point_intervals(values: Iterable[JsonValue]) -> PointIntervals:
     """Return the intervals of these values."""
     return PointIntervals(sorted(dict.fromkeys(map(encode_key, values))))
@@ -117,7 +133,7 @@ def are_points(intervals: Intervals) -> bool:
     return type(intervals) is PointIntervals or all(interval.is_point for interval in intervals)
 
 
-def intervals_to_ranges(intervals: Intervals, *, is_descending: bool) -> list[tuple[bytes, bytes]]:
+def intervals_to_ranges(intervals: Intervals, *, is_descending: bool) -> Sequence[tuple[bytes, bytes]]:
     """Return the (start, stop) of the keys of intervals, in order, for a field with this direction."""
     if type(intervals) is PointIntervals:
         keys = (
@@ -125,7 +141,11 @@ def intervals_to_ranges(intervals: Intervals, *, is_descending: bool) -> list[tu
             if is_descending
             else intervals.keys
         )
-        return [*zip(keys, _prefix_successors(keys), strict=True)]
+        return (
+            PointRanges(keys)
+            if len(keys) > EAGER_RANGES_MAX
+            else [*zip(keys, map(prefix_successor, keys), strict=True)]
+        )
     ranges = [interval.key_range(is_descending=is_descending) for interval in intervals]
     return ranges[::-1] if is_descending else ranges
 

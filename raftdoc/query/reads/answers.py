@@ -239,10 +239,14 @@ def make_aggregate_work(query: AggregateQuery, paging: Paging | None = None) -> 
         run = (VectorPipelineRun if is_simple_vector_search(query.pipeline) else _create_head_run)(
             query, reader, context
         )
-        rows, rest = run.output()
-        documents, write = (
-            (rest.run(decode_rows(rows, rest), context), encode_result) if rest.stages else (rows, MatchedRow.to_json)
-        )
+        documents: Iterable[Any]
+        write: Callable[[Any], bytes] = bytes
+        if type(run) is PipelineHeadRun and query.head is not None and query.head.is_find:
+            documents = run.run_as_find()
+        else:
+            rows, rest = run.output()
+            documents = rest.run(decode_rows(rows, rest), context) if rest.stages else rows
+            write = encode_result if rest.stages else MatchedRow.to_json
         return build_paged_result(
             documents, lambda: ReadStats.from_counters(run.plan, run.counters), paging, context.budget, write
         )

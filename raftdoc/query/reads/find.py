@@ -16,7 +16,7 @@ from raftdoc.document.bulky_fields import WIDE_DOCUMENT_BYTES
 from raftdoc.document.path import Path
 from raftdoc.errors import InvalidCursor, InvalidQuery, PositionLost
 from raftdoc.errors.mongo_codes import BAD_VALUE
-from raftdoc.limits import KIB, LIST_BYTES_MAX
+from raftdoc.limits import KIB, LIST_BYTES_MAX, SCAN_SLICE_BYTES
 from raftdoc.query.context import EvaluationContext
 from raftdoc.query.plans.counters import QueryCounters
 from raftdoc.query.plans.execute import DocumentSink, MatchedRow, Rows, RowSkipper
@@ -92,7 +92,8 @@ def choose_find_plans(
         InvalidQuery: the hint names no index that can answer the request.
     """
     wanted = build_plan_requirements(query, paths, context)
-    usable = partial(_rank_plans_for_page, query, reader, wanted) if isinstance(query, FindQuery) else None
+    may_rank = isinstance(query, FindQuery) and (query.after is not None or query.sort is not None)
+    usable = partial(_rank_plans_for_page, query, reader, wanted) if may_rank else None
     return choose_plans(query, reader, wanted, explains=explains, usable=usable)
 
 
@@ -105,7 +106,7 @@ def build_plan_requirements(
     if query.projection is not None:
         paths = query.projection.included_paths
     sort = query.sort if query.sort is not None and query.sort.fields else None
-    skip = query.effective_skip
+    skip = query.skip and query.effective_skip
     return PlanRequirements(query.filter, sort, query.limit + skip, paths, query.hint, skip=skip, context=context)
 
 
@@ -146,14 +147,11 @@ def execute_find(
     """
     counters = QueryCounters(documents_max=query.documents_max, budget=context.budget)
     end = _tail_position(query, reader) if query.is_tailing else None
-    skip = RowSkipper(query.effective_skip)
-    page = _PageBuilder(query, context)
+    page = PageBuilder(query, reader, context)
     documents, projection = page.documents, query.projection
-    # A batch is read before its size is known, so it must be unlikely to have wide documents.
-    is_narrow = reader.document_bytes <= reader.document_count * WIDE_DOCUMENT_BYTES // 2
     plans = plans or choose_find_plans(query, reader, None, context)
-    sink = page if is_narrow and query.limit > 1 and (projection is None or not projection.may_raise) else None
-    run, rows = ordered_rows(plans, query, reader, context, counters, skip, sink)
+    skip = RowSkipper(query.effective_skip) if query.skip else None
+    run, rows = ordered_rows(plans, query, reader, context, counters, skip, page.sink if query.limit > 1 else None)
     for row in rows:
         if row is None:
             yield None
@@ -173,16 +171,19 @@ def execute_find(
     yield FoundPage(page.finish(), end, run.plan, counters)
 
 
-class _PageBuilder:
+class PageBuilder:
     """Projects the rows of a page. A projection that only selects parts is applied to several documents at a time.
 
     As a `DocumentSink`, it never takes the document that ends the page, because that needs a position.
     """
 
-    __slots__ = ("_context", "_is_batched", "_projected_bytes", "_projected_count", "_query", "byte_count", "documents")
+    __slots__ = (
+        "_context", "_is_batched", "_limit", "_projected_bytes", "_projected_count", "_query", "_reader", "byte_count",
+        "documents",
+    )  # fmt: skip
 
-    def __init__(self, query: FindQuery, context: EvaluationContext) -> None:
-        self._query = query
+    def __init__(self, query: FindQuery, reader: DocumentReader, context: EvaluationContext) -> None:
+        self._query, self._limit, self._reader = query, query.limit, reader
         self._context = context
         self._is_batched = query.projection is not None and not query.projection.may_raise
         self.documents: list[bytes] = []
@@ -193,7 +194,26 @@ class _PageBuilder:
 
     @property
     def capacity(self) -> int:
-        return self._query.limit - len(self.documents) - 1
+        return self._limit - len(self.documents) - 1
+
+    @property
+    def sink(self) -> DocumentSink | None:
+        """This builder, if it can take batches. They are read before their size is known, so they must be narrow."""
+        is_narrow = self._reader.document_bytes <= self._reader.document_count * WIDE_DOCUMENT_BYTES // 2
+        return self if is_narrow and (self._is_batched or self._query.projection is None) else None
+
+    def iter_documents(self, rows: Rows) -> Iterator[bytes | None]:
+        """Yield the documents up to the limit, and the pauses, without holding all of them."""
+        for row in rows:
+            is_due = row is None or self.add(row) or self.byte_count >= SCAN_SLICE_BYTES
+            if len(self.documents) >= self._limit:
+                break
+            if is_due:
+                yield from self.finish()
+                self._limit -= len(self.documents)
+                self.documents, self.byte_count, self._projected_count, self._projected_bytes = [], 0, 0, 0
+                yield None
+        yield from self.finish()
 
     def add(self, row: MatchedRow) -> bool:
         """Add a row, and return whether a pause is due."""

@@ -83,8 +83,8 @@ def prepare_pipeline(specs: Value, collation: Collation | None, collation_spec: 
     template = _UNUSABLE_FRAME
     if type(specs) is list and len(specs) <= FRAME_STAGES_MAX:
         frame = [_remove_values(stage, position, collation, filters) for position, stage in enumerate(specs)]
-        if (slot := find_frame_slot(frame, collation_spec)) is not None:
-            template = slot.entry = slot.entry or _parse_frame(frame, collation)
+        if (slot := find_frame_slot(frame, collation_spec, [*filters])) is not None:
+            template = slot.entry = slot.entry or _parse_frame(frame, collation, [*filters])
     if template is _UNUSABLE_FRAME:
         return PreparedPipeline(parse_pipeline(specs, PIPELINE_POINTER, collation=collation))
     if specs and VECTOR_STAGE in specs[0]:
@@ -93,8 +93,7 @@ def prepare_pipeline(specs: Value, collation: Collation | None, collation_spec: 
     for position, filter in filters.items():
         stages[position] = Match(filter, filter.spec, f"{PIPELINE_POINTER}/{position}/$match", filter.fields)
         is_brief = is_brief and (filter.is_brief or can_run_inline(filter.spec, INLINE_STAGE_OPERATORS))
-        # Where a later filter can move depends on its fields.
-        head = None if position or head is None else head.with_first_filter(filter)
+    head = head.with_first_filters([*filters.values()]) if head is not None and filters else head
     return PreparedPipeline(Pipeline(tuple(stages)), is_brief, head, template.joined)
 
 
@@ -104,9 +103,10 @@ def _remove_values(stage: Value, position: int, collation: Collation | None, fil
         return stage
     if "$match" in stage and len(filters) < MATCH_STAGES_MAX:
         normal = normalize_filter(stage["$match"], is_stored=position == 0)
-        if (filter := try_parse_by_shape(normal, collation)) is not None:
+        if (filter := try_parse_by_shape(normal, collation)) is not None and not (position and filter.uses_expressions):
             filters[position] = filter
-            return {"$match": {}}
+            # Where a later filter can move depends only on its fields.
+            return {"$match": dict.fromkeys(sorted(filter.fields or ())) if position else {}}
     elif type(search := stage.get(VECTOR_STAGE)) is dict and "queryVector" in search:
         emptied = {**search, "queryVector": []}
         emptied.pop("filter", None)
@@ -114,7 +114,8 @@ def _remove_values(stage: Value, position: int, collation: Collation | None, fil
     return stage
 
 
-def _parse_frame(specs: list[Value], collation: Collation | None) -> PreparedPipeline:
+def _parse_frame(specs: list[Value], collation: Collation | None, positions: list[int]) -> PreparedPipeline:
+    """Parse a frame, whose stages at `positions` stand for the filters of a request."""
     try:
         pipeline = parse_pipeline(specs, PIPELINE_POINTER, collation=collation)
     except InvalidQuery:
@@ -128,7 +129,11 @@ def _parse_frame(specs: list[Value], collation: Collation | None) -> PreparedPip
     if len(pipeline.stages) != len(specs):
         # The parser has added stages that pass metadata on, which shifts the positions of the filters.
         return _UNUSABLE_FRAME
-    return PreparedPipeline(pipeline, is_brief, split_pipeline_head(optimize_stages(pipeline.stages)), joined)
+    stages = optimize_stages(pipeline.stages)
+    are_first = all(stage is pipeline.stages[at] for stage, at in zip(stages, positions, strict=False))
+    return PreparedPipeline(
+        pipeline, is_brief, split_pipeline_head(stages[len(positions) :]) if are_first else None, joined
+    )
 
 
 def _bind_vector_search(template: PreparedPipeline, specs: Value) -> PreparedPipeline:

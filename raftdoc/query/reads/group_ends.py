@@ -114,7 +114,6 @@ def _iter_group_ends(
     field_count = _group_key_field_count(plan, ends)
     assert field_count is not None, plan.name
     assert plan.order is not None, plan.name
-    backwards = replace(plan, order=plan.order.reverse_direction(), reverse=not plan.reverse)
     ranges = plan.ranges
     while ranges:
         prefix = None
@@ -126,7 +125,8 @@ def _iter_group_ends(
         else:
             return
         if "$last" in ends.accumulators:
-            of_group = backwards.with_ranges(ranges_with_prefix(ranges, prefix))
+            of_group = plan.with_ranges(ranges_with_prefix(ranges, prefix))
+            of_group.order, of_group.reverse = plan.order.reverse_direction(), not plan.reverse
             yield (yield from _first_row(run_plan(of_group, reader, predicate, counters, row_count=1)))
         ranges = ranges_after_prefix(ranges, prefix, reverse=plan.reverse)
         yield None

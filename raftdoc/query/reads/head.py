@@ -8,8 +8,8 @@ group.
 
 from __future__ import annotations
 
-from collections.abc import Generator, Sequence
-from dataclasses import dataclass, replace
+from collections.abc import Generator, Iterator, Sequence
+from dataclasses import dataclass
 from typing import Final
 
 from raftdoc.limits import INTEGER_MAX
@@ -18,7 +18,7 @@ from raftdoc.query.context import EvaluationContext
 from raftdoc.query.filters.ast import And, FilterNode
 from raftdoc.query.filters.filter import MATCH_ALL, Filter
 from raftdoc.query.plans.counters import QueryCounters
-from raftdoc.query.plans.execute import Document, MatchedRow, Rows, RowSkipper
+from raftdoc.query.plans.execute import Document, DocumentSink, MatchedRow, Rows, RowSkipper
 from raftdoc.query.plans.insertion_order import follows_insertion_order
 from raftdoc.query.plans.plan import Plan
 from raftdoc.query.plans.position_token import CursorPosition
@@ -26,6 +26,7 @@ from raftdoc.query.plans.requirements import PlanRequirements
 from raftdoc.query.reader import DocumentReader
 from raftdoc.query.reads.columnar import ColumnarScan
 from raftdoc.query.reads.count import count_matches
+from raftdoc.query.reads.find import FindQuery, PageBuilder
 from raftdoc.query.reads.group_ends import GroupEndsSpec, can_skip_scan, parse_group_ends, read_group_end_rows
 from raftdoc.query.reads.sample import can_sample, sample_rows
 from raftdoc.query.reads.selection import (
@@ -49,8 +50,10 @@ from raftdoc.query.stages.stage import DocumentStream, Stage
 _NO_POSITION: Final = CursorPosition("p", 0, b"", b"")
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class PipelineHead:
+    """Never modified. Each request creates its own, which would take longer if it were declared frozen."""
+
     filter: Filter
     filter_count: int
     """The number of `$match` stages in the head."""
@@ -70,10 +73,17 @@ class PipelineHead:
             *self.rest.stages,
         )
 
-    def with_first_filter(self, filter: Filter) -> PipelineHead:
-        """Return the head of the same pipeline if its first stage, an empty `$match`, had this filter."""
-        filter = filter if self.filter.is_match_all else _combine_filters([filter, self.filter])
-        return PipelineHead(filter, self.filter_count, self.sort, self.skip, self.limit, self.rest)
+    @property
+    def is_find(self) -> bool:
+        """Whether the whole pipeline is only a find: at most a projection follows the head."""
+        rest = self.rest.stages
+        return not rest or (len(rest) == 1 and type(rest[0]) is plain.Project)
+
+    def with_first_filters(self, filters: list[Filter]) -> PipelineHead:
+        """Return the head of the same pipeline after a `$match` for each of these filters."""
+        is_alone = len(filters) == 1 and self.filter is MATCH_ALL
+        filter = filters[0] if is_alone else _combine_filters([*filters, self.filter])
+        return PipelineHead(filter, self.filter_count + len(filters), self.sort, self.skip, self.limit, self.rest)
 
     def with_condition(self, node: FilterNode) -> PipelineHead:
         """Return the head with an additional condition, which is tested first."""
@@ -156,7 +166,8 @@ class PipelineHeadRun:
         # `require_index` does not apply to a pipeline that has no leading filter of its own.
         require_index = selection.require_index and not selection.filter.is_match_all
         if head.filter is not selection.filter or require_index != selection.require_index:
-            selection = replace(selection, filter=head.filter, require_index=require_index)
+            hint, most = selection.hint, selection.documents_max
+            selection = Selection(filter=head.filter, hint=hint, require_index=require_index, documents_max=most)
         self._query = query = apply_row_filter(selection, reader)
         rest = head.rest.stages
         self._next = rest[0] if rest else None
@@ -176,6 +187,8 @@ class PipelineHeadRun:
 
     def _choose_plans(self, *, explains: bool) -> PlanChoice:
         head, wanted = self._head, self.wanted
+        if self._next is None:
+            return choose_plans(self._query, self._reader, wanted, explains=explains)
         if _parse_count_only_stage(self._next) is not None:
             self.wanted = wanted._replace(sort=None, row_count=None, paths=(), skip=0, is_ordered=False)
         elif not head.skip and head.limit is None and (ends := self._find_group_ends()) is not None:
@@ -200,6 +213,13 @@ class PipelineHeadRun:
         if not is_report or (scan := self.choose_column_scan()) is None:
             return self._output_from_plan()
         return self._output_from_columns(scan), Pipeline(())
+
+    def run_as_find(self) -> Iterator[bytes | None]:
+        """Return the result of a pipeline that is only a find, as JSON, with pauses."""
+        head, projection = self._head, self._next.projection if type(self._next) is plain.Project else None
+        query = FindQuery(filter=self._query.filter, projection=projection, limit=head.limit or INTEGER_MAX)
+        page = PageBuilder(query, self._reader, self._context)
+        return page.iter_documents(self.rows(RowSkipper(head.skip), page.sink))
 
     def choose_column_scan(self) -> ColumnarScan | None:
         """Return the columnar scan, or None if the read should use its ordinary plan."""
@@ -245,14 +265,14 @@ class PipelineHeadRun:
         self.counters.begin_plan(self.plans.chosen)
         return sample_rows(size, self._reader, self._context, self.counters)
 
-    def rows(self, skip: RowSkipper) -> Rows:
+    def rows(self, skip: RowSkipper, sink: DocumentSink | None = None) -> Rows:
         """Return the matching documents in sort order, or at least those that the remaining stages need."""
         reading = self._reader, self._context, self.counters
         if self._ends is not None:
             return read_group_end_rows(self.plans.chosen, self._ends, self._query.filter, *reading)
         if self.plans.chosen.sort != "memory":
             self._run = PlanExecution(self.plans, self._query, *reading, row_count=self.wanted.row_count)
-            return self._run.rows(None, skip)
+            return self._run.rows(None, skip, sink)
         run, sort = PlanExecution(self.plans, self._query, *reading), self._head.sort
         assert sort is not None, run.plan
         scan, limit = self.choose_column_scan(), self.wanted.row_count or INTEGER_MAX

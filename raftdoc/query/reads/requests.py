@@ -93,7 +93,7 @@ class ViolationsQuery(NamedTuple):
     """The last examined document."""
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class AggregateQuery:
     selection: Selection
     """The selection of the pipeline's input: with a leading `$match`, only the documents that match it."""

@@ -158,7 +158,6 @@ class PlanExecution:
     ) -> Rows:
         """Yield the rows of the plan after a position, without those that are skipped or that go to `sink`."""
         reading = self._reader, self._predicate, self._counters, after
-        skip = skip or RowSkipper()
         if self._search is not None:
             self._counters.begin_plan(self._plan)
             rows = self._search.rows(self._reader, self._context, self._counters, after)
@@ -166,12 +165,17 @@ class PlanExecution:
             rows = scan_in_insertion_order(self._plan, *reading)
         elif self._contention is not None and self._row_count is not None:
             scan, index = self._contention
-            rows = race_plans(scan, index, *reading, row_count=self._row_count, skip=skip)
+            rows = race_plans(scan, index, *reading, row_count=self._row_count, skip=skip or RowSkipper())
         else:
             rows = run_plan(self._plan, *reading, row_count=self._row_count, skip=skip, sink=sink)
-            if self._plan.is_full_scan and self._plan.needs_predicate and not self._plan.reverse:
+            if (
+                not self._plan.is_bounded
+                and self._plan.is_full_scan
+                and self._plan.needs_predicate
+                and not self._plan.reverse
+            ):
                 rows = self._with_columnar_fallback(rows, after)
-        return skip.skip_rows(rows) if skip.left else rows
+        return skip.skip_rows(rows) if skip is not None and skip.left else rows
 
     def _with_columnar_fallback(self, rows: Rows, after: CursorPosition | None) -> Rows:
         scan = columnar_scan_for(self._plans, self._query, self._reader, self._context, self._counters)
