@@ -4,7 +4,7 @@
 modules that are listed below it.
 
     assembly               builds a whole node, for the server, the simulation and the tests
-    erasure                erases the data of the replicas that have left this node
+    erasure                erases deleted data from this node's files
     database               `Database`: a `DocumentStore` plus files, outputs, live queries and cluster administration
     live                   live queries
     lookups                runs the lookups in a caller's grants before each request

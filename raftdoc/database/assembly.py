@@ -145,7 +145,14 @@ class NodeAssembly:
         )
         self._chunk_collector = ChunkGarbageCollector(services, the.callers, self.database)
         self._eraser = Eraser(
-            services, platform, self.maintenance, self._factory.incarnations, self._derived, the.results
+            services,
+            platform,
+            settings,
+            self.maintenance,
+            self._factory.incarnations,
+            self._derived,
+            keeper,
+            the.results,
         )
         the.diagnostics.health.list_unerased_groups = self._eraser.list_unerased_groups
         self.workers = (

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Collection, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass, field
 from random import Random
 from typing import Any, Final
@@ -11,11 +11,12 @@ from typing import Any, Final
 from raftdoc.cluster.factory import RaftTuning, StateMachineFactory, load_machine
 from raftdoc.cluster.releases import THIS_RELEASE, Release, VersionedDirectory
 from raftdoc.errors import InvalidSettings, Unavailable
-from raftdoc.ids import BootId, ClusterId, GroupId, NodeId
+from raftdoc.ids import BootId, ClusterId, NodeId
 from raftdoc.limits import (
     ACCESS_GRACE_MS,
     COLUMN_BYTES_MAX,
     COLUMN_DOCUMENTS_MIN,
+    ERASE_INTERVAL_MS,
     FLUSH_APPLIED_BYTES,
     NODE_GROUPS_MAX,
     REPLICAS,
@@ -30,6 +31,7 @@ from raftdoc.query.reads.columnar import ColumnarEngine
 from raftdoc.query.search_indexes.library import SearchLibrary
 from raftdoc.query.spill import MemorySpillStore, SpillStore
 from raftdoc.statemachine.catalog.machine import NodeRecord
+from raftdoc.storage.data_directory import ErasureRecord
 from raftdoc.storage.engine import Engine
 from raftdoc.storage.log.log import SharedLog
 from raftdoc.storage.segments import SegmentStore
@@ -78,9 +80,9 @@ class Platform:
     """Called with an unexpected error in background work. The node logs it and continues; tests and the simulation
     fail.
     """
-    unerased_groups: Collection[GroupId] = ()
-    """The last argument of `save_unerased_groups` in the node's previous run."""
-    save_unerased_groups: Callable[[Collection[GroupId]], None] = lambda _groups: None
+    erasure: ErasureRecord = field(default_factory=ErasureRecord)
+    """The last argument of `save_erasure` in the node's previous run."""
+    save_erasure: Callable[[ErasureRecord], None] = lambda _record: None
     registry: Registry = field(default_factory=Registry)
     spill: SpillStore = field(default_factory=MemorySpillStore)
     segments: SegmentStore | None = None
@@ -120,6 +122,8 @@ class NodeSettings:
     flush_bytes: int = FLUSH_APPLIED_BYTES
     flush_phase: float = 0.0
     """See `StorageMaintenance`."""
+    erase_interval_ms: int = ERASE_INTERVAL_MS
+    """See `Eraser`."""
     snapshot_bytes_per_s: int = SNAPSHOT_BYTES_PER_S
     replica_count: int = REPLICAS
     """The number of replicas of a new database."""

@@ -1,27 +1,35 @@
-"""Erases the data of the replicas that have left this node, in a cluster with regions.
+"""Erases deleted data from this node's files.
 
-Removing a replica only deletes its keys. Its documents stay readable in the Raft log, in table files and in spare log
-segments until other data happens to replace them. A placement promises that data is stored only in its regions, so
-these files are rewritten. That is done after every removal, because a placement can exclude this region later.
+A delete only writes a tombstone, and removing a replica only deletes its keys. The documents stay readable in the Raft
+log, in spare log segments, in table files and in search indexes until other data happens to replace them. So these
+files are rewritten, in rounds:
+
+- A *full* round covers all groups, once in each `erase_interval_ms`. That bounds how long deleted data stays.
+- In a cluster with regions, a round covers the replicas that have just left, because a placement promises that data is
+  stored only in its regions. That is done after every removal, because a placement can exclude this region later.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Sequence
+from datetime import UTC, datetime
 from functools import partial
 from typing import Final
 
 from raftdoc.cluster.services import NodeServices
-from raftdoc.database.dependencies import Platform
+from raftdoc.database.dependencies import NodeSettings, Platform
+from raftdoc.database.indexes.claims import ClaimMaintainer
 from raftdoc.database.reads.results import QueryResultStore
 from raftdoc.database.search_indexes.worker import SearchIndexWorker
+from raftdoc.database.wait_queues import wait_for_event
 from raftdoc.errors import DiskFull
 from raftdoc.ids import GroupId
-from raftdoc.limits import MIB
+from raftdoc.limits import MIB, NS_PER_MS
 from raftdoc.node.incarnations import IncarnationManager
 from raftdoc.node.maintenance import StorageMaintenance
+from raftdoc.storage.data_directory import ErasureRecord
 from raftdoc.storage.keyspace import group_range
 
 log = logging.getLogger("raftdoc.database")
@@ -31,6 +39,13 @@ RELOCATE_BYTES: Final = MIB
 """How many bytes of other groups' log entries are copied per poll. The event loop reads them."""
 ROUND_PAUSE_S: Final = 5.0
 """Each round starts a new log segment. This pause lets one round cover many replicas of a large move."""
+RETRY_PAUSE_S: Final = 60.0
+"""The pause after a full round has failed."""
+LAG_MS_MAX: Final = 60_000
+"""A full round deletes log entries that others may still need. A member that lags by more than this gets a snapshot."""
+CLOCK_CHECK_INTERVAL_MS: Final = 60_000
+"""Rounds follow the wall clock, which can jump, so that restarts do not postpone them."""
+ALL_KEYS: Final = b"", b"\xff" * 5
 
 
 class Eraser:
@@ -38,19 +53,27 @@ class Eraser:
         self,
         services: NodeServices,
         platform: Platform,
+        settings: NodeSettings,
         maintenance: StorageMaintenance,
         incarnations: IncarnationManager,
         search_indexes: SearchIndexWorker,
+        claims: ClaimMaintainer,
         results: QueryResultStore,
     ) -> None:
         self._node = services.node
         self._directory = services.directory
         self._platform = platform
+        self._interval_ms = settings.erase_interval_ms
         self._maintenance = maintenance
         self._incarnations = incarnations
         self._search_indexes = search_indexes
+        self._claims = claims
         self._results = results
-        self._queued = set(platform.unerased_groups)
+        groups, erased_ms = platform.erasure
+        self._queued = set(platform.log.departed_groups if groups is None else groups)
+        # The phase keeps the nodes of a new cluster from rewriting their files at the same time.
+        first_ms = platform.clock.wall_ms() - int(settings.flush_phase * self._interval_ms)
+        self._erased_ms = first_ms if erased_ms is None else erased_ms
         self._running: set[GroupId] = set()
         self._has_work = asyncio.Event()
 
@@ -67,48 +90,81 @@ class Eraser:
         return sorted({*self._queued, *self._running, *filter(self._is_excluded, self._node.replicas)})
 
     async def run(self) -> None:
-        """Erase the data of removed replicas, until cancelled."""
+        """Run the rounds that are due, until cancelled."""
+        if self._platform.erasure.erased_ms is None:
+            self._save()
         while True:
-            if not self._queued:
+            begun_ms = self._node.clock.wall_ms()
+            # A time in the future was saved under a wrong clock, and must not delay the round by more than an interval.
+            left_ms = self._interval_ms - abs(begun_ms - self._erased_ms)
+            if left_ms > 0 and not self._queued:
                 self._has_work.clear()
-                await self._has_work.wait()
+                await wait_for_event(self._has_work, min(left_ms, CLOCK_CHECK_INTERVAL_MS) * NS_PER_MS)
+                continue
             self._running, self._queued = self._queued, set()
+            pause_s = ROUND_PAUSE_S
             try:
-                await self._erase(sorted(self._running))
+                if self._running:
+                    await self._erase_replicas(sorted(self._running))
+                else:
+                    await self._erase_all()
+                    self._erased_ms = begun_ms
             except (DiskFull, OSError) as error:
-                log.warning("the data of removed replicas cannot be erased yet reason=%s", error)
+                log.warning("deleted data cannot be erased yet reason=%s", error)
                 self._queued |= self._running
+                pause_s = ROUND_PAUSE_S if self._running else RETRY_PAUSE_S
             self._running = set()
             self._save()
-            await asyncio.sleep(ROUND_PAUSE_S)
+            await asyncio.sleep(pause_s)
 
-    async def _erase(self, groups: Collection[GroupId]) -> None:
-        node, shared_log = self._node, self._platform.log
+    async def _erase_all(self) -> None:
+        began = datetime.fromtimestamp(self._node.clock.wall_ms() // 1000, UTC)
+        state_bytes = self._platform.engine.statistics().get("sst_bytes", 0)
+        if self._node.health.is_disk_full or not self._maintenance.has_space_to_compact(state_bytes):
+            raise DiskFull("there is too little free space to rewrite the files")
+        self._claims.request_cleanup_passes()
+        applied = await self._maintenance.flush_applied()
+        await asyncio.sleep(min(LAG_MS_MAX, self._interval_ms) / 1000)
+        await _wait_while(lambda: not self._maintenance.truncate_to(applied))
+        await self._rewrite_log()
+        await self._rewrite_tables([ALL_KEYS])
+        self._search_indexes.request_rewrites()
+        await _wait_while(self._search_indexes.has_pending_rewrites)
+        log.info("deleted data is erased deleted_before=%s", began.isoformat())
+
+    async def _erase_replicas(self, groups: Collection[GroupId]) -> None:
         # The deletion of an incarnation also waits for the replica's tombstone, after which its entries are dead.
-        await _wait_while(lambda: self._incarnations.is_removing(groups) or node.health.is_disk_full)
-        await self._maintenance.retire_log_segments()
-        while shared_log.has_retired_segments:
-            if not (node.health.is_disk_stalled or node.health.is_disk_full):
-                node.relocate_old_entries(RELOCATE_BYTES)
-            await asyncio.sleep(POLL_INTERVAL_S)
+        await _wait_while(lambda: self._incarnations.is_removing(groups) or self._node.health.is_disk_full)
+        await self._rewrite_log()
         await _wait_while(lambda: self._search_indexes.is_using_removed(groups))
         await self._search_indexes.delete_files_of_removed(groups)
-        steps = self._platform.engine.erase([group_range(group) for group in groups])
-        while not await node.executors.run_compaction(partial(next, steps, True)):  # noqa: ASYNC110  # no one event tells
-            await asyncio.sleep(POLL_INTERVAL_S)
+        await self._rewrite_tables([group_range(group) for group in groups])
         # This comes last, because the engine has waited for the queries that were running. After an ordinary move,
         # their cursors stay usable.
         self._results.evict_files_of(set(filter(self._is_excluded, groups)))
         log.info("the data of removed replicas is erased groups=%s", ",".join(map(str, groups)))
+
+    async def _rewrite_log(self) -> None:
+        node = self._node
+        await self._maintenance.retire_log_segments()
+        while self._platform.log.has_retired_segments:
+            if not (node.health.is_disk_stalled or node.health.is_disk_full):
+                node.relocate_old_entries(RELOCATE_BYTES)
+            await asyncio.sleep(POLL_INTERVAL_S)
+
+    async def _rewrite_tables(self, ranges: Sequence[tuple[bytes, bytes]]) -> None:
+        step = partial(next, self._platform.engine.erase(ranges), True)
+        while not await self._node.executors.run_compaction(step):  # noqa: ASYNC110  # no one event tells
+            await asyncio.sleep(POLL_INTERVAL_S)
 
     def _is_excluded(self, group: GroupId) -> bool:
         return self._directory.catalog.is_excluded(group, self._node.node)
 
     def _save(self) -> None:
         try:
-            self._platform.save_unerased_groups(self._queued | self._running)
+            self._platform.save_erasure(ErasureRecord(self._queued | self._running, self._erased_ms))
         except OSError as error:
-            log.warning("a restart would not resume the erasure of removed replicas reason=%s", error)
+            log.warning("the progress of the erasure cannot be saved, so a restart would repeat it reason=%s", error)
 
 
 async def _wait_while(condition: Callable[[], bool]) -> None:

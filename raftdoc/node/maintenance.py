@@ -194,6 +194,9 @@ class StorageMaintenance:
         if now_ns - since_ns < max(LINGER_S_MIN, 0 if is_exempt else delay_s) * NS_PER_S:
             return False
         self._lingering = None
+        return self.has_space_to_compact(state_bytes)
+
+    def has_space_to_compact(self, state_bytes: int) -> bool:
         return self._log.free_bytes >= min(2 * state_bytes, COMPACTION_FREE_BYTES_MIN)
 
     async def _compact_shrunk_ranges(self) -> None:
@@ -253,11 +256,29 @@ class StorageMaintenance:
             raise DiskFailed(f"flushing the state failed: {error}") from error
         self._node.metrics.flushes.value += 1
 
-    async def _flush_and_truncate(self) -> None:
+    async def flush_applied(self) -> dict[Replica, Index]:
+        """Flush the state, and return the applied indexes that are durable now. Raises like `flush`."""
         applied = self._applied_indexes()
         await self._flush_engine()
         self._flushed_keys = 0
-        self._truncate_all(applied)
+        return applied
+
+    def truncate_to(self, applied: Mapping[Replica, Index]) -> bool:
+        """Truncate the logs up to a result of `flush_applied`, even if members lag. Return whether that is done.
+
+        Call it again until it is: the log changes with the next cycle, and snapshots in progress retain entries.
+        """
+        is_done = True
+        for replica, index in applied.items():
+            if self._node.is_hosting(replica) and (stored := self._log.group(replica.group)) is not None:
+                replica.durable_applied_index = max(replica.durable_applied_index, index)
+                if stored.compacted_index < index:
+                    self._truncate(replica, index, is_over_budget=False)
+                    is_done = False
+        return is_done
+
+    async def _flush_and_truncate(self) -> None:
+        self._truncate_all(await self.flush_applied())
         self._node.relocate_old_entries(RELOCATE_BYTES)
         await self._release_log_segments()
 
@@ -292,17 +313,16 @@ class StorageMaintenance:
         left = self._log.groups_over_budget()
         for replica, index in applied.items():
             if self._node.is_hosting(replica):
-                replica.durable_applied_index = max(replica.durable_applied_index, index)
-                self._truncate(replica, is_over_budget=replica.group in left)
+                durable = replica.durable_applied_index = max(replica.durable_applied_index, index)
+                if replica.is_leader:
+                    self._node.broadcast_match_index(replica)
+                is_over_budget = replica.group in left
+                last = durable if is_over_budget else min(durable, replica.matched_everywhere)
+                self._truncate(replica, last, is_over_budget=is_over_budget)
 
-    def _truncate(self, replica: Replica, *, is_over_budget: bool) -> None:
-        """Delete the log entries whose effect is durable here and that no peer needs."""
+    def _truncate(self, replica: Replica, index: Index, *, is_over_budget: bool) -> None:
+        """Delete the log entries up to a durably applied index, except those that a snapshot in progress needs."""
         core = replica.core
-        if replica.is_leader:
-            self._node.broadcast_match_index(replica)
-        index = replica.durable_applied_index
-        if not is_over_budget:
-            index = min(index, replica.matched_everywhere)
         # No write needs a read replica, so a slow one must not fill the leader's disk. It gets another snapshot later.
         ignored = core.read_replicas if is_over_budget else frozenset()
         floor = self._node.snapshots.log_retention_index(replica.group, ignored)

@@ -454,6 +454,12 @@ class Settings:
         "bytes of applied log entries after which the state is flushed; less shortens the log and restarts, and "
         "costs more compaction",
     )
+    erase_interval_ms: int = declare_setting(
+        values.milliseconds_parser(1000, 365 * 24 * 3600 * 1000),
+        limits.ERASE_INTERVAL_MS,
+        MS,
+        "how often the node rewrites all its files, so that deleted data leaves its disk",
+    )
     log_cache_bytes: int = declare_setting(
         values.byte_count_parser(1 * limits.MIB, 16 * 1024 * limits.MIB),
         limits.LOG_CACHE_BYTES,

@@ -12,7 +12,7 @@
                             again
       known_starts.json     {node: start}: the latest boot id of each peer
       known_addresses.json  {host: [address]}: the last result of DNS for the names of this node and its peers
-      unerased.json         {"groups"}: the groups whose removed replicas have yet to be erased from the other files
+      unerased.json         {"groups", "erased_ms"}: see `ErasureRecord`. Empty if it could not be saved
       log/                  segments of the Raft log, and spares
         owner.json          a copy of the identity, and "start": the latest boot id that has used this log
       state/                RocksDB
@@ -86,6 +86,13 @@ class StoreIdentity(NamedTuple):
     node: NodeId
     store: StoreId
     created_ms: int
+
+
+class ErasureRecord(NamedTuple):
+    groups: Collection[GroupId] | None = ()
+    """The groups whose removed replicas have yet to be erased, or None if that is unknown."""
+    erased_ms: int | None = None
+    """When the last complete erasure of all deleted data began."""
 
 
 class DataDirectory:
@@ -375,14 +382,25 @@ class DataDirectory:
         """Durably replace the record of the addresses of host names."""
         write_json_file(self.path / "known_addresses.json", addresses)
 
-    def unerased_groups(self) -> list[GroupId]:
-        """Return the groups whose removed replicas have yet to be erased. Raises the same errors as `known_stores`."""
-        return [
-            GroupId(group) for group in (_read_json_at_startup(self.path / "unerased.json") or {}).get("groups", ())
-        ]
+    def read_erasure(self) -> ErasureRecord:
+        """Return the progress of the erasure. Raises the same errors as `known_stores`."""
+        path = self.path / "unerased.json"
+        with suppress(OSError):
+            if not path.stat().st_size:
+                return ErasureRecord(None, 0)
+        record = _read_json_at_startup(path) or {}
+        return ErasureRecord(record.get("groups", ()), record.get("erased_ms"))
 
-    def save_unerased_groups(self, groups: Collection[GroupId]) -> None:
-        write_json_file(self.path / "unerased.json", {"groups": sorted(groups)})
+    def save_erasure(self, record: ErasureRecord) -> None:
+        """Durably replace the progress of the erasure. If that raises OSError, the next start erases everything."""
+        path = self.path / "unerased.json"
+        try:
+            write_json_file(path, {"groups": sorted(record.groups or ()), "erased_ms": record.erased_ms})
+        except OSError:
+            # Safety: the old record would report removed replicas as erased. Emptying it needs no free space.
+            with path.open("wb") as file:
+                system.sync(file.fileno())
+            raise
 
     def forget_boot_ids(self) -> None:
         """Accept this directory and the peers' directories as they are, when an operator recovers from data loss."""

@@ -102,6 +102,8 @@ TABLE_FILE_BYTES: Final = 8 * MIB
 
 While idempotency records or changes expire, every flush has dense deletions, and so rewrites the files that they hit.
 """
+ERASE_STEP_BYTES: Final = 128 * MIB
+"""A node that stops has to wait for a compaction, and a compaction needs free space for a copy of its files."""
 DELETE_BATCH_KEYS: Final = 1000
 BLOCK_BYTES: Final = 16 * KIB
 """A disk reads this about as fast as 4 KiB. A cold cache then fills with a quarter of the reads."""
@@ -734,12 +736,28 @@ class RocksEngine:
         options = CompactOptions()
         options.set_bottommost_level_compaction(BottommostLevelCompaction.force_optimized())
         for start, stop in ranges:
-            self._compact_range(start, stop, options)
-            yield
+            first = start
+            for last in [*self._find_step_ends(start, stop), stop]:
+                self._compact_range(first, last, options)
+                # A compaction includes its last key.
+                first = last + b"\0"
+                yield
+        # The MANIFEST still has the first and last keys of the files that its last change has deleted. So rewrite one
+        # more file.
+        if keys := [file["start_key"] for file in self._db.live_files()]:
+            self._compact_range(min(keys), min(keys), options)
         # A replaced file is deleted only after its last iterator.
         replaced = self._list_unused_tables()
         while replaced := replaced & self._list_unused_tables():
             yield
+
+    def _find_step_ends(self, start: bytes, stop: bytes) -> Iterator[bytes]:
+        """Yield keys that divide a range into steps of about ERASE_STEP_BYTES."""
+        byte_count = 0
+        for key, size in sorted({file["end_key"]: file["size"] for file in self._db.live_files()}.items()):
+            if start < key < stop and (byte_count := byte_count + size) >= ERASE_STEP_BYTES:
+                byte_count = 0
+                yield key
 
     def _compact_range(self, start: bytes, stop: bytes, options: CompactOptions) -> None:
         """Compact a range, and raise if that, or any other background work in the meantime, has failed."""
@@ -894,6 +912,10 @@ def _build_options(write_buffer_bytes: int, write_buffers_max: int, open_files_m
     )
     options.set_keep_log_file_num(4)
     options.set_max_log_file_size(4 * MIB)
+    # RocksDB's LOG and MANIFEST contain keys, which `erase` cannot remove. So the LOG is rotated daily, and each change
+    # of the files starts a new MANIFEST.
+    options.set_log_file_time_to_roll(24 * 3600)
+    options.set_max_manifest_file_size(1)
     options.set_stats_dump_period_sec(0)
     options.set_stats_persist_period_sec(0)
     return options

@@ -1,14 +1,19 @@
-"""A node erases the data of a replica that has left its region, and the health report shows until when."""
+"""A node erases deleted data from its files in bounded time, and a replica that has left its region immediately."""
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, closing, suppress
 from pathlib import Path
+from random import Random
+from string import ascii_lowercase
 
+import orjson
 import pytest
 
 from raftdoc.database import erasure
+from raftdoc.database.updates.plan import ReturnDocument, UpdateSpec
 from raftdoc.errors import DiskFull
 from raftdoc.ids import NodeId
 from raftdoc.placement import PlacementPolicy
@@ -17,8 +22,10 @@ from raftdoc.query.context import QueryBudget
 from raftdoc.query.reads.paging import RemainingRows
 from raftdoc.query.spool import Spool
 from raftdoc.routing.requests import Request
+from raftdoc.storage.data_directory import ErasureRecord
 from raftdoc.storage.log.log import LogRecord, PendingWrite, SharedLog
-from tests.database.world import InProcessCluster
+from raftdoc.storage.rocksdb import RocksEngine
+from tests.database.world import DayOffsetClock, InProcessCluster
 from tests.storage.log.damage import read_files
 
 SECRET = b"passport number"
@@ -57,7 +64,7 @@ async def test_data_is_reported_as_leaving_until_no_file_has_it(
         if is_restarted:
             await world.wait_until("it has moved", lambda: world.node(N1).replicas.keys().isdisjoint(groups), 60)
             await world.stop(N1)
-            assert leaving.exists() or member.unerased_groups
+            assert leaving.exists() or member.erasure.groups
             await world.start(N1)
             await world.wait_until("it is back", lambda: world.node("n2").is_peer_responsive(N1))
         async with asyncio.timeout(60):
@@ -65,7 +72,7 @@ async def test_data_is_reported_as_leaving_until_no_file_has_it(
                 await asyncio.sleep(0.01)
         assert not any(SECRET in content for content in read_files(member.files))
         assert not any(SECRET in value for _, value in member.engine.scan(b"", b"\xff" * 9))
-        assert (leaving.exists(), staying.exists(), member.unerased_groups) == (False, True, set())
+        assert (leaving.exists(), staying.exists(), member.erasure.groups) == (False, True, set())
         assert any(b"stays" in content for content in read_files(member.files))
 
 
@@ -105,7 +112,7 @@ async def test_data_is_reported_as_leaving_while_its_compaction_fails(monkeypatc
             await world.database(N1).change_placement(world.request(), "shop", {"regions": ("us",)})
             await world.wait_until("it has tried again", lambda: len(attempts) > 1, 60)
             assert await list_leaving(world) == [(N1, "shop")]
-        await world.wait_until("it is erased", lambda: not world.members[N1].unerased_groups, 60)
+        await world.wait_until("it is erased", lambda: not world.members[N1].erasure.groups, 60)
         assert await list_leaving(world) == []
 
 
@@ -134,7 +141,7 @@ async def test_erasure_is_recorded_before_the_tombstone_is_written(monkeypatch: 
     append, recorded = SharedLog.append, []
 
     def check_and_append(log: SharedLog, records: Sequence[LogRecord]) -> PendingWrite:
-        recorded.extend([each.group in world.members[N1].unerased_groups for each in records if each.tombstone])
+        recorded.extend([each.group in world.members[N1].erasure.groups for each in records if each.tombstone])
         return append(log, records)
 
     async with InProcessCluster(3, localities=("eu", "us", "us")) as world:
@@ -143,3 +150,101 @@ async def test_erasure_is_recorded_before_the_tombstone_is_written(monkeypatch: 
         await world.database(N1).change_placement(world.request(), "shop", {"regions": ("us",)})
         await world.wait_until("it has left", lambda: recorded, 60)
         assert recorded == [True]
+
+
+def find_places(world: InProcessCluster, root: Path, marker: bytes) -> set[str]:
+    """Return the kinds of file that contain `marker` on any node."""
+    found = {"log" for member in world.members.values() if any(marker in each for each in read_files(member.files))}
+    for path in root.rglob("*"):
+        with suppress(FileNotFoundError, IsADirectoryError):
+            if marker in path.read_bytes():
+                found.add("search" if "derived" in path.parts else path.suffix or path.name.partition("-")[0])
+    return found
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("options", [{}, {"parts": 2}], ids=["unsharded", "sharded"])
+async def test_deleted_customer_leaves_every_file_of_an_idle_cluster(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, options: dict[str, object]
+) -> None:
+    pytest.importorskip("tantivy")
+    monkeypatch.setattr(erasure, "ROUND_PAUSE_S", 0)
+    for name in ("LAG_MS_MAX", "CLOCK_CHECK_INTERVAL_MS"):
+        monkeypatch.setattr(erasure, name, 200)
+    # Random letters do not compress. The customer that stays proves that the search still sees such text in the end.
+    gone, stays, gone_id = ("".join(Random(seed).choices(ascii_lowercase, k=16)) for seed in range(3))
+    clock = DayOffsetClock()
+    world = InProcessCluster(3, clock=clock, segments=tmp_path / "derived")
+    with ExitStack() as engines:
+        for id, member in world.members.items():
+            member.engine = engines.enter_context(closing(RocksEngine(tmp_path / id)))  # type: ignore[assignment]
+        async with world:
+            database = world.database(N1)
+
+            async def pass_days(count: int) -> None:
+                clock.days += count
+                now_ms = clock.wall_ms()
+                if count >= 7:
+                    records = world.members.values()
+                    await world.wait_until("a round", lambda: all(each.erasure.erased_ms >= now_ms for each in records))
+                await asyncio.sleep(2)
+
+            await database.create_database(world.request(), "shop", options)
+            await database.enable_change_log(world.request(), "shop", old=True, keep_ms=None)
+            for index in ({"fields": {"name": 1}, "unique": True}, {"fields": {"name": "text"}}):
+                await database.create_index(world.request(), "shop", "people", index)
+            await asyncio.sleep(1)
+            names = {gone_id: gone, "b": stays} | {f"c{number}": f"other{number}" for number in range(20)}
+            documents = [(id, orjson.dumps({"_id": id, "name": name})) for id, name in names.items()]
+            await database.create_documents(world.request(), "shop", "people", documents, atomic=False)
+            await asyncio.sleep(1)
+            for member in world.members.values():
+                member.engine.compact([erasure.ALL_KEYS])
+            assert find_places(world, tmp_path, gone.encode()) >= {"log", ".sst", "search"}
+            # The idempotency record of this request stores the document.
+            delete = UpdateSpec(filter={"name": gone}, is_delete=True, answer=ReturnDocument.BEFORE)
+            await database.change_documents(world.request(key="erase"), "shop", "people", delete)
+            await pass_days(2)
+            await pass_days(7)
+            assert find_places(world, tmp_path, gone.encode()) == set()
+            await pass_days(7)
+            assert find_places(world, tmp_path, gone_id.encode()) == set()
+            assert find_places(world, tmp_path, stays.encode()) >= {".sst", "search"}
+
+
+async def test_log_is_erased_while_a_member_is_down_and_restarts_do_not_postpone_it(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(erasure, "LAG_MS_MAX", 100)
+    clock = DayOffsetClock()
+    async with InProcessCluster(3, clock=clock) as world:
+        await world.create("shop")
+        await world.stop(NodeId("n3"))
+        database, body = world.database(N1), b'{"_id":"a","v":"%s"}' % SECRET
+        for each in (body, b'{"_id":"a"}'):
+            await database.put_document(world.request(), "shop", "c", "a", each, if_match=None, if_none_match=False)
+        member, before = world.members[N1], world.members[N1].erasure
+        await world.stop(N1)
+        assert any(SECRET in content for content in read_files(member.files))
+        clock.days += 7
+        await world.start(N1)
+        await world.wait_until("it is erased", lambda: member.erasure != before)
+        assert not any(SECRET in content for content in read_files(member.files))
+        await world.start(NodeId("n3"))
+        group = world.processes[N1].directory.catalog.databases["shop"].group
+        machines = lambda: {world.node(id).replicas[group].machine.applied_index for id in world.ids}  # noqa: E731
+        await world.wait_until("it has caught up", lambda: len(machines()) == 1)
+
+
+async def test_node_that_could_not_save_its_progress_reports_and_erases_its_removed_replicas() -> None:
+    async with InProcessCluster(3, localities=("eu", "us", "us")) as world:
+        await create_and_put(world, "shop", SECRET)
+        member, group = world.members[N1], world.processes[N1].directory.catalog.databases["shop"].group
+        await world.database(N1).change_placement(world.request(), "shop", {"regions": ("us",)})
+        await world.wait_until("it has moved", lambda: group not in world.node(N1).replicas, 60)
+        await world.stop(N1)
+        member.erasure = ErasureRecord(None, 0)
+        await world.start(N1)
+        assert world.database(N1).diagnostics.health.list_unerased_groups() == [group]
+        await world.wait_until("it is erased", lambda: member.erasure.groups == set(), 60)
+        assert not any(SECRET in content for content in read_files(member.files))

@@ -37,7 +37,7 @@ from raftdoc.routing.router import Router
 from raftdoc.search.installed import installed_libraries
 from raftdoc.statemachine.catalog.machine import NodeRecord
 from raftdoc.statemachine.outcome import Idempotency
-from raftdoc.storage.data_directory import SERVED_FORMAT_MIN
+from raftdoc.storage.data_directory import SERVED_FORMAT_MIN, ErasureRecord
 from raftdoc.storage.log.log import SharedLog
 from raftdoc.storage.log.memory_files import MemoryFiles
 from raftdoc.storage.memory import MemoryEngine
@@ -155,7 +155,7 @@ class PersistentNodeState:
     region: str = ""
     zone: str = ""
     mongo: str = ""
-    unerased_groups: Collection[GroupId] = ()
+    erasure: ErasureRecord = field(default_factory=ErasureRecord)
 
     def set_locality(self, locality: str) -> None:
         """Set the labels for the next start, from a string such as `eu` or `eu/a`."""
@@ -398,8 +398,8 @@ class NodeRun:
             make_persister=self._make_persister,
             on_fatal=member.fatal.append,
             on_bug=member.fatal.append,
-            unerased_groups=member.unerased_groups,
-            save_unerased_groups=lambda groups: setattr(member, "unerased_groups", groups),
+            erasure=member.erasure,
+            save_erasure=lambda record: setattr(member, "erasure", record),
             spill=member.spill,
             fetch_json=fetch_json,
             reaches=_is_always_reachable,

@@ -72,11 +72,10 @@ async def test_startup_that_rejects_a_truncated_manifest_keeps_the_sst_files(tmp
     DataDirectory.open(tmp_path, cluster=settings.cluster_id, node=settings.node).close()
     write_compacted_log(tmp_path / "log")
     with closing(RocksEngine(tmp_path / "state")) as engine:
-        (manifest,) = tmp_path.glob("state/MANIFEST-*")
-        beginning = manifest.read_bytes()
         engine.write({b"key": b"kept"})
+    manifest = max(tmp_path.glob("state/MANIFEST-*"))
     whole = manifest.read_bytes()
-    manifest.write_bytes(beginning)
+    manifest.write_bytes(whole[:-1])
     with pytest.raises(StateCorrupt, match="the log begins after 5"):
         Runtime.open(settings, on_fatal=fail)
     manifest.write_bytes(whole)

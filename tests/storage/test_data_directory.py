@@ -23,13 +23,14 @@ from raftdoc.errors import (
     WrongCluster,
     WrongStore,
 )
-from raftdoc.ids import BootId, ClusterId, NodeId, StoreId
+from raftdoc.ids import BootId, ClusterId, GroupId, NodeId, StoreId
 from raftdoc.platform.linux import Linux
 from raftdoc.storage.data_directory import (
     BOOT_ID_RANDOM_BITS,
     FORMAT_MAX,
     SERVED_FORMAT_MIN,
     DataDirectory,
+    ErasureRecord,
     boot_sequence_number,
     read_json_file,
     write_json_file,
@@ -482,3 +483,14 @@ def test_damaged_record_of_addresses_counts_as_empty(tmp_path: Path, damage: byt
         assert data.known_addresses() == {"db2": ["192.0.2.1"]}
         (tmp_path / "known_addresses.json").write_bytes(damage)
         assert data.known_addresses() == {}
+
+
+def test_erasure_record_that_could_not_be_saved_is_unknown_instead_of_outdated(tmp_path: Path) -> None:
+    with closing(DataDirectory.open(tmp_path, cluster=ClusterId("c"), node=NodeId("n1"))) as data:
+        assert data.read_erasure() == ErasureRecord()
+        data.save_erasure(ErasureRecord([], 5))
+        assert data.read_erasure() == ErasureRecord([], 5)
+        (tmp_path / "unerased.new").mkdir()
+        with pytest.raises(OSError, match="unerased"):
+            data.save_erasure(ErasureRecord([GroupId(7)], 5))
+        assert data.read_erasure() == ErasureRecord(None, 0)

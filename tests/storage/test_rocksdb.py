@@ -277,7 +277,7 @@ def test_manifest_that_would_hang_rocksdb_is_rejected(
     tmp_path: Path, kind: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     open_small_rocks(tmp_path).close()
-    (manifest,) = tmp_path.glob("MANIFEST-*")
+    manifest = tmp_path / (tmp_path / "CURRENT").read_text().strip()
     data = bytearray(manifest.read_bytes())
     second = 7 + int.from_bytes(data[4:6], "little")
     data[second + 6] = kind
@@ -293,7 +293,7 @@ def test_a_long_manifest_whose_last_write_was_cut_short_is_opened(tmp_path: Path
     engine = open_small_rocks(tmp_path)
     engine.write({key: b"kept"})
     engine.close()
-    (manifest,) = tmp_path.glob("MANIFEST-*")
+    manifest = tmp_path / (tmp_path / "CURRENT").read_text().strip()
     data = manifest.read_bytes()
     manifest.write_bytes(data + data[:10])
     engine = open_small_rocks(tmp_path)
@@ -527,6 +527,23 @@ def test_erase_leaves_no_trace_in_the_tables_and_waits_for_readers(
         list(steps)
         assert not [path for path in tmp_path.glob("*.sst") if secret in path.read_bytes()]
         assert dict(engine.scan(*ALL)) == {b"a": b"kept", **kept}
+
+
+@pytest.mark.parametrize("step_bytes", [1, MIB])
+def test_erase_removes_the_first_and_last_keys_of_tables_from_every_file(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, step_bytes: int
+) -> None:
+    monkeypatch.setattr("raftdoc.storage.rocksdb.ERASE_STEP_BYTES", step_bytes)
+    secret, kept = Random(1).randbytes(32), {bytes([letter]): b"kept" for letter in b"abcd"}
+    with closing(RocksEngine(tmp_path)) as engine:
+        for key, value in kept.items():
+            engine.write({key: value, key + secret: b""})
+            engine.compact([(key, key + b"\xff")])
+        assert [path for path in tmp_path.glob("MANIFEST*") if secret in path.read_bytes()]
+        engine.write({key + secret: None for key in kept})
+        list(engine.erase([ALL]))
+        assert [path.name for path in tmp_path.iterdir() if secret in path.read_bytes()] == []
+        assert dict(engine.scan(*ALL)) == kept
 
 
 def test_block_cache_drops_the_blocks_of_deleted_tables(tmp_path: Path) -> None:

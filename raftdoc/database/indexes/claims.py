@@ -1,9 +1,9 @@
 """Background work of a shard's leader for unique indexes across shards: see `statemachine.claims`.
 
 The leader builds these indexes, and reports failed builds to the primary shard. It also removes stale claim entries,
-whose documents no longer have the claimed key. That only frees space. A removal pass starts when a shard has many more
-claims than its share of the index's entries, so it costs a few reads per delete, and nothing in a collection that only
-grows.
+whose documents no longer have the claimed key. A removal pass starts when a shard has many more claims than its share
+of the index's entries, so it costs a few reads per delete. It also starts with each erasure of deleted data, because a
+stale entry contains a document's id.
 """
 
 from __future__ import annotations
@@ -79,6 +79,14 @@ class ClaimMaintainer:
             return True
         has_changed = collecting.settled_index != machine.applied_index
         return has_changed and self._node.clock.now_ns() >= collecting.next_look_ns
+
+    def request_cleanup_passes(self) -> None:
+        """Start a removal pass for each table of the shards that this node leads."""
+        for replica in self._node.replicas.values():
+            if replica.is_leader and isinstance(machine := replica.machine, DatabaseMachine) and machine.claims:
+                for table in machine.claims.tables():
+                    if table.claim_count:
+                        self._get_cleanup_state(machine).passes.setdefault(table.ref, b"")
 
     async def run_build_step(self, replica: Replica, machine: DatabaseMachine, build: IndexBuild) -> None:
         """Run the next step of a build. Each step waits for its claims, so the steps cannot be pipelined."""

@@ -96,6 +96,21 @@ class SearchIndexBuilder:
         self._lagging_since_ns: int | None = None
         self._flushed_ns = 0
         self._abandoned: list[str] = []
+        self._recent: set[str] | None = None
+        """The folders of the segments that were begun after `request_rewrites`. None until that is called."""
+
+    def request_rewrites(self) -> None:
+        """Have the existing segments rewritten if they contain deleted or changed documents."""
+        self._recent = set()
+
+    def _choose_sources(self, generation: SegmentGeneration, *, is_idle: bool) -> list[LiveSegment]:
+        chosen = choose_segments_to_merge(generation.segments, is_idle=is_idle, rows_max=self._merged_rows_max)
+        return self.list_pending_rewrites(generation)[:1] or chosen
+
+    def list_pending_rewrites(self, generation: SegmentGeneration | None) -> list[LiveSegment]:
+        if (recent := self._recent) is None or generation is None:
+            return []
+        return [each for each in generation.segments if each.segment.folder not in recent and 0 in each.live]
 
     def next_job(self, mark: WriteMark, running: Sequence[JobKind], now_ns: int) -> JobKind | None:
         """Return the job that is due in addition to the running ones, given that the collection is at `mark`."""
@@ -109,9 +124,7 @@ class SearchIndexBuilder:
             rows_min = FLUSH_ROWS if self.index.is_read else DELTA_DOCUMENTS_MAX
             if lag >= rows_min or now_ns - self._lagging_since_ns >= FLUSH_AFTER_NS:
                 return "flush"
-        if "merge" not in running and choose_segments_to_merge(
-            generation.segments, is_idle=self._is_idle(now_ns), rows_max=self._merged_rows_max
-        ):
+        if "merge" not in running and self._choose_sources(generation, is_idle=self._is_idle(now_ns)):
             return "merge"
         return None
 
@@ -120,7 +133,7 @@ class SearchIndexBuilder:
         generation = self.index.generation
         if generation is None or self.index.lag(mark):
             return False
-        return not choose_segments_to_merge(generation.segments, is_idle=True, rows_max=self._merged_rows_max)
+        return not self._choose_sources(generation, is_idle=True)
 
     def _is_idle(self, now_ns: int) -> bool:
         return now_ns - self._flushed_ns >= IDLE_AFTER_NS
@@ -153,9 +166,7 @@ class SearchIndexBuilder:
         )
 
     def _merge(self, documents: CollectionReader, mark: WriteMark, *, is_idle: bool) -> JobSteps:
-        if sources := choose_segments_to_merge(
-            self._advance_generation(mark).segments, is_idle=is_idle, rows_max=self._merged_rows_max
-        ):
+        if sources := self._choose_sources(self._advance_generation(mark), is_idle=is_idle):
             id_keys = list(merge(*[each.live_ids() for each in sources]))
             yield from self._build_segment(documents, mark, id_keys, sources)
 
@@ -169,9 +180,13 @@ class SearchIndexBuilder:
             self._store.remove(self._abandoned.pop())
         folder, segment = self._store.create(self._name), None
         replaced = [each.segment.folder for each in sources]
+        if self._recent is not None:
+            self._recent.add(folder)
+        # A rewrite has fewer rows than its source, which did fit. If it could be discarded, it would repeat forever.
+        bytes_max = sys.maxsize if len(sources) == 1 else self._job_bytes_max
         try:
             combined = yield from self._merge_segments_directly(folder, sources, id_keys)
-            rows, done_count = combined or (yield from self._write_segment(folder, documents, id_keys))
+            rows, done_count = combined or (yield from self._write_segment(folder, documents, id_keys, bytes_max))
             if done_count < len(id_keys):
                 self._merged_rows_max = int(done_count * MERGE_SHRINK_FACTOR)
                 if replaced:
@@ -202,7 +217,7 @@ class SearchIndexBuilder:
         return SegmentRows.encode_rows(id_keys, revisions), len(id_keys)
 
     def _write_segment(
-        self, folder: str, documents: CollectionReader, id_keys: Sequence[bytes]
+        self, folder: str, documents: CollectionReader, id_keys: Sequence[bytes], bytes_max: int
     ) -> Generator[None, None, tuple[bytes, int]]:
         """Write a segment for as many of the ids as memory allows.
 
@@ -223,7 +238,7 @@ class SearchIndexBuilder:
                 writer.add(bodies)
                 bodies, byte_count = [], 0
                 self._store.check_free_space()
-                if writer.peak_memory_bytes + ROW_OVERHEAD_BYTES * number >= self._job_bytes_max:
+                if writer.peak_memory_bytes + ROW_OVERHEAD_BYTES * number >= bytes_max:
                     break
                 yield
         writer.finish()

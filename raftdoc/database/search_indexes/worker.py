@@ -144,6 +144,19 @@ class SearchIndexWorker:
             run = self._node.executors.run_search_index_build
             await wait_despite_cancellation(run(self._store.remove_groups, self._list_removed(groups)))
 
+    def request_rewrites(self) -> None:
+        """Have all segments rewritten that contain deleted or changed documents."""
+        for index, building in self._building.items():
+            building.builder.request_rewrites()
+            self._queue[index] = None
+
+    def has_pending_rewrites(self) -> bool:
+        """Return whether `request_rewrites` has work left. An index that cannot be built does it when it recovers."""
+        return any(
+            not index.failure and building.builder.list_pending_rewrites(index.generation)
+            for index, building in self._building.items()
+        )
+
     def _list_removed(self, groups: Collection[GroupId]) -> list[GroupId]:
         return [group for group in groups if group not in self._node.replicas]
 

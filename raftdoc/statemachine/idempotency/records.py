@@ -9,7 +9,7 @@ at most EVICTIONS_PER_ENTRY_MAX of them. So every replica evicts the same record
 if many records expire together.
 
 A record that is due for eviction is still replayed to retries, unless it has a custom key (see below) and has expired.
-An idle group must propose entries if more records are due than one entry can evict
+A record can contain a deleted document, so an idle group must propose entries to evict it
 (`IdempotencyRecords.has_eviction_backlog`).
 
 There are two kinds of key. A UUIDv7 key contains a timestamp. The *horizon* is the latest timestamp of any evicted
@@ -279,17 +279,16 @@ class IdempotencyRecords:
             self._evict_responses(staged)
 
     def has_eviction_backlog(self, progress: MachineProgress, time_ms: int) -> bool:
-        """Return whether records have expired at `time_ms`, and there may be more than one entry can evict."""
+        """Return whether records have expired at `time_ms`, and are not evicted yet."""
         # Wait this long after expiry, so that a UUIDv7 timestamp ahead of log time cannot block the eviction.
         expired_ms = time_ms - IDEMPOTENCY_KEY_AHEAD_MS_MAX
         counts = (
             (self._recent, progress.request_count - progress.kept_count),
             (self._kept, progress.kept_count - progress.session_count),
             (self._sessions, progress.session_count),
+            (self._answers, progress.answer_count),
         )
-        return any(
-            count > EVICTIONS_PER_ENTRY_MAX and queue.oldest_expires_ms() <= expired_ms for queue, count in counts
-        )
+        return any(count and queue.oldest_expires_ms() <= expired_ms for queue, count in counts)
 
     def commit(self, staged: StagedWrites) -> None:
         """Apply a slice's changes to the in-memory queues, after the engine has written the slice."""

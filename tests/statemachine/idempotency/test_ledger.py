@@ -23,7 +23,6 @@ from raftdoc.statemachine.documents import update_steps
 from raftdoc.statemachine.documents.update_steps import BulkMode, ChangeKind, ReturnDocument
 from raftdoc.statemachine.idempotency.records import (
     DERIVED_KEY_SEPARATOR,
-    EVICTIONS_PER_ENTRY_MAX,
     INLINE_BYTES_MAX,
     SHARED_KEY_BYTES,
     IdempotencyLimits,
@@ -155,12 +154,8 @@ def test_each_bound_in_bytes_is_exact(spare_bytes: int) -> None:
 
 @pytest.mark.parametrize("prefix", ["k", SESSION_PREFIX])
 @pytest.mark.parametrize("is_kept", [False, True])
-def test_idle_group_needs_a_cleanup_entry_only_if_one_entry_cannot_evict_all_expired_records(
-    prefix: str, is_kept: bool
-) -> None:
+def test_idle_group_needs_a_cleanup_entry_for_a_single_expired_record(prefix: str, is_kept: bool) -> None:
     runner = runner_with(IdempotencyLimits(0) if is_kept else IdempotencyLimits())
-    runner.run(*[put(f"{prefix}{number}") for number in range(EVICTIONS_PER_ENTRY_MAX)])
-    runner.run()
     overdue_ms = 1000 + 10_000 + IDEMPOTENCY_KEY_AHEAD_MS_MAX
     assert not runner.machine.needs_sweep(overdue_ms)
     runner.run_one(put(f"{prefix}-last"))

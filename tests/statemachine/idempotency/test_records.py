@@ -628,7 +628,7 @@ def test_later_chunk_with_a_shorter_retention_is_replayed_as_long_as_the_first_c
 
 @pytest.mark.parametrize("requests_max", [1, 10_000])
 @pytest.mark.parametrize("prefix", ["k", SESSION_PREFIX])
-def test_idle_group_requests_cleanup_entries_until_one_can_evict_all_expired_records(
+def test_idle_group_requests_cleanup_entries_until_all_expired_records_are_evicted(
     requests_max: int, prefix: str
 ) -> None:
     runner, total = _runner(requests_max), 2 * EVICTIONS_PER_ENTRY_MAX + 10
@@ -636,7 +636,7 @@ def test_idle_group_requests_cleanup_entries_until_one_can_evict_all_expired_rec
     for _ in range(3):
         runner.run_one(commands.sweep(1))
     assert not runner.machine.needs_sweep(HOUR_MS)
-    for _ in range(2):
+    for _ in range(3):
         assert runner.machine.needs_sweep(2 * HOUR_MS)
         runner.run_one(commands.sweep(1), time_ms=2 * HOUR_MS)
     assert not runner.machine.needs_sweep(2 * HOUR_MS)
