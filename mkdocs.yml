@@ -40,6 +40,7 @@ nav:
       - guide/web.md
       - guide/rules.md
       - guide/import-export.md
+      - guide/one-customer.md
       - guide/sharding.md
       - guide/splitting.md
       - guide/regions.md

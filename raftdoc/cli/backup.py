@@ -14,6 +14,7 @@ from raftdoc.cli.commands import (
     integer_in_range,
     parse_database_argument,
     parse_duration_argument,
+    parse_filter_argument,
     parse_non_empty,
     parse_path_argument,
 )
@@ -43,6 +44,7 @@ DESCRIPTION = """\
   raftdoc backup restore shop /mnt/backups --at 2026-12-19T22:15:00Z --as shop-before
   raftdoc backup restore shop /mnt/backups --only orders/42     put one document back into the live database
   raftdoc backup restore shop /mnt/backups --collection orders=orders-before     or a whole collection
+  raftdoc backup restore shop /mnt/backups --filter '{"tenant": "acme"}' --files acme/     or one customer
   raftdoc backup prune shop /mnt/backups --keep 30d
   raftdoc backup keep shop s3://bucket/backups --every 1m       does all of this by itself, until Ctrl-C
 
@@ -127,8 +129,16 @@ def _add_restore_options(restore: argparse.ArgumentParser) -> None:
         metavar="NAME[=NEW_NAME]",
         type=parse_non_empty,
         action="append",
-        help="put a collection back into the live database",
+        help="put a collection back into the live database, or limit --filter to it",
     )
+    restore.add_argument(
+        "--filter",
+        metavar="JSON",
+        type=parse_filter_argument,
+        help="put matching documents back into the live database",
+    )
+    restore.add_argument("--files", metavar="PREFIX", help="put back the files whose names begin like this")
+    restore.add_argument("--dry-run", action="store_true", help="only count what --filter and --files would write")
     restore.add_argument("--replace", action="store_true", help="let --collection overwrite existing collections")
     expiry = restore.add_mutually_exclusive_group()
     for choice, text in (("suspend", "keep documents that have expired"), ("allow", "let TTL settings delete them")):
@@ -150,7 +160,7 @@ def _add_restore_options(restore: argparse.ArgumentParser) -> None:
         dest="name",
         metavar="NAME",
         type=parse_database_argument,
-        help="name of the new database, or of the live one for --collection (default: its own)",
+        help="name of the new database, or of the live one (default: its own)",
     )
 
 
@@ -236,10 +246,23 @@ def _create(arguments: argparse.Namespace) -> int:
 
 
 def _restore(arguments: argparse.Namespace) -> int:
+    from raftdoc.query.filters.filter import parse_filter
     from raftdoc.tools.backup.manual import restore_backup
     from raftdoc.tools.backup.restore_collections import CollectionChoice
     from raftdoc.tools.reporting_client import ReportingClient
 
+    is_selection = arguments.filter is not None or arguments.files is not None
+    others = arguments.only, arguments.replace, arguments.parts, arguments.placement, arguments.expiry == "suspend"
+    if is_selection and any(others):
+        arguments.command_parser.error(
+            "--filter and --files cannot have --only, --replace, --parts, --placement or --suspend-expiry"
+        )
+    if arguments.dry_run and not is_selection:
+        arguments.command_parser.error("--dry-run needs --filter or --files")
+    if is_selection and arguments.collection and arguments.filter is None:
+        arguments.command_parser.error("--collection with --files needs --filter")
+    if arguments.filter is not None:
+        parse_filter(arguments.filter).validate_for_request()
     if arguments.only and (arguments.name or arguments.parts or arguments.placement is not None):
         arguments.command_parser.error(
             "--only puts documents back into the live database: it cannot have --as, --parts or --placement"
@@ -263,7 +286,10 @@ def _restore(arguments: argparse.Namespace) -> int:
         arguments.only or (),
         arguments.parts,
         arguments.placement,
-        CollectionChoice(arguments.collection or (), arguments.replace, arguments.expiry),
+        CollectionChoice(
+            arguments.collection or (), arguments.replace, arguments.expiry, arguments.filter, arguments.files
+        ),
+        is_dry=arguments.dry_run,
     )
 
 

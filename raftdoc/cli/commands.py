@@ -5,10 +5,11 @@ from __future__ import annotations
 import argparse
 from collections.abc import Callable
 from pathlib import Path
-from typing import TypeAlias
+from typing import Any, TypeAlias
 
+from raftdoc.document import parse_json
 from raftdoc.document.names import parse_database_name
-from raftdoc.errors import InvalidName, format_for_message
+from raftdoc.errors import InvalidName, MalformedJson, format_for_message
 from raftdoc.primitives.durations import try_parse_duration
 
 Subparsers: TypeAlias = "argparse._SubParsersAction[argparse.ArgumentParser]"
@@ -82,3 +83,24 @@ def parse_duration_argument(text: str) -> int:
             f"it must be a time such as 30d, 12h, 15m or 30s, not {format_for_message(text)}"
         )
     return period
+
+
+def parse_filter_argument(text: str) -> dict[str, Any]:
+    """Parse a filter that selects some documents (an argparse type)."""
+    try:
+        spec = parse_json(text.encode(errors="surrogateescape"))
+    except MalformedJson as error:
+        raise argparse.ArgumentTypeError(f"it is not valid JSON: {error.detail}") from None
+    if not isinstance(spec, dict):
+        raise argparse.ArgumentTypeError("it must be a JSON object")
+    if _has_no_condition(spec):
+        raise argparse.ArgumentTypeError("it has no condition, so it would select every document")
+    return spec
+
+
+def _has_no_condition(spec: object) -> bool:
+    return isinstance(spec, dict) and all(
+        name == "$comment"
+        or (name in ("$and", "$or") and isinstance(value, list) and all(map(_has_no_condition, value)))
+        for name, value in spec.items()
+    )

@@ -1,15 +1,16 @@
-"""`raftdoc export`: writes the documents of a collection, or those that match a filter, to a file."""
+"""`raftdoc export`: writes the documents of a collection to a file, or a selection from all collections to a folder."""
 
 from __future__ import annotations
 
 import argparse
-import json
+import asyncio
 import os
+from collections import Counter
 from pathlib import Path
 from typing import Final
 
-from raftdoc.cli.access.grants import warn_if_reads_filtered
-from raftdoc.cli.commands import Subparsers, add_command
+from raftdoc.cli.access.grants import warn_if_reads_filtered, warn_if_row_filtered
+from raftdoc.cli.commands import Subparsers, add_command, parse_filter_argument
 from raftdoc.cli.connection import (
     add_connection_options,
     build_client_options,
@@ -18,11 +19,10 @@ from raftdoc.cli.connection import (
     resolve_urls,
 )
 from raftdoc.client.errors import RaftdocError
-from raftdoc.document import parse_json
-from raftdoc.errors import MalformedJson, format_for_message
+from raftdoc.errors import InvalidDocument, format_for_message
 from raftdoc.platform.current import system
 from raftdoc.tools.batches import BATCH_TIMEOUT_S
-from raftdoc.tools.console import EXIT_READER_GONE, CannotRun, CommandFailed, format_count
+from raftdoc.tools.console import EXIT_READER_GONE, CannotRun, CommandFailed, format_count, format_table
 from raftdoc.tools.progress import Progress
 from raftdoc.tools.transfer.files.bad_file import BadFile
 from raftdoc.tools.transfer.files.names import SEPARATORS, STDIO_NAME, format_of, is_device, normalize_output_name
@@ -37,8 +37,9 @@ Writes NDJSON, a JSON array, CSV, TSV or Parquet, as the name of the file says. 
   raftdoc export shop orders orders.csv
   raftdoc export shop orders orders.csv --fields _id,customer,address.city
   raftdoc export shop orders orders/
+  raftdoc export shop acme/ --filter '{"tenant": "acme"}' --files acme/     from all collections, in one snapshot
 
-Documents are read page by page, in the order of their ids, while writes continue: each page shows the moment at which
+A collection is read page by page, in the order of its ids, while writes continue: each page shows the moment at which
 it was read. The file has the name NAME.part until it is complete; if the export fails, NAME.part is deleted. A table
 has a column for each of --fields, or for each field that a document has; the fields of objects have columns of their
 own. Lists are written as JSON, and so are dates and decimals: {"$date": "2024-03-05T10:00:00Z"}. With --plain, they are
@@ -65,20 +66,31 @@ def add_parser(commands: Subparsers) -> None:
     parser = add_command(commands, "export", run, summary="write documents to a file", description=DESCRIPTION)
     add_connection_options(parser)
     parser.add_argument("database")
-    parser.add_argument("collection")
+    parser.add_argument("collection", help="a collection, or a new folder (acme/) for a selection from all collections")
+    # With nargs="?", argparse would not accept an option before this argument.
     parser.add_argument(
         "file",
         type=normalize_output_name,
-        help="the file to write, a folder (orders/), or - for the standard output",
-    )
+        help="after a collection: the file to write, a folder (orders/), or - for the standard output",
+    ).required = False
     parser.add_argument("--format", choices=FORMATS, help="format of the file (default: what the name ends in)")
-    parser.add_argument("--filter", metavar="JSON", help="only documents that match this filter (JSON)")
+    parser.add_argument(
+        "--filter", metavar="JSON", type=parse_filter_argument, help="only documents that match this filter (JSON)"
+    )
+    parser.add_argument(
+        "--collection", dest="chosen", metavar="NAME", action="append", help="limit a selection to this collection"
+    )
+    parser.add_argument("--files", metavar="PREFIX", help="add the files whose names begin like this to a selection")
     parser.add_argument("--fields", metavar="NAME,NAME", help="only these fields (default: all)")
     parser.add_argument("--plain", action="store_true", help="dates, decimals and ObjectIds in a table are plain text")
     parser.add_argument("--verbatim", action="store_true", help="write no apostrophe before texts like =1+1 in a table")
 
 
 def run(arguments: argparse.Namespace) -> int:
+    if arguments.file is None:
+        return _export_selection(arguments)
+    if arguments.chosen or arguments.files:
+        raise CannotRun("--collection and --files are for a selection: name only the database and a folder")
     # Unlike Path.is_dir, os.path.isdir never raises. Any error is reported when the file is written.
     is_folder = arguments.file.endswith("/") or os.path.isdir(arguments.file)
     kind = arguments.format or ("parquet" if is_folder else format_of(arguments.file))
@@ -103,6 +115,38 @@ def run(arguments: argparse.Namespace) -> int:
     return 0
 
 
+def _export_selection(arguments: argparse.Namespace) -> int:
+    from raftdoc.client.client import AsyncClient
+    from raftdoc.tools.transfer.export_selection import SelectionExport
+    from raftdoc.tools.transfer.files.outputs import open_folder
+
+    name = normalize_output_name(arguments.collection)
+    if not name.endswith("/") or (arguments.filter is None and (arguments.files is None or arguments.chosen)):
+        raise CannotRun("name a collection and a file, or a folder such as acme/ with --filter or --files")
+    if arguments.format not in (None, "ndjson") or arguments.fields or arguments.plain or arguments.verbatim:
+        raise CannotRun("a selection is written as whole documents in NDJSON: export one collection for other forms")
+
+    async def export(folder: Path) -> Counter[str]:
+        async with AsyncClient(resolve_urls(arguments), build_client_options(arguments)) as client:
+            selection = SelectionExport(client, arguments.database, folder)
+            return await selection.run(arguments.filter, arguments.chosen or (), arguments.files)
+
+    try:
+        with open_folder(name) as folder:
+            if not (counts := asyncio.run(export(folder))):
+                raise CommandFailed(f"nothing in {arguments.database} matches")
+    except (BadFile, OSError) as error:
+        raise CannotRun(f"{name} cannot be written: {error}") from None
+    except InvalidDocument as error:
+        raise CommandFailed(error.detail) from None
+    except RaftdocError as error:
+        raise CommandFailed(format_client_error(arguments, error)) from None
+    print(format_table(("COLLECTION", "WRITTEN"), list(counts.items())))
+    for collection in counts:
+        warn_if_row_filtered(arguments, collection, "documents", "the export has no others")
+    return 0
+
+
 def _export_to_file(arguments: argparse.Namespace, kind: str, fields: list[str] | None) -> int:
     from raftdoc.client.options import CallOptions
     from raftdoc.tools.transfer.export_file import export_file
@@ -124,7 +168,7 @@ def _export_to_folder(arguments: argparse.Namespace, fields: list[str] | None) -
         call_options=CallOptions(timeout_s=BATCH_TIMEOUT_S, exact=True),
         database=arguments.database,
         collection=arguments.collection,
-        filter=json.loads(arguments.filter or "{}"),
+        filter=arguments.filter or {},
         fields=tuple(fields or ()),
     )
     with open_folder(arguments.file) as folder, Progress("documents") as shown:
@@ -145,8 +189,4 @@ def _find_argument_error(
         return f"{'--plain' if arguments.plain else '--verbatim'} is for tables of text (CSV, TSV), not for {kind}"
     if fields is not None and not all(fields):
         return f"--fields must be names with commas between them, not {format_for_message(arguments.fields)}"
-    try:
-        is_object = isinstance(parse_json((arguments.filter or "{}").encode(errors="surrogateescape")), dict)
-    except MalformedJson as error:
-        return f"--filter is not valid JSON: {error.detail}"
-    return None if is_object else "--filter must be a JSON object"
+    return None

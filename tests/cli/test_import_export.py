@@ -549,8 +549,8 @@ def test_folder_export_and_import_round_trip(raftdoc_cluster: LocalCluster, clie
         ("export", ("out/", "--format", "json"), "a folder, which takes Parquet only"),
         ("export", ("out.csv", "--fields", "a,,b"), "names with commas between them"),
         ("export", ("out.json", "--plain"), "--plain is for tables of text (CSV, TSV), not for json"),
-        ("export", ("out.json", "--filter", "{a}"), "--filter is not valid JSON"),
-        ("export", ("out.json", "--filter", "[]"), "--filter must be a JSON object"),
+        ("export", ("out.json", "--filter", "{a}"), "--filter: it is not valid JSON"),
+        ("export", ("out.json", "--filter", "[]"), "--filter: it must be a JSON object"),
     ],
 )
 def test_invalid_arguments_are_reported_with_exit_code_2(

@@ -44,6 +44,7 @@ curl() {{ command curl --silent --show-error --fail-with-body --noproxy '*' "$@"
 SLOW_PAGES = (
     "docs/guide/files.md",
     "docs/guide/import-export.md",
+    "docs/guide/one-customer.md",
     "docs/guide/shell.md",
     "docs/operate/backup.md",
     "docs/operate/copy.md",

@@ -215,6 +215,14 @@ def _encode_chunk_header(file: DocumentId, n: int) -> bytes:
     return b'{"_id":%b,"files_id":%b,"n":%d' % (encode_json(chunk_id(file, n)), encode_json(file), n)
 
 
+def read_chunk(file: StoredFile, n: int, document: bytes | None) -> bytes:
+    """Like `extract_chunk_data`, but raise InvalidDocument if the chunk is missing or has the wrong length."""
+    data = None if document is None else extract_chunk_data(file.id, n, document)
+    if data is None or len(data) != file.chunk_length(n):
+        raise InvalidDocument(f"chunk {n} of the file {format_for_message(file.name)} is missing or damaged")
+    return data
+
+
 def extract_chunk_data(file: DocumentId, n: int, document: bytes) -> bytes | None:
     """Return the data in an `fs.chunks` document, or None if the document is not chunk `n` of this file."""
     if is_object_id(file):

@@ -27,6 +27,8 @@ Reading from and writing to a cluster:
     copy_database   fills one from the feed of another database: `take` and `restore` without the files
     restore_collections
                     restores chosen collections into a live database
+    restore_selection
+                    restores the documents that match a filter, and files, into a live database
     restore_users   restores users, roles, tokens and schedules
 
 The subcommands of `raftdoc backup`:

@@ -47,13 +47,13 @@ from raftdoc.tools.backup.manifest import (
 )
 from raftdoc.tools.backup.records import Record, parse_record
 from raftdoc.tools.backup.target import Target
-from raftdoc.tools.backup.writer import FILE_BYTES_MAX, time_prefix
+from raftdoc.tools.backup.writer import time_prefix
 
 CLOCK_SKEW_TOLERANCE_MS: Final = 3600 * SECOND_MS
 """The tolerance for clock skew. A backup is named by its writer's clock, which may be ahead or behind."""
 PARENT_FOLDER_HINT: Final = "If this is the folder of one database, name the folder above it"
-UNPACKED_BYTES_MAX: Final = 2 * FILE_BYTES_MAX
-"""The limit on a file's uncompressed size. A file can exceed `FILE_BYTES_MAX` by its last record."""
+UNPACKED_BYTES_MAX: Final = 128 << 20
+"""The limit on a file's uncompressed size. Release 0.5.0 filled a file to 64 MiB, and its last record exceeds that."""
 READER_THREADS: Final = 16
 PREFETCH_FILES_MAX: Final = 8
 PREFETCH_BYTES_MAX: Final = 1 << 20

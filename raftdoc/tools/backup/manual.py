@@ -6,6 +6,7 @@ The public functions print what they have done, and return the exit code. `conne
 from __future__ import annotations
 
 import asyncio
+from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Any, TypeAlias
@@ -13,7 +14,7 @@ from typing import Any, TypeAlias
 from raftdoc.client.client import AsyncClient
 from raftdoc.client.errors import RaftdocError
 from raftdoc.tools.backup.archive import BackupArchive, BackupContentMismatch
-from raftdoc.tools.backup.chains import describe_writer_conflicts
+from raftdoc.tools.backup.chains import RestorePoint, describe_writer_conflicts
 from raftdoc.tools.backup.copy_database import fetch_backup_destination
 from raftdoc.tools.backup.maintenance import suggest_restore_workarounds
 from raftdoc.tools.backup.manifest import Manifest, format_time
@@ -21,14 +22,16 @@ from raftdoc.tools.backup.new_database import NewDatabase, fail_if_different
 from raftdoc.tools.backup.restore import (
     Restored,
     check_restorable,
-    newest_of,
+    find_named_documents,
+    reject_smaller_successor,
     restore,
     restore_document,
     warn_if_ambiguous,
 )
 from raftdoc.tools.backup.restore_collections import CollectionChoice, restore_collections
+from raftdoc.tools.backup.restore_selection import OUTCOMES, SelectionRestore
 from raftdoc.tools.backup.take import CHANGES_LOST_CODES, COMPACTED, REPLACED, BackupReader
-from raftdoc.tools.console import EXIT_FAILURE, CommandFailed, format_count, print_error, show
+from raftdoc.tools.console import EXIT_FAILURE, CommandFailed, format_count, format_table, print_error, show
 from raftdoc.tools.progress import Progress
 
 ClientFactory: TypeAlias = Callable[[], AsyncClient]
@@ -81,6 +84,8 @@ def restore_backup(
     shard_count: int | None,
     placement: Mapping[str, Any] | None = None,
     choice: CollectionChoice = CollectionChoice(),  # noqa: B008
+    *,
+    is_dry: bool = False,
 ) -> int:
     """Restore a database as of `at_ms` under `name`, or restore collections or `only` documents into a live one."""
 
@@ -98,6 +103,8 @@ def restore_backup(
     try:
         if only:
             return _restore_documents(connect, archive, at_ms, only)
+        if choice.filter is not None or choice.file_prefix is not None:
+            return asyncio.run(_restore_selection(connect, archive, name, at_ms, choice, is_dry=is_dry))
         with Progress("records") as progress:
             if choice.names:
                 fail_if_different("what was restored", asyncio.run(restore_chosen(progress)))
@@ -116,10 +123,12 @@ def restore_backup(
     return 0
 
 
-def _restore_documents(connect: ClientFactory, archive: BackupArchive, at_ms: int | None, only: Sequence[str]) -> int:
-    """Restore individual documents into the live database."""
+def _find_point_to_overwrite_from(archive: BackupArchive, at_ms: int | None) -> RestorePoint:
+    """Return the restore point for documents that will overwrite live ones, and report if it is not at `at_ms`."""
     listing = archive.read_listing()
     moment = archive.find_restore_point(at_ms, listing)
+    if at_ms is None:
+        reject_smaller_successor(listing, moment)
     warn_if_ambiguous(listing, moment, at_ms)
     if describe_writer_conflicts(listing.chains):
         raise CommandFailed("the documents may be another cluster's, so nothing was written: use --collection NAME=NEW")
@@ -127,7 +136,43 @@ def _restore_documents(connect: ClientFactory, archive: BackupArchive, at_ms: in
         # For a sharded database, the restore point can precede the requested time by up to one backup interval.
         before = "" if at_ms is None else " before that time"
         print_error(f"the last moment that the backups have{before} is {format_time(moment.time_ms)}: this one is used")
-    found = newest_of(archive.read_records(moment.chain, moment), only)
+    return moment
+
+
+async def _restore_selection(
+    connect: ClientFactory,
+    archive: BackupArchive,
+    name: str,
+    at_ms: int | None,
+    choice: CollectionChoice,
+    *,
+    is_dry: bool,
+) -> int:
+    """Restore the documents and files that `choice` selects into the live database `name`."""
+    moment = _find_point_to_overwrite_from(archive, at_ms)
+    async with connect() as client:
+        restorer = SelectionRestore(client, name, choice, progress := Progress("records"), is_dry=is_dry)
+        try:
+            with progress:
+                await restorer.run(archive, moment)
+        finally:
+            # What was written remains after an error.
+            if rows := [(each, *(counts[key] for key in OUTCOMES)) for each, counts in restorer.counts.items()]:
+                show(format_table(("COLLECTION", *map(str.upper, OUTCOMES)), rows))
+    total, time = sum(restorer.counts.values(), Counter[str]()), format_time(moment.time_ms)
+    if total.total() == total["others"]:
+        raise CommandFailed(f"nothing in the backup matches at {time}: check the selection, or try an earlier --at")
+    show("dry run: nothing was written" if is_dry else f"{name}: restored as {archive.database} was at {time}")
+    if total["failed"]:
+        raise CommandFailed(f"{total['failed']} failed: remove the causes above, and run the command again")
+    return 0
+
+
+def _restore_documents(connect: ClientFactory, archive: BackupArchive, at_ms: int | None, only: Sequence[str]) -> int:
+    """Restore individual documents into the live database."""
+    moment = _find_point_to_overwrite_from(archive, at_ms)
+    with Progress("records") as progress:
+        found = asyncio.run(find_named_documents(archive, moment, progress, only))
     missing = [name for name, record in found.items() if record is None]
     if missing:
         raise CommandFailed(

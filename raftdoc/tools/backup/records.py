@@ -94,7 +94,7 @@ def parse_record(line: bytes) -> Record:
 
 
 def _record_of(line: bytes) -> Record:
-    members, document = _split_document(line)
+    members, document = split_document(line)
     shard, _, position = members["at"].partition(":")
     return Record(
         members["op"],
@@ -111,7 +111,7 @@ def _record_of(line: bytes) -> Record:
     )
 
 
-def _split_document(line: bytes) -> tuple[dict[str, Any], bytes | None]:
+def split_document(line: bytes) -> tuple[dict[str, Any], bytes | None]:
     """Return the fields that precede the document, and the document's raw JSON or None if there is none."""
     at = line.find(DOCUMENT)
     while at >= 0:

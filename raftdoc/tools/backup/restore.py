@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import asyncio
 import time
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import closing, suppress
 from http import HTTPStatus
 from typing import Any, Final, NamedTuple
@@ -26,9 +27,9 @@ from raftdoc.tools.backup.contents import CollectionTotals, describe_digest_mism
 from raftdoc.tools.backup.definitions import find_definitions
 from raftdoc.tools.backup.expiry import DocumentsExpired, ExpiryChoice, ExpiryGuard, suspend_expiry
 from raftdoc.tools.backup.latest import LatestVersionFilter
-from raftdoc.tools.backup.manifest import ArchiveError, Manifest, format_time
+from raftdoc.tools.backup.manifest import ArchiveError, StoredCollection, format_time
 from raftdoc.tools.backup.new_database import WRITE_TIMEOUT_S, NewDatabase, encode_bulk_line, explain_too_large
-from raftdoc.tools.backup.records import REMOVING, Record, in_batches
+from raftdoc.tools.backup.records import Record, in_batches
 from raftdoc.tools.backup.take import BackupReader
 from raftdoc.tools.console import format_count, print_error
 from raftdoc.tools.progress import Progress
@@ -278,8 +279,37 @@ async def _fill(
     return totals, digests.describe_mismatch()
 
 
-def newest_of(backups: Iterable[tuple[Manifest, Iterator[Record]]], names: Sequence[str]) -> dict[str, Record | None]:
-    """Return the last record of each document in `names` (`COLLECTION/ID`), or None if it does not exist.
+async def read_final_versions(
+    archive: BackupArchive, moment: RestorePoint, progress: Progress, add: Callable[[Record, bytes], None]
+) -> str | None:
+    """Call `add` with each record and document that exists at a restore point. Return any digest mismatch."""
+    digests, record_count = RestoredDigests(moment), 0
+    with closing(LatestVersionFilter()) as latest:
+        for _, _, records in archive.read_newest_first(moment):
+            for batch in in_batches(records):
+                for record in latest.select_final_versions(batch):
+                    assert record.document is not None, record
+                    digests.add(record, record.document)
+                    add(record, record.document)
+                record_count += len(batch)
+                progress.show(record_count)
+                # Let Ctrl-C cancel the task.
+                await asyncio.sleep(0)
+    return digests.describe_mismatch()
+
+
+async def read_undamaged(
+    archive: BackupArchive, moment: RestorePoint, progress: Progress, add: Callable[[Record, bytes], None]
+) -> None:
+    """Like `read_final_versions`, for documents that will overwrite live ones. Raise ArchiveError at a mismatch."""
+    if damage := await read_final_versions(archive, moment, progress, add):
+        raise ArchiveError(damage, "Nothing was written: restore under another name to get what is left")
+
+
+async def find_named_documents(
+    archive: BackupArchive, moment: RestorePoint, progress: Progress, names: Sequence[str]
+) -> dict[str, Record | None]:
+    """Return the record of each document in `names` (`COLLECTION/ID`), or None if it does not exist.
 
     ID is taken as a string id. If no document has that id, it is parsed as the JSON of another type of id.
     """
@@ -292,26 +322,14 @@ def newest_of(backups: Iterable[tuple[Manifest, Iterator[Record]]], names: Seque
             addresses[name].append((collection, id_key(id)))
             with suppress(ValueError, InvalidId):
                 addresses[name].append((collection, id_key(check_id(orjson.loads(id)))))
-    wanted = {key for found in addresses.values() for _, key in found}
-    # Track the ids in all collections, because another collection may later be renamed to the requested name.
-    newest: dict[tuple[str, bytes], Record] = {}
-    for _, records in backups:
-        for record in records:
-            if record.operation in ("drop", "rename"):
-                gone = [address for address in newest if address[0] == record.collection]
-                moved = {(record.to, address[1]): newest.pop(address) for address in gone}
-                if record.operation == "rename":
-                    newest |= moved
-            elif (key := id_key(record.id)) not in wanted:
-                continue
-            elif record.operation in REMOVING:
-                newest.pop((record.collection, key), None)
-            else:
-                newest[record.collection, key] = record
-    return {
-        name: next((newest[address]._replace(collection=address[0]) for address in found if address in newest), None)
-        for name, found in addresses.items()
-    }
+    found: dict[tuple[str, bytes], Record | None] = {each: None for listed in addresses.values() for each in listed}
+
+    def add(record: Record, _: bytes) -> None:
+        if (address := (record.collection, id_key(record.id))) in found:
+            found[address] = record
+
+    await read_undamaged(archive, moment, progress, add)
+    return {name: next(filter(None, map(found.get, listed)), None) for name, listed in addresses.items()}
 
 
 async def check_restorable(
@@ -326,16 +344,26 @@ async def check_restorable(
         name, document = record.collection, record.document
         assert document is not None, record
         guard.check(name, document)
-        if name.endswith(".files") and "chunkSize" in orjson.loads(document):
+        if is_file_document(name, document):
             raise ArchiveError(
-                f"{name}/{record.id} is a file, and would come back without its content: nothing was written. Restore "
-                "the database under another name, and take the file from there, for example with `raftdoc files get`"
+                f"{name}/{record.id} is a file, and would come back without its content: nothing was written. Use "
+                "--files, or for another bucket, restore its collections under other names"
             )
-        if live[name] is None and any(each.name == name and (each.options or each.indexes) for each in stored):
-            raise ArchiveError(
-                f"{name} no longer exists, and would come back without its options and indexes: nothing was written. "
-                f"Use --collection {name}"
-            )
+        if live[name] is None:
+            reject_bare_collection(next((each for each in stored if each.name == name), None))
+
+
+def is_file_document(collection: str, document: bytes) -> bool:
+    return collection.endswith(".files") and "chunkSize" in orjson.loads(document)
+
+
+def reject_bare_collection(stored: StoredCollection | None) -> None:
+    """Raise ArchiveError if a write would recreate a dropped collection without the definitions that it had."""
+    if stored is not None and (stored.options or stored.indexes):
+        raise ArchiveError(
+            f"{stored.name} no longer exists, and would come back without its options and indexes: nothing was "
+            f"written. Create it, or restore it whole with --collection {stored.name}"
+        )
 
 
 async def restore_document(client: AsyncClient, database: str, record: Record) -> None:

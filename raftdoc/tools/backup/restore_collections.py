@@ -9,7 +9,6 @@ order, also for the feeds and backups of the live database.
 
 from __future__ import annotations
 
-import asyncio
 import secrets
 import sqlite3
 from collections.abc import Collection, Iterator, Mapping, Sequence
@@ -31,13 +30,12 @@ from raftdoc.tools.backup.chains import RestorePoint, describe_writer_conflicts
 from raftdoc.tools.backup.contents import open_temporary_store, translate_sqlite_errors
 from raftdoc.tools.backup.definitions import find_definitions
 from raftdoc.tools.backup.expiry import ExpiryChoice, ExpiryGuard, suspend_expiry
-from raftdoc.tools.backup.latest import LatestVersionFilter
 from raftdoc.tools.backup.manifest import ArchiveError, StoredCollection, format_time
 from raftdoc.tools.backup.new_database import INSERT_BATCH_SIZE, WRITE_TIMEOUT_S, name_with, wait_for_indexes
-from raftdoc.tools.backup.records import in_batches
+from raftdoc.tools.backup.records import Record
 from raftdoc.tools.backup.restore import (
-    RestoredDigests,
     describe_unknown_collections,
+    read_final_versions,
     reject_smaller_successor,
     warn_if_ambiguous,
 )
@@ -47,6 +45,7 @@ from raftdoc.tools.progress import Progress
 INSERT_BYTES_MAX: Final = 1 << 20
 """An insert is one log entry. It stays small, because it delays the other writes of the live database."""
 CLEANUP_TIMEOUT_S: Final = 5.0
+DOCUMENTS_TABLE: Final = "documents (collection, number, id, body, PRIMARY KEY (collection, number, id))"
 
 
 class CollectionChoice(NamedTuple):
@@ -56,6 +55,9 @@ class CollectionChoice(NamedTuple):
     """Each is `NAME` or `NAME=NEW_NAME`. Empty for the whole database."""
     replaces: bool = False
     expiry: ExpiryChoice = "fail"
+    filter: dict[str, Any] | None = None
+    file_prefix: str | None = None
+    """With either of these, only the documents and files that they select come back: see `restore_selection`."""
 
 
 async def restore_collections(
@@ -81,15 +83,14 @@ async def restore_collections(
     warn_if_ambiguous(listing, moment, at_ms)
     collections, doubts = find_definitions(archive, moment)
     known = {each.name: each for each in collections}
-    sources, live = _parse_names(choice.names, known), _LiveDatabase(client, database, progress)
+    sources, live = parse_names(choice.names, known), _LiveDatabase(client, database, progress)
     existing = await live.list_collections()
     if (taken := sorted(sources.keys() & existing.keys())) and not choice.replaces:
         raise ArchiveError(
             f"{database} already has {', '.join(taken)}. Restore under another name with --collection NAME=NEW_NAME, "
             "or overwrite with --replace"
         )
-    table = "documents (collection TEXT, number INTEGER, id BLOB, body BLOB, PRIMARY KEY (collection, number, id))"
-    with translate_sqlite_errors(), closing(open_temporary_store(table)) as store:
+    with translate_sqlite_errors(), closing(open_temporary_store(DOCUMENTS_TABLE)) as store:
         guard = ExpiryGuard(collections if choice.expiry == "fail" else ())
         counts, damage = await _read_documents(archive, moment, {*sources.values()}, store, progress, guard)
         if missing := sorted(name for name, count in counts.items() if not count and name not in known):
@@ -108,7 +109,7 @@ async def restore_collections(
         try:
             # Stage all collections before the first rename, so that most failures leave the database as it was.
             for each in wanted:
-                differences += await live.stage(each, _iter_batches(store, sources[each.name]))
+                differences += await live.stage(each, iter_batches(store, sources[each.name]))
             progress.show_status("")
             if differences and taken:
                 raise ArchiveError(
@@ -125,7 +126,7 @@ async def restore_collections(
     return differences
 
 
-def _parse_names(texts: Sequence[str], known: Collection[str]) -> dict[str, str]:
+def parse_names(texts: Sequence[str], known: Collection[str]) -> dict[str, str]:
     """Map the final name of each chosen collection to its name in the backup, which may itself contain `=`."""
     sources: dict[str, str] = {}
     for text in texts:
@@ -149,26 +150,19 @@ async def _read_documents(
     guard: ExpiryGuard,
 ) -> tuple[dict[str, int], str | None]:
     """Copy the named collections from the backup to `store`. Return their document counts, and any digest mismatch."""
-    counts, digests, record_count = dict.fromkeys(names, 0), RestoredDigests(moment), 0
-    with closing(LatestVersionFilter()) as latest:
-        for _, _, records in archive.read_newest_first(moment):
-            for batch in in_batches(records):
-                for record in latest.select_final_versions(batch):
-                    assert record.document is not None, record
-                    digests.add(record, record.document)
-                    if record.collection in counts:
-                        guard.check(record.collection, record.document)
-                        counts[record.collection] += 1
-                        row = record.collection, record.order, id_key(record.id), record.document
-                        store.execute("INSERT INTO documents VALUES (?, ?, ?, ?)", row)
-                record_count += len(batch)
-                progress.show(record_count)
-                # Let Ctrl-C cancel the task.
-                await asyncio.sleep(0)
-    return counts, digests.describe_mismatch()
+    counts = dict.fromkeys(names, 0)
+
+    def add(record: Record, body: bytes) -> None:
+        if record.collection in counts:
+            guard.check(record.collection, body)
+            counts[record.collection] += 1
+            row = record.collection, record.order, id_key(record.id), body
+            store.execute("INSERT INTO documents VALUES (?, ?, ?, ?)", row)
+
+    return counts, await read_final_versions(archive, moment, progress, add)
 
 
-def _iter_batches(store: sqlite3.Connection, name: str) -> Iterator[list[bytes]]:
+def iter_batches(store: sqlite3.Connection, name: str) -> Iterator[list[bytes]]:
     """Yield the documents of a collection in insertion order. A very large document is a batch of its own."""
     batch: list[bytes] = []
     byte_count = 0

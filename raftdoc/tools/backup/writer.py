@@ -14,8 +14,8 @@ import zstandard
 from raftdoc.tools.backup.manifest import MANIFEST_FILE, Manifest, StoredFile
 from raftdoc.tools.backup.target import Target
 
-FILE_BYTES_MAX: Final = 64 << 20
-"""The size at which a new file is started, before compression."""
+FILE_BYTES_MAX: Final = 16 << 20
+"""The size at which a new file is started, before compression. A restore has a few whole files in memory."""
 COMPRESSION_LEVEL: Final = 3
 
 

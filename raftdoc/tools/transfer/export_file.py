@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import shlex
 from collections.abc import Iterable, Iterator, Sequence
 from typing import IO, Any
@@ -79,15 +78,15 @@ def export_file(
     collection: Collection[Any],
     name: str,
     kind: str,
-    filter: str | None,
+    filter: dict[str, Any] | None,
     fields: list[str] | None,
     *,
     plain: bool,
     verbatim: bool,
 ) -> int:
-    """Write the documents that match a JSON filter to a file in the format `kind`, and return their number."""
+    """Write the documents that match a filter to a file in the format `kind`, and return their number."""
     with open_output(name) as file, Progress("documents") as progress:
-        found = find_fields(collection, json.loads(filter or "{}"), fields or ())
+        found = find_fields(collection, filter or {}, fields or ())
         # With a filter, skip the total: counting the matches may cost as much as exporting them.
         total = None if filter else collection.estimated_document_count()
         documents = _with_progress(found, progress, total)

@@ -23,7 +23,6 @@ from raftdoc.tools.backup.latest import LatestVersionFilter
 from raftdoc.tools.backup.manifest import Manifest, StoredCollection
 from raftdoc.tools.backup.records import in_batches, parse_record
 from raftdoc.tools.backup.renames import Rename, undo_renames
-from raftdoc.tools.backup.restore import newest_of
 from raftdoc.tools.backup.target import Folder
 from raftdoc.tools.backup.writer import BackupWriter
 from tests.long import extended_case, sample_cases
@@ -160,17 +159,16 @@ def test_each_restore_point_has_the_collection_names_and_documents_of_its_time(t
                 assert ids[name] == id
 
 
-def test_single_document_restore_uses_the_collection_name_at_the_restore_point() -> None:
+def test_final_versions_have_the_collection_name_at_the_restore_point() -> None:
     lines = (
         b'{"op":"insert","at":"0:1","collection":"a","_id":1,"document":{"_id":1}}',
         b'{"op":"insert","at":"0:2","collection":"b","_id":1,"document":{"_id":1,"of":"b"}}',
         b'{"op":"drop","at":"0:3","collection":"b"}',
         b'{"op":"rename","at":"0:4","collection":"a","to":"b"}',
     )
-    found = newest_of([(None, iter(map(parse_record, lines)))], ["a/1", "b/1"])  # type: ignore[list-item]
-    assert found["a/1"] is None
-    assert found["b/1"] is not None
-    assert (found["b/1"].collection, found["b/1"].document) == ("b", b'{"_id":1}')
+    with closing(LatestVersionFilter()) as latest:
+        (found,) = latest.select_final_versions([*map(parse_record, reversed(lines))])
+    assert (found.collection, found.document) == ("b", b'{"_id":1}')
 
 
 def test_collection_created_under_a_freed_name_is_absent_before_the_rename() -> None:

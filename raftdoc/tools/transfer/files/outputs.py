@@ -165,11 +165,11 @@ def open_folder(name: str) -> Iterator[Path]:
     try:
         is_shared = _preserve_sharing(target, part)
         yield part
-        for path in part.iterdir():
+        for path in part.rglob("*"):
             if not is_shared:
                 # Some file systems do not support permissions.
                 with suppress(OSError):
-                    path.chmod(PRIVATE_MODE)
+                    path.chmod(0o700 if path.is_dir() else PRIVATE_MODE)
             with _open_descriptor(path) as descriptor:
                 preserve_owner(target, descriptor)
                 system.sync(descriptor)
