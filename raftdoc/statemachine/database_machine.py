@@ -22,6 +22,8 @@ from raftdoc.document import JsonValue
 from raftdoc.errors import Fatal, IsView, Resharded
 from raftdoc.ids import Index, log_index_of_revision
 from raftdoc.query.indexes.definition import IndexDefinition
+from raftdoc.query.indexes.hashed import HASHED_KIND
+from raftdoc.query.indexes.ordered import ORDERED_KIND
 from raftdoc.query.indexes.ranked import synonym_sources
 from raftdoc.raft.messages import Entry
 from raftdoc.statemachine.applier import Applier
@@ -448,7 +450,7 @@ class DatabaseMachine:
         if collection.shard_key not in (None, shard_key):
             return None
         definitions = [index.definition for index in collection.indexes]
-        if any(index.partial is not None or not index.kind.keys_are_values for index in definitions):
+        if any(index.partial is not None or index.kind not in (ORDERED_KIND, HASHED_KIND) for index in definitions):
             return None
         return [{path.partition(".")[0] for path, _ in definition.fields} for definition in definitions]
 

@@ -63,6 +63,8 @@ async def test_every_node_checks_the_writes_of_a_transaction_without_a_trial_and
             response = await send(node, insert="tickets", documents=[{"_id": 2, "tenant": "a", **document}])
             return response["writeErrors"][0]["code"] if "writeErrors" in response else response.get("code")
 
+        await shop.run(createIndexes="tickets", indexes=[{"key": {"label": "hashed"}, "name": "label"}])
+        assert await insert("n1", label=[1]) is not None
         await shop.run(insert="tickets", documents=[{"_id": 1, "tenant": "a", **dict.fromkeys(shop.world.ids, 7)}])
         for node in shop.world.ids:
             assert await insert(node, **{node: 7}) is None
