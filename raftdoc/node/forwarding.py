@@ -145,11 +145,12 @@ class CommandForwarder:
 
     def fail_expired(self, now_ns: int) -> None:
         """Fail the commands whose deadline has passed."""
-        error = DeadlineExceeded("the leader did not answer in time", outcome="unknown")
         for request_id, sent in list(self._sent.items()):
-            self._fail_proposals([p for p in sent.proposals if p.deadline_ns <= now_ns], error)
-            if all(proposal.waiter.done() for proposal in sent.proposals):
-                self._fail_request(request_id, error)
+            if expired := [each for each in sent.proposals if each.deadline_ns <= now_ns or each.waiter.done()]:
+                error = DeadlineExceeded("the leader did not answer in time", outcome="unknown")
+                self._fail_proposals(expired, error)
+                if len(expired) == len(sent.proposals):
+                    self._fail_request(request_id, error)
 
     def close(self, error: RaftdocError) -> None:
         for proposals in self.queued.values():

@@ -511,13 +511,16 @@ class Node:
         ping = self.staleness.build_ping(self.quiescent.pinged.next_round(), self._now_ns(), self.clock.wall_ms())
         self.applying.on_ping_sent(ping)
         suspects, trips_ns = self.staleness.peers_silent_for(SUSPECT_AFTER_NS), self.round_trips.by_peer_ns
+        lost = self.staleness.peers_silent_for(self.election_timeout_ns)
+        has_failure = bool(lost)
         for peer in peers:
-            is_connected = self.is_peer_connected(peer)
-            if is_connected:
+            if is_connected := self.is_peer_connected(peer):
                 self.staleness.expect_pong(peer)
             if not is_connected or trips_ns.get(peer, 0) > SUSPECT_AFTER_NS:
                 suspects.add(peer)
-        for peer in peers if suspects else self._select_peers_to_ping(peers):
+            has_failure |= not is_connected
+        # After a failure, the Pongs of all peers name the new leaders.
+        for peer in peers if has_failure else self._select_peers_to_ping(peers):
             self.send(peer, CATALOG_GROUP, self.promise)
             self.send(peer, CATALOG_GROUP, ping)
             self.send(peer, CATALOG_GROUP, NodeHeartbeat(self.health.is_disk_stalled))
@@ -525,8 +528,7 @@ class Node:
                 self.send(peer, CATALOG_GROUP, Saturated())
         self.relays.run_round(peers, suspects, trips_ns)
         # A lost region closes no connections. Its requests can move on as soon as another leader may be elected.
-        cut_off = self.round_trips.remote & self.staleness.peers_silent_for(self.election_timeout_ns)
-        for peer in sorted(self.staleness.silent_peers() | cut_off):
+        for peer in sorted(self.staleness.silent_peers() | (self.round_trips.remote & lost)):
             self.forwarding.on_peer_hung(peer, self.has_other_leader)
             for listener in self._peer_listeners:
                 listener.on_peer_hung(peer)

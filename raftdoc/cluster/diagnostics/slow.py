@@ -31,8 +31,11 @@ SET_THRESHOLD_TOPIC: Final = "slow_ms"
 ENTRIES_MAX: Final = 200
 QUERY_BYTES_MAX: Final = 4096
 """A longer query is omitted from the entry."""
-REPEAT_LOG_INTERVAL_NS: Final = NS_PER_S
-"""Requests with the same shape are logged at most once per interval."""
+REPEAT_LOG_INTERVAL_NS: Final = 10 * NS_PER_S
+"""Requests with the same shape are logged at most once per interval.
+
+On an overloaded node every request is slow, and a line of the log costs about as much as a read.
+"""
 NEVER_NS: Final = 1 << 62
 
 
