@@ -3,9 +3,10 @@
 Both dispatchers call `bind` before a handler runs, and whatever outlives a request calls `renew`. The lookups are
 linearizable, so no request that starts after a member was removed has the old values, on any node.
 
-A result is cached with the applied index that each group of its database had before the query. It is valid as long as
-no group has changed the source collection since. A leader with a lease knows that; other nodes send LAST_CHANGES. The
-collection's digest would not do, because it returns to an earlier value when a member joins and leaves.
+A result is cached with the applied index that each group which can have its matches had before the query. It is valid
+as long as none of them has changed the source collection since. A leader with a lease knows that; other nodes send
+LAST_CHANGES. The collection's digest would not do, because it returns to an earlier value when a member joins and
+leaves. A source that is replaced by one with another distribution changes in every group.
 """
 
 from __future__ import annotations
@@ -30,10 +31,13 @@ from raftdoc.primitives.type_tags import BINARY_TAG, DECIMAL_TAG, LONG_TAG, OBJE
 from raftdoc.query.reads.answers import make_find_work
 from raftdoc.query.reads.prepared import PreparedRead
 from raftdoc.query.reads.requests import parse_find
+from raftdoc.query.sharded.targets import target_shards
 from raftdoc.query.values.collation import specification_of
 from raftdoc.routing.directory import database_machine
 from raftdoc.routing.fan_out import fan_out
+from raftdoc.routing.placement import to_query_shards
 from raftdoc.routing.requests import Request
+from raftdoc.statemachine.shards.service import Distribution
 
 log = logging.getLogger("raftdoc.database")
 
@@ -45,12 +49,22 @@ PARSED_SIZE_FACTOR: Final = 10
 _KEY_TAGS: Final = frozenset({BINARY_TAG, DECIMAL_TAG, LONG_TAG, OBJECT_ID_TAG})
 
 
+class _Layout(NamedTuple):
+    """What decides which groups can have the matches of lookups, as this node knows it."""
+
+    groups: tuple[GroupId, ...] = ()
+    """The primary shard first. Empty if the database is unknown."""
+    distributions: Sequence[Distribution] = ()
+    """One for each source. Empty without shards."""
+
+
 class _Position(NamedTuple):
     """The state of a database before its lookups were run."""
 
     sources: list[str]
     indexes: dict[GroupId, Index]
-    """The applied index of each of its groups. Empty if that is not known."""
+    """The applied index of each group that can have matches. Empty if that is not known."""
+    layout: _Layout = _Layout()
 
 
 class _Entry(NamedTuple):
@@ -62,7 +76,7 @@ class _Entry(NamedTuple):
 class LookupBinder:
     def __init__(self, store: DocumentStore) -> None:
         self._store = store
-        self._directory = store.components.directory
+        self._directory, self._placements = store.components.directory, store.components.placements
         self._cache: dict[Rights, _Entry] = {}
         """The latest bound rights, by the unbound ones."""
         self._cached_bytes = 0
@@ -94,17 +108,16 @@ class LookupBinder:
 
     def _is_current_under_lease(self, entry: _Entry) -> bool:
         """Fast path: return whether no source has changed, if this node can tell that without a read barrier."""
-        for database, (sources, indexes) in entry.positions.items():
-            if not indexes or tuple(indexes) != self._list_groups(database):
+        for database, (sources, indexes, layout) in entry.positions.items():
+            if not indexes or layout != self._get_layout(database, sources):
                 return False
             for group, index in indexes.items():
                 if (replica := self._directory.group_replica(group)) is None:
                     return False
                 machine = database_machine(replica)
                 for source in sources:
-                    if (
-                        changed := machine.last_change_index(source, is_whole=len(indexes) == 1)
-                    ) is None or changed > index:
+                    changed = machine.last_change_index(source, is_whole=not layout.distributions)
+                    if changed is None or changed > index:
                         return False
                 # Safety: check the lease after reading, because the process may have been paused.
                 if machine.has_locks or not replica.can_serve_lease_read(self._store.now_ns()):
@@ -117,7 +130,7 @@ class LookupBinder:
         for database in dict.fromkeys([lookup.database for lookup in bindings]):
             lookups = [lookup for lookup in bindings if lookup.database == database]
             earlier = known.positions[database] if known else _Position(sorted({each.source for each in lookups}), {})
-            positions[database], changed = await self._find_changed_sources(request, database, earlier)
+            positions[database], changed = await self._find_changed_sources(request, database, lookups, earlier)
             if outdated := [lookup for lookup in lookups if lookup.source in changed]:
                 bindings.update(
                     zip(outdated, await fan_out(self._run(request, each) for each in outdated), strict=True)
@@ -130,27 +143,33 @@ class LookupBinder:
         assert request.caller is not None
         request.caller = request.caller.with_rights(rights)
 
-    def _list_groups(self, database: str) -> tuple[GroupId, ...]:
-        record = self._directory.database_record(database)
-        return () if record is None else (record.group, *record.parts)
+    def _get_layout(self, database: str, sources: Sequence[str]) -> _Layout:
+        if (record := self._directory.database_record(database)) is None:
+            return _Layout()
+        distributions = [self._placements.distribution(database, name) for name in sources] if record.parts else ()
+        return _Layout((record.group, *record.parts), distributions)
 
     async def _find_changed_sources(
-        self, request: Request, database: str, earlier: _Position
+        self, request: Request, database: str, lookups: Sequence[Lookup], earlier: _Position
     ) -> tuple[_Position, set[str]]:
         """Return the current position of a database, and the sources that may have changed since an earlier one."""
-        own, groups, sources = self._store.build_internal_request(request), self._list_groups(database), earlier.sources
+        own, sources = self._store.build_internal_request(request), earlier.sources
+        layout = self._get_layout(database, sources)
+        is_comparable = bool(earlier.indexes) and layout == earlier.layout
+        groups = [*earlier.indexes] if is_comparable else _list_groups_with_matches(layout, sources, lookups)
         try:
             found = await self._store.components.dispatcher.dispatch_to_groups(
-                groups, rpcs.LAST_CHANGES, own, database, sources, len(groups) == 1
+                groups, rpcs.LAST_CHANGES, own, database, sources, not layout.distributions
             )
         except (NotFound, Resharded):
             # This node's catalog is outdated. The queries will find the new database, or the new shards.
             return _Position(sources, {}), {*sources}
-        changed = set(() if groups and groups == tuple(earlier.indexes) else sources)
+        changed = set(() if is_comparable else sources)
         for group, (_, indexes) in zip(groups, found, strict=True):
             since = earlier.indexes.get(group, 0)
             changed.update(name for name, index in zip(sources, indexes, strict=True) if index is None or index > since)
-        return _Position(sources, {group: index for group, (index, _) in zip(groups, found, strict=True)}), changed
+        applied = {group: index for group, (index, _) in zip(groups, found, strict=True)}
+        return _Position(sources, applied, layout), changed
 
     async def _run(self, request: Request, lookup: Lookup) -> LookupResult:
         store, own = self._store, self._store.build_internal_request(request)
@@ -169,6 +188,21 @@ class LookupBinder:
         self._cached_bytes += _estimate_bytes(entry)
         while self._cached_bytes > CACHE_BYTES_MAX:
             self._cached_bytes -= _estimate_bytes(self._cache.pop(next(iter(self._cache))))
+
+
+def _list_groups_with_matches(layout: _Layout, sources: Sequence[str], lookups: Sequence[Lookup]) -> Sequence[GroupId]:
+    if not layout.distributions:
+        return layout.groups
+    (primary, *shards), groups = layout.groups, set[GroupId]()
+    for lookup in lookups:
+        distribution = layout.distributions[sources.index(lookup.source)]
+        try:
+            filter = parse_find(build_lookup_body(lookup)).query.filter
+        except InvalidRequest:
+            return layout.groups
+        numbers = target_shards(filter, to_query_shards(shards, distribution))
+        groups.update([primary] if distribution.is_whole else [shards[number] for number in numbers])
+    return sorted(groups)
 
 
 def build_lookup_body(lookup: Lookup) -> dict[str, Any]:

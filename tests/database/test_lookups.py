@@ -18,6 +18,7 @@ from raftdoc.query.reads.requests import parse_find
 from raftdoc.routing.requests import Request
 from tests.database.live.readers import open_live, request_of
 from tests.database.resharding.shop import ShopFixture
+from tests.database.shards.costs import metered_database
 from tests.database.virtual_time import let_pass
 from tests.database.world import InProcessCluster
 from tests.gateway.users import add_user
@@ -111,3 +112,37 @@ async def test_nothing_that_follows_a_removal_uses_the_old_membership(node_count
             for task in tasks:
                 task.cancel()
         assert len(chat.checked) == 4, chat.checked
+
+
+@pytest.mark.extended
+async def test_lookup_checks_only_the_shard_of_its_matches_and_follows_a_replaced_source() -> None:
+    condition = {"room": {"$inLookup": {"from": "members", "field": "room", "filter": {"user": "$user.name"}}}}
+    grants = parse_grants([{"database": "shop", "collection": "orders", "verbs": {"read": {"filter": condition}}}])
+    async with metered_database(4, {}, 3) as shop:
+        world, chat = shop.world, Chat(shop.world)
+        await add_user(world, "ada", "root")
+        await add_user(world, "bob", grants=grants)
+
+        async def look_up() -> list[Any]:
+            results = []
+            for node in world.ids:
+                request = request_of(world, "bob", node)
+                await world.database(node).lookups.renew(request)
+                results += map(orjson.loads, request.caller.rights.bindings.values())
+            return results
+
+        for options, group_count in [
+            ({"shard_key": "user"}, 1),
+            ({"shard_key": "room"}, 4),
+            ({"whole": True}, 1),
+            ({}, 4),
+        ]:
+            await chat.database.create_collection(chat.request(), "shop", "members", options)
+            await chat.database.create_index(chat.request(), "shop", "members", {"fields": {"user": 1}})
+            await let_pass(1)
+            for room in range(4):
+                assert await look_up() == [[*range(room)]] * 3
+                await chat.put(f"m{room}", "members", user="bob", room=room)
+            await shop.measure(look_up, warm_up_count=2)
+            assert len(shop.groups_asked) == group_count
+            await chat.database.drop_collection(chat.request(), "shop", "members")
