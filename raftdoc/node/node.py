@@ -553,7 +553,6 @@ class Node:
             peer
             for peer in peers
             if peer in due
-            or peer == catalog.core.leader
             or not self.round_trips.was_last_within(peer, rest_ns)
             or staleness.shares_database_group(peer, hosted)
         ]

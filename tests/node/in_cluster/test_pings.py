@@ -22,16 +22,15 @@ ROUND_S = HEARTBEAT_INTERVAL_MS / 1000
 
 @asynccontextmanager
 async def cluster_with_outsider() -> AsyncIterator[tuple[FaultyCluster, NodeId, NodeId, NodeId]]:
-    """Yield a cluster, two hosts of its only database, and a node without a replica. None of them leads the catalog."""
+    """Yield a cluster, two hosts of its only database, and a node without a replica."""
     async with FaultyCluster(5) as world:
         await world.database("n1").create_database(world.request(), "shop", {})
         await let_pass(1)
-        others = [id for id in world.ids if not world.node(id).replicas[CATALOG_GROUP].is_leader]
-        hosts = [id for id in others if len(world.node(id).replicas) > 1]
-        yield world, hosts[0], hosts[1], next(id for id in others if id not in hosts)
+        hosts = [id for id in world.ids if len(world.node(id).replicas) > 1]
+        yield world, hosts[0], hosts[1], next(id for id in world.ids if id not in hosts)
 
 
-async def test_only_peers_with_a_shared_group_and_the_catalog_leader_get_every_ping(
+async def test_only_peers_with_a_shared_group_get_every_ping(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     async with cluster_with_outsider() as (world, host, neighbour, outsider):
@@ -44,7 +43,7 @@ async def test_only_peers_with_a_shared_group_and_the_catalog_leader_get_every_p
 
         monkeypatch.setattr(node, "send", count_and_send)
         await let_pass(round_count * ROUND_S)
-        assert counts[neighbour] == counts[node.replicas[CATALOG_GROUP].core.leader] >= round_count - 1
+        assert counts[neighbour] >= round_count - 1
         assert 0 < counts[outsider] <= round_count // 2
         assert not node.relays.list_suspect_links()
 
