@@ -37,7 +37,7 @@ from raftdoc.statemachine.digest import VerifiedCollection, collection_ranges, v
 from raftdoc.statemachine.disk_reads import find_uncached_documents
 from raftdoc.statemachine.indexes.estimate import EstimateCache
 from raftdoc.statemachine.indexes.reads import IndexView
-from raftdoc.statemachine.indexes.records import IndexInfo
+from raftdoc.statemachine.indexes.records import CollectionIndex, IndexInfo
 from raftdoc.statemachine.outcome import CollectionInfo, StoredDocument
 from raftdoc.statemachine.resharding.inventory import encode_inventory
 from raftdoc.statemachine.shards.service import LOG_SETTINGS, Distribution, ShardRole, distribution_of
@@ -239,6 +239,9 @@ class CollectionReader:
         "_snapshot",
         "_time_ms",
         "_usable",
+        "document_bytes",
+        "document_count",
+        "has_collation",
         "indexes",
         "insertion_order",
         "row_filter",
@@ -263,20 +266,14 @@ class CollectionReader:
         self.insertion_order = (
             None if collection.order is None else OrderIndexReader(collection.order, engine, snapshot)
         )
-        self._usable = {index.definition.id: index for index in collection.indexes if index.definition.is_usable}
-        self.indexes: tuple[IndexDefinition, ...] = tuple([index.definition for index in self._usable.values()])
-
-    @property
-    def document_count(self) -> int:
-        return self._collection.document_count
-
-    @property
-    def has_collation(self) -> bool:
-        return self._collection.has_collation
-
-    @property
-    def document_bytes(self) -> int:
-        return self._collection.document_bytes
+        self.document_count, self.document_bytes = collection.document_count, collection.document_bytes
+        self.has_collation = collection.has_collation
+        self._usable: dict[int, CollectionIndex] = {}
+        self.indexes: tuple[IndexDefinition, ...] = ()
+        for index in collection.indexes:
+            if (definition := index.definition).is_usable:
+                self._usable[definition.id] = index
+                self.indexes += (definition,)
 
     @property
     def epoch(self) -> int:
@@ -345,12 +342,9 @@ class CollectionReader:
 
     def get_first(self, id_keys: Sequence[bytes]) -> list[bytes | None]:
         # Sizes are known only after the read, so go by the collection's mean and by the last batch.
-        mean_bytes, prefix = (
-            max(self._collection.mean_document_bytes, self._fetched_mean_bytes),
-            self._collection.prefix,
-        )
+        mean_bytes = max(self.document_bytes // (self.document_count or 1), self._fetched_mean_bytes, 1)
         count = min(FETCHED_DOCUMENTS_MAX, 1 + FETCHED_BYTES_MAX // mean_bytes)
-        values = self._snapshot.get_many([prefix + id_key for id_key in id_keys[:count]])
+        values = self._snapshot.get_many([*map(self._collection.prefix.__add__, id_keys[:count])])
         self._fetched_mean_bytes = sum(map(len, filter(None, values))) // len(values)
         return [value and value[_BODY_OFFSET:] for value in values]
 

@@ -64,7 +64,8 @@ class _Prefetch(NamedTuple):
 
 def find_paging(query: FindQuery, rows_left: int, *, is_single: bool) -> Paging | None:
     """Return how the next page of a find is read: with a `Paging` if it may have to be sorted for later pages too."""
-    return None if query.sort is None or is_single or rows_left == 1 else Paging(query.limit, BATCH_BYTES, rows_left)
+    is_last = is_single or query.is_last_page or rows_left == 1
+    return None if query.sort is None or is_last else Paging(query.limit, BATCH_BYTES, rows_left)
 
 
 class FindBatchSource:

@@ -51,7 +51,7 @@ class EntryScan:
         found: list[IndexEntry] = []
         left, edge = self._next_chunk_size(), None
         # Discard a seek that is left over from an earlier scan.
-        self._take_seek_target()
+        self._edge = None
         for bounds in reversed(ranges) if reverse else ranges:
             position = after
             while True:
@@ -65,16 +65,12 @@ class EntryScan:
                 if not left:
                     yield found
                     found, left = [], self._next_chunk_size()
-                if (further := self._take_seek_target()) is not None:
-                    edge = further
+                if self._edge is not None:
+                    edge, self._edge = self._edge, None
                 if is_end:
                     break
         if found:
             yield found
-
-    def _take_seek_target(self) -> bytes | None:
-        edge, self._edge = self._edge, None
-        return edge
 
     def _read(self, bounds: KeyRange, count: int, after: tuple[bytes, bytes] | None, reverse: bool) -> list[IndexEntry]:
         if self._index is not None:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import defaultdict
 from dataclasses import replace
 from typing import Final
 
@@ -41,7 +41,8 @@ class IndexedJoinFinder:
     def __init__(self, reader: DocumentReader) -> None:
         self._reader = reader
         self._examined = 0
-        self._scanned: Counter[frozenset[Path]] = Counter()
+        self._is_indexed: dict[Path, bool] = {}
+        self._scanned: defaultdict[frozenset[Path], int] = defaultdict(int)
         """The number of documents examined by scans, keyed by the paths that bounded each scan."""
         self._last: tuple[RunnablePipeline, PipelineHead] | None = None
         """The last pipeline and its head, so that a pipeline that runs once per document is analyzed only once."""
@@ -60,9 +61,11 @@ class IndexedJoinFinder:
         # runs reveal whether they do.
         if sum([count for ranged, count in self._scanned.items() if path not in ranged]) > self._reader.document_count:
             return None
-        indexes = [index for index in self._reader.indexes if not index.is_locally_built]
-        paths = [field.path for index in indexes for field in get_index_fields(index)]
-        return 0 if path == ID_PATH or path in paths or self._has_computed_key_index(path) else None
+        if path not in self._is_indexed:
+            indexes = [index for index in self._reader.indexes if not index.is_locally_built]
+            paths = [field.path for index in indexes for field in get_index_fields(index)]
+            self._is_indexed[path] = path == ID_PATH or path in paths or self._has_computed_key_index(path)
+        return 0 if self._is_indexed[path] else None
 
     def _has_computed_key_index(self, path: Path) -> bool:
         """Return whether an index with computed keys, such as a wildcard index, can look up values at a path."""
