@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
-from typing import Any, Final, NamedTuple
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import groupby, islice
+from typing import Any, Final, NamedTuple, TypeAlias
 
 import orjson
 
@@ -51,12 +52,17 @@ from raftdoc.statemachine.effort import (
 from raftdoc.statemachine.indexes.room import check_index_budget, has_index_budget
 from raftdoc.statemachine.outcome import OK, Outcome
 from raftdoc.statemachine.refusal import CommandRejected, RetryableConflict
-from raftdoc.statemachine.transactions.transaction_limits import TransactionLimits
+from raftdoc.statemachine.transactions.transaction_limits import LARGE_LIMITS, TransactionLimits
 
 RETURNED_DOCUMENT_BYTES_MAX: Final = 60 * 1024
 """The maximum size of a returned document that is stored in an idempotency record, in cluster version 1. Later versions
 have no limit.
 """
+
+COMMIT_BATCH_STEPS_MIN: Final = 16
+"""A batch of new documents computes the entries of all indexes, which pays off only for this many writes."""
+COMMIT_BATCH_STEPS_MAX: Final = 128
+"""Such a batch uses less than half of each of LARGE_LIMITS."""
 
 REASONS_BYTES_MAX: Final = 24 * 1024
 """The maximum total size of the error reasons in one response."""
@@ -139,6 +145,13 @@ class StepApplier:
     def has_index_budget(self) -> bool:
         """Whether the entry's index budget allows more steps. Applies to steps that could be deferred instead."""
         return has_index_budget(self._target.staged)
+
+    def try_apply_together(self, steps: Sequence[WriteStep]) -> list[StepResult] | None:
+        """Fast path for steps of a transaction with LARGE_LIMITS, if none can be the one that exceeds a limit."""
+        is_far = 2 * self.work_bytes < LARGE_LIMITS.work_bytes and 2 * self.work_keys < LARGE_LIMITS.key_count
+        if len(steps) < COMMIT_BATCH_STEPS_MIN or not is_far or self.written is not None or self._target.ledger:
+            return None
+        return try_apply_batch(self._target, self._name, steps, self.get_parsed_change)
 
     def apply_step(
         self, step: WriteStep, answer: ReturnDocument = ReturnDocument.NONE
@@ -284,6 +297,9 @@ class StepApplier:
         return shown
 
 
+AssignedStep: TypeAlias = tuple[StepApplier, WriteStep]
+
+
 def modify(target: DatabaseSlice, command: Command) -> Outcome:
     time_ms = target.staged.time_ms
     if command.level >= Feature.ENTRY_BUDGETS:
@@ -413,8 +429,15 @@ def apply_all_or_none(
         limit, key_count = WriteLimit(limits.work_bytes, build_bytes_limit_result(limits.work_bytes)), limits.key_count
     savepoint = target.savepoint()
     mode = BulkMode.ORDERED_PAST_MISSING if skips_missing else BulkMode.ORDERED
+    # The steps of a group commit set their tags as they are read, so they must not be read ahead.
+    may_batch = limits is LARGE_LIMITS and target.staged.transaction is None
+    results: list[StepResult] = []
     try:
-        results = _apply_steps(steps, mode=mode, limit=limit, keys_max=key_count, is_atomic=True)
+        for run, some in _split_into_batches(steps) if may_batch else [(None, steps)]:
+            done = run and run.try_apply_together([step for _, step in some])
+            results += done or _apply_steps(some, mode=mode, limit=limit, keys_max=key_count, is_atomic=True)
+            if results and not mode.should_continue(results[-1].code):
+                break
     except RetryableConflict:
         target.roll_back(savepoint)
         raise
@@ -424,6 +447,13 @@ def apply_all_or_none(
     target.roll_back(savepoint)
     code, _, _, reason = results[-1]
     return Outcome(code, data={**(reason or {}), "position": len(results) - 1}, time_ms=time_ms), results
+
+
+def _split_into_batches(steps: Iterable[AssignedStep]) -> Iterator[tuple[StepApplier, list[AssignedStep]]]:
+    """Yield consecutive steps of one kind in one collection."""
+    for (run, _), similar in groupby(steps, lambda each: (each[0], each[1][0])):
+        while some := [*islice(similar, COMMIT_BATCH_STEPS_MAX)]:
+            yield run, some
 
 
 def _is_create_only(step: WriteStep) -> bool:

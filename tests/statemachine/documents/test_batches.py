@@ -147,6 +147,39 @@ def test_batch_of_updates_stores_the_bytes_of_the_general_path(indexes, values, 
         assert fast == run_commands()
 
 
+@settings(max_examples=scale_example_count(25), deadline=None)
+@given(
+    st.lists(specifications, max_size=2),
+    st.lists(bodies, min_size=5, max_size=5),
+    st.lists(bodies, min_size=5, max_size=5),
+    st.booleans(),
+)
+def test_transaction_in_batches_stores_the_bytes_of_the_general_path(indexes, old, new, has_log) -> None:
+    ids = [f"d{n}" for n in range(5)]
+    inserts = [("c", update_steps.insert_step(id_, body(id_, value))) for id_, value in zip(ids, old, strict=True)]
+    changes = [
+        ("c", update_steps.precomputed_update_step(id_key(id_), body(id_, value)))
+        for id_, value in zip(ids, new, strict=True)
+    ]
+    deletions = [("c", update_steps.delete_step(id_key(id_))) for id_ in ids]
+    transactions = [*inserts, *changes, inserts[0]], inserts, [*changes, *deletions, *inserts], [*deletions, *changes]
+
+    def run_commands(steps_min: int) -> list[object]:
+        runner = MachineRunner()
+        runner.run(commands.create_collection("c", {"insertion_order": has_log}))
+        runner.run(*[create_index(**specification) for specification in indexes])
+        if has_log:
+            runner.run(commands.set_changes(commands.ChangesAction.KEEP, old=True))
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr("raftdoc.statemachine.documents.updates.COMMIT_BATCH_STEPS_MIN", steps_min)
+            return [
+                (run_and_count_work(runner, commands.transaction([], writes)), contents(runner.engine))
+                for writes in transactions
+            ]
+
+    assert run_commands(1) == run_commands(STEPS_MAX)
+
+
 def run_and_count_work(runner: MachineRunner, command: bytes) -> tuple[Outcome, list[tuple[int, ...]]]:
     """Return a command's outcome, and the counters by which its entry would defer later work."""
     finish, counters = StagedWrites.finish, []
