@@ -9,13 +9,12 @@ commit checks, so that check stays in the shard too.
 
 from __future__ import annotations
 
-import re
 from collections.abc import Callable, Iterable
 from contextlib import closing, suppress
-from typing import Any, Final, TypeVar
+from typing import Any, TypeVar
 
 from raftdoc.auth.permissions import row_filter_of
-from raftdoc.document import JsonValue, encode_json
+from raftdoc.document import JsonValue
 from raftdoc.errors import InvalidQuery, OnePartOnly
 from raftdoc.ids import GroupId
 from raftdoc.query.filters.filter import parse_filter
@@ -38,8 +37,6 @@ from raftdoc.statemachine.reader import DatabaseReader
 from raftdoc.statemachine.shards.service import DEFAULT_DISTRIBUTION, Distribution
 
 T = TypeVar("T")
-
-_NORMALIZED_OPERATORS: Final = re.compile(rb'"\$(?:or|expr)":')
 
 
 def find_sole_shard(record: DatabaseRecord, distribution: Distribution, read: PreparedRead[Any]) -> GroupId | None:
@@ -87,22 +84,15 @@ def find_permitted_shard(
 def needs_other_indexes(request: Request, distribution: Distribution, read: PreparedRead[Any]) -> bool:
     """Return whether a read that was sent to one shard must record an index for the others.
 
-    A transaction's check may go to all shards: it cannot have the regex for a prefix of ids, and it names the documents
-    of pending updates by their ids, without a shard key. It also does so if only the normalized filter names an id,
-    which a client cannot see.
+    A transaction's check may go to all shards: it cannot have the regex for a prefix of ids, and it covers the
+    documents of pending updates, which a client cannot assign to shards.
     """
-    if distribution.shard_key is not None:
-        return request.needs_token and read.value.pending is not None
-    if (
-        request.needs_token
-        and read.value.pending is not None
-        and _NORMALIZED_OPERATORS.search(encode_json(read.value.body))
-    ):
+    if request.needs_token and read.value.pending is not None:
         return True
     selection = getattr(read.query, "selection", read.query)
     if distribution.near is None or not request.needs_token or not isinstance(selection, Selection):
         return False
-    return find_near_prefix(selection.filter, distribution.near) is not None
+    return distribution.shard_key is None and find_near_prefix(selection.filter, distribution.near) is not None
 
 
 def find_claimable_filter(request: Request, read: PreparedRead[Any]) -> JsonValue:
