@@ -91,7 +91,7 @@ from raftdoc.placement import count_distinct_nodes
 from raftdoc.query.pipeline_specs import has_write_stage
 from raftdoc.query.updates.tree import PATH_CONFLICT_CODE
 from raftdoc.routing.cancellation import CANCELLED_MESSAGE, Cancellation
-from raftdoc.routing.fast_path import maybe_await
+from raftdoc.routing.fast_path import maybe_await, start_eagerly
 from raftdoc.transport.client_listener import NO_USERS_YET
 
 SYSTEM_PREFIX: Final = "system."
@@ -370,11 +370,10 @@ class CommandDispatcher:
             return self._read_within_max_staleness(command, row)
         if not command.is_in_transaction:
             return self._handle_when_admitted(command, row)
-        return (
-            self._end_transaction(command, row)
-            if command.name in TRANSACTION_END_COMMANDS
-            else self._run_in_transaction(command, row)
-        )
+        if command.name in TRANSACTION_END_COMMANDS:
+            return self._end_transaction(command, row)
+        command.needs_task = True
+        return start_eagerly(self._run_in_transaction(command, row))
 
     def _handle_when_admitted(self, command: MongoCommand, row: CommandSpec) -> CommandResult:
         """Run the handler of a command, once `node.admission` lets it start."""
@@ -426,6 +425,7 @@ class CommandDispatcher:
         try:
             # There is almost never a wait, and creating a timer costs more than the rest of this function.
             if transaction.command_lock.locked() or transaction.waiting_count > 1:
+                await command.ensure_task()
                 async with asyncio.timeout(left_s):
                     await transaction.command_lock.acquire()
             else:
@@ -443,23 +443,27 @@ class CommandDispatcher:
     async def _run_in_transaction(self, command: MongoCommand, row: CommandSpec) -> Body:
         """Run a command in a transaction. Cancelling it aborts the transaction, unless the commit has started.
 
+        It starts without a task, so every wait has to follow `ensure_task`.
+
         Raises:
             Cancelled: replaces the response, or a transient error that would make the driver retry the transaction.
         """
-        if command.name not in TRANSACTION_COMMANDS:
-            raise CommandRefused(
-                f"Cannot run '{command.name}' in a multi-document transaction.", NOT_SUPPORTED_IN_TRANSACTION
-            )
-        # Look up the transaction before any `await`, because its next command may already have arrived.
-        transaction = self.transactions.get_or_begin(command, _database_of(command))
+        transaction = None
         try:
+            if command.name not in TRANSACTION_COMMANDS:
+                detail = f"Cannot run '{command.name}' in a multi-document transaction."
+                raise CommandRefused(detail, NOT_SUPPORTED_IN_TRANSACTION)
+            # Look up the transaction before any `await`, because its next command may already have arrived.
+            transaction = self.transactions.get_or_begin(command, _database_of(command))
             answer = await self._run_under_lock(command, row, transaction)
         except RaftdocError as error:
+            # Only the response of a task can redirect the driver.
+            await command.ensure_task()
             if is_transient(error) and command.request.is_cancelled:
                 raise Cancelled(CANCELLED_MESSAGE) from None
             raise
         finally:
-            if command.request.is_cancelled and not transaction.is_sealed:
+            if command.request.is_cancelled and transaction is not None and not transaction.is_sealed:
                 self.transactions.fail(command, CANCELLED_MESSAGE)
         command.request.check_not_cancelled()
         return {**answer, RECOVERY_TOKEN_FIELD: transaction.recovery_token}
@@ -487,15 +491,22 @@ class CommandDispatcher:
         try:
             caller = command.request.caller
             if (self._database_rates or (caller and caller.quota)) and not self._try_admit(command):
+                await command.ensure_task()
                 await self._wait_for_admission(command)
                 self._check_rights(command, row)
                 transaction.check_open()
             await self._join_transaction(command, transaction)
-            answer = await maybe_await(self._handle_when_admitted(command, row))
-            await check_conflicts(self._database, transaction, command)
+            answer = self._handle_when_admitted(command, row)
+            if not isinstance(answer, dict):
+                await command.ensure_task()
+                answer = await answer
+            if transaction.unchecked is not None:
+                await command.ensure_task()
+                await check_conflicts(self._database, transaction, command)
             # If the transaction ended in the meantime, the command may not have seen the transaction's writes.
             transaction.check_open()
         except RaftdocError as error:
+            await command.ensure_task()
             if command.request.is_cancelled:
                 self.transactions.fail(command, CANCELLED_MESSAGE)
             elif is_transient(error):
@@ -522,9 +533,11 @@ class CommandDispatcher:
         database, collection = _namespace_of(command)
         transaction.check_database(database)
         if command.request.caller is not None and (binding := self._database.lookups.bind(command.request)):
+            await command.ensure_task()
             await binding
             transaction.check_open()
         if is_first:
+            await command.ensure_task()
             transaction.caller = transaction.caller or command.request.caller
             await begin_run(self._database, transaction, command)
             command.request.continues_transaction = transaction.lost is not None

@@ -67,7 +67,8 @@ class InFlightCommands:
                     raise Conflict(NOT_CANCELLABLE_MESSAGE)
                 command.request.cancel()
                 if connection.work is not None:
-                    connection.work.cancel()
+                    # Let the task take its first step, because its command may already hold a lock.
+                    connection.work.get_loop().call_soon(connection.work.cancel)
                 return True
         return False
 

@@ -71,6 +71,23 @@ async def test_bulk_has_the_results_of_its_statements_sent_one_by_one(
             assert await run_until_error(session, together, bulks) == expected, (seed, statements)
 
 
+@pytest.mark.parametrize("seed", range(scale_example_count(4)))
+async def test_statements_in_a_transaction_see_earlier_updates_as_they_would_outside(client: Any, seed: int) -> None:
+    random, inside, outside = Random(seed), client.shop.inside, client.shop.outside
+    for collection in (inside, outside):
+        await collection.create_index([("g", 1), ("n", 1)])
+        await collection.insert_many([{"_id": id, "g": id % 3, "n": 0, "k": id} for id in range(6)])
+    async with client.start_session() as session, await session.start_transaction():
+        # Each field is first only read, and later also changed.
+        for field in "nnnnnkkkgg":
+            filter = random.choice([{"g": random.randrange(3)}, {"n": random.randrange(2)}, {"k": random.randrange(6)}])
+            sort, update = random.choice([None, [("k", -1)], [("n", 1), ("_id", 1)]]), {"$inc": {field: 2}}
+            found = await inside.find_one_and_update(filter, update, sort=sort, session=session)
+            assert found == await outside.find_one_and_update(filter, update, sort=sort)
+            read = {random.choice("gnk"): random.randrange(6)}
+            assert await inside.find(read, session=session).to_list() == await outside.find(read).to_list()
+
+
 @pytest.mark.parametrize(("field", "query_count"), [("_id", 0), ("code", 0), ("title", 1), ("unindexed", 1)])
 async def test_bulk_runs_at_most_one_query(
     client: Any, orders: Any, monkeypatch: pytest.MonkeyPatch, field: str, query_count: int

@@ -28,7 +28,7 @@ BUGS = (
         InjectedBug(
             "a write to a document that has changed since the snapshot",
             "raftdoc.gateway.transactions.first_committer",
-            "stored.body != write.before or ",
+            " or stored.body != write.before",
             "",
             level="nodes",
         ),

@@ -12,7 +12,7 @@ checks only the revision. A filter or update that is too large for the state mac
 
 from __future__ import annotations
 
-from collections.abc import Generator, Sequence
+from collections.abc import Generator, Sequence, Set
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import cached_property
@@ -326,6 +326,11 @@ class UpdatePlan:
     def estimated_growth_bytes(self) -> int:
         """The approximate number of bytes by which a document may grow."""
         return self._change_size
+
+    @property
+    def written_fields(self) -> Set[str] | None:
+        """The top-level fields that the change may write, or None if it may write any."""
+        return None if self._update is None else self._update.written_fields
 
     def _can_run_in_state_machine(self, *, is_any_size: bool) -> bool:
         update = self._update

@@ -148,7 +148,7 @@ def evaluate_batch(
             plans.append(plan)
             yield None
     decided: list[StatementEffect] = []
-    counters, searches = QueryCounters(budget=context.budget), list[Plan]()
+    counters, searches = QueryCounters(budget=context.budget), list[tuple[Plan, list[bytes]]]()
     with suppress(InvalidRequest):
         stored = (yield from find_candidates(plans, reader, context, counters, searches)) if len(plans) > 1 else None
         for one in () if stored is None else evaluate_statements(plans, stored, reader.insertion_order):
@@ -157,7 +157,8 @@ def evaluate_batch(
                 context.budget.on_loop = False
             yield None
     is_checked = bool(decided) and (reader.insertion_order is not None or any(each.upserted for each in decided))
-    yield EvaluatedBatch(decided, describe_read_set(reader, searches, counters) if is_checked else None)
+    read_set = describe_read_set(reader, [plan for plan, _ in searches], counters) if is_checked else None
+    yield EvaluatedBatch(decided, read_set)
 
 
 def can_match_in_memory(plan: UpdatePlan) -> bool:
@@ -194,11 +195,12 @@ def find_candidates(
     reader: DocumentReader,
     context: EvaluationContext,
     counters: QueryCounters,
-    searches: list[Plan],
+    searches: list[tuple[Plan, list[bytes]]],
 ) -> Generator[None, None, list[MatchedDocument] | None]:
     """Return all documents that any statement matches, or None if there are too many. Yield at pause points.
 
-    The query plans that run are appended to `searches`.
+    Each query plan that runs is appended to `searches`, with the id keys of its matches. If there are as many as
+    statements, each belongs to one.
     """
     keys, filters = set[bytes](), [plan.filter for plan in plans]
     if not isinstance(union := build_disjunction([each.root for each in filters]), Or):
@@ -211,7 +213,7 @@ def find_candidates(
             filters = [Filter(build_disjunction([each.root for each in filters]))]
             continue
         del filters[0]
-        searches.append(search)
+        searches.append((search, matches := list[bytes]()))
         if search.index_name is not None and search is not counters.plan:
             context.budget.joined_by.add((reader.epoch, search.index_name))
         for row in rows:
@@ -219,6 +221,7 @@ def find_candidates(
                 yield None
             else:
                 keys.add(row.position.id_key)
+                matches.append(row.position.id_key)
             if len(keys) > FOUND_MAX or counters.documents_examined > EXAMINED_MAX:
                 return None
         yield None

@@ -15,7 +15,7 @@ from raftdoc.access.grants import Verb
 from raftdoc.auth.permissions import follows_files
 from raftdoc.database.database import Database
 from raftdoc.database.store import KeyLookup
-from raftdoc.document import JsonValue, encode_json
+from raftdoc.document import DocumentId, JsonValue, encode_json
 from raftdoc.errors import Compacted, IsView, NotFound
 from raftdoc.errors.mongo_codes import BAD_VALUE, FAILED_TO_PARSE, INVALID_NAMESPACE, INVALID_OPTIONS, TYPE_MISMATCH
 from raftdoc.gateway.change_streams.streams import CHANGE_STREAM_STAGE, ChangeStream
@@ -180,7 +180,13 @@ class ReadCommands:
         if not isinstance(filter_, dict) or not _has_only_filter(command.body) or command.reads_snapshot:
             return self._start_find(command, collection, filter_, projection, limit)
         if command.is_in_transaction and (transaction := self._transactions.get_for_running_command(command)):
-            return self._find_in_transaction(transaction, command, collection, filter_, limit)
+            id, parsed = extract_filter_id(filter_) if len(filter_) == 1 else None, None
+            if id is None and command.size <= QUERY_PARSED_AT_ONCE_BYTES_MAX:
+                parsed = _parse_if_keyed(filter_, limit)
+                id = parsed and self._pending.find_key(transaction, collection, parsed, takes_any=limit == 1)
+            if id is None:
+                return self._start_find(command, collection, filter_, projection, limit)
+            return self._find_in_transaction(transaction, command, filter_, limit, id, parsed)
         normal = normalize_filter(filter_) if command.size <= QUERY_PARSED_AT_ONCE_BYTES_MAX else filter_
         found = self._database.find_by_key(command.request, command.database, collection, normal)
         if found is None:
@@ -211,19 +217,20 @@ class ReadCommands:
         )
 
     async def _find_in_transaction(
-        self, transaction: OpenTransaction, command: MongoCommand, collection: str, filter_: Body, limit: int
+        self,
+        transaction: OpenTransaction,
+        command: MongoCommand,
+        filter_: Body,
+        limit: int,
+        id: DocumentId,
+        parsed: Filter | None,
     ) -> Body:
-        """Run a find without options, with a read by id if its filter selects one document by a key."""
-        pending, request, found = self._pending, command.request, None
-        id = extract_filter_id(filter_) if len(filter_) == 1 else None
-        if (id is not None and not contains_string(id)) or not await pending.default_collation(
-            transaction, command, collection
-        ):
+        """Run a find without options as a read by id. `parsed` is its filter, unless that has only the id."""
+        pending, collection, found = self._pending, command.collection_name(), None
+        is_binary = parsed is None and not contains_string(id)
+        if is_binary or not await pending.default_collation(transaction, command, collection):
             with suppress(IsView):
-                if id is not None:
-                    found = await pending.find_by_id(transaction, request, collection, id)
-                elif command.size <= QUERY_PARSED_AT_ONCE_BYTES_MAX and (parsed := _parse_if_keyed(filter_, limit)):
-                    found = await pending.find_by_key(transaction, request, collection, parsed, takes_any=limit == 1)
+                found = await pending.find_by_id(transaction, command.request, collection, id, parsed)
         if found is None:
             return await maybe_await(self._start_find(command, collection, filter_, None, limit))
         return _build_single_batch_response(command.namespace(collection), await self.convert_to_batch(command, found))
@@ -232,7 +239,7 @@ class ReadCommands:
         self, command: MongoCommand, collection: str, filter_: JsonValue, projection: JsonValue, limit: int
     ) -> CommandResult:
         """Fast path of `_find`. It needs no task and no cursor if the first slice reads the whole result."""
-        if not self._can_start_inline(command, collection):
+        if not self._can_start_inline(command):
             return self._find(command, collection, filter_, projection, limit)
         sort = command.get_json("sort") if "sort" in command.body else None
         body, size = _build_find_body(command, filter_, sort, projection), _parse_find_size(command, limit)
@@ -250,11 +257,10 @@ class ReadCommands:
             return self._find(command, collection, filter_, projection, limit)
         return self._open_find_cursor(command, collection, request, size, started)
 
-    def _can_start_inline(self, command: MongoCommand, collection: str) -> bool:
+    def _can_start_inline(self, command: MongoCommand) -> bool:
         """Return whether a read can be parsed on the event loop, and needs no lookup before it runs."""
-        if command.is_in_transaction and (transaction := self._transactions.get_for_running_command(command)):
-            return _has_no_lookups(command) and transaction.reads_only_snapshot([collection])
-        return _has_no_lookups(command)
+        transaction = command.is_in_transaction and self._transactions.get_for_running_command(command)
+        return _has_no_lookups(command) and (not transaction or transaction.has_unsharded_snapshot)
 
     def _start_query(
         self,
@@ -474,7 +480,7 @@ class ReadCommands:
     def _start_pipeline(self, command: MongoCommand, collection: str, pipeline: list[Any]) -> CommandResult | None:
         """Fast path of `_aggregate`, like `_start_find`. Return None if it does not apply."""
         # A brief pipeline has none of the stages that the gateway runs itself.
-        if not (self._can_start_inline(command, collection) and can_run_inline(pipeline, INLINE_STAGE_OPERATORS)):
+        if not (self._can_start_inline(command) and can_run_inline(pipeline, INLINE_STAGE_OPERATORS)):
             return None
         size = _parse_batch_size(command.cursor_options())
         request = requests.parse_aggregate({"pipeline": pipeline})

@@ -188,6 +188,7 @@ class MongoCommand:
         "logical_session",
         "makes_database",
         "name",
+        "needs_task",
         "nodes_wanted",
         "orders_new_collections",
         "reads_snapshot",
@@ -228,6 +229,8 @@ class MongoCommand:
         """When `maxTimeMS` expires, or None without it."""
         self.is_answered = True
         """False if the client expects no response."""
+        self.needs_task = False
+        """Whether the command runs in `start_eagerly`, and has not suspended yet."""
         self.is_feed = False
         """The command waits for changes, so a long duration is normal."""
         self.is_of_account = False
@@ -311,6 +314,12 @@ class MongoCommand:
                 raise CommandRefused(f"BSON field '{self.name}.{name}' is an unknown field", UNKNOWN_FIELD)
             if value:
                 raise CommandRefused(f"{self.name} cannot have {name}: {reason.replace('`', '')}", INVALID_OPTIONS)
+
+    async def ensure_task(self) -> None:
+        """Continue in a task, if the command has started without one."""
+        if self.needs_task:
+            self.needs_task = False
+            await asyncio.sleep(0)
 
     def deadline_after(self, limit_ms: int) -> int:
         """Return the deadline for a timeout that counts from the start of the command."""

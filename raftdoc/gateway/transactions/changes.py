@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Generator, Sequence
+from collections.abc import Generator, Sequence, Set
 from contextlib import suppress
 from dataclasses import replace
+from functools import cache
 from typing import Any, Final, NamedTuple
 
 from raftdoc.database.updates.plan import UpdatePlan, UpdateSpec
@@ -48,6 +49,22 @@ class ComputedStatement(NamedTuple):
     writes: list[BufferedWrite]
 
 
+class FoundDocuments(list[bytes]):
+    """The documents that any of some statements matches."""
+
+    by_statement: Sequence[Sequence[bytes]] = ()
+    """The matches of each statement, or empty if the search cannot tell them apart."""
+
+
+def has_same_matches(plan: UpdatePlan, changed: Set[str] | None) -> bool:
+    """Return whether updates of these top-level fields leave a statement's matches, and their order, as they are."""
+    if changed is None or plan.only_id_key is not None:
+        return changed is not None
+    if (tested := plan.filter.fields) is None or plan.sorts_by_metadata or not changed.isdisjoint(tested):
+        return False
+    return plan.sort is None or changed.isdisjoint([field.path[0] for field in plan.sort.fields])
+
+
 def build_plans(specs: Sequence[UpdateSpec], now_ms: int, level: int, seed: int) -> list[UpdatePlan]:
     """Return the plan of the first statement, and the plans of the next ones if one search can serve them all.
 
@@ -58,9 +75,10 @@ def build_plans(specs: Sequence[UpdateSpec], now_ms: int, level: int, seed: int)
     if len(specs) > 1 and _can_share_search(plans[0]):
         with suppress(InvalidRequest):
             for spec in specs[1:]:
-                plan = _build_plan(spec, now_ms, level, seed + len(plans))
+                plan = _build_plan(spec, now_ms, level, seed)
                 if not _can_share_search(plan):
                     break
+                plan.context = plans[0].context
                 plans.append(plan)
     return plans
 
@@ -90,7 +108,7 @@ def make_shared_search(plans: Sequence[UpdatePlan], query: FindQuery) -> ReadWor
     """Return faster work for `query`, the disjunction of the statements' filters. Its matches are in any order."""
 
     def work(reader: DocumentReader, context: EvaluationContext) -> ReadSteps[FindResult]:
-        counters, searches = QueryCounters(budget=context.budget), list[Plan]()
+        counters, searches = QueryCounters(budget=context.budget), list[tuple[Plan, list[bytes]]]()
         if context.budget.plans is not None:
             context.budget.plans.forbid_trials()
         if reader.row_filter is not None:
@@ -99,13 +117,17 @@ def make_shared_search(plans: Sequence[UpdatePlan], query: FindQuery) -> ReadWor
         elif (found := (yield from find_candidates(plans, reader, context, counters, searches))) is None:
             raise TooLarge("what a batch of statements reads", limit=query.bytes_max)
         else:
-            yield FindResult([each.body for each in found], None, ReadStats.from_counters(searches[0], counters))
+            bodies = {each.key: each.body for each in found}
+            documents = FoundDocuments(bodies.values())
+            if len(searches) == len(plans):
+                documents.by_statement = [[*map(bodies.__getitem__, keys)] for _, keys in searches]
+            yield FindResult(documents, None, ReadStats.from_counters(searches[0][0], counters))
 
     return work
 
 
 def compute_statements(
-    plans: Sequence[UpdatePlan], found: list[bytes], transaction: OpenTransaction
+    plans: Sequence[UpdatePlan], found: FoundDocuments, transaction: OpenTransaction
 ) -> ReadSteps[list[ComputedStatement]]:
     """Yield None at pause points, and finally the effects of the first statements. Each sees the earlier ones.
 
@@ -118,29 +140,32 @@ def compute_statements(
     if len(plans) == 1:
         yield [(yield from _compute_statement(plans[0], found, transaction))]
         return
-    decoded = [*map(decode_json, found)]
-    keys = [id_key(id_from_stored_value(document["_id"])) for document in decoded]
-    documents = dict(zip(keys, zip(found, decoded, strict=True), strict=True))
+    # Each document is identified by its first version, because its id would have to be decoded.
+    latest, decode = {text: text for text in found}, cache(decode_json)
+    upserted: dict[bytes, bytes] = {}
+    changed: Set[str] | None = set()
     computed: list[ComputedStatement] = []
     with suppress(InvalidRequest):
-        for plan in plans:
-            if (key := plan.only_id_key) is not None:
-                targets = [documents[key][0]] if key in documents else []
+        for position, plan in enumerate(plans):
+            if found.by_statement and (plan.only_id_key or has_same_matches(plan, changed)):
+                known = {*found.by_statement[position], upserted.get(plan.only_id_key or b"", b"")}
+                targets = [first for first in known if first in latest]
             else:
                 matches = plan.filter.bind(None)
-                targets = [text for text, document in documents.values() if matches(document)]
+                targets = [first for first, text in latest.items() if matches(decode(text))]
             if len(targets) > 1:
                 break
-            computed.append((yield from _compute_statement(plan, targets, transaction)))
-            for write in computed[-1].writes:
-                if write.after is None:
-                    del documents[write.key]
-                elif len(write.after) > LARGE_DOCUMENT_BYTES:
+            computed.append((yield from _compute_statement(plan, [*map(latest.__getitem__, targets)], transaction)))
+            for _, key, _, after, fields in computed[-1].writes:
+                changed = None if changed is None or fields is None else changed | fields
+                if after is None:
+                    del latest[targets[0]]
+                elif len(after) > LARGE_DOCUMENT_BYTES:
                     # The later statements would work on this document, which is too large for the event loop.
                     yield computed
                     return
                 else:
-                    documents[write.key] = write.after, decode_json(write.after)
+                    latest[targets[0] if targets else upserted.setdefault(key, after)] = after
     yield computed
 
 
@@ -167,7 +192,7 @@ def _compute_statement(
                 item = BulkItem(id, plan.build_result_step(key, after), None, len(after))
             else:
                 item = BulkItem(id, update_steps.update_step(key), change, _change_byte_count(change))
-            writes.append(BufferedWrite(item, key, before, after))
+            writes.append(BufferedWrite(item, key, before, after, plan.written_fields))
             byte_count += len(after)
             if byte_count > bytes_max:
                 raise TooLarge("a transaction", limit=bytes_max)

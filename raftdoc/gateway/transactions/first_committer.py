@@ -13,6 +13,7 @@ from typing import Final
 from raftdoc.database.database import Database
 from raftdoc.database.reads.pinned_snapshots import try_get_plain_state
 from raftdoc.database.store import get_document_or_none
+from raftdoc.database.transaction_snapshots import Snapshot
 from raftdoc.database.transactions.spec import TransactionCheck
 from raftdoc.document import check_id
 from raftdoc.document.key import decode_key
@@ -29,7 +30,6 @@ from raftdoc.gateway.transactions.other_shards import Duplicate
 from raftdoc.gateway.transactions.write_set import BufferedWrite, WriteSet
 from raftdoc.routing.directory import database_machine
 from raftdoc.routing.fan_out import fan_out
-from raftdoc.routing.requests import Request
 from raftdoc.statemachine.outcome import StoredDocument
 from raftdoc.statemachine.transactions.checks import revision_check
 
@@ -53,7 +53,7 @@ async def protect_documents(
         CommandRefused: another client has changed or deleted one of the documents since the snapshot.
     """
 
-    async def check_write(write: BufferedWrite) -> Request:
+    async def check_write(write: BufferedWrite) -> None:
         request, id, key = command.build_step_request(), write.item.id, write.key
         if is_keyed:
             # The document's own shard key saves the lookup of its id. That shard reports `moved` if it is gone.
@@ -64,19 +64,18 @@ async def protect_documents(
             stored = None
         except NotFound as error:
             raise write_conflict_error(error) from None
-        compare(write, stored, request, is_own=transaction.is_read_from_own_database(request))
-        if transaction.unchecked is not None:
-            transaction.unchecked.reached.update(request.indexes)
-        return request
+        compare(write, stored if transaction.is_read_from_own_database(request) else None, request.indexes)
 
-    def compare(write: BufferedWrite, stored: StoredDocument | None, request: Request, *, is_own: bool) -> None:
+    def compare(write: BufferedWrite, stored: StoredDocument | None, read_at: Snapshot) -> None:
         id, key = write.item.id, write.key
-        if stored is None or stored.body != write.before or not is_own:
+        if stored is None or stored.body != write.before:
             transaction.failed_checks = [TransactionCheck(collection, id, revision_check(key, 0))]
             raise write_conflict_error(
                 Conflict(f"another client has written the same document in {collection} since the snapshot")
             )
-        transactions.record_revision(transaction, collection, id, key, stored.revision, request)
+        transactions.record_revision(transaction, collection, id, key, stored.revision, read_at)
+        if transaction.unchecked is not None:
+            transaction.unchecked.reached.update(read_at)
 
     documents, snapshot = {(collection, write.key) for write in writes}, transaction.snapshot
     assert snapshot is not None, transaction.key
@@ -84,14 +83,19 @@ async def protect_documents(
     transaction.on_stop.append(database.open_documents.add(command.database, documents, lambda: transaction.is_writing))
     is_keyed = snapshot.is_sharded and database.shard_key_of(transaction.database, collection) is not None
     changes = [write for write in writes if write.before is not None]
-    if 1 < len(changes) <= CONCURRENT_READS_MAX:
-        request = await check_write(changes.pop(0))
-        # That read has brought the local replica up to date. If it has not, the commit finds the conflict.
-        if (state := try_get_plain_state(snapshot.at, [collection])) is not None:
-            get = database_machine(state.replica).get
-            for write in changes:
-                compare(write, get(collection, write.key), request, is_own=True)
-            return
+    state = try_get_plain_state(snapshot.at, [collection]) if 0 < len(changes) <= CONCURRENT_READS_MAX else None
+    if state is not None:
+        is_named = database.primary_shard_of(transaction.database) == state.replica.group
+        if not (is_named and state.replica.can_serve_lease_read(database.now_ns())):
+            # This read brings the local replica up to date. If it does not, the commit finds the conflict.
+            await check_write(changes.pop())
+            state = try_get_plain_state(snapshot.at, [collection])
+    if state is not None:
+        machine = database_machine(state.replica)
+        read_at = ((state.replica.group, machine.applied_index),)
+        for write in changes:
+            compare(write, machine.get(collection, write.key), read_at)
+        return
     for start in range(0, len(changes), CONCURRENT_READS_MAX):
         await fan_out(map(check_write, changes[start : start + CONCURRENT_READS_MAX]))
 

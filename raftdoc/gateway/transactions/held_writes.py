@@ -42,7 +42,14 @@ from raftdoc.gateway.protocol.failures import snapshot_too_old_error
 from raftdoc.gateway.request.command import MongoCommand
 from raftdoc.gateway.request.databases import is_ordered_by_default
 from raftdoc.gateway.settings import GatewaySettings
-from raftdoc.gateway.transactions.changes import ComputedStatement, build_plans, compute_statements, make_shared_search
+from raftdoc.gateway.transactions.changes import (
+    ComputedStatement,
+    FoundDocuments,
+    build_plans,
+    compute_statements,
+    has_same_matches,
+    make_shared_search,
+)
 from raftdoc.gateway.transactions.first_committer import check_holder, check_new_ids, protect_documents, taken_key_error
 from raftdoc.gateway.transactions.open_transactions import (
     OpenTransaction,
@@ -192,22 +199,28 @@ class TransactionWriteBuffer:
 
     async def _find_by_keys(
         self, transaction: OpenTransaction, command: MongoCommand, collection: str, plans: Sequence[UpdatePlan]
-    ) -> list[bytes] | None:
+    ) -> FoundDocuments | None:
         """Return the documents of statements that each name an id or a unique key, or None if a search is needed."""
-        found: list[bytes] = []
+        found, request, byte_count = FoundDocuments(), None, 0
+        found.by_statement = matches = list[list[bytes]]()
         for plan in plans:
-            request, spec, texts = command.build_step_request(), plan.spec, None
-            if plan.only_id_key is not None and (id := spec.single_target_id) is not None:
-                texts = await self._pending.find_by_id(transaction, request, collection, id)
+            spec, filter = plan.spec, None if plan.only_id_key else plan.filter
+            if filter is None:
+                id = spec.single_target_id
             elif plan.is_filter_cheap:
                 takes_any = not spec.multi and plan.sort is None
-                texts = await self._pending.find_by_key(
-                    transaction, request, collection, plan.filter, takes_any=takes_any
-                )
-            if texts is None:
+                id = self._pending.find_key(transaction, collection, filter, takes_any=takes_any)
+            else:
+                return None
+            if id is None:
+                return None
+            # A read of a snapshot records nothing in its request.
+            request = request if request and transaction.snapshot else command.build_step_request()
+            if (texts := await self._pending.find_by_id(transaction, request, collection, id, filter)) is None:
                 return None
             found += texts
-            if len(plans) > 1 and sum(map(len, found)) > BATCH_BYTES_MAX:
+            matches.append(texts)
+            if len(plans) > 1 and (byte_count := byte_count + sum(map(len, texts))) > BATCH_BYTES_MAX:
                 raise TooLarge("what a batch of statements reads", limit=BATCH_BYTES_MAX)
             if not transaction.snapshot:
                 _record_read_indexes(transaction, request)
@@ -234,7 +247,7 @@ class TransactionWriteBuffer:
 
     async def _search(
         self, transaction: OpenTransaction, command: MongoCommand, collection: str, plans: Sequence[UpdatePlan]
-    ) -> list[bytes]:
+    ) -> FoundDocuments:
         """Return the targets of one statement, or all matches of several, as the transaction sees them.
 
         Raises:
@@ -242,20 +255,19 @@ class TransactionWriteBuffer:
         """
         wanted, limits = plans[0].spec, transaction.limits
         count_max, bytes_max, takes_all = limits.write_count, limits.work_bytes, wanted.multi or len(plans) > 1
-        body = {**wanted.to_find_body(), "limit": LIST_LIMIT_MAX if wanted.multi else 1}
         if len(plans) > 1:
             count_max, bytes_max = 2 * len(plans), BATCH_BYTES_MAX
-            body |= {"filter": {"$or": [plan.normal_filter for plan in plans]}, "limit": count_max + 1}
-        elif wanted.own_filter is None:
-            body["filter"] = plans[0].normal_filter
-        elif b'"_id"' in encode_json(wanted.grant_conditions):
-            # Send the grants separately, so that their condition on `_id` does not decide which document is first.
-            body |= {"filter": wanted.own_filter, "exact_filter": wanted.grant_conditions}
+        body = _build_search_body(plans, min(count_max + 1, LIST_LIMIT_MAX) if takes_all else 1)
         parse = partial(requests.parse_find, body, bytes_max=min(bytes_max, LIST_BYTES_MAX), is_last_page=not takes_all)
         read = await self._run_parser(parse, body)
-        if pending := await self._pending.prepare_read(transaction, command, collection, body):
-            read = replace(read, pending=pending)
-        found: list[bytes] = []
+        written, caller = transaction.written.get(collection), command.request.caller
+        is_unfiltered = transaction.snapshot is not None and not (caller and caller.rights.has_filters)
+        # If the snapshot alone has the right matches, only their versions have to be replaced.
+        if not (written and is_unfiltered and all(has_same_matches(plan, written.changed_fields) for plan in plans)):
+            written = None
+            if pending := await self._pending.prepare_read(transaction, command, collection, body):
+                read = replace(read, pending=pending)
+        found, to_latest = FoundDocuments(), list if written is None else written.get_updated_versions
         search = TransactionQueryState(read, None if takes_all else 1)
         while True:
             request, work = command.build_step_request(), PreparedRead.from_request(read, answers.make_find_work)
@@ -269,7 +281,9 @@ class TransactionWriteBuffer:
                 break
             except InvalidCursor:
                 raise write_conflict_error(Conflict(f"another collection has got the name {collection}")) from None
-            found += page.documents
+            found += to_latest(page.documents)
+            if isinstance(page.documents, FoundDocuments):
+                found.by_statement = [*map(to_latest, page.documents.by_statement)]
             if len(found) > count_max or sum(map(len, found)) > bytes_max:
                 unit = f"documents, or {bytes_max // MIB} MiB of them"
                 raise TooLarge("what a transaction changes", limit=count_max, unit=unit)
@@ -406,12 +420,14 @@ class TransactionWriteBuffer:
             return None
         _record_read_indexes(transaction, request)
         names, all_changed = set[str]().union(*indexes), set[str]()
-        for _, _, before, after in writes:
+        for _, _, before, after, fields in writes:
             if len(after or b"") > self._settings.document_bytes_max:
                 return None
-            new = decode_json(after) if after and names else {}
-            changed = _find_changed_fields(decode_json(before), new, names) if before and after and names else names
-            values = [new.get(name) for fields in indexes if not changed.isdisjoint(fields) for name in fields]
+            if not (changed := names if fields is None else names.intersection(fields)):
+                continue
+            new = decode_json(after) if after else {}
+            changed = _find_changed_fields(decode_json(before), new, changed) if before and after else changed
+            values = [new.get(name) for index in indexes if not changed.isdisjoint(index) for name in index]
             if list in map(type, values) or any(map(is_object, values)) or (before and after and shard_key in changed):
                 return None
             all_changed |= changed
@@ -503,6 +519,19 @@ class _RejectedWrite(NamedTuple):
     position: int
     """The position of the failed write among the writes that are being added."""
     error: RaftdocError
+
+
+def _build_search_body(plans: Sequence[UpdatePlan], limit: int) -> dict[str, Any]:
+    wanted = plans[0].spec
+    body = {**wanted.to_find_body(), "limit": limit}
+    if len(plans) > 1:
+        body["filter"] = {"$or": [plan.normal_filter for plan in plans]}
+    elif wanted.own_filter is None:
+        body["filter"] = plans[0].normal_filter
+    elif b'"_id"' in encode_json(wanted.grant_conditions):
+        # Send the grants separately, so that their condition on `_id` does not decide which document is first.
+        body |= {"filter": wanted.own_filter, "exact_filter": wanted.grant_conditions}
+    return body
 
 
 def _record_read_indexes(transaction: OpenTransaction, request: Request) -> None:

@@ -14,7 +14,7 @@ commit's idempotency key (`commands.commits`).
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from itertools import islice
@@ -22,7 +22,7 @@ from typing import Any, Final, TypeAlias
 
 from raftdoc.access.caller import Caller, has_kept_rights
 from raftdoc.database.reads.queries import rejected_write_position
-from raftdoc.database.transaction_snapshots import ReadPhase
+from raftdoc.database.transaction_snapshots import ReadPhase, Snapshot
 from raftdoc.database.transactions.spec import TransactionCheck, TransactionRead, TransactionWrite
 from raftdoc.database.transactions.turns import Turn
 from raftdoc.database.updates.holds import HOLD_NS_MAX
@@ -217,6 +217,10 @@ class OpenTransaction:
         return self.has_driver is not None and self.has_driver()
 
     @property
+    def has_unsharded_snapshot(self) -> bool:
+        return self.snapshot is not None and not self.snapshot.is_sharded
+
+    @property
     def checks(self) -> list[TransactionCheck]:
         return [read.check for read in self.reads]
 
@@ -238,12 +242,6 @@ class OpenTransaction:
         self.has_driver = None
         while self.on_stop:
             self.on_stop.pop()()
-
-    def reads_only_snapshot(self, collections: Iterable[str]) -> bool:
-        """Return whether a query of these collections has no buffered writes to see, and nothing to record."""
-        return (
-            self.snapshot is not None and not self.snapshot.is_sharded and self.written.keys().isdisjoint(collections)
-        )
 
     def is_read_from_own_database(self, read: Request) -> bool:
         """Return whether a read was served by this transaction's database, and by no other."""
@@ -439,7 +437,7 @@ class TransactionRegistry:
         return transaction.queries[key]
 
     def record_revision(
-        self, transaction: OpenTransaction, collection: str, id: DocumentId, key: bytes, revision: int, read: Request
+        self, transaction: OpenTransaction, collection: str, id: DocumentId, key: bytes, revision: int, since: Snapshot
     ) -> TransactionRead:
         """Add a commit check that a document, whose id key is `key`, still has a revision, or is still absent.
 
@@ -449,7 +447,7 @@ class TransactionRegistry:
         if transaction.is_over:
             raise no_such_transaction_error(transaction.key)
         check = TransactionCheck(collection, id, checks.revision_check(key, revision))
-        recorded = TransactionRead(check, read.oldest or read.indexes)
+        recorded = TransactionRead(check, since)
         first = transaction.revisions.get((collection, key))
         # Safety: check every distinct result, not just the first. A document that was absent and then present may be
         # absent again at the commit.

@@ -9,6 +9,7 @@ from collections.abc import Collection, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
+from itertools import islice
 from typing import Any, Final, NamedTuple, TypeVar
 
 from raftdoc.access.grants import Verb
@@ -51,7 +52,7 @@ from raftdoc.query.plans.inline_cost import LARGE_DOCUMENT_BYTES, SPEC_PARTS_MAX
 from raftdoc.query.reads.answers import FindResult
 from raftdoc.query.reads.prepared import PreparedRead
 from raftdoc.query.reads.requests import ReadRequest
-from raftdoc.read_sets.dependencies import ReadSetEntry, derive_read_set, uses_synonyms
+from raftdoc.read_sets.dependencies import ReadSetEntry, derive_read_set, own_collection_filter, uses_synonyms
 from raftdoc.read_sets.equalities import required_keys
 from raftdoc.read_sets.projections import ReadProjection
 from raftdoc.routing.fast_path import MaybeAwaitable, maybe_await
@@ -64,6 +65,8 @@ INLINE_ENCODE_DOCUMENTS_MAX: Final = 64
 """Above this many documents, the writes are encoded in a thread."""
 BRANCHES_MAX: Final = 32
 """The buffered documents are searched for each branch of an `$or` separately, up to this many."""
+INLINE_STEPS_MAX: Final = 64
+"""The fast path of a query indexes or tests at most this many buffered documents, in under a millisecond."""
 COMPARISONS_MAX: Final = 500_000
 """The maximum number of comparisons that one filter may make in the arrays of buffered documents.
 
@@ -115,22 +118,19 @@ class TransactionReader:
             transaction.collations[collection] = found
         return transaction.collations[collection]
 
-    async def find_by_key(
-        self, transaction: OpenTransaction, request: Request, collection: str, filter: Filter, *, takes_any: bool
-    ) -> list[bytes] | None:
-        """Return the matches of a cheap filter that fixes an id or a unique key, or None if a query is needed.
+    def find_key(
+        self, transaction: OpenTransaction, collection: str, filter: Filter, *, takes_any: bool
+    ) -> DocumentId | None:
+        """Return the id to pass to `find_by_id` with a cheap filter that fixes an id or a unique key, or else None.
 
-        Unlike a query, this lets the snapshot move, and needs neither an exact snapshot nor the change log. A unique
+        Unlike a query, that lets the snapshot move, and needs neither an exact snapshot nor the change log. A unique
         key counts only if the caller `takes_any` match, because more may appear once the index is dropped.
         """
         if not _is_decided_by_document(filter):
             return None
         if (named := filter.fixed_value(ID_PATH)) is not MISSING and can_be_id(named):
-            return await self.find_by_id(transaction, request, collection, id_from_stored_value(named), filter)
-        checks = self._database.precommit_checks
-        if not takes_any or (id := checks.guess_id(transaction.database, collection, filter)) is None:
-            return None
-        return await self.find_by_id(transaction, request, collection, id, filter) or None
+            return id_from_stored_value(named)
+        return self._database.precommit_checks.guess_id(transaction.database, collection, filter) if takes_any else None
 
     async def find_by_id(
         self,
@@ -153,13 +153,16 @@ class TransactionReader:
         if filter is not None and text is not None:
             is_match = await self._database.aside_if_large(len(text), filter.matches_json, text)
         if not is_match:
-            if got.revision is None:
+            # If a unique index has supplied the id, the transaction may see another document with that key.
+            named = MISSING if filter is None else filter.fixed_value(ID_PATH)
+            if got.revision is None and named is not MISSING and can_be_id(named):
                 return []
             # The check of a query holds for as long as the document does not match, even if it changes.
             request.indexes = request.oldest = ()
             return None
         if got.revision is not None:
-            read = self._transactions.record_revision(transaction, collection, id, got.key, got.revision, request)
+            since = request.oldest or request.indexes
+            read = self._transactions.record_revision(transaction, collection, id, got.key, got.revision, since)
             if phase is not None and not await self._snapshots.finish_read(phase, request, [read], transaction.reads):
                 return None
         return [] if text is None else [text]
@@ -195,12 +198,14 @@ class TransactionReader:
     def start_query(
         self, transaction: OpenTransaction, request: Request, collection: str, work: PreparedRead[T]
     ) -> MaybeAwaitable[T] | None:
-        """Fast path of `prepare_read` and `query`, which applies if `reads_only_snapshot`. Otherwise return None."""
-        names, pipeline = [collection, *getattr(work.query, "joined", ())], work.value.body.get("pipeline")
-        if transaction.snapshot is None or not transaction.reads_only_snapshot(names) or uses_synonyms(pipeline):
-            return None
+        """Fast path of `prepare_read` and `query`, if no buffered write affects the read. Otherwise return None."""
+        body, written = work.value.body, transaction.written
         # Safety: without an `at`, the query would read the present.
-        if not (at := transaction.snapshot.at):
+        if transaction.snapshot is None or not (at := transaction.snapshot.at) or uses_synonyms(body.get("pipeline")):
+            return None
+        if not written.keys().isdisjoint(getattr(work.query, "joined", ())):
+            return None
+        if collection in written and not _is_surely_unaffected(written[collection], own_collection_filter(body)):
             return None
         request.at = at
         started = self._database.query_fast_path(request, transaction.database, collection, work, max_time_ms=None)
@@ -347,6 +352,17 @@ class TransactionReader:
 def _is_decided_by_document(filter: Filter) -> bool:
     """Return whether a filter can be tested without a query: it needs no index and no context."""
     return filter.text is None and filter.spatial is None and not filter.uses_expressions
+
+
+def _is_surely_unaffected(written: WriteSet, filter: dict[str, Any] | None) -> bool:
+    """Return whether a brief search shows that no buffered document matches a filter."""
+    budget = QueryBudget(on_loop=written.bytes_max <= LARGE_DOCUMENT_BYTES)
+    if not filter or not budget.on_loop:
+        return False
+    for keys in islice(_match_keys_in_steps(written, filter, budget), INLINE_STEPS_MAX):
+        if keys is not None or not budget.on_loop:
+            return keys == []
+    return False
 
 
 def _match_keys_in_steps(

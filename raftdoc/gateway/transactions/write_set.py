@@ -19,6 +19,7 @@ from raftdoc.database.writes.bulk_writes import BulkItem
 from raftdoc.document import DocumentId
 from raftdoc.document.pieces import decode_json
 from raftdoc.gateway.transactions.unique_values import UniqueIndexSet, UniqueValueDelta
+from raftdoc.query.plans.inline_cost import LARGE_DOCUMENT_BYTES
 from raftdoc.read_sets.equalities import keys_at_path
 from raftdoc.statemachine.documents import update_steps
 
@@ -40,6 +41,8 @@ class BufferedWrite(NamedTuple):
     key: bytes
     before: bytes | None
     after: bytes | None
+    fields: Set[str] | None = None
+    """The top-level fields in which the two may differ, or None if any may."""
 
     @classmethod
     def for_insert(cls, item: BulkItem) -> BufferedWrite:
@@ -87,8 +90,13 @@ class WriteSet:
         """The written documents, keyed by id key."""
         self.bytes_max = 0
         """The size of the largest version of a document."""
+        self.changed_fields: set[str] | None = set()
+        """The top-level fields that the writes may have changed. None unless all are updates of small documents."""
+        self._updated: dict[bytes, bytes] = {}
+        """Maps the stored JSON of each document to its latest, as long as `changed_fields` is known."""
         self._write_count = 0
-        self._versions: list[tuple[bytes, bytes]] = []
+        self._versions: list[tuple[bytes, bytes, Set[str] | None]] = []
+        """Each version's id key, its JSON, and the fields in which it may differ from the version before it."""
         self._indexes: dict[str, _PathIndex] = {}
         self._takers: dict[bytes, bytes] = {}
         """Maps each unique value to the last document that took it."""
@@ -96,17 +104,28 @@ class WriteSet:
         """Maps each released unique value to the document that has it in storage."""
 
     def add(self, writes: Sequence[BufferedWrite], moves: Sequence[UniqueValueDelta]) -> None:
-        for (item, key, before, after), move in zip(writes, moves, strict=True):
+        for (item, key, before, after, fields), move in zip(writes, moves, strict=True):
             self._write_count += 1
             document = self.documents.get(key)
             if document is None:
                 document = self.documents[key] = BufferedDocument(item.id, before, after, self._write_count)
-                self._add_version(key, before)
+                self._add_version(key, before, None)
             if before is None:
                 document.position, document.is_inserted = self._write_count, True
             document.text = after
-            self._add_version(key, after)
+            self._add_version(key, after, fields)
+            if self.changed_fields is None or fields is None or self.bytes_max > LARGE_DOCUMENT_BYTES:
+                self.changed_fields = None
+            else:
+                assert document.stored is not None, key
+                assert after is not None, key
+                self.changed_fields.update(fields)
+                self._updated[document.stored] = after
             self._apply_unique_delta(key, document, move)
+
+    def get_updated_versions(self, stored: Sequence[bytes]) -> list[bytes]:
+        """Return stored documents as the transaction sees them. Requires `changed_fields`."""
+        return [*map(self._updated.get, stored, stored)]
 
     def set_unique_indexes(self, unique: UniqueIndexSet) -> None:
         """Switch to another set of unique indexes."""
@@ -179,8 +198,9 @@ class WriteSet:
 
     def _update_path_index(self, path: str, index: _PathIndex) -> Iterator[None]:
         while index.version_count < len(self._versions):
-            key, text = self._versions[index.version_count]
-            values = keys_at_path(decode_json(text), path)
+            key, text, fields = self._versions[index.version_count]
+            is_new = fields is None or path.partition(".")[0] in fields
+            values = keys_at_path(decode_json(text), path) if is_new else set()
             if len(values) > 1 + len(text) // BYTES_PER_KEY:
                 index.others.add(key)
             else:
@@ -189,9 +209,9 @@ class WriteSet:
             index.version_count += 1
             yield None
 
-    def _add_version(self, key: bytes, text: bytes | None) -> None:
+    def _add_version(self, key: bytes, text: bytes | None, fields: Set[str] | None) -> None:
         if text is not None:
-            self._versions.append((key, text))
+            self._versions.append((key, text, fields))
             self.bytes_max = max(self.bytes_max, len(text))
 
     def _apply_unique_delta(self, key: bytes, document: BufferedDocument, move: UniqueValueDelta) -> None:
