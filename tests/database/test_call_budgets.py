@@ -165,6 +165,12 @@ class Clients:
         updates = [{"q": {"customer": "ada", "day": day}, "u": {"$inc": {"version": 1}}} for day in days]
         assert (await self._command(update="history", updates=updates, **options))["nModified"] == len(days)
 
+    async def begin_in_session(self, day: int) -> Callable[[], Awaitable[Any]]:
+        """Update one day in a transaction of a session of its own, and return the function that commits it."""
+        options = {"lsid": {"id": Binary(day.to_bytes(16), 4)}, "txnNumber": next(self._numbers), "autocommit": False}
+        await self.update_days([day], startTransaction=True, **options)
+        return partial(self._command, "admin", commitTransaction=1, **options)
+
     async def insert_many(self, count: int) -> None:
         documents = [
             {"_id": ObjectId(number.to_bytes(12)), "at": DatetimeMS(1000 * number), **ORDER} for number in range(count)
@@ -198,7 +204,9 @@ class Clients:
         assert response.startswith(b"HTTP/1.1 200"), response
 
     async def _command(self, database: str = "shop", /, **command: Any) -> dict[str, Any]:
-        message = await self._driver.exchange(op_msg(body_section({**command, "lsid": SESSION, "$db": database})))
+        message = await self._driver.exchange(
+            op_msg(body_section({**command, "lsid": command.get("lsid", SESSION), "$db": database}))
+        )
         response = decode_response(message[21:])  # after the header, the flags and the kind of the section
         assert response["ok"], response
         return response
@@ -279,6 +287,17 @@ async def test_statement_in_a_transaction_costs_no_more_after_many_others(monkey
             await clients.http_put()
             costs.append((await count_calls_by_module(partial(clients.update_days, [49], **options))).total())
         assert costs[1] <= costs[0], costs
+
+
+async def test_commit_costs_no_more_among_many_transactions(monkeypatch: pytest.MonkeyPatch) -> None:
+    async with loaded_clients(monkeypatch) as clients:
+        costs = []
+        for client_count in (1, 1, 16):
+            own, *others = [await clients.begin_in_session(day) for day in range(client_count)]
+            for commit in others[::2]:
+                await commit()
+            costs.append((await count_calls_by_module(own)).total())
+        assert costs[2] <= costs[1], costs
 
 
 async def test_line_of_a_bulk_in_a_transaction_stays_within_its_call_budget(monkeypatch: pytest.MonkeyPatch) -> None:
