@@ -450,18 +450,18 @@ class BackupArchive:
             raise BackupContentMismatch(f"{self._path(backup, file)} holds no record: {error}", backup) from None
 
     def _read_ahead(self, files: Sequence[tuple[Manifest, StoredFile]]) -> Iterator[Sequence[bytes]]:
-        """Yield the lines of each file, while prefetching the next files in threads."""
-        begun = deque[Future[Sequence[bytes]]]()
+        """Yield the lines of each file, while threads prefetch the next files, which stay compressed until needed."""
+        begun = deque[Future[bytes]]()
         with ThreadPoolExecutor(PREFETCH_FILES_MAX) as readers:
             for number, file in enumerate(files, 1):
-                lines = begun.popleft().result() if begun else self._read_lines(*file)
+                data = begun.popleft().result() if begun else self._read_file(*file)
                 while (next_number := number + len(begun)) < len(files) and len(begun) < PREFETCH_FILES_MAX:
                     if sum([each.byte_count for _, each in files[number:next_number]]) >= PREFETCH_BYTES_MAX:
                         break
-                    begun.append(readers.submit(self._read_lines, *files[next_number]))
-                yield lines
+                    begun.append(readers.submit(self._read_file, *files[next_number]))
+                yield self._unpack(*file, data)
 
-    def _read_lines(self, backup: Manifest, file: StoredFile) -> Sequence[bytes]:
+    def _read_file(self, backup: Manifest, file: StoredFile) -> bytes:
         name = self._path(backup, file)
         try:
             data = self.target.read(name)
@@ -474,6 +474,10 @@ class BackupArchive:
             raise fault(f"{name} cannot be read: {error.strerror or error}") from None
         if hashlib.sha256(data).hexdigest() != file.sha256:
             raise BackupContentMismatch(f"{name} is damaged: its checksum does not fit", backup)
+        return data
+
+    def _unpack(self, backup: Manifest, file: StoredFile, data: bytes) -> Sequence[bytes]:
+        name = self._path(backup, file)
         try:
             # If the file declares a size, zstandard allocates that much and ignores `max_output_size`.
             if zstandard.frame_content_size(data) > UNPACKED_BYTES_MAX:
