@@ -81,9 +81,10 @@ class ClaimMaintainer:
         return has_changed and self._node.clock.now_ns() >= collecting.next_look_ns
 
     def request_cleanup_passes(self) -> None:
-        """Start a removal pass for each table of the shards that this node leads."""
+        """Request a removal pass for each table. A follower runs it if it becomes the leader, so that none is lost."""
         for replica in self._node.replicas.values():
-            if replica.is_leader and isinstance(machine := replica.machine, DatabaseMachine) and machine.claims:
+            machine, record = replica.machine, self._directory.owning_database(replica.group)
+            if isinstance(machine, DatabaseMachine) and machine.claims and record and replica.group in record.parts:
                 for table in machine.claims.tables():
                     if table.claim_count:
                         self._get_cleanup_state(machine).passes.setdefault(table.ref, b"")
