@@ -24,7 +24,7 @@ from raftdoc import Client
 from raftdoc.cli.main import build_parser
 from raftdoc.server.config import SettingsLayer, parse_settings
 from raftdoc.testing import LocalCluster
-from tests.long import extended_case
+from tests.long import extended_case, long_case
 
 from .manual import REPOSITORY, read_page
 
@@ -44,12 +44,12 @@ curl() {{ command curl --silent --show-error --fail-with-body --noproxy '*' "$@"
 SLOW_PAGES = (
     "docs/guide/files.md",
     "docs/guide/import-export.md",
-    "docs/guide/one-customer.md",
     "docs/guide/shell.md",
     "docs/operate/backup.md",
     "docs/operate/copy.md",
 )
 """These pages are slow because their examples start a process for each command."""
+LONG_PAGES = ("docs/guide/one-customer.md",)
 PAGES = sorted(
     path.relative_to(REPOSITORY).as_posix()
     for folder in ("guide", "operate")
@@ -99,7 +99,7 @@ def run_example(command: list[str], example: DocExample, url: str, folder: Path)
 @pytest.mark.parametrize(
     "page",
     [
-        extended_case(page) if page in SLOW_PAGES else page
+        long_case(page) if page in LONG_PAGES else extended_case(page) if page in SLOW_PAGES else page
         for page in ("README.md", *PAGES)
         if find_examples(page, "python") or find_examples(page, "sh")
     ],
