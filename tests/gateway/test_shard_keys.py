@@ -15,6 +15,8 @@ from raftdoc.api.server import HttpServer
 from raftdoc.api.settings import HttpSettings
 from raftdoc.client.client import AsyncClient
 from raftdoc.client.errors import InvalidRequest
+from raftdoc.limits import SHORT_QUERY_VALUES_MAX
+from raftdoc.query.filters.portable import TRIED_CONDITIONS_MAX
 from raftdoc.telemetry.metrics import Registry
 from tests.database.world import InProcessCluster
 
@@ -155,7 +157,9 @@ async def test_transaction_commits_although_its_check_cannot_have_the_whole_filt
         assert await transaction["tickets"].count_documents(filter) == 1
         transaction["tickets"].update_one({"_id": 1}, {"$inc": {"n": 1}})
 
-    await own.database("desk").transaction(partial(work, {"tenant": {"$eq": "a", "$regex": "^a"}}, []))
+    too_large = {f"f{n}": None for n in range(TRIED_CONDITIONS_MAX)} | {"n": {"$nin": ["x"] * SHORT_QUERY_VALUES_MAX}}
+    for filter in ({"tenant": {"$eq": "a", "$regex": "^a"}}, {**too_large, "tenant": "a"}):
+        await own.database("desk").transaction(partial(work, filter, []))
 
 
 async def test_keyed_collection_does_not_move_to_another_database(tickets: Any, client: Any) -> None:

@@ -74,7 +74,8 @@ def _find_id_conditions(node: FilterNode, placing: tuple[str, ...]) -> Iterator[
     """Yield the conditions that must hold and that name ids, or values of the shard key at the path `placing`.
 
     A transaction's commit check must find the same shards that its query read. So `extract_portable_conditions` keeps
-    each of these conditions, and the result does not depend on how many conditions a grant adds in front.
+    each of these conditions, and the result does not depend on how many conditions a grant adds in front. A very
+    large filter may still lose its shard key, so its query records an index for every shard.
     """
     match node:
         case And() | All():
