@@ -72,7 +72,7 @@ BUGS = (
 @pytest.mark.parametrize("level", PLANS)
 def test_transactions_keep_their_level_under_crashes_and_splits(level: str) -> None:
     faults = {"faults": ("crash", "lose_answers"), "fault_interval_ns": 400 * MS}
-    plan = replace(PLANS[level], duration_ns=2_000 * MS, split_counts=(1, 2), think_ns=400 * MS, **faults)
+    plan = replace(PLANS[level], duration_ns=2_000 * MS, split_counts=(1, 2, 3), think_ns=400 * MS, **faults)
     result = run_seed(1, plan=plan)
     assert result.is_ok, result.verdict
     assert result.counters["ok_txn"] > 20
