@@ -14,7 +14,6 @@ from decimal import Decimal
 from enum import Enum
 from functools import lru_cache
 from importlib import import_module
-from itertools import chain
 from types import NoneType, UnionType
 from typing import Any, Final, Literal, NamedTuple, Union, get_args, get_origin, get_type_hints
 from uuid import UUID
@@ -248,9 +247,10 @@ def document_to_model(kind: Any, document: dict[str, Any], *, is_check: bool = F
             members["_id"] = members[name]
         members[name] = id
     try:
-        if is_check and is_pydantic(kind):
-            return kind.model_validate(members, strict=False)
-        return from_stored_value(kind, members)
+        if not is_pydantic(kind):
+            return _build_dataclass(kind, members)
+        model = kind.model_validate(members, strict=False)
+        return model if is_check else _restore_dropped(model, members)
     except InvalidUse:
         raise
     except Exception as error:  # a validator or a `__post_init__` of the class can raise anything
@@ -266,18 +266,14 @@ def from_stored_value(hint: Any, value: Any) -> Any:
     """
     if type(value) is hint and hint in SCALAR_HINTS:
         return value
-    origin: Any
-    origin, arguments = (hint, ()) if isinstance(hint, type) else (get_origin(hint) or hint, get_args(hint))
-    if origin in UNION_TYPES:
+    if isinstance(hint, type) and _is_model_class(hint):
+        return _build_model(hint, value)
+    # These attributes are several times faster than `get_origin` and `get_args`.
+    origin, arguments = getattr(hint, "__origin__", hint), getattr(hint, "__args__", ())
+    if origin is Union or type(hint) is UnionType:
         return _convert_union(arguments, value)
     if origin is Literal:
-        return next((each for each in arguments if to_stored_value(each) == value), None) or _require_choice(
-            arguments, value
-        )
-    if is_model(origin):
-        if is_pydantic(origin):
-            return _restore_dropped(origin.model_validate(value, strict=False), value)
-        return _build_dataclass(origin, _require_type(dict, value))
+        return _convert_choice(arguments, value)
     if origin in SEQUENCE_TYPES:
         elements = _require_type(list, value)
         is_fixed = origin is tuple and arguments and arguments[-1] is not ...
@@ -289,7 +285,13 @@ def from_stored_value(hint: Any, value: Any) -> Any:
             _from_stored_key(key, name): from_stored_value(item, member)
             for name, member in _require_type(dict, value).items()
         }
-    return _convert_scalar(origin, value)
+    return _build_model(origin, value) if origin is not hint and is_model(origin) else _convert_scalar(origin, value)
+
+
+def _build_model(kind: Any, value: Any) -> Any:
+    if is_pydantic(kind):
+        return _restore_dropped(kind.model_validate(value, strict=False), value)
+    return _build_dataclass(kind, _require_type(dict, value))
 
 
 class _Layout(NamedTuple):
@@ -343,12 +345,16 @@ def _restore_dropped(value: Any, stored: Any) -> Any:
         members = {"root": stored} if layout.is_root else stored if type(stored) is dict else {}
         for key, name in layout.lossy_names.items():
             if type(member := members.get(key)) in _LOSSY_TYPES:
-                object.__setattr__(value, name, _restore_dropped(getattr(value, name), member))
-        return value if layout.known is None else _attach_unknown_fields(value, members, layout.known)
+                held = getattr(value, name)
+                if (restored := _restore_dropped(held, member)) is not held:
+                    object.__setattr__(value, name, restored)
+        if layout.known is None or layout.known.issuperset(members):
+            return value
+        return _attach_unknown_fields(value, members, layout.known)
     if type(stored) is list and type(value) in (list, tuple, deque) and _may_have_dropped(value, stored):
         left = deque(stored)
-        restored = [_restore_dropped(each, _pop_source(each, left)) for each in value]
-        return deque(restored, value.maxlen) if type(value) is deque else type(value)(restored)
+        elements = [_restore_dropped(each, _pop_source(each, left)) for each in value]
+        return deque(elements, value.maxlen) if type(value) is deque else type(value)(elements)
     if type(stored) is dict and isinstance(value, dict) and _may_have_dropped(value.values(), stored.values()):
         value.update({key: _restore_dropped(each, stored.get(to_stored_key(key))) for key, each in value.items()})
     if type(stored) is type(value) is dict and value.keys() < stored.keys():
@@ -359,11 +365,17 @@ def _restore_dropped(value: Any, stored: Any) -> Any:
 
 def _may_have_dropped(elements: abc.Iterable[Any], stored: abc.Collection[Any]) -> bool:
     """Return False for the usual collections: scalars, or flat objects of one class that knows all their fields."""
-    types = set(map(type, stored))
-    if types != {dict} or len(kinds := set(map(type, elements))) != 1 or (layout := _layout_of(*kinds)) is None:
-        return not _LOSSY_TYPES.isdisjoint(types)
-    is_flat = _LOSSY_TYPES.isdisjoint(map(type, chain.from_iterable(map(dict.values, stored))))
-    return not is_flat or not (layout.known is None or layout.known.issuperset(chain.from_iterable(stored)))
+    if _LOSSY_TYPES.isdisjoint(map(type, stored)):
+        return False
+    if len(kinds := set(map(type, elements))) != 1 or (layout := _layout_of(*kinds)) is None or layout.is_root:
+        return True
+    for members in stored:
+        if type(members) is not dict or not (layout.known is None or layout.known.issuperset(members)):
+            return True
+        for key in layout.lossy_names:
+            if type(members.get(key)) in _LOSSY_TYPES:
+                return True
+    return False
 
 
 def _pop_source(element: Any, left: deque[Any]) -> Any:
@@ -411,7 +423,7 @@ def _build_dataclass(kind: Any, members: dict[str, Any]) -> Any:
     model = kind(**built)
     for name, value in later.items():
         object.__setattr__(model, name, value)
-    return _attach_unknown_fields(model, members, hints.keys())
+    return model if len(built) == len(members) else _attach_unknown_fields(model, members, hints.keys())
 
 
 @lru_cache(CLASS_CACHE_SIZE)
@@ -444,7 +456,10 @@ def _from_stored_key(hint: Any, name: str) -> Any:
     return hint(name) if hint in (int, UUID) else name
 
 
-def _require_choice(choices: tuple[Any, ...], value: Any) -> Any:
+def _convert_choice(choices: tuple[Any, ...], value: Any) -> Any:
+    for choice in choices:
+        if to_stored_value(choice) == value:
+            return choice
     if value not in choices:
         raise ValueError(f"it must be one of {choices}, not {value!r:.60}")
     return value

@@ -80,12 +80,12 @@ def encode_tagged(value: object) -> Any:
     """
     if isinstance(value, datetime.date):
         return _encode_datetime(value if isinstance(value, datetime.datetime) else midnight_of(value))
-    if isinstance(value, bytes | bytearray):
-        # pymongo's Binary is bytes with a `subtype` attribute. By default, pymongo returns UUIDs as Binary.
-        return _encode_binary(value, f"{getattr(value, 'subtype', 0):02x}")
     if isinstance(value, decimal.Decimal):
         # Bypass a subclass's `__str__`, which may round.
         return {DECIMAL_TAG: "NaN" if value.is_nan() else decimal.Decimal.__str__(value)}
+    if isinstance(value, bytes | bytearray):
+        # pymongo's Binary is bytes with a `subtype` attribute. By default, pymongo returns UUIDs as Binary.
+        return _encode_binary(value, f"{getattr(value, 'subtype', 0):02x}")
     if isinstance(value, uuid.UUID):
         return encode_uuid(value) if isinstance(value, BinaryUUID) else uuid_to_string(value)
     if isinstance(value, re.Pattern):
@@ -103,11 +103,12 @@ def midnight_of(day: datetime.date) -> datetime.datetime:
 def _encode_datetime(moment: datetime.datetime) -> dict[str, str] | None:
     if moment != moment:  # noqa: PLR0124  # NaT of pandas
         return None
-    if moment.tzinfo is None or moment.utcoffset() is None:
+    if (offset := moment.utcoffset()) is None:
         raise TypeError(f"{moment!r} has no time zone: give it one, as in datetime.now(UTC)")
-    # Converting to UTC overflows for the first and last hours of Python's date range.
-    with suppress(OverflowError):
-        moment = moment.astimezone(datetime.UTC)
+    if offset:
+        # Converting to UTC overflows for the first and last hours of Python's date range.
+        with suppress(OverflowError):
+            moment = moment.astimezone(datetime.UTC)
     return {DATE_TAG: moment.isoformat(timespec="milliseconds").replace("+00:00", "Z")}
 
 
