@@ -70,6 +70,8 @@ def is_ordinary_scalar(value: Any) -> bool:
 
 
 def _normalize(spec: dict[str, Any], depth_left: int, is_stored: bool) -> dict[str, Any]:
+    if dict not in map(type, spec.values()) and "$" not in "".join(spec):
+        return spec
     conditions: list[_Condition] = []
     _collect_conditions(spec, conditions, depth_left, is_stored)
     if "$expr" in dict(conditions):

@@ -284,6 +284,8 @@ def _compile_value_selector(branch: ProjectionBranch, mode: ProjectionMode) -> _
         if type(value) is dict and (len(value) != 1 or tag_of(value) is None):
             return select_object(value)
         if type(value) is list:
+            if {*map(type, value)} == {dict} and 1 not in map(len, value):
+                return [*map(select_object, value)]
             # Skip scalars without a call: they contribute nothing, and there may be very many.
             return [
                 selected
