@@ -7,8 +7,8 @@ values that it compares with.
     plans.cache         a plan, for one collection on one node
 
 A request looks up its parts, binds its values, and runs. The parts are cached separately, because writes, joins and row
-filters combine them in other ways than a find does. An entry has no value and no right of any request, so users can
-share it. Errors are never cached.
+filters combine them in other ways than a find does. An entry depends only on its key, and on no right of any request,
+so users can share it. Errors are never cached.
 """
 
 from __future__ import annotations

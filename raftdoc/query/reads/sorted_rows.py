@@ -21,6 +21,8 @@ from raftdoc.query.values.extent import encode_result
 
 RETAINED_BODY_BYTES_MAX: Final = 16 * KIB
 """In a long sort, a larger document is fetched again instead of being kept. That costs no more than spilling it."""
+FEW_ROWS_MAX: Final = ROWS_PER_PAUSE
+"""This many rows are sorted in one step."""
 BATCH_ROWS: Final = 64
 BATCH_BYTES: Final = 32 * KIB
 """The size of a batch of rows whose sort keys are computed together."""
@@ -44,7 +46,7 @@ def sort_top_rows(
     rows, presorted = (run.rows(None), run.plan.presorted) if chosen is None else (chosen, None)
     if after is None and presorted is None:
         batch, is_full = yield from _take_batch(rows)
-        if not is_full and len(batch) <= ROWS_PER_PAUSE:
+        if not is_full and len(batch) <= FEW_ROWS_MAX:
             yield from _sort_few_rows(batch, sort)
             return
         rows = chain(batch, rows)

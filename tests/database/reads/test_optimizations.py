@@ -16,7 +16,7 @@ from raftdoc.document import bulky_fields, member_search
 from raftdoc.query.filters import shapes
 from raftdoc.query.plans import index_order
 from raftdoc.query.plans.cache import QueryShape
-from raftdoc.query.reads import frames
+from raftdoc.query.reads import frames, sorted_rows
 from raftdoc.query.reads.prepared import prepare_read
 from tests.database.world import InProcessCluster
 from tests.long import scale_example_count
@@ -37,6 +37,7 @@ def only(optimizations: frozenset[str]) -> Iterator[None]:
             patch.setattr(frames, "SHAPE_BYTES_MAX", 0)
         if "few entries" not in optimizations:
             patch.setattr(index_order, "_try_sort_few_entries", lambda *_: None)
+            patch.setattr(sorted_rows, "FEW_ROWS_MAX", -1)
         if "partial decoding" not in optimizations:
             patch.setattr(bulky_fields, "SINGLE_DECODE_BYTES_MAX", 0)
             patch.setattr(member_search, "WIDE_DOCUMENT_BYTES", 1 << 30)
