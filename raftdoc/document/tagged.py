@@ -251,7 +251,7 @@ def date_ms_of(value: dict[str, JsonValue]) -> int:
     return milliseconds
 
 
-def try_parse_utc_dates_ms(values: list[Any]) -> list[int] | None:
+def try_parse_utc_dates_ms(values: Sequence[Any]) -> list[int] | None:
     """Apply `date_ms_of` to many values in half the time.
 
     Return None unless all are valid dates in `UTC_TIME_PATTERN` form.
@@ -269,7 +269,7 @@ def try_parse_utc_datetimes(values: list[Any]) -> list[datetime] | None:
         return None
 
 
-def _try_extract_utc_times(values: list[Any]) -> list[str] | None:
+def _try_extract_utc_times(values: Sequence[Any]) -> list[str] | None:
     try:
         texts = [value[DATE_TAG] for value in values]
         is_valid = sum(map(len, values)) == len(values) and _UTC_TIME_LIST_PATTERN.fullmatch(" ".join(texts) + " ")

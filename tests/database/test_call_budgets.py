@@ -45,9 +45,9 @@ BUDGETS = {
     "update_by_id": 592,
     "update_by_filter": 850,
     "update_ten_by_filter": 3000,
-    "find_by_fields": 292,
+    "find_by_fields": 270,
     "join_page": 2050,
-    "find_page": 272,
+    "find_page": 248,
     "transaction": 1151,
 }
 """The calls that each method of `Clients` may cost. Python 3.12 needs fewer, because it inlines comprehensions."""
