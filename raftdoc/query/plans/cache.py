@@ -136,7 +136,7 @@ class QueryShape:
             conditions = self.list_conditions(position)
             sources |= {id(condition): (position, number) for number, condition in enumerate(conditions)}
             is_leaf = _describe_plain(node.child if type(node) is Not else node) is not None
-            count = is_leaf or sum(map(len, self._list_plain_branches(position)))
+            count = 1 if is_leaf else sum(map(len, self._list_plain_branches(position)))
             if count and type(node) is not Not:
                 # Each leaf has one condition. These follow the conditions that an `$or` derives from all branches.
                 sources |= {id(each): (at, None) for at, each in enumerate(conditions[-count:], leaf)}

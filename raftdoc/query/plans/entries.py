@@ -65,8 +65,7 @@ class EntryScan:
                 if not left:
                     yield found
                     found, left = [], self._next_chunk_size()
-                if self._edge is not None:
-                    edge, self._edge = self._edge, None
+                edge, self._edge = edge if self._edge is None else self._edge, None
                 if is_end:
                     break
         if found:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from bisect import bisect_left
 from collections.abc import Sequence
 from operator import itemgetter
-from typing import Any, Final
+from typing import Final
 
 from raftdoc.document import decode_key
 from raftdoc.document.types import KEY_NUMBER, KEY_STRING, VALUE_TYPES
@@ -76,9 +76,10 @@ def clip_ranges(ranges: Sequence[KeyRange], start: bytes, stop: bytes | None) ->
     """Return the parts of the ranges with start <= key < stop."""
     first = bisect_left(ranges, True, key=lambda bounds: bounds[1] is None or start < bounds[1])
     end = len(ranges) if stop is None else bisect_left(ranges, stop, key=itemgetter(0))
-    kept: Any = ranges[first:end]
-    if kept and (kept[0][0] < start or stop is not None):
-        kept = list(kept)
+    if first < end and start <= ranges[first][0] and stop is None:
+        return ranges[first:]
+    kept = list(ranges[first:end])
+    if kept:
         kept[0] = max(start, kept[0][0]), kept[0][1]
         low, high = kept[-1]
         if stop is not None and (high is None or stop < high):

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 import orjson
 
@@ -280,7 +280,7 @@ def _compile_value_selector(branch: ProjectionBranch, mode: ProjectionMode) -> _
     keeps_scalars = mode == "exclude" or branch.only_slices
     drops_scalars = not keeps_scalars and not branch.computes
 
-    def select(value: JsonValue) -> ValueOrMissing:
+    def select(value: Any) -> ValueOrMissing:
         if type(value) is dict and (len(value) != 1 or tag_of(value) is None):
             return select_object(value)
         if type(value) is list:

@@ -92,8 +92,7 @@ def choose_find_plans(
         InvalidQuery: the hint names no index that can answer the request.
     """
     wanted = build_plan_requirements(query, paths, context)
-    may_rank = isinstance(query, FindQuery) and (query.after is not None or query.sort is not None)
-    usable = partial(_rank_plans_for_page, query, reader, wanted) if may_rank else None
+    usable = partial(_rank_plans_for_page, query, reader, wanted) if isinstance(query, FindQuery) else None
     return choose_plans(query, reader, wanted, explains=explains, usable=usable)
 
 
