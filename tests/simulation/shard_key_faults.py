@@ -65,8 +65,8 @@ SHARD_KEY_FAULTS = (
     _fault(
         "a commit check that chooses its shards without the key",
         "raftdoc.database.transactions.cross_shard",
-        "shards = to_query_shards(placements, distribution)",
-        "shards = to_query_shards(placements, Distribution())",
+        "shards = to_query_shards(groups, distribution)",
+        "shards = to_query_shards(groups, Distribution())",
         test=RACES + "commit_checks_the_shards_that_its_query_has_read",
     ),
     _fault(
