@@ -13,6 +13,7 @@ so users can share it. Errors are never cached.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Hashable
 from functools import lru_cache
 from typing import Any, Final
@@ -23,6 +24,13 @@ SHAPE_BYTES_MAX: Final = 2048
 """A larger shape is not cached. It rarely repeats, and preparing it is a small part of its work."""
 SHAPE_PARTS_MAX: Final = 128
 """The most nested objects and path components in a cached shape. Each takes up to 1 KiB, far more than its name."""
+_OPERATOR_NAME: Final = re.compile(rb'"(\$[^"]*)":')
+
+
+def is_small_when_parsed(text: bytes, operators: frozenset[str]) -> bool:
+    """Return whether JSON has few parts and only these operators. Others may compile a regex or compute a constant."""
+    has_few_parts = len(text) <= SHAPE_BYTES_MAX and text.count(b".") + text.count(b"{") <= SHAPE_PARTS_MAX
+    return has_few_parts and operators.issuperset(map(bytes.decode, _OPERATOR_NAME.findall(text)))
 
 
 class CacheSlot:

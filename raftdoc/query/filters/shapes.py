@@ -17,6 +17,7 @@ import orjson
 from raftdoc.document.json_writer import encode_json, encode_json_trimmed
 from raftdoc.document.value import JsonValue
 from raftdoc.errors import InvalidQuery
+from raftdoc.primitives.type_tags import TAGS
 from raftdoc.query.expressions.scope import SpecParseState
 from raftdoc.query.filters.ast import All, And, Compare, ElemMatch, FilterNode, In, Nor, Not, Or, Regex
 from raftdoc.query.filters.collated import apply_collation
@@ -29,8 +30,7 @@ from raftdoc.query.filters.normal import (
     normalize_filter,
 )
 from raftdoc.query.filters.operators import is_value_elem_match, parse_regex
-from raftdoc.query.plans.inline_cost import INLINE_STAGE_OPERATORS, STRING_LENGTH_MAX, can_run_inline
-from raftdoc.query.prepared_cache import SHAPE_BYTES_MAX, get_slot
+from raftdoc.query.prepared_cache import SHAPE_BYTES_MAX, get_slot, is_small_when_parsed
 from raftdoc.query.spec_size import check_spec_size
 from raftdoc.query.values.collation import Collation
 from raftdoc.query.values.regex import PATTERN_TAG
@@ -40,9 +40,15 @@ MEMBERS_MAX: Final = 64
 VALUES_MAX: Final = 256
 DEPTH_MAX: Final = 4
 """With these bounds, a filter that is too large for a shape is recognized early."""
+BRIEF_CONDITIONS_MAX: Final = 24
+BRIEF_VALUES_BYTES_MAX: Final = 1000
+"""Up to these sizes, a filter without patterns and expressions is brief: see `plans.inline_cost`."""
 
 _CONSTANT_OPERATORS: Final = frozenset({"$exists", "$type", "$size", "$mod"})
 """The operand of these is part of the shape."""
+_EXPRESSION_OPERATORS: Final = COMPARISONS | (TAGS - {PATTERN_TAG}) | {
+    "$and", "$or", "$not", "$in", "$literal", "$cond", "$ifNull", "$size", "$add", "$subtract", "$multiply", "$divide"
+}  # fmt: skip
 
 
 class _NoShape(Exception):
@@ -63,7 +69,7 @@ def prepare_filter(spec: JsonValue, collation: Collation | None = None, pointer:
             if normal is not spec:
                 _parse_whole(spec, collation, pointer)
             raise
-        filter.spec, filter.is_brief = normal, can_run_inline(normal)
+        filter.spec = normal
     return filter
 
 
@@ -81,17 +87,19 @@ def try_parse_by_shape(spec: JsonValue, collation: Collation | None = None) -> F
         slot = get_slot("filter", text)
         if (template := slot.entry) is None:
             template = parse_filter(shape).validate_for_request()
-            template.is_brief, slot.entry = can_run_inline(shape), template
+            is_plain = not template.uses_expressions and b'"$regex"' not in text
+            template.is_brief, slot.entry = is_plain and template.condition_count <= BRIEF_CONDITIONS_MAX, template
         if template.uses_expressions and collation is not None:
             return None
-        is_brief = (template.is_brief and len(encode_json(values)) <= STRING_LENGTH_MAX) or can_run_inline(spec)
-        if not is_brief:
+        is_small = len(encode_json(values)) <= BRIEF_VALUES_BYTES_MAX
+        # Only long values, or several patterns together, can exceed the size limits.
+        if not is_small or (not template.is_brief and text.count(b'"$regex"') > 1):
             check_spec_size(spec, "")
         root = _bind_values(template.root, iter(values))
     except (_NoShape, InvalidQuery, orjson.JSONEncodeError):
         return None
     bound: Filter = template.with_values(root if collation is None else apply_collation(root, collation), spec)
-    bound.is_brief = is_brief
+    bound.is_brief = template.is_brief and is_small
     return bound
 
 
@@ -101,7 +109,7 @@ def _extract_values(spec: Any, values: list[Any], depth_left: int) -> dict[str, 
         raise _NoShape
     shape: dict[str, Any] = {}
     for name, operand in spec.items():
-        if name == "$expr" and can_run_inline(operand, INLINE_STAGE_OPERATORS):
+        if name == "$expr" and is_small_when_parsed(encode_json(operand), _EXPRESSION_OPERATORS):
             shape[name] = operand
         elif name[:1] == "$":
             if name not in LOGICAL_OPERATORS or type(operand) is not list or len(operand) > MEMBERS_MAX:

@@ -7,7 +7,6 @@ except the top-level filters that have a shape (see `filters.shapes`), and the v
 
 from __future__ import annotations
 
-import re
 from typing import Final, NamedTuple, cast
 
 import orjson
@@ -22,7 +21,7 @@ from raftdoc.query.filters.nearest import VectorSearch, parse_query_vector
 from raftdoc.query.filters.normal import normalize_filter
 from raftdoc.query.filters.shapes import try_parse_by_shape
 from raftdoc.query.plans.inline_cost import INLINE_STAGE_OPERATORS, can_run_inline, has_short_vector
-from raftdoc.query.prepared_cache import SHAPE_BYTES_MAX, SHAPE_PARTS_MAX, CacheSlot, get_slot
+from raftdoc.query.prepared_cache import SHAPE_BYTES_MAX, CacheSlot, get_slot, is_small_when_parsed
 from raftdoc.query.reads.head import PipelineHead, split_pipeline_head
 from raftdoc.query.spec_size import check_spec_size
 from raftdoc.query.stages.plain import Match
@@ -40,8 +39,7 @@ _CACHEABLE_OPERATORS: Final = (INLINE_STAGE_OPERATORS - {"$text", "$geoNear"}) |
     VECTOR_STAGE, "$replaceRoot", "$replaceWith", "$sortByCount",
     "$add", "$subtract", "$multiply", "$divide", "$push", "$addToSet",
 }  # fmt: skip
-"""The operators whose parsed form is small. Others may hold compiled regexes, or a large constant that they compute."""
-_OPERATOR_NAME: Final = re.compile(rb'"(\$[^"]*)":')
+"""The operators whose parsed form is small."""
 
 
 class PreparedPipeline(NamedTuple):
@@ -66,11 +64,7 @@ def find_frame_slot(*frame: object) -> CacheSlot | None:
     if len(text) > SHAPE_BYTES_MAX:
         return None
     slot = get_slot("frame", text)
-    is_small = slot.entry is not None or (
-        text.count(b".") + text.count(b"{") <= SHAPE_PARTS_MAX
-        and _CACHEABLE_OPERATORS.issuperset(map(bytes.decode, _OPERATOR_NAME.findall(text)))
-    )
-    return slot if is_small else None
+    return slot if slot.entry is not None or is_small_when_parsed(text, _CACHEABLE_OPERATORS) else None
 
 
 def prepare_pipeline(specs: Value, collation: Collation | None, collation_spec: Value) -> PreparedPipeline:

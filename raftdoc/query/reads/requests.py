@@ -149,7 +149,7 @@ def _parse_find_query(
     filter = _parse_filter_field(body, collation)
     if (exact := body.get("exact_filter")) is not None:
         filter = filter.restrict_to(parse_filter(exact, "/exact_filter").validate_for_request())
-    is_brief = filter.is_brief or filter is MATCH_ALL
+    is_brief = filter.is_brief or (exact is None and can_run_inline(filter.spec))
     # A search gives the frame metadata to read, and an expression rules out a positional projection.
     is_independent = filter.text is None and filter.spatial is None and not filter.uses_expressions
     if frame is None or not is_independent:
