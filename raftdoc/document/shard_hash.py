@@ -15,9 +15,11 @@ from __future__ import annotations
 
 from itertools import pairwise
 from typing import Final, NamedTuple
+from uuid import UUID
 
 from xxhash import xxh3_64_intdigest
 
+from raftdoc.document.key import ascending_key
 from raftdoc.document.types import KEY_STRING
 
 HASH_COUNT: Final = 1 << 64
@@ -26,6 +28,7 @@ _NEAR_PREFIX_BITS: Final = 32
 _NEAR_PREFIX_COUNT: Final = 1 << _NEAR_PREFIX_BITS
 _LOW_BITS_MASK: Final = _NEAR_PREFIX_COUNT - 1
 _STRING_END: Final = b"\x00"
+_UUID_KEY_PREFIX: Final = ascending_key({"$binary": {"base64": "A" * 22 + "==", "subType": "04"}})[:-16]
 
 
 class HashRange(NamedTuple):
@@ -52,9 +55,19 @@ def shard_of(id_hash: int, shard_count: int) -> int:
 
 
 def place_of(value_key: bytes) -> int:
-    """Return the place of the documents whose shard key has this encoded value."""
+    """Return the place of the documents whose shard key has this encoded value.
+
+    A binary UUID has the place of its string, because the Python client searches for both forms.
+    """
+    if value_key.startswith(_UUID_KEY_PREFIX):
+        value_key = ascending_key(str(UUID(bytes=value_key.removeprefix(_UUID_KEY_PREFIX))))
     place: int = xxh3_64_intdigest(value_key) >> _NEAR_PREFIX_BITS
     return place
+
+
+def shard_of_value(value_key: bytes, shard_count: int) -> int:
+    """Return the position of the shard that has the documents with this encoded value of a shard key."""
+    return shard_of(hash_of_place(place_of(value_key)), shard_count)
 
 
 def hash_of_place(place: int) -> int:

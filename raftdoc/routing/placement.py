@@ -17,7 +17,7 @@ from functools import partial
 from typing import Final, NamedTuple
 
 from raftdoc.document import DocumentId, id_key
-from raftdoc.document.shard_hash import hash_of, hash_of_place, shard_of
+from raftdoc.document.shard_hash import hash_of, hash_of_place, shard_of, shard_of_value
 from raftdoc.errors import (
     Moved,
     NotFound,
@@ -292,6 +292,5 @@ class PlacementResolver:
 def to_query_shards(groups: Sized, distribution: Distribution) -> CollectionShards:
     """Describe the shards of a collection in the form that the query engine uses."""
     count = len(groups)
-    return CollectionShards(
-        count, partial(distribution.shard_of, shard_count=count), distribution.shard_key, distribution.near
-    )
+    locate = partial(distribution.shard_of if distribution.shard_key is None else shard_of_value, shard_count=count)
+    return CollectionShards(count, locate, distribution.shard_key, distribution.near)

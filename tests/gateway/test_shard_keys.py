@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import AsyncIterator
 from functools import partial
 from typing import Any
+from uuid import UUID
 
 import pytest
 import pytest_asyncio
@@ -165,3 +166,22 @@ async def test_transaction_commits_although_its_check_cannot_have_the_whole_filt
 async def test_keyed_collection_does_not_move_to_another_database(tickets: Any, client: Any) -> None:
     with pytest.raises(OperationFailure, match="cannot move to another database"):
         await client.admin.command("renameCollection", "desk.tickets", to="other.tickets")
+
+
+@pytest.mark.parametrize("typed", [False, True])
+async def test_uuid_in_both_forms_is_one_value_of_the_key(own: AsyncClient, typed: bool) -> None:
+    desk = await own.create_database("desk", {"parts": 4})
+    await desk.create_collection("days", {"shard_key": "tenant"})
+    days = desk["days"].with_options(typed=typed)
+    for tenant in [UUID(int=number) for number in range(8)]:
+        await days.insert_many([{"tenant": str(tenant), "day": 0}, {"tenant": tenant, "day": 0}])
+        for _ in range(2):
+            await days.update_one({"tenant": tenant, "day": 1}, {"$inc": {"n": 1}}, upsert=True)
+        assert (await days.update_many({"tenant": tenant}, {"$inc": {"n": 1}})).modified_count == 3
+        assert sorted([each["n"] async for each in days.find({"tenant": tenant})]) == [1, 1, 3]
+        assert len((await days.find({"tenant": tenant}).explain())["parts"]) == 1
+
+        async def work(transaction: Any, tenant: UUID = tenant) -> None:
+            transaction["days"].update_one({"_id": tenant.int, "tenant": tenant}, {"$inc": {"n": 1}}, upsert=True)
+
+        await desk.with_options(typed=typed).transaction(work)

@@ -17,6 +17,7 @@ from typing import Any, Final, NamedTuple, TypeAlias
 from raftdoc.database.changes.head_start import RangeWatermarks
 from raftdoc.document import JsonValue, encode_json
 from raftdoc.document.pieces import decode_json
+from raftdoc.document.shard_hash import shard_of_value
 from raftdoc.errors import InvalidQuery
 from raftdoc.errors.mongo_codes import BAD_VALUE
 from raftdoc.ids import GroupId, Index
@@ -29,7 +30,6 @@ from raftdoc.query.spec_size import SHORT_QUERY_LIMITS
 from raftdoc.read_sets.equalities import keys_at_path
 from raftdoc.statemachine.changes.log import FOR_DATABASE_FEEDS, LoggedChange
 from raftdoc.statemachine.changes.retention import entry_end_position
-from raftdoc.statemachine.shards.service import DEFAULT_DISTRIBUTION
 
 SCOPE_HASH_BYTES: Final = 8
 DocumentParser: TypeAlias = Callable[[bytes], Any]
@@ -142,7 +142,7 @@ class FeedScope:
         """Return the only shard that can have the feed's documents, if they are placed by this field. Or else None."""
         for choice in self.key_choices:
             if {path for path, _ in choice} == {shard_key}:
-                shards = {DEFAULT_DISTRIBUTION.shard_of(key, shard_count) for _, key in choice}
+                shards = {shard_of_value(key, shard_count) for _, key in choice}
                 if len(shards) == 1:
                     return shards.pop()
         return None

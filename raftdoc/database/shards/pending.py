@@ -6,7 +6,7 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from typing import Any, Final, NamedTuple, TypeVar
 
 from raftdoc.database.reads.queries import QueryRunner, rejected_write_position
-from raftdoc.database.writes.locator import DocumentLocator, expose_replacement
+from raftdoc.database.writes.locator import DocumentLocator, expose_inserted_fields
 from raftdoc.document import DocumentId, check_id, format_id
 from raftdoc.document.key import decode_key
 from raftdoc.document.value import id_from_stored_value
@@ -97,11 +97,11 @@ async def divide_pending_writes(
     locators = [placements.build_locator(database, name) for name in fields.collections]
     for number, name in enumerate(fields.collections):
         if (shard_key := placements.shard_key(database, name)) is not None:
-            steps = [
-                expose_replacement(step, fields.changes[step[3]] if step[0] == StepKind.UPDATE else None)
+            steps = (
+                expose_inserted_fields(step, fields.changes[step[3]] if step[0] == StepKind.UPDATE else None)
                 for collection, step in fields.writes
                 if collection == number
-            ]
+            )
             uses = await queries.run_in_thread_if_large(len(pending), list_id_uses, shard_key, steps)
             located = await locator.locate_pending(request, database, name, shard_key, uses)
             _reject_misplaced_writes(fields, number, shard_key, uses, located.places)

@@ -45,7 +45,7 @@ from raftdoc.database.transactions.permits import keys_to_claim_in_advance
 from raftdoc.database.transactions.spec import ON_LOOP_STEPS_MAX, TransactionCheck, TransactionWrite
 from raftdoc.database.transactions.turns import TransactionTurns, Turn, list_changed_documents
 from raftdoc.database.writes.bulk_writes import encode_items
-from raftdoc.database.writes.locator import LocatedIds, expose_replacement
+from raftdoc.database.writes.locator import LocatedIds, expose_inserted_fields
 from raftdoc.database.writes.primary_shard import PrimaryShard
 from raftdoc.document import DocumentId
 from raftdoc.document.shard_hash import hash_of, shard_of
@@ -479,14 +479,12 @@ class CrossShardTransactions:
         """Locate a transaction's ids in one collection. Return None if that turns out to have no shard key."""
         items = [item for name, item in writes if name == collection]
         checked = [check[1] for name, id, check in checks if name == collection and id is not None]
-        byte_count, steps = (
-            sum([item.byte_count for item in items]),
-            [expose_replacement(item.step, item.change) for item in items],
-        )
+        byte_count = sum([item.byte_count for item in items])
 
         async def locate() -> LocatedIds | None:
             if (shard_key := self._placements.shard_key(database, collection)) is None:
                 return None
+            steps = (expose_inserted_fields(item.step, item.change) for item in items)
             uses = await self._queries.run_in_thread_if_large(byte_count, list_id_uses, shard_key, steps, checked)
             return await self._primary.locator.locate_writes(request, database, collection, shard_key, uses)
 

@@ -22,13 +22,13 @@ def is_keyed_change(spec: UpdateSpec, shard_key: str | None) -> bool:
 
 
 def find_filter_place(spec: UpdateSpec, shard_key: str) -> int | None:
-    """Return the place of the only value that a filter allows, or None if it has no such value."""
-    values = extract_listed_ids(
-        normalize_filter(spec.filter if spec.own_filter is None else spec.own_filter), shard_key, 1
-    )
-    if not values or (spec.is_collated and contains_string(values[0])):
+    """Return the place of the only value that a filter allows, which may be a UUID in both forms, or else None."""
+    filter = normalize_filter(spec.filter if spec.own_filter is None else spec.own_filter)
+    values = extract_listed_ids(filter, shard_key, 2) or []
+    if spec.is_collated and any(map(contains_string, values)):
         return None
-    return _place_of_value(values[0])
+    places = set(map(_place_of_value, values))
+    return places.pop() if len(places) == 1 else None
 
 
 def find_id_use(spec: UpdateSpec, shard_key: str) -> IdUse | None:

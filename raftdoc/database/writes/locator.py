@@ -10,7 +10,8 @@ from typing import NamedTuple, TypeVar
 
 from raftdoc.cluster.services import NodeServices
 from raftdoc.database.rpcs import LOOK_UP_BINDINGS
-from raftdoc.document import DocumentId, id_key
+from raftdoc.document import DocumentId, encode_json, id_key
+from raftdoc.document.pieces import decode_json
 from raftdoc.document.shard_hash import hash_of, hash_of_place, shard_of
 from raftdoc.errors import AccessDenied, KeyExpired, NotFound
 from raftdoc.ids import GroupId
@@ -157,11 +158,17 @@ class DocumentLocator:
         return await ask_homes(locate, wanted, look_up_in_home), recorded
 
 
-def expose_replacement(step: WriteStep, change: EncodedChange | None) -> WriteStep:
-    """Return an upsert whose change is a whole document as a step with that document, so that its place is known."""
+def expose_inserted_fields(step: WriteStep, change: EncodedChange | None) -> WriteStep:
+    """Return an upsert as a step that shows what it inserts, as far as that is known, so that its place is too."""
     if step[0] != StepKind.UPDATE or not step[4] or change is None or change[0] != ChangeKind.UPDATE:
         return step
-    return step if change[1].startswith((b"[", b'{"$')) else replace_step(step[1], change[1], upsert=True)
+    if not change[1].startswith((b"[", b'{"$')):
+        return replace_step(step[1], change[1], upsert=True)
+    # The Python client sets a UUID like this, because its filter has both forms of it.
+    match b'"$setOnInsert":' in change[1] and decode_json(change[1]):
+        case {"$setOnInsert": dict(fields)}:
+            return (*step[:4], encode_json(fields | decode_json(step[4])), *step[5:])
+    return step
 
 
 async def run_routed(

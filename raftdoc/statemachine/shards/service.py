@@ -119,7 +119,7 @@ class Distribution(NamedTuple):
         return hash_of(id_key, self.near)
 
     def shard_of(self, id_key: bytes, shard_count: int) -> int:
-        """Return the shard of an id. With a shard key, that is the id's home, or the shard of an encoded value."""
+        """Return the shard of an id. With a shard key, that is the id's home."""
         return shard_of(hash_of(id_key, self.near), shard_count)
 
 
