@@ -55,7 +55,7 @@ MODULE_BUDGETS = {"update_by_id": 122}
 """The modules that a request may pass through."""
 DOCUMENT_BUDGETS = {"insert_many": 8.2, "build_index": 0.3, "find_many": 3.6, "read_all": 3.4, "find_by_ids": 5.2}
 """The calls that each further document may add to these methods of `Clients`."""
-TRANSACTION_LINE_BUDGET = 300
+TRANSACTION_LINE_BUDGET = 285
 """The calls that each further update by filter may add to a bulk in a transaction, without its commit."""
 BULK_DOCUMENTS = 400
 SAMPLE_COUNT = 11
