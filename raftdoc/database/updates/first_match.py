@@ -132,7 +132,7 @@ def _list_searched_ranges(plans: Sequence[Plan], found: CursorPosition | None) -
         if index is not None and not (index.kind.keys_are_values or each.are_points):
             return None
         is_in_order = found is not None and each is plan and plan.sort != "memory" and plan.insertions is None
-        ranges = [*_clip_at(plan, found)] if found is not None and is_in_order else each.ranges
+        ranges = list(_clip_at(plan, found) if found is not None and is_in_order else each.ranges)
         searched.append(
             SearchedRanges(None, (), ranges)
             if index is None

@@ -19,7 +19,7 @@ from raftdoc.document.strict_json import is_too_deep
 from raftdoc.document.types import check_tagged
 from raftdoc.errors import InvalidDocument, TooLarge
 from raftdoc.gateway.codec.encoding import DocumentArray, encode_documents
-from raftdoc.gateway.codec.pieces import PIECE_VALUES, encode_in_pieces, encode_piece
+from raftdoc.gateway.codec.pieces import encode_in_pieces
 from raftdoc.gateway.codec.values import JSON_CONVERTERS_BY_TYPE, bson_to_json, json_to_bson
 from raftdoc.limits import DOCUMENT_DEPTH_MAX, KIB, MONGO_MESSAGE_BYTES_MAX
 from raftdoc.primitives.type_tags import OBJECT_ID_TAG
@@ -153,11 +153,10 @@ def encode_values(values: list[Any]) -> DocumentArray:
         InvalidDocument: BSON cannot represent a value that was written over HTTP, such as a field name with a NUL.
         TooLarge: the array does not fit into a message.
     """
-    is_one_piece = len(values) <= PIECE_VALUES and {dict, list}.isdisjoint(map(type, values))
-    for position, value in enumerate(() if is_one_piece else values):
+    for position, value in enumerate(values):
         values[position] = json_to_bson(value)
     try:
-        array = DocumentArray(encode_piece(values) if is_one_piece else encode_in_pieces(values), len(values))
+        array = DocumentArray(encode_in_pieces(values), len(values))
     except (BSONError, OverflowError) as error:
         raise InvalidDocument(f"the answer cannot be written as BSON: {str(error)[:200]}") from None
     finally:

@@ -41,11 +41,6 @@ def encode_in_pieces(container: dict[str, Any] | list[Any]) -> bytes:
     return b"".join(parts)
 
 
-def encode_piece(values: list[Any]) -> bytes:
-    """Return the BSON of a short array, in one call. Raises like `encode_in_pieces`."""
-    return bson.encode({"": values})[_WRAPPED_FIELDS.start - _LENGTH_BYTES : -1]
-
-
 def _encode_if_large(container: dict[str, Any] | list[Any], *, is_forced: bool = False) -> list[bytes] | int:
     """Return the parts of a container's BSON, or its number of values if it can be encoded within a piece."""
     fields = iter(container.items()) if isinstance(container, dict) else zip(map(str, count()), container, strict=False)
