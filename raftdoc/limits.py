@@ -470,7 +470,7 @@ LOG_LOOP_WRITE_PAUSE: Final = 32
 """Ensures that slow writes block the event loop for at most 1/32 of the time."""
 DISK_RESERVE_BYTES: Final = 64 * MIB
 ERASE_INTERVAL_MS: Final = 7 * 24 * 3600 * 1000
-"""How often a node rewrites all its files. A week costs little, and is well within the usual month for an erasure."""
+"""How often a node erases deleted data. A week costs little, and is well within the usual month for an erasure."""
 FLUSH_APPLIED_BYTES: Final = 32 * MIB
 FLUSH_KEYS: Final = 100_000
 """The state is flushed after this many changed keys. Replaying them after a crash takes about a second.

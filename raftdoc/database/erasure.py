@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import AsyncIterator, Callable, Collection, Sequence
 from datetime import UTC, datetime
 from functools import partial
 from typing import Final
@@ -42,7 +42,9 @@ ROUND_PAUSE_S: Final = 5.0
 RETRY_PAUSE_S: Final = 60.0
 """The pause after a full round has failed."""
 LAG_MS_MAX: Final = 60_000
-"""A full round deletes log entries that others may still need. A member that lags by more than this gets a snapshot."""
+"""A full round deletes log entries that others may still need. It waits this long, and starts again if they lag."""
+LAG_GRACE_DIVISOR: Final = 28
+"""A round waits for lagging members for this part of the interval, six hours of a week. Then they need a snapshot."""
 CLOCK_CHECK_INTERVAL_MS: Final = 60_000
 """Rounds follow the wall clock, which can jump, so that restarts do not postpone them."""
 ALL_KEYS: Final = b"", b"\xff" * 5
@@ -69,7 +71,7 @@ class Eraser:
         self._search_indexes = search_indexes
         self._claims = claims
         self._results = results
-        groups, erased_ms = platform.erasure
+        groups, erased_ms, self._resume = platform.erasure
         self._queued = set(platform.log.departed_groups if groups is None else groups)
         # The phase keeps the nodes of a new cluster from rewriting their files at the same time.
         first_ms = platform.clock.wall_ms() - int(settings.flush_phase * self._interval_ms)
@@ -94,9 +96,8 @@ class Eraser:
         if self._platform.erasure.erased_ms is None:
             self._save()
         while True:
-            begun_ms = self._node.clock.wall_ms()
             # A time in the future was saved under a wrong clock, and must not delay the round by more than an interval.
-            left_ms = self._interval_ms - abs(begun_ms - self._erased_ms)
+            left_ms = self._interval_ms - abs(self._node.clock.wall_ms() - self._erased_ms)
             if left_ms > 0 and not self._queued:
                 self._has_work.clear()
                 await wait_for_event(self._has_work, min(left_ms, CLOCK_CHECK_INTERVAL_MS) * NS_PER_MS)
@@ -107,8 +108,7 @@ class Eraser:
                 if self._running:
                     await self._erase_replicas(sorted(self._running))
                 else:
-                    await self._erase_all()
-                    self._erased_ms = begun_ms
+                    await self._erase_all(may_wait=-left_ms < self._interval_ms // LAG_GRACE_DIVISOR)
             except (DiskFull, OSError) as error:
                 log.warning("deleted data cannot be erased yet reason=%s", error)
                 self._queued |= self._running
@@ -117,20 +117,32 @@ class Eraser:
             self._save()
             await asyncio.sleep(pause_s)
 
-    async def _erase_all(self) -> None:
-        began = datetime.fromtimestamp(self._node.clock.wall_ms() // 1000, UTC)
+    async def _erase_all(self, *, may_wait: bool) -> None:
+        """Run or resume a full round. If `may_wait`, do nothing while a member of a group that this node leads lags."""
+        begun_ms, start = self._resume or (self._node.clock.wall_ms(), ALL_KEYS[0])
+        self._check_free_space()
+        if self._resume is None:
+            applied = await self._maintenance.flush_applied()
+            await asyncio.sleep(min(LAG_MS_MAX, self._interval_ms) / 1000)
+            if may_wait and any(each.is_leader and each.core.min_match_index() < applied[each] for each in applied):
+                return
+            await _wait_while(lambda: not self._maintenance.truncate_to(applied))
+            await self._rewrite_log()
+        self._claims.request_cleanup_passes()
+        async for position in self._rewrite_tables([(start, ALL_KEYS[1])]):
+            if position is not None:
+                self._resume = begun_ms, position
+                self._save()
+            self._check_free_space()
+        self._search_indexes.request_rewrites()
+        await _wait_while(self._search_indexes.has_pending_rewrites)
+        self._erased_ms, self._resume = begun_ms, None
+        log.info("deleted data is erased deleted_before=%s", datetime.fromtimestamp(begun_ms // 1000, UTC).isoformat())
+
+    def _check_free_space(self) -> None:
         state_bytes = self._platform.engine.statistics().get("sst_bytes", 0)
         if self._node.health.is_disk_full or not self._maintenance.has_space_to_compact(state_bytes):
             raise DiskFull("there is too little free space to rewrite the files")
-        self._claims.request_cleanup_passes()
-        applied = await self._maintenance.flush_applied()
-        await asyncio.sleep(min(LAG_MS_MAX, self._interval_ms) / 1000)
-        await _wait_while(lambda: not self._maintenance.truncate_to(applied))
-        await self._rewrite_log()
-        await self._rewrite_tables([ALL_KEYS])
-        self._search_indexes.request_rewrites()
-        await _wait_while(self._search_indexes.has_pending_rewrites)
-        log.info("deleted data is erased deleted_before=%s", began.isoformat())
 
     async def _erase_replicas(self, groups: Collection[GroupId]) -> None:
         # The deletion of an incarnation also waits for the replica's tombstone, after which its entries are dead.
@@ -138,7 +150,8 @@ class Eraser:
         await self._rewrite_log()
         await _wait_while(lambda: self._search_indexes.is_using_removed(groups))
         await self._search_indexes.delete_files_of_removed(groups)
-        await self._rewrite_tables([group_range(group) for group in groups])
+        async for _ in self._rewrite_tables([group_range(group) for group in groups]):
+            pass
         # This comes last, because the engine has waited for the queries that were running. After an ordinary move,
         # their cursors stay usable.
         self._results.evict_files_of(set(filter(self._is_excluded, groups)))
@@ -152,9 +165,11 @@ class Eraser:
                 node.relocate_old_entries(RELOCATE_BYTES)
             await asyncio.sleep(POLL_INTERVAL_S)
 
-    async def _rewrite_tables(self, ranges: Sequence[tuple[bytes, bytes]]) -> None:
-        step = partial(next, self._platform.engine.erase(ranges), True)
-        while not await self._node.executors.run_compaction(step):  # noqa: ASYNC110  # no one event tells
+    async def _rewrite_tables(self, ranges: Sequence[tuple[bytes, bytes]]) -> AsyncIterator[bytes | None]:
+        """Run and yield the steps of `Engine.erase`, which never yields an empty key."""
+        step = partial(next, self._platform.engine.erase(ranges), b"")
+        while (position := await self._node.executors.run_compaction(step)) != b"":
+            yield position
             await asyncio.sleep(POLL_INTERVAL_S)
 
     def _is_excluded(self, group: GroupId) -> bool:
@@ -162,7 +177,7 @@ class Eraser:
 
     def _save(self) -> None:
         try:
-            self._platform.save_erasure(ErasureRecord(self._queued | self._running, self._erased_ms))
+            self._platform.save_erasure(ErasureRecord(self._queued | self._running, self._erased_ms, self._resume))
         except OSError as error:
             log.warning("the progress of the erasure cannot be saved, so a restart would repeat it reason=%s", error)
 

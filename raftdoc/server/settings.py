@@ -458,7 +458,7 @@ class Settings:
         values.milliseconds_parser(1000, 365 * 24 * 3600 * 1000),
         limits.ERASE_INTERVAL_MS,
         MS,
-        "how often the node rewrites all its files, so that deleted data leaves its disk",
+        "how often the node rewrites the files that can hold deleted data, which then leaves its disk",
     )
     log_cache_bytes: int = declare_setting(
         values.byte_count_parser(1 * limits.MIB, 16 * 1024 * limits.MIB),

@@ -12,7 +12,7 @@
                             again
       known_starts.json     {node: start}: the latest boot id of each peer
       known_addresses.json  {host: [address]}: the last result of DNS for the names of this node and its peers
-      unerased.json         {"groups", "erased_ms"}: see `ErasureRecord`. Empty if it could not be saved
+      unerased.json         {"groups", "erased_ms", "resume"}: see `ErasureRecord`. Empty if it could not be saved
       log/                  segments of the Raft log, and spares
         owner.json          a copy of the identity, and "start": the latest boot id that has used this log
       state/                RocksDB
@@ -93,6 +93,8 @@ class ErasureRecord(NamedTuple):
     """The groups whose removed replicas have yet to be erased, or None if that is unknown."""
     erased_ms: int | None = None
     """When the last complete erasure of all deleted data began."""
+    resume: tuple[int, bytes] | None = None
+    """When an unfinished one began, and the key at which it continues."""
 
 
 class DataDirectory:
@@ -389,13 +391,15 @@ class DataDirectory:
             if not path.stat().st_size:
                 return ErasureRecord(None, 0)
         record = _read_json_at_startup(path) or {}
-        return ErasureRecord(record.get("groups", ()), record.get("erased_ms"))
+        resume = (saved := record.get("resume")) and (saved[0], bytes.fromhex(saved[1]))
+        return ErasureRecord(record.get("groups", ()), record.get("erased_ms"), resume)
 
     def save_erasure(self, record: ErasureRecord) -> None:
         """Durably replace the progress of the erasure. If that raises OSError, the next start erases everything."""
         path = self.path / "unerased.json"
+        groups, resume = sorted(record.groups or ()), record.resume and (record.resume[0], record.resume[1].hex())
         try:
-            write_json_file(path, {"groups": sorted(record.groups or ()), "erased_ms": record.erased_ms})
+            write_json_file(path, {"groups": groups, "erased_ms": record.erased_ms, "resume": resume})
         except OSError:
             # Safety: the old record would report removed replicas as erased. Emptying it needs no free space.
             with path.open("wb") as file:

@@ -190,11 +190,12 @@ class Engine(Protocol):
         """
         ...
 
-    def erase(self, ranges: Sequence[tuple[bytes, bytes]]) -> Iterator[None]:
+    def erase(self, ranges: Sequence[tuple[bytes, bytes]]) -> Iterator[bytes | None]:
         """Remove all traces of the deleted keys of some ranges from the table files, in steps.
 
         This waits for the snapshots and scans that can still read those files, so pause between the steps. Each step
-        blocks: run it in a thread. Raises like `compact`.
+        blocks: run it in a thread. Some steps yield the key from which another call can continue the current range.
+        Raises like `compact`.
         """
         ...
 

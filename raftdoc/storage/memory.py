@@ -175,9 +175,9 @@ class MemoryEngine:
         self.flush()
         return 0
 
-    def erase(self, ranges: Sequence[tuple[bytes, bytes]]) -> Iterator[None]:
+    def erase(self, ranges: Sequence[tuple[bytes, bytes]]) -> Iterator[bytes | None]:
         self.flush()
-        yield
+        yield None
 
     def is_full(self) -> bool:
         return False

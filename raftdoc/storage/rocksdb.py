@@ -36,7 +36,7 @@ import re
 import shutil
 from bisect import bisect_left, insort
 from collections import deque
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from itertools import chain, filterfalse, islice, repeat, takewhile
@@ -104,6 +104,10 @@ While idempotency records or changes expire, every flush has dense deletions, an
 """
 ERASE_STEP_BYTES: Final = 128 * MIB
 """A node that stops has to wait for a compaction, and a compaction needs free space for a copy of its files."""
+ERASE_SECTIONS: Final = 16
+"""A restart repeats about one section of an erasure, and readers keep the replaced files of about one on the disk."""
+COMPACTED_TABLE_PATTERN: Final = re.compile(r"^ (\d+):\d+\[0 \.\. 0\]", re.MULTILINE)
+"""Matches a table whose sequence numbers are all 0, which means that it has no tombstone and no old version."""
 DELETE_BATCH_KEYS: Final = 1000
 BLOCK_BYTES: Final = 16 * KIB
 """A disk reads this about as fast as 4 KiB. A cold cache then fills with a quarter of the reads."""
@@ -726,27 +730,55 @@ class RocksEngine:
         # Concurrent writes can add more than the compaction has freed.
         return max(0, before_bytes - self.statistics()["sst_bytes"])
 
-    def erase(self, ranges: Sequence[tuple[bytes, bytes]]) -> Iterator[None]:
+    def erase(self, ranges: Sequence[tuple[bytes, bytes]]) -> Iterator[bytes | None]:
         deleted_at = self._db.latest_sequence_number()
         self.flush()
         # A compaction keeps everything that a snapshot can read. The property is 0 if there is no snapshot.
         while 0 < (self._db.property_int_value("rocksdb.oldest-snapshot-sequence") or 0) < deleted_at:
-            yield
-        # By default, a file that reaches the last level is not rewritten, and keeps the keys of its tombstones.
-        options = CompactOptions()
-        options.set_bottommost_level_compaction(BottommostLevelCompaction.force_optimized())
+            yield None
+        compacted = {*map(int, COMPACTED_TABLE_PATTERN.findall(self._db.property_value("rocksdb.sstables") or ""))}
+        is_clean = {file["name"]: int(Path(file["name"]).stem) in compacted for file in self._db.live_files()}
         for start, stop in ranges:
-            first = start
-            for last in [*self._find_step_ends(start, stop), stop]:
-                self._compact_range(first, last, options)
+            first, ends = start, [*self._find_step_ends(start, stop)]
+            for count, last in enumerate(ends, 1):
+                self._erase_step(first, last, is_clean)
                 # A compaction includes its last key.
                 first = last + b"\0"
-                yield
+                if count % (len(ends) // ERASE_SECTIONS + 1) == 0:
+                    # Safety: otherwise one long reader would keep a second copy of the whole state on the disk.
+                    yield from self._wait_for_replaced_tables()
+                    yield first
+                yield None
+            self._erase_step(first, stop, is_clean)
+            yield None
         # The MANIFEST still has the first and last keys of the files that its last change has deleted. So rewrite one
         # more file.
         if keys := [file["start_key"] for file in self._db.live_files()]:
-            self._compact_range(min(keys), min(keys), options)
-        # A replaced file is deleted only after its last iterator.
+            self._rewrite_range(min(keys), min(keys))
+        yield from self._wait_for_replaced_tables()
+
+    def _erase_step(self, first: bytes, last: bytes, is_clean: Mapping[str, bool]) -> None:
+        """Erase an inclusive range. `is_clean` covers the tables that existed at the start of the erasure."""
+        # This leaves alone the lowest tables that nothing overlaps, and those that it only moves down.
+        self._compact_range(first, last, CompactOptions())
+        files = [file for file in self._db.live_files() if file["start_key"] <= last and file["end_key"] >= first]
+        lowest = max((file["level"] for file in files), default=0)
+        files = [file for file in files if file["level"] == lowest]
+        # A newer table has no old versions, but can have old tombstones. Its counts are 0 until RocksDB has read them.
+        files = [
+            file for file in files if not is_clean.get(file["name"], file["num_entries"] and not file["num_deletions"])
+        ]
+        if files:
+            start, end = min(file["start_key"] for file in files), max(file["end_key"] for file in files)
+            self._rewrite_range(max(first, start), min(last, end))
+
+    def _rewrite_range(self, first: bytes, last: bytes) -> None:
+        options = CompactOptions()
+        options.set_bottommost_level_compaction(BottommostLevelCompaction.force_optimized())
+        self._compact_range(first, last, options)
+
+    def _wait_for_replaced_tables(self) -> Iterator[None]:
+        """Yield until the tables that have been replaced so far are deleted, which is after their last iterator."""
         replaced = self._list_unused_tables()
         while replaced := replaced & self._list_unused_tables():
             yield
@@ -913,7 +945,7 @@ def _build_options(write_buffer_bytes: int, write_buffers_max: int, open_files_m
     options.set_keep_log_file_num(4)
     options.set_max_log_file_size(4 * MIB)
     # RocksDB's LOG and MANIFEST contain keys, which `erase` cannot remove. So the LOG is rotated daily, and each change
-    # of the files starts a new MANIFEST.
+    # of the files starts a new MANIFEST. That costs a background thread 2 us and 160 bytes per table.
     options.set_log_file_time_to_roll(24 * 3600)
     options.set_max_manifest_file_size(1)
     options.set_stats_dump_period_sec(0)

@@ -226,7 +226,7 @@ async def test_log_is_erased_while_a_member_is_down_and_restarts_do_not_postpone
         member, before = world.members[N1], world.members[N1].erasure
         await world.stop(N1)
         assert any(SECRET in content for content in read_files(member.files))
-        clock.days += 7
+        clock.days += 8
         await world.start(N1)
         await world.wait_until("it is erased", lambda: member.erasure != before)
         assert not any(SECRET in content for content in read_files(member.files))
@@ -234,6 +234,52 @@ async def test_log_is_erased_while_a_member_is_down_and_restarts_do_not_postpone
         group = world.processes[N1].directory.catalog.databases["shop"].group
         machines = lambda: {world.node(id).replicas[group].machine.applied_index for id in world.ids}  # noqa: E731
         await world.wait_until("it has caught up", lambda: len(machines()) == 1)
+
+
+async def test_round_waits_for_a_member_that_is_down_briefly(monkeypatch: pytest.MonkeyPatch) -> None:
+    for name, value in (("LAG_MS_MAX", 100), ("CLOCK_CHECK_INTERVAL_MS", 100), ("ROUND_PAUSE_S", 0)):
+        monkeypatch.setattr(erasure, name, value)
+    clock = DayOffsetClock()
+    async with InProcessCluster(3, clock=clock) as world:
+        await world.create("shop")
+        await world.stop(NodeId("n3"))
+        body = b'{"_id":"a"}'
+        await world.database(N1).put_document(
+            world.request(), "shop", "c", "a", body, if_match=None, if_none_match=False
+        )
+        group = world.processes[N1].directory.catalog.databases["shop"].group
+        (leader,) = (id for id in ("n1", "n2") if world.node(id).replicas[group].is_leader)
+        member, flushes = world.members[NodeId(leader)], world.node(leader).metrics.flushes
+        before, flush_count = member.erasure, flushes.value
+        clock.days += 7
+        await world.wait_until("two attempts", lambda: flushes.value > flush_count + 2 or member.erasure != before)
+        assert member.erasure == before
+        await world.start(NodeId("n3"))
+        await world.wait_until("it is erased", lambda: member.erasure.erased_ms != before.erased_ms)
+
+
+async def test_round_resumes_in_the_tables_after_a_restart(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(erasure, "LAG_MS_MAX", 1)
+    clock, starts = DayOffsetClock(), list[bytes]()
+
+    def erase(ranges: Sequence[tuple[bytes, bytes]]) -> Iterator[bytes | None]:
+        starts.append(ranges[0][0])
+        if len(starts) == 1:
+            yield b"half"
+            raise DiskFull("no space")
+
+    async with InProcessCluster(1, clock=clock) as world:
+        member = world.members[N1]
+        monkeypatch.setattr(member.engine, "erase", erase)
+        for count in (1, 2):
+            await world.stop(N1)
+            before = member.erasure
+            clock.days += 7 if count == 1 else 1
+            await world.start(N1)
+            await world.wait_until("progress", lambda: member.erasure != before)  # noqa: B023
+        assert starts == [b"", b"half"]
+        # What was deleted during the round may still be in the first half.
+        assert member.erasure == ErasureRecord(set(), before.resume[0])
 
 
 async def test_node_that_could_not_save_its_progress_reports_and_erases_its_removed_replicas() -> None:

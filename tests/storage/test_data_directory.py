@@ -488,8 +488,9 @@ def test_damaged_record_of_addresses_counts_as_empty(tmp_path: Path, damage: byt
 def test_erasure_record_that_could_not_be_saved_is_unknown_instead_of_outdated(tmp_path: Path) -> None:
     with closing(DataDirectory.open(tmp_path, cluster=ClusterId("c"), node=NodeId("n1"))) as data:
         assert data.read_erasure() == ErasureRecord()
-        data.save_erasure(ErasureRecord([], 5))
-        assert data.read_erasure() == ErasureRecord([], 5)
+        for record in (ErasureRecord([], 5), ErasureRecord([], 5, (9, b"\xff"))):
+            data.save_erasure(record)
+            assert data.read_erasure() == record
         (tmp_path / "unerased.new").mkdir()
         with pytest.raises(OSError, match="unerased"):
             data.save_erasure(ErasureRecord([GroupId(7)], 5))

@@ -546,6 +546,46 @@ def test_erase_removes_the_first_and_last_keys_of_tables_from_every_file(
         assert dict(engine.scan(*ALL)) == kept
 
 
+def write_tables(engine: RocksEngine, prefixes: bytes) -> None:
+    """Write one table without dead data for each prefix."""
+    for prefix in prefixes:
+        for _ in range(2):
+            engine.write({b"%c%d" % (prefix, number): b"kept" for number in range(10)})
+            engine.compact([(bytes([prefix]), bytes([prefix + 1]))])
+
+
+def test_erase_rewrites_only_the_tables_that_can_hold_dead_data(tmp_path: Path) -> None:
+    secret = Random(1).randbytes(32)
+    with closing(RocksEngine(tmp_path)) as engine:
+        write_tables(engine, b"abcd")
+        untouched = sorted(tmp_path.glob("*.sst"))[1:3]
+        engine.write({b"d1": secret})
+        # The snapshot keeps the old value in the last level, where no tombstone or newer table points to it.
+        with engine.snapshot():
+            engine.write({b"d1": b"changed"})
+            engine.compact([(b"d", b"e")])
+        list(engine.erase([ALL]))
+        assert not [path for path in tmp_path.glob("*.sst") if secret in path.read_bytes()]
+        assert all(path.exists() for path in untouched)
+
+
+def test_erase_does_not_copy_the_whole_state_while_a_scan_keeps_the_old_tables(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("raftdoc.storage.rocksdb.ERASE_STEP_BYTES", 1)
+    with closing(RocksEngine(tmp_path)) as engine:
+        write_tables(engine, b"abcdef")
+        for prefix in b"abcdef":
+            engine.write({b"%c1" % prefix: None})
+            engine.flush()
+        readers, steps = [engine.scan(*ALL)], engine.erase([ALL])
+        assert list(islice(steps, 20)) == [None] * 20
+        readers.clear()
+        positions = list(filter(None, steps))
+        assert len(positions) > 2
+        assert positions == sorted(positions)
+
+
 def test_block_cache_drops_the_blocks_of_deleted_tables(tmp_path: Path) -> None:
     engine, cached_bytes = RocksEngine(tmp_path), []
     for number in range(6):
