@@ -39,8 +39,9 @@ Writes NDJSON, a JSON array, CSV, TSV or Parquet, as the name of the file says. 
   raftdoc export shop orders orders/
   raftdoc export shop acme/ --filter '{"tenant": "acme"}' --files acme/     from all collections, in one snapshot
 
-A collection is read page by page, in the order of its ids, while writes continue: each page shows the moment at which
-it was read. The file has the name NAME.part until it is complete; if the export fails, NAME.part is deleted. A table
+With --filter, the documents are read from one snapshot. That turns the change log on, and fails if writers get too far
+ahead. A whole collection is read page by page, in the order of its ids: each page shows the moment at which it was
+read. The file has the name NAME.part until it is complete; if the export fails, NAME.part is deleted. A table
 has a column for each of --fields, or for each field that a document has; the fields of objects have columns of their
 own. Lists are written as JSON, and so are dates and decimals: {"$date": "2024-03-05T10:00:00Z"}. With --plain, they are
 text for other programs: 2024-03-05T10:00:00Z. `raftdoc import` can read these files: NDJSON and JSON give the same
@@ -101,7 +102,11 @@ def run(arguments: argparse.Namespace) -> int:
     assert kind is not None
     try:
         with warn_if_reads_filtered(arguments, arguments.collection, "documents", "the export has no others"):
-            count = _export_to_folder(arguments, fields) if is_folder else _export_to_file(arguments, kind, fields)
+            at = None if arguments.filter is None else _take_snapshot(arguments)
+            if is_folder:
+                count = _export_to_folder(arguments, fields, at)
+            else:
+                count = _export_to_file(arguments, kind, fields, at)
     except BadFile as error:
         raise CannotRun(str(error)) from None
     except OSError as error:
@@ -147,17 +152,24 @@ def _export_selection(arguments: argparse.Namespace) -> int:
     return 0
 
 
-def _export_to_file(arguments: argparse.Namespace, kind: str, fields: list[str] | None) -> int:
+def _take_snapshot(arguments: argparse.Namespace) -> str:
+    from raftdoc.client.options import CallOptions
+
+    with create_client(arguments, CallOptions(timeout_s=BATCH_TIMEOUT_S)) as client:
+        return client.database(arguments.database).snapshot()
+
+
+def _export_to_file(arguments: argparse.Namespace, kind: str, fields: list[str] | None, at: str | None) -> int:
     from raftdoc.client.options import CallOptions
     from raftdoc.tools.transfer.export_file import export_file
 
     forms = {"plain": arguments.plain, "verbatim": arguments.verbatim}
     with create_client(arguments, CallOptions(timeout_s=BATCH_TIMEOUT_S, exact=not arguments.plain)) as client:
         collection = client.database(arguments.database).collection(arguments.collection)
-        return export_file(collection, arguments.file, kind, arguments.filter, fields, **forms)
+        return export_file(collection, arguments.file, kind, arguments.filter, fields, at=at, **forms)
 
 
-def _export_to_folder(arguments: argparse.Namespace, fields: list[str] | None) -> int:
+def _export_to_folder(arguments: argparse.Namespace, fields: list[str] | None, at: str | None) -> int:
     from raftdoc.client.options import CallOptions
     from raftdoc.tools.transfer.export_folder import Selection, export_folder
     from raftdoc.tools.transfer.files.outputs import open_folder
@@ -170,6 +182,7 @@ def _export_to_folder(arguments: argparse.Namespace, fields: list[str] | None) -
         collection=arguments.collection,
         filter=arguments.filter or {},
         fields=tuple(fields or ()),
+        at=at,
     )
     with open_folder(arguments.file) as folder, Progress("documents") as shown:
         return export_folder(selection, folder, shown)

@@ -355,6 +355,10 @@ class Cursor(PymongoHintsMixin, Tables, Generic[DocumentT]):
         """Return a cursor that uses the index with this name."""
         return Cursor(self._portal, self._inner.hint(index))
 
+    def at(self, snapshot: str) -> Cursor[DocumentT]:
+        """Return a cursor that reads from a snapshot; see `AsyncCursor.at`."""
+        return Cursor(self._portal, self._inner.at(snapshot))
+
     def split(self, count: int) -> list[Cursor[DocumentT]]:
         """Return at most `count` cursors over ranges of ids, for parallel tasks; see `AsyncCursor.split`."""
         return [Cursor(self._portal, each) for each in self._portal.run(self._inner.split(count))]
@@ -768,6 +772,7 @@ class Database(PymongoHintsMixin):
     drop_collection = _make_blocking(AsyncDatabase.drop_collection)
     collections = _make_blocking(AsyncDatabase.collections)
     list_collection_names = _make_blocking(AsyncDatabase.list_collection_names)
+    snapshot = _make_blocking(AsyncDatabase.snapshot)
     keep_changes = _make_blocking(AsyncDatabase.keep_changes)
     split = _make_blocking(AsyncDatabase.split)
     set_placement = _make_blocking(AsyncDatabase.set_placement)

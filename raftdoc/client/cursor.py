@@ -86,6 +86,7 @@ class QueryOptions:
     max_time_ms: int | None
     max_docs_examined: int | None
     require_index: bool
+    at: str | None = None
 
     def body(self) -> dict[str, Any]:
         """Return the request body, with only the fields that are set."""
@@ -98,6 +99,7 @@ class QueryOptions:
             "max_time_ms": self.max_time_ms,
             "max_docs_examined": self.max_docs_examined,
             "require_index": self.require_index or None,
+            "at": self.at,
         }
         return {name: value for name, value in members.items() if value is not None}
 
@@ -160,6 +162,10 @@ class AsyncCursor(PymongoHintsMixin, AsyncTables, Generic[DocumentT]):
     def hint(self, index: str) -> AsyncCursor[DocumentT]:
         """Return a cursor that uses the index with this name."""
         return self._copy_with(hint=index)
+
+    def at(self, snapshot: str) -> AsyncCursor[DocumentT]:
+        """Return a cursor that reads all its pages from a snapshot, which `AsyncDatabase.snapshot` has returned."""
+        return self._copy_with(at=snapshot)
 
     async def to_list(self, length: int | None = None) -> list[DocumentT]:
         """Return all documents, or the first `length` of them."""

@@ -340,6 +340,11 @@ class AsyncDatabase(PymongoHintsMixin):
         path = build_path("dbs", self.name, "split")
         await self._caller.call("DELETE", path, self._options, is_write=True, database=self.name)
 
+    async def snapshot(self) -> str:
+        """Return the name of the present state, for a cursor's `at`. This turns the change log on."""
+        path = build_path("dbs", self.name, "snapshots")
+        return str((await self._caller.call("POST", path, self._options, database=self.name)).json_object()["at"])
+
     async def info(self) -> dict[str, Any]:
         """Return the cluster's description of this database."""
         response = await self._caller.call("GET", build_path("dbs", self.name), self._options, database=self.name)

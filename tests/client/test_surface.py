@@ -64,7 +64,7 @@ REACHED_BY: dict[str, list[object]] = {
     "delete_file": [AsyncDatabase.delete_file],
     "do_batch": [AsyncCollection.get, AsyncCollection.put],
     "commit_transaction": [AsyncDatabase.transaction, AsyncDatabase.commit],
-    "take_snapshot": [AsyncDatabase.transaction],
+    "take_snapshot": [AsyncDatabase.transaction, AsyncDatabase.snapshot],
     "list_indexes": [AsyncCollection.indexes],
     "create_index": [AsyncCollection.create_index],
     "create_indexes": [AsyncCollection.create_indexes],

@@ -17,11 +17,13 @@ from raftdoc.tools.transfer.files.table_output import columns_of, find_mixed_col
 
 
 def find_fields(
-    collection: Collection[dict[str, Any]], filter: dict[str, Any], fields: Sequence[str]
+    collection: Collection[dict[str, Any]], filter: dict[str, Any], fields: Sequence[str], at: str | None
 ) -> Iterable[dict[str, Any]]:
     """Return the matching documents with only `_id` and these fields, or whole documents if `fields` is empty."""
     projection = projection_of(fields)
     found = collection.find(filter, projection or None)
+    if at is not None:
+        found = found.at(at)
     if set(projection) <= set(fields):
         return found
     # Narrow the results here: projections don't support array indexes, and only the document shows whether a number is
@@ -81,12 +83,13 @@ def export_file(
     filter: dict[str, Any] | None,
     fields: list[str] | None,
     *,
+    at: str | None,
     plain: bool,
     verbatim: bool,
 ) -> int:
     """Write the documents that match a filter to a file in the format `kind`, and return their number."""
     with open_output(name) as file, Progress("documents") as progress:
-        found = find_fields(collection, filter or {}, fields or ())
+        found = find_fields(collection, filter or {}, fields or (), at)
         # With a filter, skip the total: counting the matches may cost as much as exporting them.
         total = None if filter else collection.estimated_document_count()
         documents = _with_progress(found, progress, total)

@@ -48,6 +48,8 @@ class Selection:
     filter: dict[str, Any]
     fields: tuple[str, ...] = ()
     """The fields exactly as the user named them."""
+    at: str | None = None
+    """The snapshot to read, if any."""
 
     def open(self) -> Client:
         return Client(self.urls, self.options, self.call_options)
@@ -68,7 +70,7 @@ class Selection:
         """
         found: dict[str, Any] = {"_id": ids} if ids else {}
         found = {"$and": [found, self.filter]} if self.filter else found
-        return find_fields(client[self.database][self.collection], found, self.fields)
+        return find_fields(client[self.database][self.collection], found, self.fields, self.at)
 
 
 class _SpooledRange(NamedTuple):

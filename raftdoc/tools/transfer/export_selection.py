@@ -47,7 +47,7 @@ class SelectionExport:
         database, counts = self._client.database(self._database), Counter[str]()
         # List twice: a collection that is created or dropped around the snapshot must not be left out silently.
         infos = await database.collections()
-        self._at = (await self._post("snapshots", body=b""))["at"]
+        self._at = await database.with_options(timeout_s=BATCH_TIMEOUT_S).snapshot()
         names = {info.name for info in [*infos, *await database.collections()] if "view_on" not in info.options}
         if wrong := sorted({*chosen} - names):
             raise CommandFailed(f"{self._database} has no collection {', '.join(wrong)}, or only a view of that name")
@@ -87,14 +87,12 @@ class SelectionExport:
 
     async def _find(self, collection: str, filter: Any, sort: Any = None) -> AsyncIterator[dict[str, Any]]:
         query = {"filter": filter, "at": self._at, "limit": PAGE_DOCUMENTS} | ({"sort": sort} if sort else {})
+        path = build_path("dbs", self._database, "collections", collection, "query")
         while True:
-            page = await self._post("collections", collection, "query", body=orjson.dumps(query))
+            response = await self._client.call("POST", path, OPTIONS, database=self._database, body=orjson.dumps(query))
+            page = response.json_object()
             for document in page["documents"]:
                 yield document
             if page["cursor"] is None:
                 return
             query["cursor"] = page["cursor"]
-
-    async def _post(self, *segments: str, body: bytes) -> dict[str, Any]:
-        path = build_path("dbs", self._database, *segments)
-        return (await self._client.call("POST", path, OPTIONS, database=self._database, body=body)).json_object()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import re
 from collections.abc import Callable, Iterator
@@ -15,10 +16,11 @@ import pytest
 
 from raftdoc.cli.main import main
 from raftdoc.client.blocking import Client, Database
+from raftdoc.client.cursor import AsyncCursor
+from raftdoc.client.database import AsyncDatabase
 from raftdoc.client.errors import OutcomeUnknown
 from raftdoc.testing import LocalCluster
 from raftdoc.tools.backup.restore_selection import SelectionRestore
-from raftdoc.tools.transfer.export_selection import SelectionExport
 
 ACME = "--filter", '{"tenant": "acme"}'
 Run: TypeAlias = Callable[..., tuple[int, str]]
@@ -168,23 +170,22 @@ def test_files_are_restored_by_prefix_with_their_content(shop: Database, run: Ru
 def test_export_reads_all_collections_and_files_from_one_snapshot(
     shop: Database, run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    post, documents = SelectionExport._post, [{"_id": id, "tenant": "b" if id % 2 else "acme"} for id in range(10)]
+    take, documents = AsyncDatabase.snapshot, [{"_id": id, "tenant": "b" if id % 2 else "acme"} for id in range(10)]
     contents = {"acme/a": Random(1).randbytes(300_000), "acme/a/b": b"under a file", "acme2": b"another's"}
 
-    async def post_then_delete(export: SelectionExport, *segments: str, body: bytes) -> dict[str, Any]:
-        page = await post(export, *segments, body=body)
-        if segments[0] == "snapshots":
-            for name in ("a", "b/c"):
-                shop[name].delete_many({"_id": {"$gt": 3}})
-                shop[name].insert_one({"tenant": "acme"})
-            shop.upload("acme/a", b"later")
-        return page
+    async def take_then_delete(database: AsyncDatabase) -> str:
+        snapshot = await take(database)
+        for name in ("a", "b/c"):
+            shop[name].delete_many({"_id": {"$gt": 3}})
+            shop[name].insert_one({"tenant": "acme"})
+        shop.upload("acme/a", b"later")
+        return snapshot
 
     for name in ("a", "b/c"):
         shop[name].insert_many(documents)
     for name, content in contents.items():
         shop.upload(name, content)
-    monkeypatch.setattr(SelectionExport, "_post", post_then_delete)
+    monkeypatch.setattr(AsyncDatabase, "snapshot", take_then_delete)
     monkeypatch.setattr("raftdoc.tools.transfer.export_selection.PAGE_DOCUMENTS", 2)
     code, printed = run("export", *ACME, "--files", "acme/")
     assert (code, "a 5\nb/c 5\nfs.files 2" in printed) == (0, True), printed
@@ -193,6 +194,27 @@ def test_export_reads_all_collections_and_files_from_one_snapshot(
         assert [*map(json.loads, (out / name).read_text().splitlines())] == documents[::2]
     assert (out / "fs.files/acme/a").read_bytes() == contents["acme/a"]
     assert (out / printed.split()[-1]).read_bytes() == contents["acme/a/b"]
+
+
+@pytest.mark.parametrize("output", ["out.ndjson", pytest.param("out/", marks=pytest.mark.long)])
+def test_filtered_export_of_one_collection_reads_one_snapshot(
+    shop: Database, raftdoc_cluster: LocalCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, output: str
+) -> None:
+    fetch, documents = AsyncCursor._fetch_page, [{"_id": id, "tenant": "acme"} for id in range(4)]
+
+    async def fetch_then_delete(*arguments: Any) -> Any:
+        page = await fetch(*arguments)
+        await asyncio.to_thread(shop["orders"].delete_many, {})
+        return page
+
+    shop["orders"].insert_many([*documents, {"tenant": "other"}])
+    monkeypatch.setattr(AsyncCursor, "_fetch_page", fetch_then_delete)
+    monkeypatch.setattr("raftdoc.client.cursor.PAGE_DOCUMENTS_MAX", 2)
+    assert main(["export", "selection", "orders", f"{tmp_path}/{output}", *ACME, "--url", raftdoc_cluster.urls[0]]) == 0
+    if output.endswith("/"):
+        assert pytest.importorskip("pyarrow.parquet").read_table(tmp_path / output).to_pylist() == documents
+    else:
+        assert [*map(json.loads, (tmp_path / output).read_text().splitlines())] == documents
 
 
 @pytest.mark.parametrize("command", ["backup restore shop place", "export shop out/", "export shop orders out.json"])
