@@ -575,10 +575,8 @@ def test_erase_does_not_copy_the_whole_state_while_a_scan_keeps_the_old_tables(
     monkeypatch.setattr("raftdoc.storage.rocksdb.ERASE_STEP_BYTES", 1)
     with closing(RocksEngine(tmp_path)) as engine:
         write_tables(engine, b"abcdef")
-        for prefix in b"abcdef":
-            engine.write({b"%c1" % prefix: None})
-            engine.flush()
         readers, steps = [engine.scan(*ALL)], engine.erase([ALL])
+        engine.write({b"a1": None})
         assert list(islice(steps, 20)) == [None] * 20
         readers.clear()
         positions = list(filter(None, steps))
