@@ -15,7 +15,6 @@ from __future__ import annotations
 
 from itertools import pairwise
 from typing import Final, NamedTuple
-from uuid import UUID
 
 from xxhash import xxh3_64_intdigest
 
@@ -60,7 +59,8 @@ def place_of(value_key: bytes) -> int:
     A binary UUID has the place of its string, because the Python client searches for both forms.
     """
     if value_key.startswith(_UUID_KEY_PREFIX):
-        value_key = ascending_key(str(UUID(bytes=value_key.removeprefix(_UUID_KEY_PREFIX))))
+        text = value_key.removeprefix(_UUID_KEY_PREFIX).hex()
+        value_key = ascending_key(f"{text[:8]}-{text[8:12]}-{text[12:16]}-{text[16:20]}-{text[20:]}")
     place: int = xxh3_64_intdigest(value_key) >> _NEAR_PREFIX_BITS
     return place
 
