@@ -198,9 +198,6 @@ class OperatingSystem(ABC):
     def release_free_memory(self) -> None:  # noqa: B027
         """Return the allocator's free memory to the system, if the allocator does not do that by itself."""
 
-    def move_to_huge_pages(self) -> None:  # noqa: B027
-        """Back the memory that is already in use with huge pages, if the system allows it. This blocks for a moment."""
-
     @abstractmethod
     def major_page_faults(self) -> int:
         """Return how often this process has waited for the disk to read a page of a mapped file."""

@@ -44,10 +44,6 @@ PAGE_BYTES: Final = os.sysconf("SC_PAGE_SIZE")
 STATM_PATH: Final = "/proc/self/statm"
 STATM_BYTES_MAX: Final = 256
 PR_SET_PDEATHSIG: Final = 1
-MADV_COLLAPSE: Final = 25
-HUGE_PAGE_BYTES: Final = 2 << 20
-PRIVATE_MEMORY: Final = r"(?m)^(\w+)-(\w+) rw-p 0+ 00:00 0 *(?:\[heap\])?$"
-"""The lines of /proc/self/maps for the heap and other anonymous memory."""
 
 BYTES_ACKED: Final = Struct("120xQ")
 """The offset of `tcpi_bytes_acked` in `struct tcp_info`."""
@@ -175,24 +171,6 @@ class Linux(Posix):
         # Only glibc has malloc_trim. Other allocators return memory by themselves.
         if trim := getattr(self._libc, "malloc_trim", None):
             trim(0)
-
-    def move_to_huge_pages(self) -> None:
-        from ctypes import c_size_t, c_void_p, create_string_buffer
-
-        # With `always`, the kernel does this by itself. With `never`, the operator has forbidden it.
-        if "[madvise]" not in _read_kernel_file(self._root / "sys/kernel/mm/transparent_hugepage/enabled"):
-            return
-        size, is_resident = c_size_t(HUGE_PAGE_BYTES), create_string_buffer(HUGE_PAGE_BYTES // PAGE_BYTES)
-        for first, stop in re.findall(PRIVATE_MEMORY, _read_kernel_file(Path("/proc/self/maps"))):
-            pages = range(-(-int(first, 16) // HUGE_PAGE_BYTES), int(stop, 16) // HUGE_PAGE_BYTES)
-            for start in [c_void_p(page * HUGE_PAGE_BYTES) for page in pages]:
-                # Skip a range of which over an eighth is unused, because the process would grow by that much.
-                if (
-                    not self._libc.mincore(start, size, is_resident)
-                    and is_resident.raw.count(0) <= len(is_resident) // 8
-                ):
-                    # This never changes the contents. It fails before Linux 6.1, and if no huge page is free.
-                    self._libc.madvise(start, size, MADV_COLLAPSE)
 
     def raise_descriptor_limit(self) -> None:
         _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)

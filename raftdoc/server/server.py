@@ -11,7 +11,6 @@ import gc
 import logging
 import os
 import sys
-import threading
 from collections.abc import Callable
 from itertools import count
 from typing import Any, Protocol
@@ -127,8 +126,6 @@ async def _start_and_run(runtime: Runtime, settings: Settings, oversight: NodeLi
         tasks.create_task(runtime.watch_secret_file())
         await oversight.start(runtime)
         _tune_garbage_collector()
-        # A request touches code and objects all over the heap. With fewer TLB misses, it takes 5-10 % less CPU time.
-        threading.Thread(target=system.move_to_huge_pages, name="huge-pages", daemon=True).start()
         if is_unoptimised():
             log.info("%s", UNOPTIMISED_WARNING)
         log.info("node serves node=%s http=%s peer=%s", settings.node, settings.http_advertise, settings.peer)

@@ -2,12 +2,9 @@
 
 from __future__ import annotations
 
-import ctypes
 import gc
-import mmap
 import weakref
 from pathlib import Path
-from types import SimpleNamespace
 
 import pytest
 
@@ -93,21 +90,6 @@ def test_the_default_limit_follows_the_tightest_cgroup_or_the_machine(
         (tmp_path / name).write_text(f"{text}\n")
     assert of_machine > 100 * MIB
     assert Linux(tmp_path).usable_memory_bytes() * 9 // 10 == (expected or of_machine)
-
-
-@pytest.mark.parametrize("mode", ["always [madvise] never", "always madvise [never]"])
-def test_only_resident_memory_moves_to_huge_pages_and_only_if_allowed(tmp_path: Path, mode: str) -> None:
-    (folder := tmp_path / "sys/kernel/mm/transparent_hugepage").mkdir(parents=True)
-    (folder / "enabled").write_text(mode)
-    linux, moved = Linux(tmp_path), list[int]()
-    libc = SimpleNamespace(mincore=ctypes.CDLL(None).mincore, madvise=lambda start, *_: moved.append(start.value))
-    vars(linux)["_libc"] = libc
-    with mmap.mmap(-1, 16 * MIB, flags=mmap.MAP_PRIVATE) as memory:
-        memory[: 8 * MIB] = bytes(8 * MIB)
-        first = ctypes.addressof(ctypes.c_char.from_buffer(memory))
-        linux.move_to_huge_pages()
-    assert any(first <= start < first + 8 * MIB for start in moved) == ("[madvise]" in mode)
-    assert not any(first + 8 * MIB <= start < first + 14 * MIB for start in moved)
 
 
 @pytest.mark.extended
