@@ -139,9 +139,8 @@ class PrecommitChecks:
         if request.shard is not None and request.shard != replica.group:
             own, ask = self._dispatcher.internal_subrequest(request), self._dispatcher.dispatch_to_group
             with suppress(Moved, NotFound, Resharded):
-                return not keys or not any(
-                    await ask(request.shard, UNIQUE_KEY_HOLDERS, own, database, collection, keys)
-                )
+                holders = await ask(request.shard, UNIQUE_KEY_HOLDERS, own, database, collection, keys) if keys else ()
+                return not any(holders)
             return False
         is_id_taken = shard_key is None and any(machine.get(collection, id_key) for id_key in inserted)
         return not is_id_taken and not any(machine.find_key_holders(collection, keys))

@@ -183,7 +183,8 @@ class ReadCommands:
             id, parsed = extract_filter_id(filter_) if len(filter_) == 1 else None, None
             if id is None and command.size <= QUERY_PARSED_AT_ONCE_BYTES_MAX:
                 parsed = _parse_if_keyed(filter_, limit)
-                id = parsed and self._pending.find_key(transaction, collection, parsed, takes_any=limit == 1)
+                if parsed is not None:
+                    id = self._pending.find_key(transaction, collection, parsed, takes_any=limit == 1)
             if id is None:
                 return self._start_find(command, collection, filter_, projection, limit)
             return self._find_in_transaction(transaction, command, filter_, limit, id, parsed)

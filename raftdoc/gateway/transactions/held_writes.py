@@ -267,7 +267,8 @@ class TransactionWriteBuffer:
             written = None
             if pending := await self._pending.prepare_read(transaction, command, collection, body):
                 read = replace(read, pending=pending)
-        found, to_latest = FoundDocuments(), list if written is None else written.get_updated_versions
+        found = FoundDocuments()
+        to_latest: Callable[[Sequence[bytes]], list[bytes]] = list if written is None else written.get_updated_versions
         search = TransactionQueryState(read, None if takes_all else 1)
         while True:
             request, work = command.build_step_request(), PreparedRead.from_request(read, answers.make_find_work)

@@ -110,6 +110,8 @@ async def test_a_node_without_shards_requests_document_sizes_but_works_without_t
         await world.database("n1").drain_member(world.request(), world.ids[3], undo=False)
         await create_and_load(world)
         assert list(world.node("n4").replicas) == [CATALOG_GROUP]
+        # The sizes come from a stale read, so let the followers catch up.
+        await let_pass(1)
         if not is_answered:
             monkeypatch.setattr("raftdoc.database.shards.sizes.WAIT_NS_MAX", 0)
         counts = record_transactions(monkeypatch)
