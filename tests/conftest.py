@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from tests.tiers import TESTS, is_quick, mark_repetitions
+from tests.support.tiers import TESTS, is_quick, mark_repetitions
 
 if TYPE_CHECKING:
     from raftdoc.testing import LocalCluster

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.tiers import QUICK, TESTS, is_quick, sample_evenly, select_covering_cases
+from tests.support.tiers import QUICK, TESTS, is_quick, sample_evenly, select_covering_cases
 
 
 def test_each_value_of_each_parameter_occurs_in_the_sample_of_a_grid() -> None:

@@ -18,8 +18,8 @@ from raftdoc.api.settings import HttpSettings
 from raftdoc.database.database import Database
 from raftdoc.telemetry.metrics import Registry
 from raftdoc.transport.client_listener import ClientTls
-from tests.certificates import Certificates
 from tests.database.world import InProcessCluster
+from tests.support.certificates import Certificates
 
 from .contract import Contract
 from .observed import ObservedDatabase

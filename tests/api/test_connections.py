@@ -11,8 +11,8 @@ import pytest
 from raftdoc.api.connection import Connection
 from raftdoc.api.server import HttpServer
 from raftdoc.limits import HTTP_HEADER_BYTES_MAX, HTTP_PIPELINE_MAX, OPTIONS_BYTES_MAX
-from tests.descriptors import few_descriptors_left
-from tests.long import long_case
+from tests.support.descriptors import few_descriptors_left
+from tests.support.long import long_case
 
 from .conftest import SMALL, Api
 from .observed import ObservedDatabase

@@ -13,8 +13,8 @@ import pytest
 
 from raftdoc.api.server import HttpServer
 from raftdoc.limits import QUERY_PARTS_MAX, QUERY_VALUES_MAX
-from tests import external_data
-from tests.long import sample_cases
+from tests.support import external_data
+from tests.support.long import sample_cases
 
 from .conftest import Api
 from .wire import Wire, request_bytes

@@ -12,7 +12,7 @@ import pytest
 import uvloop
 
 from raftdoc.api.other_nodes import send_node_request
-from tests.silent_server import cancel_at_timeout
+from tests.support.silent_server import cancel_at_timeout
 
 
 @pytest.mark.extended

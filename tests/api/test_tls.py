@@ -11,7 +11,7 @@ from raftdoc.api.server import HttpServer
 from raftdoc.errors import RaftdocError
 from raftdoc.telemetry.metrics import Registry
 from raftdoc.transport.client_listener import ClientTls
-from tests.certificates import Certificates
+from tests.support.certificates import Certificates
 
 from .conftest import SMALL
 from .observed import ObservedDatabase

@@ -12,8 +12,8 @@ import pytest_asyncio
 from aiohttp import web
 
 from raftdoc.api.server import HttpServer
-from tests.chromium import CHROMIUM, QUIET
 from tests.database.world import InProcessCluster
+from tests.support.chromium import CHROMIUM, QUIET
 
 from .conftest import SendHttpRequest
 

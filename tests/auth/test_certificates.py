@@ -8,8 +8,8 @@ from raftdoc.api.server import HttpServer, HttpSettings
 from raftdoc.telemetry.metrics import Registry
 from raftdoc.transport.client_listener import ClientTls
 from tests.api.wire import Wire
-from tests.certificates import Certificates
 from tests.database.world import InProcessCluster
+from tests.support.certificates import Certificates
 
 from .conftest import SendHttpRequest
 

@@ -22,7 +22,7 @@ from tests.auth.provider import Provider
 from tests.auth.test_rules import index_users
 from tests.database.live.readers import LiveReader
 from tests.database.world import InProcessCluster
-from tests.long import extended_case, long_case
+from tests.support.long import extended_case, long_case
 
 CHAT = "/v1/dbs/chat"
 POSTS, MEMBERS = f"{CHAT}/collections/posts", f"{CHAT}/collections/members"

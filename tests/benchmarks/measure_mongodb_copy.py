@@ -18,7 +18,7 @@ from pathlib import Path
 from pymongo import MongoClient
 
 from tests.cli.dev_process import DevProcess
-from tests.mongodb_servers import run_replica_set, run_sharded_cluster
+from tests.support.mongodb_servers import run_replica_set, run_sharded_cluster
 from tests.tools.mongodb.servers import SWITCH, CommandProcess
 
 COLLECTION_COUNT = 20

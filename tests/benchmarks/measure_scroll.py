@@ -18,7 +18,7 @@ from playwright.sync_api import CDPSession, Page, sync_playwright
 
 from raftdoc.client.blocking import Client
 from raftdoc.testing import LocalCluster
-from tests.chromium import CHROMIUM, QUIET
+from tests.support.chromium import CHROMIUM, QUIET
 
 BATCH = 20_000
 TO_END = "() => Infinity"

@@ -28,8 +28,8 @@ class Measurement(NamedTuple):
 
 
 async def main() -> None:
-    from tests.certificates import Certificates, cert_path, key_path
     from tests.integration.processes import Cluster
+    from tests.support.certificates import Certificates, cert_path, key_path
 
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--rounds", type=int, default=5)

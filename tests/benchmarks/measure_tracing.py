@@ -16,7 +16,7 @@ from http.client import HTTPConnection
 from typing import Final
 
 from raftdoc.http.traceparent import TraceParent
-from tests.collector import run_collector
+from tests.support.collector import run_collector
 
 from .compare_requests import CALLS, Side, add_row_arguments, compare_nodes
 from .machine import ComparisonFailed, Machine, argument_parser, run

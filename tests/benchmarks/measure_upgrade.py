@@ -18,7 +18,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from tests.integration.upgrades import UpgradeRun
-from tests.releases import COMMITS, ReleaseNotFound
+from tests.support.releases import COMMITS, ReleaseNotFound
 
 
 async def wait_idle(seconds: float) -> None:

@@ -19,7 +19,7 @@ from raftdoc.cli.dev import PEER_PORT_OFFSET
 from raftdoc.cli.main import main
 from raftdoc.client.control import call
 from tests.cli.dev_process import READY_TIMEOUT_S, DevProcess, is_alive, reserve_ports, wait_until
-from tests.long import long_case
+from tests.support.long import long_case
 
 pytestmark = pytest.mark.processes
 DOCUMENT = "/v1/dbs/shop/collections/orders/docs/42"

@@ -16,7 +16,7 @@ from raftdoc.client.options import ClientOptions
 from raftdoc.statemachine.idempotency.records import shared_record_key
 from tests.client.scripted import http_response
 from tests.client.virtual import Health, VirtualCluster
-from tests.long import scale_example_count
+from tests.support.long import scale_example_count
 
 CALLS = 100
 

@@ -14,7 +14,7 @@ from raftdoc.client.nodes import NodeState
 from raftdoc.client.options import ClientOptions
 from raftdoc.client.pool import ConnectionPool
 from tests.client.scripted import Received, ScriptedServer, http_response, run_servers
-from tests.descriptors import no_descriptors_left
+from tests.support.descriptors import no_descriptors_left
 
 
 @pytest.fixture(autouse=True)

@@ -22,7 +22,7 @@ from raftdoc.platform import resolver
 from tests.client.scripted import unbatched_collection
 from tests.client.virtual import Health, VirtualCluster, VirtualNode, VirtualTransport, wait_until
 from tests.database.virtual_time import let_pass
-from tests.long import scale_example_count
+from tests.support.long import scale_example_count
 
 TIMEOUTS_S = st.floats(1.0, 60.0)
 

@@ -17,7 +17,7 @@ import raftdoc
 from raftdoc import AsyncDatabase, CallOptions, Client, Long, MigrationFailed
 from raftdoc.cli.main import main
 from raftdoc.testing import LocalCluster
-from tests.long import extended_case
+from tests.support.long import extended_case
 
 pytestmark = [pytest.mark.one_node, pytest.mark.processes]
 

@@ -19,8 +19,8 @@ from raftdoc.client import control, errors
 from raftdoc.client.connection import Connection
 from raftdoc.client.trust import TlsContextCache
 from raftdoc.platform import resolver
-from tests.certificates import Certificates, cert_path, key_path
 from tests.client.scripted import unbatched_collection
+from tests.support.certificates import Certificates, cert_path, key_path
 
 from .scripted import Received, ScriptedServer, echo, problem_response, run_servers
 

@@ -13,9 +13,9 @@ from opentelemetry.trace import SpanKind, StatusCode
 from raftdoc.client import errors
 from raftdoc.client.client import AsyncClient
 from raftdoc.client.otel import describe_request
-from tests.application_tracing import global_tracer
 from tests.client.scripted import Received, ScriptedServer, echo, problem_response, run_servers
 from tests.client.virtual import VirtualCluster
+from tests.support.application_tracing import global_tracer
 
 
 @pytest.fixture

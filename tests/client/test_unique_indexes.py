@@ -17,7 +17,7 @@ from raftdoc.telemetry.metrics import Registry
 from tests.database.serial_model.loopback import HOST, LoopbackLoop
 from tests.database.virtual_time import let_pass
 from tests.database.world import InProcessCluster
-from tests.long import extended_case
+from tests.support.long import extended_case
 
 PORT = 8100
 

@@ -14,7 +14,7 @@ from tests.columns.asking import eager_column_engine, put, read_outcome
 from tests.columns.drawn import RandomWorkload
 from tests.conformance.database import InProcessDatabase
 from tests.conformance.parts import InProcessShardedDatabase
-from tests.long import extended_case, long_case
+from tests.support.long import extended_case, long_case
 
 READS = 40
 SEEDS = [0, 3, *map(extended_case, range(4, 28)), *map(long_case, range(28, 400))]

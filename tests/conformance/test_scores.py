@@ -18,7 +18,7 @@ from typing import NamedTuple
 
 import pytest
 
-from tests import external_data
+from tests.support import external_data
 
 from .adapter import ConformanceEngine, connect, connect_sharded
 from .judge import area_of, judge_case

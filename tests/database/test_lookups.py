@@ -22,7 +22,7 @@ from tests.database.shards.costs import metered_database
 from tests.database.virtual_time import let_pass
 from tests.database.world import InProcessCluster
 from tests.gateway.users import add_user
-from tests.long import extended_case, long_case
+from tests.support.long import extended_case, long_case
 
 JOINED = {"room": {"$inLookup": {"from": "members", "field": "room", "filter": {"_id": "$user.name"}}}}
 GRANTS = parse_grants([{"database": "shop", "collection": "orders", "verbs": {"read": {"filter": JOINED}}}])

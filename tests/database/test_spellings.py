@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 
 from tests.database.test_call_budgets import Clients, count_calls_by_module, loaded_clients
-from tests.long import scale_example_count
 from tests.query.test_normal_filters import respell
+from tests.support.long import scale_example_count
 
 Body = dict[str, Any]
 CALLS_FACTOR_MAX = 1.8

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from importlib import import_module
 from typing import NamedTuple
 
-from tests.planting import SourcePatch, import_with_patch
+from tests.support.planting import SourcePatch, import_with_patch
 
 WORLD = "tests.database.sharded_world"
 COORDINATOR = "raftdoc.database.transactions.coordinator"

@@ -12,8 +12,8 @@ from pymongo.errors import OperationFailure
 
 from raftdoc import Client
 from raftdoc.testing import LocalCluster
-from tests import mongodb_servers
 from tests.cli.dev_process import reserve_ports
+from tests.support import mongodb_servers
 
 from .comparison import ComparedRead
 from .program import VISIBLE, RandomProgram

@@ -24,7 +24,7 @@ from raftdoc import Client
 from raftdoc.cli.main import build_parser
 from raftdoc.server.config import SettingsLayer, parse_settings
 from raftdoc.testing import LocalCluster
-from tests.long import extended_case, long_case
+from tests.support.long import extended_case, long_case
 
 from .manual import REPOSITORY, read_page
 

@@ -16,7 +16,7 @@ from raftdoc.document.bulky_fields import (
     shorten_document,
 )
 from raftdoc.document.member_search import search_short_fields, try_decode_named_fields
-from tests.long import scale_example_count
+from tests.support.long import scale_example_count
 
 _names = st.sampled_from(["a", "b", "c", "a:", ":[", "],", 'q"', "é"])
 _texts = st.sampled_from(["", ":", "x" * 12, ":[1,2,3,4,5],", '":[1,2,3,4,5],"', "x" * 12 + "\\", 'x"' + "x" * 12])

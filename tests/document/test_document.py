@@ -27,7 +27,7 @@ from raftdoc.document.tagged import date_ms_of
 from raftdoc.document.value import NULL_ID
 from raftdoc.errors import InvalidDocument, InvalidId, InvalidName, InvalidRequest, MalformedJson, TooLarge
 from raftdoc.limits import DOCUMENT_DEPTH_MAX, DOCUMENT_ID_BYTES_MAX, MIB
-from tests.long import scale_example_count
+from tests.support.long import scale_example_count
 
 from .values import id_scalars, json_values, names, plain_values
 

@@ -11,7 +11,7 @@ import pytest
 
 from raftdoc.document import parse_document, parse_json
 from raftdoc.errors import InvalidDocument, MalformedJson
-from tests import external_data
+from tests.support import external_data
 
 DATA_SET = "json_parsing.jsonl.gz"
 

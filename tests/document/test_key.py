@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from raftdoc.document import compare, decode_key, encode_key
 from raftdoc.document.key import ascending_keys
 from raftdoc.errors import InvalidDocument, StateCorrupt
-from tests.long import scale_example_count
+from tests.support.long import scale_example_count
 
 from .values import dates, json_values, scalars
 

@@ -7,7 +7,7 @@ from hypothesis import strategies as st
 
 from raftdoc.document import encode_json
 from raftdoc.document.members import decode_fields
-from tests.long import scale_example_count
+from tests.support.long import scale_example_count
 
 _names = st.sampled_from(["a", "b", "c", ":", ",", "é"])
 _texts = st.sampled_from(["", ",", ',"a":', '},"b":{', "x" * 40])

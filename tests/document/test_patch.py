@@ -11,7 +11,7 @@ import pytest
 from raftdoc.document.patch import apply_json_patch, apply_merge_patch, json_equal, parse_json_patch
 from raftdoc.errors import InvalidPatch, PatchConflict, TooLarge
 from raftdoc.limits import MIB, PATCH_OPERATIONS_MAX
-from tests import external_data
+from tests.support import external_data
 
 CASES = external_data.find("json-patch")
 DISABLED_COUNT_MAX = 6

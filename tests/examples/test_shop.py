@@ -18,7 +18,7 @@ from aiohttp import test_utils
 
 from raftdoc import AsyncClient, Client, migrate_async
 from raftdoc.testing import LocalCluster
-from tests.chromium import CHROMIUM
+from tests.support.chromium import CHROMIUM
 
 pytestmark = [pytest.mark.processes, pytest.mark.one_node]
 RUN = Path(__file__).parents[2] / "examples" / "shop" / "run.py"

@@ -14,8 +14,8 @@ from pymongo import AsyncMongoClient
 from raftdoc.gateway.server import GatewayServer
 from raftdoc.gateway.settings import GatewaySettings
 from raftdoc.telemetry.metrics import Registry
-from tests.certificates import Certificates
 from tests.database.world import InProcessCluster
+from tests.support.certificates import Certificates
 
 
 @pytest.fixture

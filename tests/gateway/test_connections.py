@@ -20,8 +20,8 @@ from raftdoc.gateway.settings import GatewaySettings
 from raftdoc.limits import DOCUMENT_BYTES_MAX, MONGO_MESSAGE_BYTES_MAX
 from raftdoc.telemetry.metrics import Registry
 from raftdoc.transport.client_listener import ClientTls
-from tests.certificates import Certificates
 from tests.database.world import InProcessCluster
+from tests.support.certificates import Certificates
 
 from .users import add_user
 from .wire import TIMEOUT_S, WireClient, body_section, frame_message, op_msg

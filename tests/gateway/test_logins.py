@@ -25,8 +25,8 @@ from raftdoc.gateway.server import GatewayServer
 from raftdoc.gateway.settings import GatewaySettings
 from raftdoc.telemetry.metrics import Registry
 from raftdoc.transport.client_listener import ClientTls
-from tests.certificates import Certificates
 from tests.database.world import InProcessCluster
+from tests.support.certificates import Certificates
 
 from .users import PASSWORD, add_user, admin_request
 from .wire import WireClient

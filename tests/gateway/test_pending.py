@@ -15,8 +15,8 @@ from raftdoc.query.filters.filter import Filter
 from raftdoc.statemachine.commands.ops import decode
 from raftdoc.statemachine.draft import Draft
 from raftdoc.statemachine.outcome import Outcome
-from tests.long import scale_example_count
 from tests.query.unindexable import TOO_MANY_VALUES
+from tests.support.long import scale_example_count
 
 
 @pytest.fixture

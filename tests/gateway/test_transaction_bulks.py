@@ -12,7 +12,7 @@ from pymongo.read_concern import ReadConcern
 
 from raftdoc.database.reads.queries import QueryRunner
 from tests.database.world import InProcessCluster
-from tests.long import scale_example_count
+from tests.support.long import scale_example_count
 
 
 def draw_statement(random: Random, number: int) -> dict[str, Any]:

@@ -18,7 +18,7 @@ from raftdoc.statemachine.documents.update_steps import (
     precomputed_update_step,
 )
 from tests.database.world import InProcessCluster
-from tests.mongodb_servers import run_replica_set
+from tests.support.mongodb_servers import run_replica_set
 
 from .test_change_streams import read_events
 from .test_told_operations import LONG, write_in_transaction, write_without_transaction

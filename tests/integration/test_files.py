@@ -19,7 +19,7 @@ from pymongo import MongoClient
 from raftdoc.client.blocking import Client
 from raftdoc.client.options import ClientOptions
 from tests.cli.dev_process import DevProcess, reserve_ports, wait_for_leader
-from tests.long import long_case
+from tests.support.long import long_case
 
 pytestmark = [pytest.mark.extended, pytest.mark.processes]
 CONTENT = bytes(range(251)) * 40_000

@@ -15,9 +15,9 @@ from pymongo.errors import OperationFailure
 from raftdoc.levels import CLUSTER_VERSIONS, SERVED_VERSION_MIN
 from tests.benchmarks import shop_suite
 from tests.benchmarks.compare_mongodb import is_same
-from tests.collector import Collector, run_collector
 from tests.integration.processes import PATIENT, Cluster, free_port
-from tests.releases import release_or_skip
+from tests.support.collector import Collector, run_collector
+from tests.support.releases import release_or_skip
 
 pytestmark = pytest.mark.processes
 

@@ -14,9 +14,9 @@ from typing import Any, Final
 import pytest
 from pymongo import MongoClient
 
-from tests import external_data
 from tests.cli.dev_process import DevProcess, reserve_ports
-from tests.mongodb_servers import find_program_or_skip, run_replica_set
+from tests.support import external_data
+from tests.support.mongodb_servers import find_program_or_skip, run_replica_set
 
 pytestmark = [pytest.mark.processes, pytest.mark.long]
 

@@ -14,7 +14,7 @@ from raftdoc import AsyncClient
 from raftdoc.levels import CLUSTER_VERSION_MAX, SERVED_VERSION_MIN
 from raftdoc.server.crash import EXIT_SETTINGS
 from tests.integration.processes import PATIENT, Cluster, NodeProcess, wait_until
-from tests.releases import release_or_skip
+from tests.support.releases import release_or_skip
 
 pytestmark = [pytest.mark.extended, pytest.mark.processes, pytest.mark.timeout(300)]
 

@@ -22,7 +22,7 @@ from raftdoc import Client
 from raftdoc.levels import CLUSTER_VERSION_MAX, CLUSTER_VERSION_MIN, CLUSTER_VERSIONS, SERVED_VERSION_MIN
 from tests.integration import released_data
 from tests.integration.processes import PATIENT, Cluster, free_port
-from tests.releases import COMMITS, ROOT, release_or_skip
+from tests.support.releases import COMMITS, ROOT, release_or_skip
 
 pytestmark = [pytest.mark.extended, pytest.mark.processes]
 

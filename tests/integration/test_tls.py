@@ -12,9 +12,9 @@ from pathlib import Path
 import pytest
 
 from raftdoc import AsyncClient
-from tests.certificates import Certificates, cert_path, key_path
 from tests.integration.processes import FAST, Cluster, NodeProcess, wait_until
-from tests.releases import release_or_skip
+from tests.support.certificates import Certificates, cert_path, key_path
+from tests.support.releases import release_or_skip
 
 pytestmark = [pytest.mark.extended, pytest.mark.processes, pytest.mark.timeout(300)]
 

@@ -24,9 +24,9 @@ from pymongo.errors import DuplicateKeyError
 import raftdoc
 from raftdoc import AsyncClient, Client
 from raftdoc.testing import LocalCluster
-from tests.application_tracing import global_tracer
 from tests.cli.dev_process import DevProcess, reserve_ports, wait_for_leader
-from tests.collector import Collector, ReceivedSpan, run_collector
+from tests.support.application_tracing import global_tracer
+from tests.support.collector import Collector, ReceivedSpan, run_collector
 
 pytestmark = pytest.mark.processes
 ORDERS = "/v1/dbs/shop/collections/orders"

@@ -11,7 +11,7 @@ from raftdoc.levels import CLUSTER_VERSION_MAX, CLUSTER_VERSIONS, SERVED_VERSION
 from tests.document.later_values import LATER
 from tests.integration.processes import FAST
 from tests.integration.upgrades import COLLECTION, UpgradeRun
-from tests.releases import release_or_skip
+from tests.support.releases import release_or_skip
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(300)]
 

@@ -21,7 +21,7 @@ from typing import Any, Final, NamedTuple
 import aiohttp
 
 from tests.integration.processes import Cluster, NodeProcess, wait_until
-from tests.releases import unpack_release
+from tests.support.releases import unpack_release
 
 ROOT: Final = Path(__file__).resolve().parents[2]
 COLLECTION: Final = "/v1/dbs/shop/collections/orders"

@@ -12,7 +12,7 @@ import pytest
 from jepsen_lite.cluster import PORTS, Cluster, Node
 from jepsen_lite.links import LinkProxies
 
-from tests.silent_server import cancel_at_timeout
+from tests.support.silent_server import cancel_at_timeout
 
 
 async def test_cancelling_a_graceful_stop_terminates_the_node(tmp_path: Path) -> None:

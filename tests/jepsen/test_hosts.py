@@ -17,8 +17,8 @@ from jepsen_lite.network.commands import run_scenario
 from jepsen_lite.network.hosts import HostsUnavailable, SimulatedHosts, create_hosts
 from jepsen_lite.network.scenarios import SCENARIOS
 
-from tests.certificates import LOOPBACK, Certificates
 from tests.integration.processes import PATIENT, wait_until
+from tests.support.certificates import LOOPBACK, Certificates
 
 pytestmark = pytest.mark.processes
 

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 from jepsen_lite.resources import COST_TOLERANCES, TOLERANCES
 
-from tests.long import long_case
+from tests.support.long import long_case
 
 from .harness import copy_mutated_harness, run_harness
 from .recorded import healthy_recording, write_run

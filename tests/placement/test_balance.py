@@ -17,7 +17,7 @@ from raftdoc.placement import (
     plan_moves,
 )
 from raftdoc.placement.balance import SHARE_SCALE, compute_replica_balance
-from tests.long import extended_case, sample_cases
+from tests.support.long import extended_case, sample_cases
 
 from .test_placement import GIB, STEPS_MAX, group, node, settle, view_of
 

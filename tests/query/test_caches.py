@@ -29,8 +29,8 @@ from raftdoc.query.reads.requests import parse_aggregate, parse_find
 from raftdoc.query.stages.plain import Match
 from raftdoc.telemetry import metrics
 from tests.conformance.database import NOW, InProcessDatabase, run_to_completion
-from tests.long import scale_example_count
 from tests.statemachine.drawn import VALUES, ArrayQueryGenerator, RandomQueryGenerator
+from tests.support.long import scale_example_count
 
 from .test_rewrite import populate
 

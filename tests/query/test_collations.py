@@ -17,7 +17,7 @@ from raftdoc.query.reads.requests import resume_query_after
 from raftdoc.query.values.collation import parse_collation
 from tests.conformance.database import NOW, InProcessDatabase
 from tests.conformance.parts import InProcessShardedDatabase
-from tests.long import extended_case, long_case
+from tests.support.long import extended_case, long_case
 
 BASE = {"locale": "en", "strength": 1, "numericOrdering": True}
 RANKS = {"9": "0", "10": "1", "010": "1", "a": "2", "A": "2", "á": "2", "b": "3", "B": "3", "Z": "4", "z": "4"}

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from raftdoc.errors import InvalidQuery, QueryOverBudget
 from raftdoc.query.context import EvaluationContext
 from raftdoc.query.stages import densify
-from tests.long import scale_example_count
+from tests.support.long import scale_example_count
 
 from .test_spill import run
 

@@ -16,7 +16,7 @@ from raftdoc.query.context import EvaluationContext
 from raftdoc.query.filters.filter import parse_filter
 from raftdoc.query.spec_size import SHORT_QUERY_LIMITS
 from tests.document.values import json_values
-from tests.long import scale_example_count
+from tests.support.long import scale_example_count
 
 DATE: JsonValue = {"$date": "2024-05-01T12:00:00Z"}
 SAME_DATE: JsonValue = {"$date": {"$numberLong": "1714564800000"}}

@@ -13,7 +13,7 @@ from raftdoc.errors import InvalidQuery, QueryOverBudget
 from raftdoc.query.aggregate import parse_pipeline
 from raftdoc.query.stages import graph_lookup, stage
 from tests.conformance.database import InProcessDatabase
-from tests.long import scale_example_count
+from tests.support.long import scale_example_count
 
 from .test_joins import BY_K, run_pipeline
 

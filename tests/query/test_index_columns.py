@@ -14,7 +14,7 @@ from raftdoc.query.indexes.columns import IndexEntryBatch, build_entry_batch, ex
 from raftdoc.query.indexes.kinds import parse_index_definition
 from raftdoc.query.indexes.ordered import OrderedKeyMaker
 from raftdoc.query.indexes.work import SHORT_KEY_BYTES, SMALL_ENTRIES_MAX
-from tests.long import scale_example_count
+from tests.support.long import scale_example_count
 
 DATES = [{"$date": "2024-05-01T12:00:00Z"}, {"$date": {"$numberLong": "1714564800000"}}]
 _scalars = st.sampled_from([1, 1.0, 1.5, -0.0, "x", None, True, *DATES])

@@ -13,8 +13,8 @@ from raftdoc.query.indexes import layouts
 from raftdoc.query.indexes.kinds import parse_index_definition
 from raftdoc.query.indexes.work import SHORT_KEY_BYTES
 from raftdoc.statemachine import commands
-from tests.long import scale_example_count
 from tests.statemachine.histories import MachineRunner, contents
+from tests.support.long import scale_example_count
 
 DATE, OBJECT_ID = {"$date": "2024-02-29T23:59:59.999Z"}, {"$oid": "65f0c0ffee65f0c0ffee65f0"}
 CAPTURED: list[list[Any]] = [

@@ -20,7 +20,7 @@ from raftdoc.statemachine import commands, reader
 from raftdoc.statemachine.reader import DatabaseReader
 from tests.conformance.database import NOW, InProcessDatabase
 from tests.conformance.parts import InProcessShardedDatabase
-from tests.long import scale_example_count
+from tests.support.long import scale_example_count
 
 from . import some
 

@@ -10,8 +10,8 @@ from raftdoc.query.context import EvaluationContext
 from raftdoc.query.plans import long_scans
 from raftdoc.query.reads.prepared import READ_KINDS
 from tests.conformance.database import InProcessDatabase
-from tests.long import scale_example_count
 from tests.statemachine.drawn import RandomQueryGenerator
+from tests.support.long import scale_example_count
 
 
 def run_find(database: InProcessDatabase, body: dict[str, Any]) -> Any:

@@ -16,7 +16,7 @@ from raftdoc.query.values.regex import (
     compile_pattern,
     literal_prefix,
 )
-from tests.long import scale_example_count
+from tests.support.long import scale_example_count
 
 ATOMS = (
     *("a", "k", "é", "ß", "𝄞", ".", "^", "$", r"\.", r"\b", r"\x{e9}", r"\x{1d11e}", r"\Qa.b\E"),

@@ -17,8 +17,8 @@ from raftdoc.query.reads.prepared import READ_KINDS
 from raftdoc.query.stages import join_source, joins, rewrite
 from tests.conformance.database import NOW, InProcessDatabase
 from tests.conformance.parts import InProcessShardedDatabase
-from tests.long import scale_example_count
 from tests.statemachine.drawn import NAMES, RandomQueryGenerator
+from tests.support.long import scale_example_count
 
 Body = dict[str, Any]
 

@@ -23,7 +23,7 @@ from raftdoc.query.sharded.split import build_shard_request
 from raftdoc.statemachine import commands
 from tests.conformance.database import NOW, InProcessDatabase
 from tests.conformance.parts import InProcessShardedDatabase
-from tests.long import scale_example_count
+from tests.support.long import scale_example_count
 
 from . import some
 

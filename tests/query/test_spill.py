@@ -25,8 +25,8 @@ from raftdoc.query.sort import parse_sort
 from raftdoc.query.spill import MemorySpillStore, RequestSpillFiles
 from raftdoc.query.spool import BLOCK_BYTES, Spool
 from tests.conformance.database import run_to_completion
-from tests.long import scale_example_count
 from tests.query.test_sharded import SOME_INDEXES, DatabasePair, _accumulated, _keys, canonical_json, run_read
+from tests.support.long import scale_example_count
 
 from . import some
 

@@ -17,7 +17,7 @@ from raftdoc.query.context import EvaluationContext
 from raftdoc.query.filters.filter import parse_filter
 from raftdoc.query.prepared_cache import get_slot
 from raftdoc.query.updates.update import parse_update
-from tests.long import scale_example_count
+from tests.support.long import scale_example_count
 
 NOW: Any = {"$date": "2024-05-01T12:00:00.000Z"}
 

@@ -16,7 +16,7 @@ from raftdoc.query.collections.options import build_initial_options, check_optio
 from raftdoc.query.validation.formats import FORMATS
 from raftdoc.query.validation.patterns import compile_schema_pattern
 from raftdoc.query.validation.rules import CollectionRules
-from tests.long import scale_example_count
+from tests.support.long import scale_example_count
 
 
 def violation_message(schema: Any, document: dict[str, Any]) -> str | None:

@@ -14,7 +14,7 @@ from raftdoc.query.context import EvaluationContext
 from raftdoc.query.spill import MemorySpillStore
 from raftdoc.query.stages import stage
 from raftdoc.query.stages.windows import stage as window_stage
-from tests.long import scale_example_count
+from tests.support.long import scale_example_count
 
 from .test_spill import run, spilling_context
 from .test_stage_pauses import calls_per_step

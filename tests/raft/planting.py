@@ -7,7 +7,7 @@ from contextlib import contextmanager
 from importlib import import_module
 from typing import Any, NamedTuple
 
-from tests.planting import SourcePatch, import_with_patch
+from tests.support.planting import SourcePatch, import_with_patch
 
 TREE = "tests.raft"
 """The test package. Its modules refer to the core, so they are re-imported together with it."""

@@ -7,8 +7,8 @@ import sys
 import pytest
 
 from raftdoc.raft import Raft
-from tests.long import sample_cases
-from tests.planting import StaleMutation
+from tests.support.long import sample_cases
+from tests.support.planting import StaleMutation
 
 from .mutants import MUTANTS
 from .planting import Mutant, directed_test_catches, mutant_applied, seed_that_catches

@@ -6,7 +6,7 @@ from collections import Counter
 
 import pytest
 
-from tests.long import sample_cases
+from tests.support.long import sample_cases
 
 from .world import RaftSimulation
 

@@ -10,8 +10,8 @@ import pytest
 from tests.database import broken_requests
 from tests.database.broken_requests import IMPLIED, ORDERS, Case, HttpCall, Layout
 from tests.database.catalog import test_swaps_at_any_step as swaps
-from tests.long import long_case
 from tests.routing.test_true_outcomes import CASES, DOCUMENTS, INCREASE, OF_DATA
+from tests.support.long import long_case
 
 STEPS = 5
 """The second fault is injected at each of this many steps after the lost response."""

@@ -8,7 +8,7 @@ from raftdoc.api.operation import DATABASE_PATH
 from raftdoc.api.routes.table import OPERATIONS
 from tests.database.old_catalogs import CatalogChange, collect_responses
 from tests.database.world import InProcessCluster
-from tests.long import long_case
+from tests.support.long import long_case
 
 CHANGES = {
     "creation": CatalogChange("", "create1"),

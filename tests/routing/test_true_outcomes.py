@@ -19,7 +19,7 @@ from tests.database.broken_requests import (
     find_wrong_outcomes,
     run_trial,
 )
-from tests.long import long_case
+from tests.support.long import long_case
 
 NEW = f"{SHOP}/collections/new"
 INCREASE = {"filter": {}, "update": {"$inc": {"n": 1}}}

@@ -19,10 +19,10 @@ from raftdoc.search import geospatial, point_arrays
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.database_machine import DatabaseMachine
 from raftdoc.statemachine.effort import EffortExceeded
-from tests.long import long_case
 from tests.query.test_geometry import line, point, polygon, square
 from tests.search.lagging import LaggingIndexMachine
 from tests.statemachine.histories import KEYS, MachineRunner
+from tests.support.long import long_case
 
 PLACES = [(180, -17), (40, 88), (0, 0), (-70, -88)]
 DISTANCE = {"$meta": "geoNearDistance"}

@@ -11,8 +11,8 @@ from raftdoc.gateway.options.search_indexes import parse_search_index_model
 from raftdoc.gateway.protocol.failures import CommandRefused
 from raftdoc.query.filters.text import parse_text_search
 from raftdoc.query.indexes.kinds import parse_index_definition
-from tests.long import long_case
 from tests.search.lagging import LaggingIndexMachine
+from tests.support.long import long_case
 
 TEXT_INDEX = {"fields": {"t": "text"}, "segmented": True}
 SEARCH_INDEX = {"fields": {"t": "search"}, "segmented": True}

@@ -17,8 +17,8 @@ from raftdoc.search.text_index import TextIndexLibrary
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.outcome import OK
 from raftdoc.storage import segments
-from tests.long import long_case
 from tests.search.lagging import LaggingIndexMachine
+from tests.support.long import long_case
 
 SCORE = {"$meta": "textScore"}
 WORDS = ["run", "Running", "runner", "café", "CAFE", "the", "it's", "John's", "l'eau", "shop", "shops", "Häuser", "und"]

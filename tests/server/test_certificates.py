@@ -15,8 +15,8 @@ from raftdoc.errors import InvalidSettings
 from raftdoc.server.certificates import CertificateManager
 from raftdoc.server.config import SettingsLayer, parse_settings
 from raftdoc.telemetry.metrics import Registry
-from tests import certificates as made
-from tests.certificates import cert_path, key_path
+from tests.support import certificates as made
+from tests.support.certificates import cert_path, key_path
 
 DAY_S = 24 * 3600
 SETTINGS = {

@@ -8,7 +8,7 @@ import pytest
 
 from raftdoc.server.tracing import is_export_wanted, parse_sampler, start_tracing
 from raftdoc.telemetry.tracing import Sampler
-from tests.collector import run_collector
+from tests.support.collector import run_collector
 
 ENDPOINT = {"OTEL_EXPORTER_OTLP_ENDPOINT": "set"}
 

@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 
 import pytest
 
-from tests.planting import SourcePatch, import_with_patch
+from tests.support.planting import SourcePatch, import_with_patch
 
 
 class InjectedBug(NamedTuple):

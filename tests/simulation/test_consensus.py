@@ -10,7 +10,7 @@ from collections import Counter
 import pytest
 
 from raftdoc.simulation.consensus.run import run_seed
-from tests.long import extended_case, long_case
+from tests.support.long import extended_case, long_case
 
 SEEDS = 48
 GROUPS = 4

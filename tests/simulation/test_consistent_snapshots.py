@@ -8,7 +8,7 @@ from typing import Any, Final
 
 import pytest
 
-from tests.long import long_case
+from tests.support.long import long_case
 
 from .planting import InjectedBug, inject_bug
 

@@ -9,7 +9,7 @@ import pytest
 from raftdoc.simulation.nodes import shards
 from raftdoc.simulation.nodes.plan import FAULTS, MS, NodeRunPlan
 from raftdoc.simulation.nodes.run import run_seed
-from tests.long import long_case
+from tests.support.long import long_case
 
 PLAN = NodeRunPlan(
     client_count=1,

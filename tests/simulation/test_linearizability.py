@@ -13,7 +13,7 @@ from raftdoc.simulation.checkers.linearizability import SearchLimits, check_keys
 from raftdoc.simulation.checkers.models import ILLEGAL, REGISTER_MODEL
 from raftdoc.simulation.checkers.verdict import CheckVerdict
 from raftdoc.simulation.history import Operation, decode_event, events_to_operations
-from tests import external_data
+from tests.support import external_data
 
 from .histories import linearizable_history, operation
 

@@ -20,8 +20,8 @@ from raftdoc.simulation.nodes.plan import (
     WORKLOAD_SEED_PERIOD,
     NodeRunPlan,
 )
-from tests.long import long_case, sample_cases
-from tests.planting import StaleMutation
+from tests.support.long import long_case, sample_cases
+from tests.support.planting import StaleMutation
 
 from .mutants import all_mutations
 from .planting import InjectedBug, find_first_failing_seed, inject_bug

@@ -14,7 +14,7 @@ import pytest
 from raftdoc.limits import KIB
 from raftdoc.simulation.nodes.plan import FAULTS, LARGE_WRITE_SEED_OFFSET, MS, SNAPSHOT_FAULTS, NodeRunPlan
 from raftdoc.simulation.nodes.run import run_seed
-from tests.long import long_case, sample_cases
+from tests.support.long import long_case, sample_cases
 
 SEEDS = 20
 GROUPS = 4

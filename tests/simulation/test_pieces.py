@@ -9,7 +9,7 @@ import pytest
 from raftdoc.limits import KIB
 from raftdoc.simulation.nodes.plan import SNAPSHOT_FAULTS, NodeRunPlan
 from raftdoc.simulation.nodes.run import run_seed
-from tests.long import long_case
+from tests.support.long import long_case
 
 FAULTS: Final = ("isolate_leader", "transfer", "pause", "crash")
 PLANS: Final[dict[str, dict[str, Any]]] = {

@@ -8,7 +8,7 @@ import pytest
 
 from raftdoc.simulation.consensus import plan as cores
 from raftdoc.simulation.nodes import plan as nodes
-from tests.long import long_case
+from tests.support.long import long_case
 
 from .planting import InjectedBug, find_first_failing_seed
 from .quiescence_faults import QUIESCENCE

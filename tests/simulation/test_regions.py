@@ -9,7 +9,7 @@ import pytest
 from raftdoc.placement import PlacementPolicy
 from raftdoc.simulation.nodes.plan import MS, NodeRunPlan
 from raftdoc.simulation.nodes.run import run_region_seed
-from tests.long import long_case
+from tests.support.long import long_case
 
 from .planting import InjectedBug, find_first_failing_seed
 from .region_faults import FORBIDDEN_REGION, KEPT_SURPLUS, LEADERS_STAY_AWAY, NO_SPREADING, SHRINK_BEFORE_GROWING

@@ -6,7 +6,7 @@ import pytest
 
 from raftdoc.simulation.nodes.plan import SEARCH_SEED_OFFSET, WORKLOAD_SEED_PERIOD
 from raftdoc.simulation.nodes.run import run_seed
-from tests.long import sample_cases
+from tests.support.long import sample_cases
 
 from .planting import InjectedBug, find_first_failing_seed
 from .search_faults import SEARCH_FAULTS

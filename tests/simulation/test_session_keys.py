@@ -8,7 +8,7 @@ from raftdoc.simulation.nodes.clients import Client
 from raftdoc.simulation.nodes.run import run_seed
 from raftdoc.statemachine.idempotency.sessions import SESSION_RETENTION_MS_MAX
 from raftdoc.statemachine.outcome import Idempotency
-from tests.long import long_case
+from tests.support.long import long_case
 
 
 @pytest.mark.extended

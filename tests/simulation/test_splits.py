@@ -9,7 +9,7 @@ import pytest
 
 from raftdoc.simulation.nodes.plan import MS, random_split_plan
 from raftdoc.simulation.nodes.run import run_seed
-from tests.long import long_case
+from tests.support.long import long_case
 
 from .planting import InjectedBug, find_first_failing_seed
 

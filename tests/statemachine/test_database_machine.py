@@ -21,8 +21,8 @@ from raftdoc.statemachine.effort import EffortExceeded
 from raftdoc.statemachine.outcome import StoredDocument
 from raftdoc.storage.keyspace import KeyKind
 from raftdoc.storage.memory import MemoryEngine
-from tests.long import scale_example_count
 from tests.statemachine.old_entries import stamp
+from tests.support.long import scale_example_count
 
 from .histories import KEYS, MANY, MachineRunner, build_history, contents, document, entry, histories, noop
 

@@ -22,8 +22,8 @@ from raftdoc.statemachine.documents import update_steps
 from raftdoc.statemachine.documents.update_changes import ParsedChange
 from raftdoc.statemachine.documents.update_steps import ChangeKind
 from raftdoc.statemachine.outcome import Idempotency
-from tests.releases import ROOT, release_or_skip
 from tests.statemachine.old_entries import encode_batch_at
+from tests.support.releases import ROOT, release_or_skip
 
 from .played import replay_with_release
 

@@ -24,9 +24,9 @@ from raftdoc.statemachine.documents.update_steps import (
 )
 from raftdoc.statemachine.outcome import Idempotency, MultiCommandRequest
 from raftdoc.statemachine.transactions import checks
-from tests.releases import ROOT, release_or_skip
 from tests.statemachine.old_entries import encode_batch_at, first_version_of
 from tests.statemachine.test_first_release import build_change_entries
+from tests.support.releases import ROOT, release_or_skip
 
 from .histories import KEYS, MachineRunner, uuid7
 from .index_histories import FIELDS, NAMES, OPTIONS, date

@@ -18,7 +18,7 @@ from raftdoc.statemachine.idempotency.records import IdempotencyLimits
 from raftdoc.statemachine.outcome import Outcome
 from raftdoc.storage.engine import EngineBusy
 from raftdoc.storage.memory import MemoryEngine
-from tests.long import scale_example_count
+from tests.support.long import scale_example_count
 
 from .histories import KEYS, MANY, build_history, contents, document, entry, histories
 

@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 
 from raftdoc.storage.engine import Engine, KeyChanges
 from raftdoc.storage.memory import MemoryEngine
-from tests.long import scale_example_count
+from tests.support.long import scale_example_count
 
 from .engines import EngineLocation, MemoryLocation, RocksLocation, open_small_rocks
 

@@ -13,7 +13,7 @@ from cryptography.hazmat.primitives.serialization import (
 )
 
 from raftdoc.tls.contexts import UnusableTlsFile, client_context, server_context
-from tests.certificates import Certificates, cert_path, key_path
+from tests.support.certificates import Certificates, cert_path, key_path
 
 
 @pytest.fixture(scope="module")

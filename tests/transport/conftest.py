@@ -11,7 +11,7 @@ import uvloop
 from raftdoc.ids import NodeId
 from raftdoc.tls.contexts import client_context, server_context
 from raftdoc.transport.encryption import PeerTls
-from tests.certificates import Certificates, cert_path, key_path
+from tests.support.certificates import Certificates, cert_path, key_path
 
 
 @pytest.hookimpl(optionalhook=True)

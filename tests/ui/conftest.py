@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from tests.chromium import CHROMIUM, QUIET
+from tests.support.chromium import CHROMIUM, QUIET
 
 if TYPE_CHECKING:
     from playwright.sync_api import Browser, Page

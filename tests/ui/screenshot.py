@@ -14,7 +14,7 @@ from playwright.sync_api import sync_playwright
 
 from raftdoc import Client
 from raftdoc.testing import LocalCluster
-from tests.chromium import CHROMIUM, QUIET
+from tests.support.chromium import CHROMIUM, QUIET
 
 PICTURE = Path(__file__).resolve().parents[2] / "docs" / "guide" / "admin-page.png"
 

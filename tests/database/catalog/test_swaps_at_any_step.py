@@ -27,8 +27,8 @@ from tests.database.broken_requests import (
 )
 from tests.database.virtual_time import SteadyLoop, let_pass
 from tests.database.world import InProcessCluster
-from tests.long import long_case
 from tests.routing.test_true_outcomes import OF_DATA
+from tests.support.long import long_case
 
 TWIN = "/v1/dbs/twin"
 NOT_SWEPT = {"do_batch", "delete_database", "rename_database", "put_backup", "delete_backup"}

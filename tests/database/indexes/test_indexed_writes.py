@@ -15,7 +15,7 @@ from raftdoc.errors import NotFound, RaftdocError
 from raftdoc.routing.directory import database_machine
 from raftdoc.statemachine.documents.update_steps import ReturnDocument
 from tests.database.world import InProcessCluster
-from tests.long import scale_example_count
+from tests.support.long import scale_example_count
 
 PLAIN, INDEXED = "plain", "indexed"
 INDEXES = [{"a": 1}, {"b": -1, "a": 1}, {"c": 1}, {"c": -1, "b": 1}]

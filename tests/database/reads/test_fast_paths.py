@@ -24,7 +24,7 @@ from raftdoc.routing.fast_path import maybe_await
 from raftdoc.statemachine.database_machine import DatabaseMachine
 from raftdoc.statemachine.reader import DatabaseReader
 from tests.database.world import InProcessCluster
-from tests.long import scale_example_count
+from tests.support.long import scale_example_count
 
 COUNT = 300
 ALL = "count", {"filter": {"n": {"$gte": 0}}}

@@ -19,10 +19,10 @@ from raftdoc.query.plans.cache import QueryShape
 from raftdoc.query.reads import frames, sorted_rows
 from raftdoc.query.reads.prepared import prepare_read
 from tests.database.world import InProcessCluster
-from tests.long import scale_example_count
 from tests.query.test_caches import list_reads, with_other_values
 from tests.statemachine.drawn import RandomQueryGenerator
 from tests.storage.slow_disk import SlowDiskEngine
+from tests.support.long import scale_example_count
 
 OPTIMIZATIONS = frozenset({"caches", "prefetching", "partial decoding", "few entries"})
 EMBEDDING = [0.25, 1e-7] * 700

@@ -15,7 +15,7 @@ from raftdoc.errors import RaftdocError
 from raftdoc.query.filters.filter import parse_filter
 from raftdoc.query.reads.prepared import prepare_read
 from tests.database.world import InProcessCluster
-from tests.long import scale_example_count
+from tests.support.long import scale_example_count
 
 LONG_VALUES = [[0.5, 1e-7, 2] * 900, "wörd " * 2000, [{"n": 1, "a": 2}] * 900, {"a": [0.25] * 3000}]
 NAMES = st.sampled_from(["a", "n", "long", "z"])

@@ -21,7 +21,7 @@ from raftdoc.statemachine import commands
 from raftdoc.statemachine.documents.update_steps import BulkMode, ChangeKind, ReturnDocument
 from raftdoc.statemachine.idempotency.sessions import RESULTS_MAX, SESSION_RETENTION_MS_MAX
 from tests.database.resharding.shop import NAME, ShopFixture, encode_document, increment_item
-from tests.long import long_case
+from tests.support.long import long_case
 
 pytestmark = [pytest.mark.asyncio, pytest.mark.extended]
 

@@ -43,7 +43,7 @@ from tests.database.serial_model.operations import FIELD_VALUES, HOT, OperationG
 from tests.database.serial_model.orders import Commits, Completed, OrderSearch, is_feed_explained
 from tests.database.virtual_time import let_pass
 from tests.database.world import InProcessCluster
-from tests.long import extended_case, long_case
+from tests.support.long import extended_case, long_case
 
 SEEDS = [*range(4), *map(extended_case, range(4, 36)), *map(long_case, range(36, 400))]
 ROUND_COUNT = 16

@@ -44,7 +44,7 @@ from raftdoc.statemachine.transactions.prepare import ABORTED
 from raftdoc.storage.memory import MemoryEngine
 from tests.database.sharded_world import HOME, A, B, TransactionSimulation
 from tests.database.two_phase_faults import FAULTS, PlantedTransactionBug, find_failing_seed
-from tests.long import extended_case, sample_cases
+from tests.support.long import extended_case, sample_cases
 
 pytestmark = pytest.mark.real_time
 

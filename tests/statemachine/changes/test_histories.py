@@ -21,8 +21,8 @@ from raftdoc.statemachine.digest import recompute_digest
 from raftdoc.statemachine.documents import update_steps
 from raftdoc.statemachine.documents.update_steps import BulkMode, ChangeKind
 from raftdoc.storage.memory import MemoryEngine
-from tests.long import scale_example_count
 from tests.statemachine.histories import KEYS, contents, document, entry
+from tests.support.long import scale_example_count
 
 State: TypeAlias = dict[str, dict[bytes, bytes]]
 

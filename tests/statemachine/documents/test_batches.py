@@ -18,9 +18,9 @@ from raftdoc.statemachine.documents.update_steps import STEPS_MAX, BulkMode, Cha
 from raftdoc.statemachine.documents.updates import StepApplier
 from raftdoc.statemachine.outcome import Outcome
 from raftdoc.statemachine.staging import StagedWrites
-from tests.long import scale_example_count
 from tests.statemachine.histories import MachineRunner, contents
 from tests.statemachine.index_histories import bodies, body, specifications
+from tests.support.long import scale_example_count
 
 OF_ANOTHER_KIND = update_steps.replace_step(id_key("absent"), body("absent", {}))
 """This step changes nothing, but it forces a bulk off the fast path, to be applied step by step."""

@@ -37,8 +37,8 @@ from raftdoc.statemachine.documents.update_steps import (
 )
 from raftdoc.statemachine.outcome import Idempotency, Outcome
 from raftdoc.storage.memory import MemoryEngine
-from tests.long import scale_example_count
 from tests.statemachine.histories import KEYS, MachineRunner, contents, entry
+from tests.support.long import scale_example_count
 
 INCREMENT = update_steps.encode_change(ChangeKind.UPDATE, {"$inc": {"n": 1}})
 KEY_A, KEY_B = id_key("a"), id_key("b")

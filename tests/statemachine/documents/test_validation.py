@@ -26,8 +26,8 @@ from raftdoc.statemachine.documents.update_steps import BulkMode, ChangeKind, de
 from raftdoc.statemachine.effort import EffortExceeded
 from raftdoc.statemachine.outcome import Idempotency, Outcome
 from raftdoc.storage.memory import MemoryEngine
-from tests.long import scale_example_count
 from tests.statemachine.histories import KEYS, MachineRunner, contents, entry
+from tests.support.long import scale_example_count
 
 QTY = {"properties": {"qty": {"type": "integer", "minimum": 0}}}
 TOLD = "/qty must be at least 0, not -1"

@@ -42,9 +42,9 @@ from raftdoc.statemachine.idempotency.sessions import SESSION_PREFIX
 from raftdoc.statemachine.outcome import Idempotency, MultiCommandRequest, Outcome
 from raftdoc.storage.keyspace import KeyKind
 from raftdoc.storage.memory import MemoryEngine
-from tests.long import scale_example_count
 from tests.statemachine.catalog.test_machine import CatalogRunner, _create_database_command
 from tests.statemachine.histories import KEYS, MANY, MachineRunner, contents, document, entry, uuid7
+from tests.support.long import scale_example_count
 
 HOUR_MS = 3600 * 1000
 NOW_MS = 1_700_000_000_000

@@ -24,10 +24,10 @@ from raftdoc.statemachine.idempotency.sessions import NUMBERS_PER_RECORD, RESULT
 from raftdoc.statemachine.outcome import Idempotency, Outcome
 from raftdoc.storage.keyspace import KeyKind
 from raftdoc.storage.memory import MemoryEngine
-from tests.long import scale_example_count
 from tests.statemachine.histories import KEYS, MachineRunner
 from tests.statemachine.idempotency.test_archive import archive_shard_records
 from tests.statemachine.resharding.test_switch import old_shard
+from tests.support.long import scale_example_count
 
 INCREMENT = update_steps.encode_change(ChangeKind.UPDATE, {"$inc": {"n": 1}})
 PADDINGS = {"small": 0, "medium": 5000, "large": INLINE_BYTES_MAX}

@@ -14,7 +14,6 @@ from raftdoc.query.indexes.kinds import parse_index_definition
 from raftdoc.query.plans.planner import find_best_plans
 from raftdoc.query.plans.requirements import PlanRequirements
 from raftdoc.query.reads.find import FindQuery
-from tests.long import scale_example_count
 from tests.statemachine.indexes.test_plans import (
     check_every_plan,
     fetch_page,
@@ -22,6 +21,7 @@ from tests.statemachine.indexes.test_plans import (
     plan_hints,
     stored_documents,
 )
+from tests.support.long import scale_example_count
 
 LONG = "a text that is longer than a hash"
 WILDCARDS: list[dict[str, Any]] = [

@@ -27,7 +27,6 @@ from raftdoc.query.reads.distinct import DistinctValues, execute_distinct
 from raftdoc.query.reads.find import FindQuery, build_plan_requirements, ordered_rows, project_row
 from raftdoc.query.reads.selection import PlanChoice, Selection
 from raftdoc.query.sort import parse_sort
-from tests.long import scale_example_count
 from tests.statemachine.drawn import NAMES, ArrayQueryGenerator, RandomQueryGenerator
 from tests.statemachine.indexes.test_plans import (
     key_of,
@@ -36,6 +35,7 @@ from tests.statemachine.indexes.test_plans import (
     sort_documents,
     stored_documents,
 )
+from tests.support.long import scale_example_count
 
 
 @pytest.fixture(autouse=True)

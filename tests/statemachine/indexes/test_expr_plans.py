@@ -14,9 +14,9 @@ from raftdoc.query.filters.portable import extract_portable_conditions
 from raftdoc.query.reads.count import execute_count
 from raftdoc.query.reads.selection import Selection
 from raftdoc.query.spec_size import PORTABLE_QUERY_LIMITS, is_within_size_limits
-from tests.long import scale_example_count
 from tests.query import some
 from tests.statemachine.indexes.test_plans import check_every_plan, make_collection_reader, stored_documents
+from tests.support.long import scale_example_count
 
 fields = some.paths.map(lambda path: f"${path}")
 operands = some.scalars | some.dates | some.values.map(lambda value: {"$literal": value}) | fields | st.just("$$REMOVE")

@@ -22,7 +22,6 @@ from raftdoc.statemachine.outcome import Idempotency
 from raftdoc.statemachine.reader import CollectionReader
 from raftdoc.storage.keyspace import HEAD_BYTES, KeyKind, prefix_stop
 from raftdoc.storage.memory import MemoryEngine
-from tests.long import scale_example_count
 from tests.query.unindexable import TOO_MANY_VALUES
 from tests.statemachine.histories import KEYS, MachineRunner, contents
 from tests.statemachine.index_histories import (
@@ -34,6 +33,7 @@ from tests.statemachine.index_histories import (
     histories,
     stored_entries,
 )
+from tests.support.long import scale_example_count
 
 
 def create_index_command(fields: dict[str, int], **options: object) -> bytes:

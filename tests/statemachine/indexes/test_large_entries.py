@@ -15,11 +15,11 @@ from raftdoc.query.indexes.keys import ascending_field_key
 from raftdoc.query.indexes.kinds import parse_index_definition
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.indexes.growth import FAST_PATH_ELEMENTS_MIN
-from tests.long import scale_example_count
 from tests.statemachine.histories import MachineRunner
 from tests.statemachine.index_histories import finish_builds
 from tests.statemachine.indexes.test_indexes import create_index_command, is_state_consistent, put
 from tests.statemachine.indexes.test_plans import check_every_plan, make_collection_reader
+from tests.support.long import scale_example_count
 
 
 def create_named_index(name: str, fields: dict[str, int], **options: object) -> bytes:

@@ -15,9 +15,9 @@ from raftdoc.query.reads.requests import parse_count
 from raftdoc.query.sharded.share import ShardRequestContext
 from raftdoc.query.sharded.split import build_shard_request
 from raftdoc.query.sort import parse_sort
-from tests.long import scale_example_count
 from tests.query import some
 from tests.statemachine.indexes.test_plans import check_every_plan, fetch_page, make_collection_reader
+from tests.support.long import scale_example_count
 
 CONDITIONS: list[Any] = [
     *(None, 1, "a", [], [1, 5], {"$gt": 1}, {"$lte": 1}, {"$gt": 4, "$lt": 2}, {"$in": []}, {"$ne": 1}),

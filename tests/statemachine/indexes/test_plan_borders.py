@@ -20,7 +20,6 @@ from raftdoc.query.reads.distinct import execute_distinct
 from raftdoc.query.reads.find import FindQuery
 from raftdoc.query.reads.selection import Selection
 from raftdoc.query.sort import parse_sort
-from tests.long import scale_example_count
 from tests.statemachine.indexes.test_plans import (
     check_every_plan,
     fetch_page,
@@ -29,6 +28,7 @@ from tests.statemachine.indexes.test_plans import (
     plan_hints,
     stored_documents,
 )
+from tests.support.long import scale_example_count
 
 INDEXES: list[dict[str, Any]] = [
     {"name": "a", "fields": {"a": 1}},

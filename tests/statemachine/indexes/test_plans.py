@@ -33,10 +33,10 @@ from raftdoc.query.reads.requests import parse_aggregate
 from raftdoc.query.reads.selection import Selection
 from raftdoc.query.sort import Sort, parse_sort
 from raftdoc.statemachine import commands
-from tests.long import scale_example_count
 from tests.query import some
 from tests.query.some import INDEXES
 from tests.statemachine.histories import MachineRunner
+from tests.support.long import scale_example_count
 
 
 def make_collection_reader(documents: list[dict[str, Any]], indexes: list[dict[str, Any]]) -> DocumentReader:

@@ -35,9 +35,9 @@ from raftdoc.statemachine.transactions.group_commits import GroupMember
 from raftdoc.statemachine.transactions.locks import EVICTION_INTERVAL_ENTRIES
 from raftdoc.storage.keyspace import GroupKeys, KeyKind
 from raftdoc.storage.memory import MemoryEngine
-from tests.long import scale_example_count
 from tests.statemachine.histories import KEYS, MachineRunner, contents
 from tests.statemachine.transactions.group_commits import decide_group
+from tests.support.long import scale_example_count
 
 DEADLINE_MS = 31_000
 T, U, V = (commands.build_transaction_id(DEADLINE_MS, bytes((number,)) * 8) for number in (1, 2, 3))

@@ -17,7 +17,7 @@ from raftdoc.raft.messages import Entry, EntryKind
 from raftdoc.storage.log.files import DirectoryFiles, LogFiles
 from raftdoc.storage.log.log import LogRecord, SharedLog
 from raftdoc.storage.log.memory_files import MemoryFiles
-from tests.descriptors import no_descriptors_left
+from tests.support.descriptors import no_descriptors_left
 
 GROUP = GroupId(1)
 

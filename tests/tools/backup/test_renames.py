@@ -25,7 +25,7 @@ from raftdoc.tools.backup.records import in_batches, parse_record
 from raftdoc.tools.backup.renames import Rename, undo_renames
 from raftdoc.tools.backup.target import Folder
 from raftdoc.tools.backup.writer import BackupWriter
-from tests.long import extended_case, sample_cases
+from tests.support.long import extended_case, sample_cases
 
 NAMES: Final = "abc"
 STEP_MS: Final = HOUR_MS // 40

@@ -20,7 +20,7 @@ from raftdoc.testing import LocalCluster
 from raftdoc.tools.backup import stores
 from raftdoc.tools.backup.contents import verify_chain
 from raftdoc.tools.backup.manifest import ArchiveError
-from tests.certificates import Certificates
+from tests.support.certificates import Certificates
 
 from .archives import SmallArchive
 

@@ -20,7 +20,7 @@ from raftdoc.testing import LocalCluster
 from raftdoc.tools.backup.access import read_access_at
 from raftdoc.tools.backup.destinations import open_destination
 from raftdoc.tools.backup.manifest import format_time
-from tests.certificates import Certificates
+from tests.support.certificates import Certificates
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(300)]
 

@@ -5,8 +5,8 @@ from collections.abc import Iterator
 import pytest
 from pymongo import MongoClient
 
-from tests import mongodb_servers
 from tests.cli.dev_process import DevProcess, reserve_ports
+from tests.support import mongodb_servers
 from tests.tools.mongodb.servers import RunningNode
 
 

@@ -17,9 +17,9 @@ from pymongo import WriteConcern
 from pymongo.database import Database
 
 from raftdoc.client.control import call
-from tests import mongodb_servers
 from tests.cli.dev_process import wait_until
-from tests.mongodb_servers import Deployment, connect_directly, run_standalone
+from tests.support import mongodb_servers
+from tests.support.mongodb_servers import Deployment, connect_directly, run_standalone
 from tests.tools.mongodb import shop
 from tests.tools.mongodb.servers import (
     RESTORING,

@@ -12,7 +12,7 @@ from bson import DatetimeMS, Decimal128
 from pymongo import MongoClient
 from pymongo.database import Database
 
-from tests.mongodb_servers import find_program_or_skip
+from tests.support.mongodb_servers import find_program_or_skip
 from tests.tools.mongodb.servers import CommandProcess, RunningNode, contents
 
 pytestmark = [pytest.mark.extended, pytest.mark.processes]

@@ -33,7 +33,7 @@ from raftdoc.tools.mongodb.time_series import ranges_of_buckets
 from raftdoc.tools.progress import Progress
 from raftdoc.transport.client_listener import ClientTls
 from tests.database.world import InProcessCluster
-from tests.long import extended_case
+from tests.support.long import extended_case
 from tests.tools.mongodb.fake_mongodb import (
     DATABASE,
     HOUR_MS,

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 from bson import DatetimeMS, MaxKey, MinKey
 
-from tests.mongodb_servers import Deployment, connect_directly, run_sharded_cluster
+from tests.support.mongodb_servers import Deployment, connect_directly, run_sharded_cluster
 from tests.tools.mongodb import shop
 from tests.tools.mongodb.servers import SWITCH, RunningNode, SourceAndTarget, contents, open_source_and_target
 

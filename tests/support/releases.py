@@ -10,7 +10,7 @@ from typing import Final
 
 import pytest
 
-ROOT: Final = Path(__file__).resolve().parents[1]
+ROOT: Final = Path(__file__).resolve().parents[2]
 COMMITS: Final = {"0.1.0": "865c4eb", "0.2.0": "9fc0d1c", "0.3.0": "7a1b0e59", "0.4.0": "4f281662", "0.5.0": "d8249929"}
 
 
