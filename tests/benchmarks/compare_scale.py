@@ -23,8 +23,8 @@ import random
 import re
 import statistics
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, nullcontext
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, ExitStack, asynccontextmanager, nullcontext
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -41,7 +41,8 @@ TENANTS, TICKETS, USERS = 200, 60, 10
 CLIENTS = 16
 WATCHERS = 100
 WATCHED_WRITES_PER_S = 40
-ROUNDS = 3
+ROUNDS = 5
+PORTS_PER_CLUSTER = 100
 KEYED = ("tickets", "comments", "counters", "days")
 
 
@@ -236,10 +237,10 @@ async def live_queries(cluster: RaftdocCluster) -> AsyncIterator[None]:
         yield
 
 
-async def cpu_per_request_ms(
+async def measure_round_ms(
     cluster: Cluster, request: Callable[[], Awaitable[None]], seconds: float, idle_share: float, pause_s: float
 ) -> float:
-    """Return the median of several rounds, after one that warms up."""
+    """Return the CPU time per request."""
 
     async def repeat(until: float) -> int:
         await asyncio.sleep(random.random() * pause_s)
@@ -249,39 +250,50 @@ async def cpu_per_request_ms(
             count += 1
         return count
 
-    rounds = []
-    for _ in range(1 + ROUNDS):
-        started, cpu_before_s = time.monotonic(), cluster.cpu_s()
-        count = sum(await asyncio.gather(*(repeat(started + seconds / ROUNDS) for _ in range(CLIENTS))))
-        rounds.append((cluster.cpu_s() - cpu_before_s - idle_share * (time.monotonic() - started)) * 1000 / count)
-    return statistics.median(rounds[1:])
+    started, cpu_before_s = time.monotonic(), cluster.cpu_s()
+    count = sum(await asyncio.gather(*(repeat(started + seconds) for _ in range(CLIENTS))))
+    return (cluster.cpu_s() - cpu_before_s - idle_share * (time.monotonic() - started)) * 1000 / count
 
 
-async def measure(cluster: RaftdocCluster | ShardedMongo, options: argparse.Namespace) -> dict[str, float]:
-    await cluster.start()
-    only, seconds = options.only, options.seconds
-    async with cluster.driver() as driver:
-        desk = HelpDesk(driver, DATABASE, options.tenants)
-        await desk.fill(declare_key=not options.no_key and (isinstance(cluster, ShardedMongo) or cluster.shards > 1))
-        idle_s = 1.5 * seconds
-        await asyncio.sleep(idle_s)
-        cpu_before_s = cluster.cpu_s()
-        await asyncio.sleep(idle_s)
-        idle_share = (cluster.cpu_s() - cpu_before_s) / idle_s
-        runs: dict[str, tuple[Any, Callable[[], AbstractAsyncContextManager[None]]]]
-        runs = {name.replace("_", " "): (getattr(desk, name), nullcontext) for name in REQUESTS}
-        # The change streams of mongos delivered no event within the duration of a row.
-        if isinstance(cluster, RaftdocCluster):
-            runs[f"update, {WATCHERS} change streams"] = desk.watched_update, partial(change_streams, cluster)
-            runs[f"update, {WATCHERS} live queries"] = desk.watched_update, partial(live_queries, cluster)
-        cells = {}
-        for name, (request, watchers) in runs.items():
-            if only.search(name):
-                pause_s = 0 if watchers is nullcontext else CLIENTS / WATCHED_WRITES_PER_S
-                duration_s = 2 * seconds if pause_s else seconds
-                async with watchers():
-                    cells[name] = await cpu_per_request_ms(cluster, request, duration_s, idle_share, pause_s)
-        return cells | {"idle, ms per second": idle_share * 1000}
+async def measure_idle_shares(clusters: Sequence[Cluster], seconds: float) -> list[float]:
+    await asyncio.sleep(seconds)
+    before_s = [cluster.cpu_s() for cluster in clusters]
+    await asyncio.sleep(seconds)
+    return [(cluster.cpu_s() - each) / seconds for cluster, each in zip(clusters, before_s, strict=True)]
+
+
+async def measure(clusters: Sequence[Any], options: argparse.Namespace) -> dict[str, list[float]]:
+    """Return the medians of each row, by cluster. The clusters alternate, because the machine's speed drifts."""
+    rows: dict[str, tuple[str, Callable[[Any], AbstractAsyncContextManager[Any]]]]
+    rows = {name.replace("_", " "): (name, nullcontext) for name in REQUESTS}
+    # The change streams of mongos delivered no event within the duration of a row.
+    if is_raftdoc := isinstance(clusters[0], RaftdocCluster):
+        rows[f"update, {WATCHERS} change streams"] = "watched_update", change_streams
+        rows[f"update, {WATCHERS} live queries"] = "watched_update", live_queries
+    async with AsyncExitStack() as drivers:
+        desks, cells = [], {}
+        for cluster in clusters:
+            await cluster.start()
+            desks.append(HelpDesk(await drivers.enter_async_context(cluster.driver()), DATABASE, options.tenants))
+            await desks[-1].fill(declare_key=not options.no_key and (not is_raftdoc or cluster.shards > 1))
+        idle_shares = await measure_idle_shares(clusters, 1.5 * options.seconds)
+        for name in filter(options.only.search, rows):
+            method, watchers = rows[name]
+            pause_s = 0 if watchers is nullcontext else CLIENTS / WATCHED_WRITES_PER_S
+            round_s = (2 if pause_s else 1) * options.seconds / ROUNDS
+            async with AsyncExitStack() as watching:
+                for cluster in clusters:
+                    await watching.enter_async_context(watchers(cluster))
+                rounds = [
+                    [
+                        await measure_round_ms(cluster, getattr(desk, method), round_s, idle_share, pause_s)
+                        for cluster, desk, idle_share in zip(clusters, desks, idle_shares, strict=True)
+                    ]
+                    for _ in range(1 + ROUNDS)
+                ]
+            # The first round warms up.
+            cells[name] = [*map(statistics.median, zip(*rounds[1:], strict=True))]
+        return cells | {"idle, ms per second": [share * 1000 for share in idle_shares]}
 
 
 def compare(_: Machine, options: argparse.Namespace) -> None:
@@ -292,13 +304,17 @@ def compare(_: Machine, options: argparse.Namespace) -> None:
         systems["mongodb"] = lambda machine, shards: ShardedMongo(machine, find_program(options.mongod), shards)
     results: dict[str, dict[int, dict[str, float]]] = {}
     for system, create in systems.items():
-        columns = results[system] = {}
-        for shards in options.shards:
-            with Machine(options.port) as machine:
-                columns[shards] = uvloop.run(measure(create(machine, shards), options))
-        print(f"\n{system + ', CPU ms':<30}" + "".join(f"{f'shards: {shards}':>18}" for shards in columns))
-        for name, first in columns[options.shards[0]].items():
-            ratios = [f"{column[name]:.3f} ({column[name] / max(first, 1e-3):.1f})" for column in columns.values()]
+        with ExitStack() as machines:
+            ports = itertools.count(options.port, PORTS_PER_CLUSTER)
+            clusters = [create(machines.enter_context(Machine(next(ports))), shards) for shards in options.shards]
+            rows = uvloop.run(measure(clusters, options))
+        results[system] = {
+            shards: {name: cells[column] for name, cells in rows.items()}
+            for column, shards in enumerate(options.shards)
+        }
+        print(f"\n{system + ', CPU ms':<30}" + "".join(f"{f'shards: {shards}':>18}" for shards in options.shards))
+        for name, cells in rows.items():
+            ratios = [f"{cell:.3f} ({cell / max(cells[0], 1e-3):.1f})" for cell in cells]
             print(f"  {name:<28}" + "".join(f"{cell:>18}" for cell in ratios), flush=True)
     if options.json:
         options.json.write_text(json.dumps(results, indent=1) + "\n")
