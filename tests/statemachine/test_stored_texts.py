@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from raftdoc.document import id_key
-from raftdoc.errors import PatchConflict, RaftdocError
+from raftdoc.errors import InvalidQuery, PatchConflict, QueryOverBudget, RaftdocError
 from raftdoc.levels import CLUSTER_VERSION_MAX, CLUSTER_VERSION_MIN
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.documents import update_steps
@@ -104,3 +104,20 @@ def test_stored_message_is_independent_of_pythons_unicode_tables_from_cluster_ve
 def test_stored_message_is_truncated_identically_with_or_without_escaped_characters() -> None:
     known, unknown = (PatchConflict(character * 300, pointer="") for character in ("\U0001fa77", r"\U0001fa77"))
     assert update_steps.deterministic_reason(known, 2) == update_steps.deterministic_reason(unknown, 2)
+
+
+def parse_guard(guard: Any) -> ParsedChange:
+    encoded = update_steps.encode_change(ChangeKind.UPDATE, {"$inc": {"n": 1}}, guard=guard)
+    return ParsedChange(encoded, bytes_max=1000, now_ms=0, level=5)
+
+
+def test_a_guard_is_charged_for_every_branch_as_in_earlier_releases() -> None:
+    """A request skips the branches whose equalities fail. A replica that did so would accept what others reject."""
+    guard = {"$or": [{"list.x": 1, "n": n} for n in range(1, 60)]}
+    with pytest.raises(QueryOverBudget):
+        parse_guard(guard).matches({"_id": 1, "list": [0] * 20_000, "n": 0})
+
+
+def test_a_guard_has_the_size_limits_of_earlier_releases() -> None:
+    with pytest.raises(InvalidQuery, match="more than 2048 members"):
+        parse_guard({"list": [[[]] * 60] * 60})

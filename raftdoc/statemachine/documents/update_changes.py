@@ -23,7 +23,6 @@ from raftdoc.levels import CLUSTER_VERSION_MAX, Feature
 from raftdoc.query.context import EPOCH, EvaluationContext
 from raftdoc.query.expressions.calendar import tagged_now
 from raftdoc.query.filters.filter import Filter, parse_filter
-from raftdoc.query.filters.shapes import try_parse_by_shape
 from raftdoc.query.spec_size import PORTABLE_QUERY_LIMITS, SHORT_QUERY_LIMITS
 from raftdoc.query.updates.update import Update, parse_encoded_update
 from raftdoc.statemachine.changes.log import REPLACE, UPDATE, Operation
@@ -58,7 +57,8 @@ class ParsedChange:
         self._guard: Filter | None = None
         if guard is not None:
             spec = orjson.loads(rewrite_query_for_version(level, guard))
-            self._guard = try_parse_by_shape(spec) or parse_filter(spec, "/filter", limits=SHORT_QUERY_LIMITS)
+            # Safety: a filter from `filters.shapes` has a request's limits, and counts fewer tests than other releases.
+            self._guard = parse_filter(spec, "/filter", limits=SHORT_QUERY_LIMITS)
         self._parsed: Update | tuple[PatchOperation, ...] | None = None
         match self._kind:
             case ChangeKind.UPDATE:
