@@ -14,7 +14,7 @@ from typing import Any
 import orjson
 import pytest
 
-from raftdoc.errors import InvalidQuery
+from raftdoc.errors import InvalidQuery, InvalidRequest
 from raftdoc.locales.collators import collation_tables_version
 from raftdoc.query.aggregate import parse_pipeline
 from raftdoc.query.context import EvaluationContext
@@ -251,6 +251,19 @@ def test_an_invalid_pattern_in_a_known_shape_is_reported_with_its_pointer() -> N
     with pytest.raises(InvalidQuery) as raised:
         parse_find({"filter": {"a": {"$regex": "("}}})
     assert raised.value.pointer == "/filter/a/$regex"
+
+
+@pytest.mark.parametrize("filter", [{"$expr": {"$divide": ["$n", 0]}}, {"text": {"$regex": "(?=a)" + "b?" * 900}}])
+def test_an_error_for_a_document_points_into_the_request(filter: Body) -> None:
+    document = {"_id": 1, "n": 1, "text": "a" * 1_000_000}
+    in_find = parse_find({"filter": filter}).query.filter
+    in_pipeline = parse_aggregate({"pipeline": [{"$match": filter}]}).query.pipeline.stages[0].filter
+    for prepared, pointer in (in_find, "/filter"), (in_pipeline, "/pipeline/0/$match"):
+        with pytest.raises(InvalidRequest) as expected:
+            parse_filter(filter, pointer).matches(document)
+        with pytest.raises(InvalidRequest) as raised:
+            prepared.matches(document)
+        assert raised.value.pointer == expected.value.pointer
 
 
 def test_a_cached_plan_tests_only_what_its_ranges_do_not_decide() -> None:

@@ -236,7 +236,7 @@ def _parse_regex_literal(path: Path, value: dict[str, JsonValue], pointer: str) 
     return parse_regex(path, {"$regex": source, "$options": options}, pointer)
 
 
-def parse_regex(path: Path, spec: dict[str, JsonValue], pointer: str) -> FilterNode:
+def parse_regex(path: Path, spec: dict[str, JsonValue], pointer: str) -> Regex:
     """Parse the `$regex` and the `$options` in an object of operators."""
     source, own, options = spec["$regex"], "", spec.get("$options", "")
     if is_pattern(source):

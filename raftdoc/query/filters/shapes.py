@@ -62,7 +62,7 @@ def prepare_filter(spec: JsonValue, collation: Collation | None = None, pointer:
         InvalidQuery: it is not valid. The pointer refers to `spec` as it is written.
     """
     normal = normalize_filter(spec)
-    if (filter := try_parse_by_shape(normal, collation)) is None:
+    if (filter := try_parse_by_shape(normal, collation, pointer)) is None:
         try:
             filter = _parse_whole(normal, collation, pointer)
         except InvalidQuery:
@@ -77,16 +77,16 @@ def _parse_whole(spec: JsonValue, collation: Collation | None, pointer: str) -> 
     return parse_filter(spec, pointer, reading=SpecParseState(collation), may_search=True).validate_for_request()
 
 
-def try_parse_by_shape(spec: JsonValue, collation: Collation | None = None) -> Filter | None:
-    """Return what `parse_filter` returns, or None if the filter has no shape."""
+def try_parse_by_shape(spec: JsonValue, collation: Collation | None = None, pointer: str = "/filter") -> Filter | None:
+    """Return what `parse_filter` returns for a request, or None if the filter has no shape."""
     values: list[Any] = []
     try:
         text = encode_json_trimmed(shape := _extract_values(spec, values, DEPTH_MAX))
         if len(text) > SHAPE_BYTES_MAX:
             return None
-        slot = get_slot("filter", text)
+        slot = get_slot("filter", text, pointer)
         if (template := slot.entry) is None:
-            template = parse_filter(shape).validate_for_request()
+            template = parse_filter(shape, pointer).validate_for_request()
             is_plain = not template.uses_expressions and b'"$regex"' not in text
             template.is_brief, slot.entry = is_plain and template.condition_count <= BRIEF_CONDITIONS_MAX, template
         if template.uses_expressions and collation is not None:
@@ -174,7 +174,11 @@ def _bind_values(node: FilterNode, values: Iterator[Any]) -> FilterNode:
     if type(node) is In:
         return In(node.path, next(values))
     if type(node) is Regex:
-        return parse_regex(node.path, next(values), "")
+        bound = parse_regex(node.path, next(values), "")
+        if bound.pattern.backtracker is not None:
+            # It may fail for a document, and only the full parse knows the pointer for that error.
+            raise _NoShape
+        return bound
     if type(node) is All:
         return All(node.path, tuple([_bind_values(child, values) for child in node.children]))
     if type(node) is ElemMatch:

@@ -97,7 +97,8 @@ def _remove_values(stage: Value, position: int, collation: Collation | None, fil
         return stage
     if "$match" in stage and len(filters) < MATCH_STAGES_MAX:
         normal = normalize_filter(stage["$match"], is_stored=position == 0)
-        if (filter := try_parse_by_shape(normal, collation)) is not None and not (position and filter.uses_expressions):
+        filter = try_parse_by_shape(normal, collation, f"{PIPELINE_POINTER}/{position}/$match")
+        if filter is not None and not (position and filter.uses_expressions):
             filters[position] = filter
             # Where a later filter can move depends only on its fields.
             return {"$match": dict.fromkeys(sorted(filter.fields or ())) if position else {}}
