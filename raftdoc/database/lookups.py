@@ -135,6 +135,9 @@ class LookupBinder:
                 bindings.update(
                     zip(outdated, await fan_out(self._run(request, each) for each in outdated), strict=True)
                 )
+                if positions[database].layout != self._get_layout(database, earlier.sources):
+                    # Safety: these are the wrong groups, which would look right if the new layout were evicted.
+                    positions[database] = _Position(earlier.sources, {})
         for lookup, result in bindings.items():
             if isinstance(result, str) and result != old.get(lookup):
                 log.warning("a lookup has failed user=%s reason=%s", unbound.name, result)

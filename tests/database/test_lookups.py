@@ -146,3 +146,25 @@ async def test_lookup_checks_only_the_shard_of_its_matches_and_follows_a_replace
             await shop.measure(look_up, warm_up_count=2)
             assert len(shop.groups_asked) == group_count
             await chat.database.drop_collection(chat.request(), "shop", "members")
+
+
+@pytest.mark.extended
+async def test_lookup_by_id_follows_a_source_whose_distribution_the_node_has_evicted() -> None:
+    async with metered_database(4, {}, 1) as shop:
+        world, chat = shop.world, Chat(shop.world)
+        await add_user(world, "ada", "root")
+        await add_user(world, "bob", grants=GRANTS)
+
+        async def look_up_and_evict() -> Any:
+            chat.database.components.placements._distributions.clear()
+            request = request_of(world, "bob", world.ids[0])
+            await chat.database.lookups.renew(request)
+            return orjson.loads(*request.caller.rights.bindings.values())
+
+        for options in [{"whole": True}, {"shard_key": "team"}, {}]:
+            assert await look_up_and_evict() == []
+            await chat.database.create_collection(chat.request(), "shop", "members", options)
+            for room in range(3):
+                await chat.put("bob", "members", team=1, room=room)
+                assert await look_up_and_evict() == [room], options
+            await chat.database.drop_collection(chat.request(), "shop", "members")
