@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
-from contextlib import AbstractAsyncContextManager, nullcontext
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, nullcontext
 from functools import partial
 from random import Random
 from typing import Any, Final, NamedTuple, TypeAlias
@@ -83,6 +83,8 @@ BACKOFF_S_MIN: Final = 0.002
 BACKOFF_S_MAX: Final = 0.05
 UNHELD_COMMAND_BYTES_MAX: Final = 64 * KIB
 """A larger command is slower than competing writes, so its later attempts hold its documents against them."""
+UNHELD_ATTEMPTS_MAX: Final = 2
+"""A smaller PREPARE holds them once it has found them locked this often."""
 YIELDED_NS_MAX: Final = 100 * NS_PER_MS
 """A transaction releases its locks for consistent snapshots until it has lost this much work. Snapshots leave no longer
 gaps, so it might otherwise never finish. It always yields to an older snapshot, so that neither of the two can starve.
@@ -127,12 +129,16 @@ class DistributedTransaction(NamedTuple):
     def validates_search(self) -> bool:
         return any(share.validates_search for share in self.participants.values())
 
-    def hold_if_large(self, group: GroupId, command: bytes) -> AbstractAsyncContextManager[None]:
-        """Hold a group's documents if the transaction exceeds a turn, or smaller ones could always overtake it."""
+    def is_large(self, command: bytes) -> bool:
+        """Return whether the transaction exceeds a turn, or smaller ones could always overtake this command."""
         write_count = sum([len(share.writes) for share in (self.own, *self.participants.values())])
-        if self.hold_share is None or (write_count <= TURN_DOCUMENTS_MAX and len(command) <= UNHELD_COMMAND_BYTES_MAX):
-            return nullcontext()
-        return self.hold_share(group, self.participants.get(group, self.own))
+        return write_count > TURN_DOCUMENTS_MAX or len(command) > UNHELD_COMMAND_BYTES_MAX
+
+    def hold(self, group: GroupId) -> AbstractAsyncContextManager[None]:
+        """Hold the documents that the transaction writes in a group against other writes."""
+        return (
+            nullcontext() if self.hold_share is None else self.hold_share(group, self.participants.get(group, self.own))
+        )
 
     async def run_encoder(self, encode: Callable[[], bytes]) -> bytes:
         return encode() if self.aside is None or self.step_count <= ON_LOOP_STEPS_MAX else await self.aside(encode)
@@ -291,8 +297,7 @@ class TwoPhaseCoordinator:
         }
         votes: dict[GroupId, Outcome] = {}
         for group in list(pending) if is_patient else ():
-            async with work.hold_if_large(group, command := pending.pop(group)):
-                vote = votes[group] = await self._prepare_when_unlocked(work, group, command, deadline_ns)
+            vote = votes[group] = await self._prepare_when_unlocked(work, group, pending.pop(group), deadline_ns)
             if vote.code == CONFLICT:
                 # Do not wait for locks in the remaining groups. They only have to confirm that they hold their
                 # documents.
@@ -337,14 +342,19 @@ class TwoPhaseCoordinator:
         self, work: DistributedTransaction, group: GroupId, command: bytes, deadline_ns: int
     ) -> Outcome:
         """Retry a group's PREPARE until none of its documents is locked, and return the vote."""
-        attempt = 0
-        while (vote := await work.ask(group, command, deadline_ns)).code == LOCKED:
-            if work.wait_for_unlock is not None and vote.data is not None:
-                await work.wait_for_unlock(group, vote.data["transaction"])
-                continue
-            await self._sleep_backoff(attempt, deadline_ns, "a document is locked by another transaction")
-            attempt += 1
-        return vote
+        # Without a hold, a client whose PREPARE directly follows its last FINISH would always come first.
+        attempt, held_from = 0, 0 if work.is_large(command) else UNHELD_ATTEMPTS_MAX
+        async with AsyncExitStack() as holds:
+            while True:
+                if attempt == held_from:
+                    await holds.enter_async_context(work.hold(group))
+                if (vote := await work.ask(group, command, deadline_ns)).code != LOCKED:
+                    return vote
+                if work.wait_for_unlock is not None and vote.data is not None:
+                    await work.wait_for_unlock(group, vote.data["transaction"])
+                else:
+                    await self._sleep_backoff(attempt, deadline_ns, "a document is locked by another transaction")
+                attempt += 1
 
     async def _outlast_snapshots(
         self, ask: CommandSender, began_ns: int, group: GroupId, command: bytes, deadline_ns: int
@@ -385,7 +395,7 @@ class TwoPhaseCoordinator:
 
         command = await work.run_encoder(encode)
         try:
-            async with work.hold_if_large(work.primary, command) if is_patient else nullcontext():
+            async with work.hold(work.primary) if is_patient and work.is_large(command) else nullcontext():
                 return await work.ask(work.primary, command, deadline_ns)
         except RaftdocError as error:
             if refused is None and work.participants and error.outcome == "not_applied":

@@ -310,6 +310,22 @@ async def test_plain_writes_get_through_a_queue_of_two_phase_commits(shop: Shop)
     await asyncio.gather(viewing, *(buy() for _ in range(6)))
 
 
+@pytest.mark.parametrize("shop", [3], indirect=True)
+async def test_client_that_commits_without_a_pause_does_not_starve_the_others(shop: Shop) -> None:
+    counts = [0] * 6
+
+    async def buy(number: int) -> None:
+        client = shop.connect("http")
+        for id in "abcd":
+            await client.write(id, 1)
+        while min(counts) < 3:
+            await client.commit()
+            counts[number] += 1
+            assert counts[number] < 40, counts
+
+    await asyncio.gather(*map(buy, range(len(counts))))
+
+
 @pytest.fixture
 def two_slots(monkeypatch: pytest.MonkeyPatch) -> None:
     """Keep the limit of every lane low, as a busy node does."""
