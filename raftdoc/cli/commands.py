@@ -86,7 +86,10 @@ def parse_duration_argument(text: str) -> int:
 
 
 def parse_filter_argument(text: str) -> dict[str, Any]:
-    """Parse a filter that selects some documents (an argparse type)."""
+    """Parse a filter that selects some documents (an argparse type). A UUID in it matches both stored forms."""
+    from raftdoc.client.errors import InvalidUse
+    from raftdoc.client.uuids import widen_text_filter
+
     try:
         spec = parse_json(text.encode(errors="surrogateescape"))
     except MalformedJson as error:
@@ -95,7 +98,10 @@ def parse_filter_argument(text: str) -> dict[str, Any]:
         raise argparse.ArgumentTypeError("it must be a JSON object")
     if _has_no_condition(spec):
         raise argparse.ArgumentTypeError("it has no condition, so it would select every document")
-    return spec
+    try:
+        return widen_text_filter(spec)
+    except InvalidUse as error:
+        raise argparse.ArgumentTypeError(str(error)) from None
 
 
 def _has_no_condition(spec: object) -> bool:

@@ -7,6 +7,7 @@ An id is a key, which has only one form: `StoredIds` looks up which one the docu
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import replace
@@ -34,6 +35,7 @@ _NESTED_FILTERS: Final = frozenset(
     | {("read", "filter"), ("write", "filter")}
 )
 """The filters in stages and in grants, each with the name of its parent."""
+_UUID_PATTERN: Final = r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}"
 _PARTS_WITH_ID: Final = ("filter", "document", "update", "$set", "$setOnInsert")
 
 
@@ -73,6 +75,21 @@ def widen_operation(operation: WireOperation, members: Mapping[str, Any]) -> Wir
     """Return an operation of a bulk or a transaction with these members, widened unless they are a new document."""
     members = members if operation.kind == "insert" else widen_request(members)
     return operation if members is operation.members else replace(operation, members=members)
+
+
+def widen_text_filter(filter: dict[str, Any]) -> dict[str, Any]:
+    """Widen a filter that was typed as JSON, in which a UUID can only be a string."""
+    widened: dict[str, Any] = _widen_filter(_parse_compared_uuids(filter))
+    return widened
+
+
+def _parse_compared_uuids(value: Any) -> Any:
+    if isinstance(value, list):
+        return [*map(_parse_compared_uuids, value)]
+    if isinstance(value, dict):
+        compared = {name for name in value if name[:1] != "$" or name in _LOGICAL_OPERATORS or name in _LIST_OPERATORS}
+        return value | {name: _parse_compared_uuids(value[name]) for name in compared}
+    return UUID(value) if isinstance(value, str) and re.fullmatch(_UUID_PATTERN, value) else value
 
 
 def has_uuid(value: Any, depth: int = 0) -> bool:

@@ -11,6 +11,7 @@ from itertools import takewhile
 from pathlib import Path
 from random import Random
 from typing import Any, TypeAlias
+from uuid import UUID
 
 import pytest
 
@@ -223,3 +224,14 @@ def test_filter_without_a_condition_is_an_error(command: str, filter: str, capsy
     with pytest.raises(SystemExit):
         main([*command.split(), "--filter", filter])
     assert "argument --filter: it " in capsys.readouterr().err
+
+
+@pytest.mark.extended
+def test_uuid_in_a_filter_selects_both_of_its_forms(shop: Database, run: Run, tmp_path: Path) -> None:
+    tenant, orders = UUID(int=0xABC), shop["orders"].with_options(typed=True)
+    orders.insert_many([{"tenant": tenant}, {"tenant": str(tenant)}, {"tenant": UUID(int=1)}])
+    assert run("create")[0] == 0
+    assert run("export", "--filter", json.dumps({"$or": [{"tenant": {"$in": [str(tenant)]}}]}))[0] == 0
+    assert len((tmp_path / "out/orders.ndjson").read_text().splitlines()) == 2
+    orders.delete_many({})
+    assert "orders 2 0 0 0 0" in run("restore", "--filter", json.dumps({"tenant": str(tenant)}))[1]
