@@ -43,6 +43,16 @@ def test_quick_run_includes_only_the_listed_folders() -> None:
 
 
 @pytest.mark.extended
+def test_cases_beyond_the_extended_limit_are_long(tmp_path: Path) -> None:
+    module = tmp_path / "test_table.py"
+    marks = "@pytest.mark.usual_cases(2)\n@pytest.mark.extended_cases(3)\n@pytest.mark.parametrize('n', range(9))"
+    module.write_text(f"import pytest\n{marks}\ndef test_case(n): pass\n")
+    options = ["-c", "pyproject.toml", "-p", "tests.conftest", "-p", "no:cacheprovider", "-n", "0", "--extended"]
+    output = subprocess.check_output([sys.executable, "-m", "pytest", *options, module], cwd=TESTS.parent, text=True)
+    assert output.splitlines()[-1].startswith("5 passed, 4 skipped")
+
+
+@pytest.mark.extended
 @pytest.mark.parametrize("workers", ["0", "2"])
 def test_summary_reports_how_many_cases_need_the_extended_run(tmp_path: Path, workers: str) -> None:
     module = tmp_path / "test_table.py"

@@ -68,6 +68,7 @@ async def read_orders(shop: Api) -> list[Any]:
     ],
     ids=range(6),
 )
+@pytest.mark.extended_cases(2)
 async def test_route_and_command_give_the_same_documents(
     shop: Api, tmp_path: Path, name: str, data: bytes, options: dict[str, str]
 ) -> None:
@@ -160,6 +161,7 @@ async def test_page_of_another_origin_cannot_import(shop: Api) -> None:
 
 @pytest.mark.extended
 @pytest.mark.parametrize(("id", "cells"), IDS_AND_CELLS, ids=range(len(IDS_AND_CELLS)))
+@pytest.mark.extended_cases(3)
 async def test_table_creates_no_duplicate_for_an_id_of_another_type(shop: Api, id: Any, cells: list[str]) -> None:
     await shop("POST", f"{ORDERS}/docs", {"_id": id})
     response = await shop("POST", f"{IMPORT}?name=a.csv&infer=true&upsert=true", "\n".join(["_id", *cells]).encode())

@@ -25,6 +25,7 @@ from raftdoc.routing.requests import Request
 from raftdoc.storage.data_directory import ErasureRecord
 from raftdoc.storage.log.log import LogRecord, PendingWrite, SharedLog
 from raftdoc.storage.rocksdb import RocksEngine
+from tests.database.virtual_time import let_pass
 from tests.database.world import DayOffsetClock, InProcessCluster
 from tests.storage.log.damage import read_files
 
@@ -187,17 +188,17 @@ async def test_deleted_customer_leaves_every_file_of_an_idle_cluster(
                 if count >= 7:
                     records = world.members.values()
                     await world.wait_until("a round", lambda: all(each.erasure.erased_ms >= now_ms for each in records))
-                await asyncio.sleep(2)
+                await let_pass(2)
 
             await database.create_database(world.request(), "shop", options)
             await database.enable_change_log(world.request(), "shop", old=True, keep_ms=None)
             for index in ({"fields": {"name": 1}, "unique": True}, {"fields": {"name": "text"}}):
                 await database.create_index(world.request(), "shop", "people", index)
-            await asyncio.sleep(1)
+            await let_pass(1)
             names = {gone_id: gone, "b": stays} | {f"c{number}": f"other{number}" for number in range(20)}
             documents = [(id, orjson.dumps({"_id": id, "name": name})) for id, name in names.items()]
             await database.create_documents(world.request(), "shop", "people", documents, atomic=False)
-            await asyncio.sleep(1)
+            await let_pass(1)
             for member in world.members.values():
                 member.engine.compact([erasure.ALL_KEYS])
             assert find_places(world, tmp_path, gone.encode()) >= {"log", ".sst", "search"}

@@ -67,6 +67,7 @@ async def conflicts(
 @pytest.mark.usual_cases(2)
 @pytest.mark.parametrize("is_driver", [False, True], ids=["client", "driver"])
 @pytest.mark.parametrize(("step", "fields"), READS)
+@pytest.mark.extended_cases(13)
 async def test_update_conflicts_only_if_it_changes_a_field_that_was_read(
     own: AsyncClient, client: Any, is_driver: bool, step: CollectionCall, fields: str
 ) -> None:

@@ -91,6 +91,7 @@ async def test_without_the_flag_an_old_directory_is_unchanged_and_its_release_st
     [("_verify", "_record_decision"), ("_commit_switch", "_broadcast_decision")],
     ids=["frozen and undecided", "switching and committed"],
 )
+@pytest.mark.extended_cases(1)
 async def test_split_and_prepared_transaction_finish_despite_a_crash_and_a_missing_node(
     tmp_path: Path, split_step: str, commit_step: str
 ) -> None:

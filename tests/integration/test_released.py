@@ -22,6 +22,7 @@ from raftdoc import Client
 from raftdoc.levels import CLUSTER_VERSION_MAX, CLUSTER_VERSION_MIN, CLUSTER_VERSIONS, SERVED_VERSION_MIN
 from tests.integration import released_data
 from tests.integration.processes import PATIENT, Cluster, free_port
+from tests.support.long import sample_cases
 from tests.support.releases import COMMITS, ROOT, release_or_skip
 
 pytestmark = [pytest.mark.extended, pytest.mark.processes]
@@ -122,7 +123,9 @@ class Installation:
 
 
 @pytest.mark.parametrize(
-    "level", range(CLUSTER_VERSION_MIN, CLUSTER_VERSION_MAX), ids=lambda level: CLUSTER_VERSIONS[level].release
+    "level",
+    sample_cases(range(CLUSTER_VERSION_MIN, CLUSTER_VERSION_MAX), every=CLUSTER_VERSION_MAX - CLUSTER_VERSION_MIN - 1),
+    ids=lambda level: CLUSTER_VERSIONS[level].release,
 )
 async def test_data_that_a_release_wrote_is_intact_after_an_upgrade(tmp_path: Path, level: int) -> None:
     installation = Installation(tmp_path, level)

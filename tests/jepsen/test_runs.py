@@ -42,6 +42,7 @@ pytestmark = pytest.mark.processes
         long_case("availability", "region-kill", ("--regions", "eu,uk,us", "--nodes", "5", "--replicas", "5")),
     ],
 )
+@pytest.mark.extended_cases(2)
 def test_a_short_run_is_ok(tmp_path: Path, workload: str, nemesis: str, options: tuple[str, ...]) -> None:
     named = ("--workload", workload, "--nemesis", nemesis, "--seed", "1", "--seconds", "8", "--store", str(tmp_path))
     ran = run_harness("run", *named, *options)
@@ -52,7 +53,7 @@ def test_a_short_run_is_ok(tmp_path: Path, workload: str, nemesis: str, options:
     assert again.returncode == 0, again.stdout + again.stderr
 
 
-@pytest.mark.extended
+@pytest.mark.long
 def test_the_application_is_ok_with_splits_kills_and_several_cores(tmp_path: Path) -> None:
     pytest.importorskip("pymongo")
     pytest.importorskip("tantivy")

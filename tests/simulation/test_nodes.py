@@ -96,6 +96,7 @@ PROGRAM = "from raftdoc.simulation.nodes.run import run_seed\nprint(*(run_seed(s
 
 @pytest.mark.extended
 @pytest.mark.parametrize("group", sample_cases(range(GROUPS), every=2))
+@pytest.mark.extended_cases(1)
 def test_seeds_keep_every_invariant_and_recover(group: int) -> None:
     size = SEEDS // GROUPS
     results = [run_seed(seed) for seed in range(group * size, (group + 1) * size)]
@@ -133,6 +134,7 @@ def test_regression_seed_passes(seed: int, plan: NodeRunPlan) -> None:
 
 @pytest.mark.extended
 @pytest.mark.parametrize("old_count", [1, 3])
+@pytest.mark.extended_cases(1)
 def test_cluster_of_two_releases_is_upgraded_in_the_middle_of_a_run(old_count: int) -> None:
     results = [run_seed(seed, plan=NodeRunPlan(old_count=old_count, faults=FAULTS)) for seed in range(4)]
     assert [result.verdict for result in results] == ["ok"] * 4

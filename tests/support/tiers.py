@@ -1,4 +1,4 @@
-"""Selects the tests that `--quick` runs, and the cases that the default run leaves to `--extended`."""
+"""Selects the tests that `--quick` runs, and the cases that are left to `--extended` and `--long`."""
 
 from __future__ import annotations
 
@@ -54,6 +54,18 @@ def mark_repetitions(items: Iterable[pytest.Item]) -> None:
         for number, case in enumerate(cases):
             if number not in usual:
                 case.add_marker(pytest.mark.extended)
+
+
+def mark_long_repetitions(items: Iterable[pytest.Item]) -> None:
+    """Mark each test's extended cases beyond its `extended_cases` limit as long."""
+    tests: dict[tuple[str, int], list[pytest.Item]] = defaultdict(list)
+    for item in items:
+        limit = item.get_closest_marker("extended_cases")
+        if limit and item.get_closest_marker("extended") and not item.get_closest_marker("long"):
+            tests[item.nodeid.partition("[")[0], limit.args[0]].append(item)
+    for (_, count_max), cases in tests.items():
+        for number in set(range(len(cases))) - set(sample_evenly(len(cases), count_max)):
+            cases[number].add_marker(pytest.mark.long)
 
 
 def sample_evenly(count: int, count_max: int) -> list[int]:

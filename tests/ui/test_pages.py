@@ -50,6 +50,7 @@ PAGES = {
 
 @pytest.mark.skipif(not AXE.exists(), reason="needs axe-core: npm ci --prefix tests/ui")
 @pytest.mark.parametrize("width", [1600, 390])
+@pytest.mark.extended_cases(1)
 def test_every_page_is_accessible(
     browser: Browser, raftdoc_cluster: LocalCluster, raftdoc_database: Any, goods: Any, width: int
 ) -> None:

@@ -69,6 +69,7 @@ async def send_before_n3_sees_rename(world: InProcessCluster, ask: HttpCall, **h
 @pytest.mark.usual_cases(1)
 @pytest.mark.parametrize("headers", [{}, {"Idempotency_Key": "k"}], ids=["plain", "key"])
 @pytest.mark.parametrize("name", WRITES)
+@pytest.mark.extended_cases(19)
 async def test_write_goes_to_the_current_holder_of_the_name_not_the_renamed_database(
     world: InProcessCluster, name: str, headers: dict[str, str]
 ) -> None:

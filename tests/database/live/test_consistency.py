@@ -158,6 +158,7 @@ async def check_scenario(seed: int) -> None:
 
 @pytest.mark.usual_cases(4)
 @pytest.mark.parametrize("seed", range(8))
+@pytest.mark.extended_cases(1)
 async def test_every_state_equals_its_queries_at_one_point_in_time(seed: int) -> None:
     await check_scenario(seed)
 

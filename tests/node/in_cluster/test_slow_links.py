@@ -84,6 +84,7 @@ def run(work: Coroutine[Any, Any, None]) -> None:
 @pytest.mark.extended
 @pytest.mark.parametrize(("byte_count", "bytes_per_s"), [(700_000, 500_000), (180_000, 250_000)])
 @pytest.mark.parametrize("lost_count", [0, 1, 40])
+@pytest.mark.extended_cases(2)
 def test_snapshot_over_a_slow_link_is_not_retransmitted_needlessly(
     byte_count: int, bytes_per_s: int, lost_count: int
 ) -> None:
