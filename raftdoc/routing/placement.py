@@ -90,16 +90,9 @@ class PlacementResolver:
 
         Raises NotFound like `document_placement`.
         """
-        record = self._directory.database_record(database)
-        if record is None:
-            raise NotFound("database", database)
         # Safety: look up the database and the distribution only once. Both names can be rebound while this yields, and
         # a retry must produce the same partition.
-        distribution = self._cached_distribution(record, collection)
-        pieces: dict[GroupId, list[int]] = {}
-        async for position, id in iter_cooperatively(enumerate(ids)):
-            pieces.setdefault(self._choose_group(record, distribution, id), []).append(position)
-        return pieces
+        return await partition_by_group(ids, self.build_locator(database, collection))
 
     def build_locator(self, database: str, collection: str) -> Callable[[DocumentId], GroupId]:
         """Return a thread-safe function that maps an id to its group, using this node's current knowledge.
@@ -287,6 +280,16 @@ class PlacementResolver:
             if self._distributions
             else DEFAULT_DISTRIBUTION
         )
+
+
+async def partition_by_group(
+    ids: Sequence[DocumentId], group_of: Callable[[DocumentId], GroupId]
+) -> dict[GroupId, list[int]]:
+    """Group the positions of ids by their shard."""
+    pieces: dict[GroupId, list[int]] = {}
+    async for position, id in iter_cooperatively(enumerate(ids)):
+        pieces.setdefault(group_of(id), []).append(position)
+    return pieces
 
 
 def to_query_shards(groups: Sized, distribution: Distribution) -> CollectionShards:

@@ -18,8 +18,9 @@ from raftdoc.document import JsonValue
 from raftdoc.errors import InvalidQuery, OnePartOnly
 from raftdoc.ids import GroupId
 from raftdoc.query.filters.filter import parse_filter
+from raftdoc.query.filters.portable import TRIED_CONDITIONS_MAX
 from raftdoc.query.joined_reads import JoinedReads
-from raftdoc.query.plans.inline_cost import can_run_inline
+from raftdoc.query.plans.inline_cost import can_run_inline, has_too_many_parts
 from raftdoc.query.reads.answers import ReadSteps
 from raftdoc.query.reads.prepared import PreparedRead
 from raftdoc.query.reads.requests import AggregateQuery, DistinctQuery, GetManyQuery
@@ -85,14 +86,19 @@ def needs_other_indexes(request: Request, distribution: Distribution, read: Prep
     """Return whether a read that was sent to one shard must record an index for the others.
 
     A transaction's check may go to all shards: it cannot have the regex for a prefix of ids, and it covers the
-    documents of pending updates, which a client cannot assign to shards.
+    documents of pending updates, which a client cannot assign to shards. A filter that is too large for the check
+    may also lose its shard key.
     """
     if request.needs_token and read.value.pending is not None:
         return True
+    if distribution.shard_key is not None:
+        return not read.can_run_inline and has_too_many_parts(
+            own_collection_filter(read.value.body), TRIED_CONDITIONS_MAX
+        )
     selection = getattr(read.query, "selection", read.query)
     if distribution.near is None or not request.needs_token or not isinstance(selection, Selection):
         return False
-    return distribution.shard_key is None and find_near_prefix(selection.filter, distribution.near) is not None
+    return find_near_prefix(selection.filter, distribution.near) is not None
 
 
 def find_claimable_filter(request: Request, read: PreparedRead[Any]) -> JsonValue:

@@ -34,6 +34,7 @@ from raftdoc.ids import GroupId
 from raftdoc.routing.directory import ClusterDirectory
 from raftdoc.routing.outcomes import mark_errors_not_applied
 from raftdoc.routing.pacing import iter_cooperatively
+from raftdoc.routing.placement import partition_by_group
 from raftdoc.routing.requests import Request
 from raftdoc.routing.router import PRECLAIM_BYTES_MAX
 from raftdoc.statemachine.commands.bindings import Route
@@ -194,7 +195,7 @@ class ShardedBulks:
         if not all(use.is_insert_only for use in uses.values()):
             raise _NeedsBindings
         located = await self._primary.locator.locate_writes(request, bulk.database, bulk.collection, shard_key, uses)
-        return await located.partition(ids), (located.route,)
+        return await partition_by_group(ids, located.group_of), (located.route,)
 
 
 async def list_bulk_id_uses(bulk: Bulk[Any, R], shard_key: str) -> dict[bytes, IdUse]:

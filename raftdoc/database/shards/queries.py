@@ -64,8 +64,7 @@ from raftdoc.levels import Feature
 from raftdoc.limits import KIB, NS_PER_MS
 from raftdoc.query.context import EvaluationContext, GatheredByteCounter, QueryBudget
 from raftdoc.query.filters.filter import Filter
-from raftdoc.query.filters.portable import TRIED_CONDITIONS_MAX
-from raftdoc.query.plans.inline_cost import can_run_inline, has_too_many_parts
+from raftdoc.query.plans.inline_cost import can_run_inline
 from raftdoc.query.reads.answers import FindResult
 from raftdoc.query.reads.paging import PageBookmark, Pager, Paging, RemainingRows
 from raftdoc.query.reads.prepared import PreparedRead, needs_default_collation
@@ -183,9 +182,7 @@ class ShardedQueries:
             raise
         finally:
             distribution = self._placements.distribution(database, collection)
-            if subrequest.indexes and (
-                needs_other_indexes(request, distribution, work) or _may_check_without_key(distribution, work)
-            ):
+            if subrequest.indexes and needs_other_indexes(request, distribution, work):
                 self._record_unqueried_groups(subrequest, database, subrequest.indexes[-1][0], [collection])
             if subrequest is not request:
                 request.merge_metadata(subrequest)
@@ -802,10 +799,3 @@ def _open_collection(
     if request.snapshot is None:
         reader.check_readable(name)
     return reader.collection(name, row_filter, taken_for=distribution)
-
-
-def _may_check_without_key(distribution: Distribution, read: PreparedRead[Any]) -> bool:
-    """Return whether a filter may be too large for a commit check, which may then lose the shard key."""
-    if distribution.shard_key is None or read.can_run_inline:
-        return False
-    return has_too_many_parts(own_collection_filter(read.value.body), TRIED_CONDITIONS_MAX)

@@ -21,6 +21,7 @@ from raftdoc.errors import TRANSIENT_ERRORS, Moved, NotFound, Resharded
 from raftdoc.ids import GroupId
 from raftdoc.limits import NS_PER_S
 from raftdoc.routing.fan_out import fan_out
+from raftdoc.routing.placement import partition_by_group
 from raftdoc.routing.requests import Request
 
 WAIT_NS_MAX: Final = NS_PER_S
@@ -82,7 +83,7 @@ class DocumentSizeEstimator:
             return await self._placements.partition_ids(database, collection, ids)
         own = self._brief_request(request)
         located = await self._locator.locate_reads(own, database, collection, shard_key, map(id_key, ids))
-        return await located.partition(ids)
+        return await partition_by_group(ids, located.group_of)
 
     async def _mean_bytes(self, request: Request, database: str, collection: str, id: DocumentId) -> int:
         """Return the mean document size on this node or, failing that, in the home of `id`."""

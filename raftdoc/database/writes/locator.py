@@ -17,7 +17,6 @@ from raftdoc.errors import AccessDenied, KeyExpired, NotFound
 from raftdoc.ids import GroupId
 from raftdoc.routing.bindings import ask_homes, bind_ids
 from raftdoc.routing.outcomes import error_from_code
-from raftdoc.routing.pacing import iter_cooperatively
 from raftdoc.routing.requests import Request
 from raftdoc.statemachine.catalog.records import DatabaseRecord
 from raftdoc.statemachine.commands.bindings import Places, Route
@@ -44,13 +43,6 @@ class LocatedIds(NamedTuple):
     def group_of_key(self, key: bytes) -> GroupId:
         place = self.places[key]
         return self.shards[shard_of(hash_of(key) if place is None else hash_of_place(place), len(self.shards))]
-
-    async def partition(self, ids: Sequence[DocumentId]) -> dict[GroupId, list[int]]:
-        """Group the positions of located ids by their shard."""
-        pieces: dict[GroupId, list[int]] = {}
-        async for position, id in iter_cooperatively(enumerate(ids)):
-            pieces.setdefault(self.group_of(id), []).append(position)
-        return pieces
 
     def list_undecided_homes(self) -> set[GroupId]:
         """Return the homes that another attempt of the request may involve or have involved instead of a place."""
@@ -84,12 +76,11 @@ class DocumentLocator:
             route = await bind_ids(
                 self._router.shard_access(record, request.deadline_ns), collection, shard_key, created
             )
-        bindings = route.bindings
         if others := {key: None for key, use in uses.items() if use.place is None and not use.is_insert_only}:
             own = self._dispatcher.internal_subrequest(request)
-            route, recorded = await self._look_up(own, record, route._replace(bindings=others), request.idempotency)
-            route = route._replace(bindings=(bindings := {**bindings, **route.bindings}))
-        places = {key: use.place if use.is_insert_only else bindings[key] for key, use in uses.items()}
+            found, recorded = await self._look_up(own, record, route._replace(bindings=others), request.idempotency)
+            route = found._replace(bindings={**route.bindings, **found.bindings})
+        places = {key: use.place if use.is_insert_only else route.bindings[key] for key, use in uses.items()}
         return LocatedIds(record.parts, route, places, recorded)
 
     async def locate_reads(
