@@ -92,6 +92,8 @@ class UniqueKeyClaimer:
         """Created on first use."""
         self._granted: dict[GroupId, list[KeyHolding]] = {}
         self._taken: dict[GroupId, dict[bytes, RemoteDuplicate]] = {}
+        self._found_held: set[tuple[bytes, *tuple[ListedClaim, ...]]] = set()
+        """The claims that earlier calls found held by another document, each as its key and its entries."""
         self._was_refused = False
         self._now_ms = 0
         """The log time that updates use as the current time. While it is 0, they use the time of their own entry."""
@@ -143,11 +145,16 @@ class UniqueKeyClaimer:
         wants: Sequence[WantedUniqueKey],
         refusals: Iterable[Outcome],
         changed: Container[KeyHolding] = frozenset(),
+        unprepared: Container[GroupId] = (),
     ) -> None:
         """Obtain a permit for each key, or find the document that already has it.
 
         `changed` contains the keys that writes of the same transaction add to or remove from documents. Those documents
         do not count as conflicts, because the caller knows at which step they have their keys.
+
+        The `unprepared` shards hold no locks, so one of their documents may have got a key after the vote from which
+        `changed` was computed. Such a key has neither a permit nor a duplicate until the next call, which must follow
+        new votes.
 
         Raises:
             ClaimRetryNeeded: the ticket has expired, a shard lacks the index, or another write is claiming a key.
@@ -166,7 +173,11 @@ class UniqueKeyClaimer:
         blocked = await self._take_claims(own)
         entries = [(want.table, want.key, entry) for want, in_the_way in blocked.items() for entry in in_the_way]
         tenures = await revoke_tickets(self._shards, entries)
-        decided = {want: self._decide_claim(want, in_the_way, tenures, changed) for want, in_the_way in blocked.items()}
+        decided = {
+            want: self._decide_claim(want, in_the_way, tenures, changed, unprepared)
+            for want, in_the_way in blocked.items()
+        }
+        self._found_held.update((want.key, *blocked[want]) for want, take in decided.items() if take is None)
         if await self._take_claims({want: take for want, take in decided.items() if take is not None}):
             raise ClaimRetryNeeded
 
@@ -176,10 +187,11 @@ class UniqueKeyClaimer:
         in_the_way: Sequence[ListedClaim],
         tenures: Mapping[tuple[bytes, ListedClaim], KeyPossession],
         changed: Container[KeyHolding],
+        unprepared: Container[GroupId],
     ) -> ClaimUpdate | None:
         """Decide how to take a claim whose conflicting tickets have been revoked.
 
-        If the key is a duplicate, record that and return None.
+        If another document has the key, return None, and record the duplicate once it is certain.
 
         Raises:
             ClaimRetryNeeded: the outcome depends on a prepared transaction.
@@ -204,7 +216,11 @@ class UniqueKeyClaimer:
                 # first.
                 beside.append(entry)
             else:
-                self.record_duplicate(want.group, want.key, RemoteDuplicate(listed.owner, want.step))
+                # A document cannot regain a key under a revoked ticket. So if the claim is the same as before the last
+                # vote, the document had the key during that vote.
+                is_vote_current = self._shards.locate(listed.owner_hash) not in unprepared
+                if is_vote_current or (want.key, *in_the_way) in self._found_held:
+                    self.record_duplicate(want.group, want.key, RemoteDuplicate(listed.owner, want.step))
                 return None
         return ClaimUpdate(want.key, want.owner, cleared, beside, want.owner_hash)
 

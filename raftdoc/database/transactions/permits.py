@@ -66,7 +66,7 @@ async def obtain_missing_permits(
         for want in unclaimed_keys(group, vote)
         if group not in duplicates or want.step < duplicates[group].taken.step
     ]
-    await claimer.acquire_permits(wants, lacking.values(), history)
+    await claimer.acquire_permits(wants, lacking.values(), history, lacking)
 
 
 async def find_vote_problem(

@@ -15,6 +15,7 @@ import pytest_asyncio
 
 from raftdoc.database.descriptions import IndexStatus
 from raftdoc.database.indexes import claims as keeper
+from raftdoc.database.transactions import coordinator
 from raftdoc.database.transactions.spec import TransactionWrite
 from raftdoc.database.updates.plan import UpdateSpec
 from raftdoc.database.writes.bulk_writes import BulkItem
@@ -281,6 +282,26 @@ async def test_a_transaction_fails_at_the_same_write_as_in_an_unsharded_database
         seen[one[0]] += 1
     assert await both[0].all_documents() == await both[1].all_documents()
     assert min(seen["ok"], seen["duplicate_key"], seen["document_not_found"]) > 3
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("gives_it_up", [False, True])
+async def test_value_that_a_document_gets_before_the_transaction_locks_it_is_no_duplicate(
+    users: UsersCollection, monkeypatch: pytest.MonkeyPatch, gives_it_up: bool
+) -> None:
+    """The transaction overwrites A first, so it succeeds whatever A has had."""
+    obtain = coordinator.obtain_missing_permits
+
+    async def let_a_take_the_value(*arguments: Any) -> None:
+        monkeypatch.setattr(coordinator, "obtain_missing_permits", obtain)
+        await users.put(A, email="x")
+        await obtain(*arguments)
+        if gives_it_up:
+            await users.delete(A)
+
+    monkeypatch.setattr(coordinator, "obtain_missing_permits", let_a_take_the_value)
+    await users.transact(replace(A, email="a"), insert(B, email="x"))
+    assert {each["_id"]: each["email"] for each in await users.all_documents()} == {A: "a", B: "x"}
 
 
 @pytest.mark.extended
