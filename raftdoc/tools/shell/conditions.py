@@ -6,6 +6,7 @@ condition ends where the next argument begins, and a value may also be a constru
 
 from __future__ import annotations
 
+import json
 import re
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
@@ -172,7 +173,11 @@ class _Reader:
                 raise BadLine(f"{text} means 00:00, but {path} has times later on that day: use < or >=, or add a time")
         others = [] if is_bound or value is None else [each for each in _iter_readings(text) if each != value]
         if others and self._has_match({path: {"$in": others, "$ne": value}}):
-            raise BadLine(f"{path} also has {text} in another type: put a string in quotes, or write JSON")
+            forms = ", ".join(dict.fromkeys(map(json.dumps, [value, *others])))
+            raise BadLine(
+                f"{path} also has {text} in another type: quote it to match only strings, or write JSON with $in or "
+                f"$nin and [{forms}] to match every type"
+            )
         return value
 
     def _read_string(self, what: str) -> str:

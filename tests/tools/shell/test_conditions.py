@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from typing import Any
 
 import pytest
@@ -104,6 +105,23 @@ def test_commands_filter_by_conditions_with_the_stored_types(raftdoc_cluster: Lo
             run_line(session, split_command("find ordres zip = 1"))
         assert error.value.detail.endswith("did you mean orders?")
         client.drop_database("conditions")
+
+
+@pytest.mark.processes
+@pytest.mark.extended
+def test_rejected_condition_lists_the_values_that_match_every_type(raftdoc_cluster: LocalCluster) -> None:
+    tenant = "0b1e3a52-6f0c-4d0e-9a51-3c2f5d7e8a90"
+    with Client(raftdoc_cluster.urls) as client:
+        session = ShellSession(client)
+        run_line(session, split_command("create erased"))
+        for value in (f"UUID('{tenant}')", f"'{tenant}'", "'other'"):
+            run_line(session, split_command(f"insert orders {{tenant: {value}}}"))
+        with pytest.raises(BadLine) as error:
+            run_line(session, split_command(f"delete orders tenant = {tenant}"))
+        (values,) = re.findall(r"\[.*\]", str(error.value))
+        run_line(session, split_command(f"delete orders {{tenant: {{$in: {values}}}}}"))
+        assert [each["tenant"] for each in client["erased"]["orders"].find()] == ["other"]
+        client.drop_database("erased")
 
 
 @pytest.mark.processes
