@@ -182,26 +182,38 @@ class IndexChanges:
         Raises:
             DuplicateKey, Conflict: the build has failed. The index is unchanged, and the replacement was dropped.
         """
+        indexes = await self._list_by_name(request, database, collection)
         try:
-            unchanged = await self._build_replacement(request, database, collection, name, changes)
+            unchanged = await self._build_replacement(request, database, collection, name, changes, indexes)
             return unchanged or await self.change(request, database, collection, name, changes)
-        except TRANSIENT_ERRORS as error:
-            # The replacement may exist, and reject duplicates.
-            error.outcome = "unknown"
+        except (*TRANSIENT_ERRORS, NotFound) as error:
+            # The replacement may exist, and reject duplicates. So the request must not start again in another database
+            # that has taken the name.
+            if not isinstance(error, NotFound) or error.what == "database":
+                error.outcome = "unknown"
             raise
 
+    async def _list_by_name(self, request: Request, database: str, collection: str) -> dict[str, IndexStatus]:
+        with suppress_missing("collection"):
+            listed = await self._dispatcher.dispatch(INDEXES, request.subrequest(), database, collection)
+            return {each.info.definition.name: each for each in listed}
+        return {}
+
     async def _build_replacement(
-        self, request: Request, database: str, collection: str, name: str, changes: dict[str, Any]
+        self,
+        request: Request,
+        database: str,
+        collection: str,
+        name: str,
+        changes: dict[str, Any],
+        indexes: dict[str, IndexStatus],
     ) -> IndexStatus | None:
         """Return None when `change` can proceed or will reject the request, and otherwise the index's status."""
         stop_ns = (self._now_ns() + request.deadline_ns) // 2
         requested: IndexDefinition | None = None
         conflict: Conflict | None = None
         for poll in count():
-            others: dict[str, IndexStatus] = {}
-            with suppress_missing("collection"):
-                listed = await self._dispatcher.dispatch(INDEXES, request.subrequest(), database, collection)
-                others = {each.info.definition.name: each for each in listed}
+            others = await self._list_by_name(request, database, collection) if poll else indexes
             status = others.pop(name, None)
             if status is None or not _needs_replacement(status.info.definition, changes):
                 if requested is not None and conflict is None and requested.name in others:

@@ -153,6 +153,11 @@ def find_wrong_outcomes(
 
 
 @pytest.mark.extended
+def test_index_becomes_unique_in_only_one_of_two_swapped_databases() -> None:
+    assert [*find_wrong_outcomes(CASES["change_index unique"], (1, 1), {})] == []
+
+
+@pytest.mark.extended
 @pytest.mark.parametrize("has_key", [False, long_case(True)])
 @pytest.mark.parametrize("part_counts", [(2, 2), (1, 2), long_case((2, 1))], ids=str)
 @pytest.mark.parametrize("name", [name if name in ALWAYS else long_case(name) for name in CASES])
