@@ -29,6 +29,10 @@ class LeaderObserver:
         """Return whether a node responded to the last poll."""
         return self._last.get(node, ("silent", 0))[0] != "silent"
 
+    def is_database_voter(self, node: str) -> bool:
+        """Return whether a node last reported itself as a voter in one of the database's groups."""
+        return any(node in voters for group, voters in self.voters.get(node, {}).items() if group != CATALOG_GROUP)
+
     async def run(self) -> None:
         """Watch until cancelled."""
         while True:

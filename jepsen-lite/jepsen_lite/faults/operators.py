@@ -21,6 +21,8 @@ POLL_S = 0.2
 FILLER_PATH = f"{DATABASE_PATH}/collections/ballast/docs"
 FILLER_BYTES = 256 * 1024
 FILLER_DOCUMENTS = 100
+FILLER_IDS = 4
+"""This many are written concurrently. One at a time, they can outlast a run on slow links."""
 FILLER_TRIES = 200
 DESCRIPTORS_SPARE = 3
 FLOOD_CONNECTIONS = 60
@@ -196,16 +198,17 @@ class SnapshotStorm(FaultDefaults):
         followers = [node for node in world.select_targets("followers") if node not in world.hurt]
         if not followers:
             return "busy"
-        self.node = followers[0]
+        # A node without a replica of the database would need no snapshot.
+        self.node = max(followers, key=world.observer.is_database_voter)
         world.hurt.add(self.node)
         await world.cluster.kill(self.node)
         written = 0
-        for number in range(FILLER_TRIES):
-            is_written = await self._write_filler(world, number)
-            written += is_written
-            if written == FILLER_DOCUMENTS:
+        for _ in range(FILLER_TRIES):
+            are_written = await asyncio.gather(*(self._write_filler(world, number) for number in range(FILLER_IDS)))
+            written += sum(are_written)
+            if written >= FILLER_DOCUMENTS:
                 break
-            if not is_written:
+            if not all(are_written):
                 # Another fault may temporarily prevent the other nodes from accepting writes.
                 await asyncio.sleep(POLL_S)
         return {"node": self.node, "documents": written}
@@ -216,7 +219,7 @@ class SnapshotStorm(FaultDefaults):
             return False
         # Use random bytes, which compress poorly.
         body = {"filling": os.urandom(FILLER_BYTES // 2).hex()}
-        path = f"{FILLER_PATH}/b{number % 8}"
+        path = f"{FILLER_PATH}/b{number}"
         status, _ = await world.cluster.send_request(world.random.choice(nodes), path, method="PUT", body=body)
         return status in {200, 201}
 
