@@ -1,4 +1,4 @@
-"""Concurrent upserts without a unique index, and claims of the first document in a changing order."""
+"""Concurrent upserts without a unique index, and dequeues of the first document in a changing order."""
 
 from __future__ import annotations
 
@@ -15,9 +15,9 @@ COLLECTION = "filtered"
 
 
 class FilteredWritesWorkload:
-    """Upsert by a field and claim by a sort: each write must be linearizable, including its search."""
+    """Upsert by a field and dequeue by a sort: each write must be linearizable, including its search."""
 
-    ok_min: ClassVar[Mapping[str, int]] = {"upsert": 5, "claim": 3}
+    ok_min: ClassVar[Mapping[str, int]] = {"upsert": 5, "dequeue": 3}
     is_resolved: ClassVar[bool] = True
 
     async def prepare(self, client: Client) -> None:
