@@ -118,7 +118,7 @@ def test_seed_samples_the_same_mutants_after_others_are_removed() -> None:
     assert sample_mutants(mutants, 2, 10) != drawn
 
 
-@pytest.mark.long
+@pytest.mark.extended
 def test_the_lists_name_only_tests_and_mutants_that_exist() -> None:
     assert [path for path in scope.TESTS if not (REPOSITORY / path).exists()] == []
     keys = {mutant.key for module in scope.MODULES for mutant in mutants_of(module)}
