@@ -132,3 +132,25 @@ async def test_balancer_is_always_off(client: Any) -> None:
     assert (await client.admin.command("balancerStatus"))["mode"] == "off"
     with pytest.raises(OperationFailure, match="raftdoc cluster split"):
         await client.admin.command("split", "shop.orders", middle={"_id": 0})
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("step", ["list_indexes", "set_collection_options"])
+async def test_command_does_not_continue_in_a_swapped_in_database(
+    world: InProcessCluster, client: Any, monkeypatch: pytest.MonkeyPatch, step: str
+) -> None:
+    async def call_then_swap(*arguments: Any) -> Any:
+        monkeypatch.setattr(database, step, act)
+        result = await act(*arguments)
+        for name, to in (("shop", "away"), ("twin", "shop")):
+            await database.rename_database(world.request(), name, to)
+        return result
+
+    await client.shop.orders.create_index("tenant", unique=True)
+    await client.twin.orders.insert_many(ORDERS)
+    database = world.database("n1")
+    act = getattr(database, step)
+    monkeypatch.setattr(database, step, call_then_swap)
+    with pytest.raises(OperationFailure, match="database"):
+        await shard(client, "orders", {"tenant": 1}, unique=True)
+    assert (await wait_for_splits(world), await options_of(world, "orders")) == ((0, 0), {})

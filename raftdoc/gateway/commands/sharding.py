@@ -69,9 +69,11 @@ class ShardingCommands:
         changes: dict[str, object] = {} if field is None else {"shard_key": field}
         check_options(changes)
         index = _build_key_index(command, has_key=field is not None)
-        found = await find_collection(self._database, command.build_step_request(), name, collection)
-        if found is None:
-            found = await self._create(command, collection, changes)
+        if await find_collection(self._database, command.build_step_request(), name, collection) is None:
+            await self._create(command, collection, changes)
+        # Safety: the index, the key and the split belong together, even if another database takes the name meanwhile.
+        await self._database.bind_to_database(command.request, name)
+        found = await self._database.collection_info(command.build_step_request(), name, collection)
         _check_can_be_sharded(found, changes)
         # Build the index first: it can fail, and a key cannot be removed again.
         if index is not None and "time_series" not in found.options:
@@ -85,13 +87,12 @@ class ShardingCommands:
         )
         return {"collectionsharded": command.namespace(collection), "collectionUUID": uuid_of(found), "ok": 1.0}
 
-    async def _create(self, command: MongoCommand, collection: str, key: Mapping[str, object]) -> CollectionInfo:
-        """Create a collection, and return it. Another client may have created it first, with other options."""
+    async def _create(self, command: MongoCommand, collection: str, key: Mapping[str, object]) -> None:
+        """Create a collection. Another client may have created it first, with other options."""
         given = {name: value for name, value in command.body.items() if name == "timeseries"}
         options = parse_create_options(given, self._database.wall_ms())
         if await create_collection(self._database, command, collection, {**options, **key, "insertion_order": False}):
             await create_time_series_index(self._database, command, collection, options.get("time_series", {}))
-        return await self._database.collection_info(command.build_step_request(), command.database, collection)
 
     async def _ensure_index(self, command: MongoCommand, collection: str, index: Body) -> None:
         """Create an index, unless an existing one finds the same documents. Only an equal one enforces uniqueness."""
