@@ -67,7 +67,11 @@ def place_of(value_key: bytes) -> int:
 
 def shard_of_value(value_key: bytes, shard_count: int) -> int:
     """Return the position of the shard that has the documents with this encoded value of a shard key."""
-    return shard_of(hash_of_place(place_of(value_key)), shard_count)
+    return shard_of_place(place_of(value_key), shard_count)
+
+
+def shard_of_place(place: int, shard_count: int) -> int:
+    return shard_of(hash_of_place(place), shard_count)
 
 
 def hash_of_place(place: int) -> int:

@@ -17,7 +17,7 @@ from functools import partial
 from typing import Final, NamedTuple
 
 from raftdoc.document import DocumentId, id_key
-from raftdoc.document.shard_hash import hash_of, hash_of_place, shard_of, shard_of_value
+from raftdoc.document.shard_hash import hash_of, shard_of, shard_of_place, shard_of_value
 from raftdoc.errors import (
     Moved,
     NotFound,
@@ -134,9 +134,7 @@ class PlacementResolver:
             with suppress(Moved, NotFound, Resharded):
                 place = database_machine(home).read_bindings(Route(collection, shard_key, {key: None})).bindings[key]
                 if place is not None:
-                    return self._directory.group_replica(
-                        record.parts[shard_of(hash_of_place(place), len(record.parts))]
-                    )
+                    return self._directory.group_replica(record.parts[shard_of_place(place, len(record.parts))])
         return None
 
     def find_shard(self, database: str, collection: str, id_key: bytes, known: bytes | Filter | None) -> GroupId | None:

@@ -17,7 +17,7 @@ from contextlib import ExitStack, suppress
 from typing import Final
 
 from raftdoc.database.reads.documents import DocumentReads
-from raftdoc.document.shard_hash import hash_of_place, shard_of
+from raftdoc.document.shard_hash import shard_of_place
 from raftdoc.errors import TRANSIENT_ERRORS, Compacted, IsView, Moved, NotFound, Resharded
 from raftdoc.ids import CATALOG_GROUP, GroupId, Index
 from raftdoc.limits import NS_PER_S
@@ -177,7 +177,7 @@ class PinnedSnapshot(tuple[tuple[GroupId, Index], ...]):
             return 0
         home = 1 + distribution.shard_of(key, len(self.after) - 1)
         place = None if distribution.shard_key is None else self.after[home].get_binding(found.id, key)
-        return home if place is None else 1 + shard_of(hash_of_place(place), len(self.after) - 1)
+        return home if place is None else 1 + shard_of_place(place, len(self.after) - 1)
 
     def is_outdated(self, collection: str, key: bytes) -> bool:
         """Return whether the local replica has changed a document since the snapshot, or is about to."""

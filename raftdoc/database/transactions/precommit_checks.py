@@ -115,16 +115,13 @@ class PrecommitChecks:
         another one.
         """
         distribution = self._placements.distribution(database, collection)
-        if (shard_key := distribution.shard_key) is not None and inserted:
-            if None in [read_shard_value(each, shard_key) for each in inserted.values()]:
-                return False
-            own = self._dispatcher.internal_subrequest(request)
-            try:
-                located = await self._locator.locate_reads(own, database, collection, shard_key, inserted)
-            except (Moved, NotFound, Resharded):
-                return False
-            if set(located.places.values()) != {None}:
-                return False
+        shard_key = distribution.shard_key
+        if (
+            shard_key is not None
+            and inserted
+            and not await self._are_ids_unbound(request, database, collection, shard_key, inserted)
+        ):
+            return False
         directory = self._directory
         replica = directory.group_replica(request.shard) if request.shard else directory.database_replica(database)
         if replica is None or not replica.is_leader:
@@ -137,13 +134,29 @@ class PrecommitChecks:
         if any(index.rejects_duplicates and index.name not in known for index in machine.indexes(collection)):
             return False
         if request.shard is not None and request.shard != replica.group:
-            own, ask = self._dispatcher.internal_subrequest(request), self._dispatcher.dispatch_to_group
-            with suppress(Moved, NotFound, Resharded):
-                holders = await ask(request.shard, UNIQUE_KEY_HOLDERS, own, database, collection, keys) if keys else ()
-                return not any(holders)
-            return False
+            return not keys or await self._are_keys_free_in(request.shard, request, database, collection, keys)
         is_id_taken = shard_key is None and any(machine.get(collection, id_key) for id_key in inserted)
         return not is_id_taken and not any(machine.find_key_holders(collection, keys))
+
+    async def _are_ids_unbound(
+        self, request: Request, database: str, collection: str, shard_key: str, inserted: Mapping[bytes, bytes]
+    ) -> bool:
+        """Return whether new documents all have a value of the shard key, and ids that are known to be unbound."""
+        if None in [read_shard_value(each, shard_key) for each in inserted.values()]:
+            return False
+        own = self._dispatcher.internal_subrequest(request)
+        with suppress(Moved, NotFound, Resharded):
+            located = await self._locator.locate_reads(own, database, collection, shard_key, inserted)
+            return set(located.places.values()) == {None}
+        return False
+
+    async def _are_keys_free_in(
+        self, shard: GroupId, request: Request, database: str, collection: str, keys: Sequence[tuple[str, bytes]]
+    ) -> bool:
+        own, send = self._dispatcher.internal_subrequest(request), self._dispatcher.dispatch_to_group
+        with suppress(Moved, NotFound, Resharded):
+            return not any(await send(shard, UNIQUE_KEY_HOLDERS, own, database, collection, keys))
+        return False
 
     def guess_id(self, database: str, collection: str, filter: Filter) -> DocumentId | None:
         """Return the id that a local unique index has for the values that a filter fixes, or None.

@@ -12,7 +12,7 @@ from raftdoc.cluster.services import NodeServices
 from raftdoc.database.rpcs import LOOK_UP_BINDINGS
 from raftdoc.document import DocumentId, encode_json, id_key
 from raftdoc.document.pieces import decode_json
-from raftdoc.document.shard_hash import hash_of, hash_of_place, shard_of
+from raftdoc.document.shard_hash import hash_of, hash_of_place, shard_of, shard_of_place
 from raftdoc.errors import AccessDenied, KeyExpired, NotFound
 from raftdoc.ids import GroupId
 from raftdoc.routing.bindings import ask_homes, bind_ids
@@ -122,7 +122,7 @@ class DocumentLocator:
         """Run a request in the shard of the only value that its filter allows."""
         assert route.place is not None, route
         shards = (await self._get_record(request, database)).parts
-        return await run_routed(request, shards[shard_of(hash_of_place(route.place), len(shards))], route, act)
+        return await run_routed(request, shards[shard_of_place(route.place, len(shards))], route, act)
 
     async def _get_record(self, request: Request, database: str) -> DatabaseRecord:
         record = await self._placements.fetch_record(database, deadline_ns=request.deadline_ns)

@@ -21,7 +21,7 @@ from typing import Any, Final, NamedTuple
 
 import msgpack
 
-from raftdoc.document.shard_hash import hash_of, hash_of_place, place_of, shard_of
+from raftdoc.document.shard_hash import hash_of, place_of, shard_of, shard_of_place
 from raftdoc.document.shard_keys import read_shard_value
 from raftdoc.errors import InvalidDocument
 from raftdoc.ids import Index
@@ -245,7 +245,7 @@ class SplitExport:
             places[id_] = {id_key: _find_place(collection, value) for id_key, value in documents.items()}
             for id_key, place in places[id_].items():
                 bindings[shard_of(hash_of(id_key), shard_count)].setdefault(id_, []).extend((id_key, place))
-                own = None if place is None else shard_of(hash_of_place(place), shard_count)
+                own = None if place is None else shard_of_place(place, shard_count)
                 for shard in range(shard_count) if own is None or (id_, id_key) in found.deleted else (own,):
                     shares[shard].setdefault(id_, []).extend((id_key, documents[id_key] if shard == own else None))
         collections = found.collections if is_scoped else self._moving_collections
