@@ -182,13 +182,14 @@ class Trial:
         """Run a transaction as a driver does.
 
         A node binds a transaction to a sharded database without confirming its name, which would need the primary
-        shard. If the name has moved, the commit fails with a write conflict, so the second attempt has to succeed.
+        shard. If the name has moved, the write or the commit has a write conflict, and a second attempt must succeed.
         """
         terms = {"lsid": {"id": Binary(bytes(16), 4)}, "txnNumber": Int64(number), "autocommit": False}
         body = {"update": "<collection>", "$db": "<db>", "startTransaction": True} | FIELDS["update"]
         updated = await self._run(body, probe, **terms)
         committed = await self._run({"commitTransaction": 1, "$db": "admin"}, probe, **terms)
-        if probe.database in self._sharded and number == 1 and committed.endswith(WRITE_CONFLICT):
+        has_conflict = updated.endswith(WRITE_CONFLICT) or committed.endswith(WRITE_CONFLICT)
+        if probe.database in self._sharded and number == 1 and has_conflict:
             return await self._transact(probe, 2)
         return f"{updated} {committed}"
 
