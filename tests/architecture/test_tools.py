@@ -37,6 +37,7 @@ def test_mypy_strict_passes() -> None:
 
 @pytest.mark.extended
 @pytest.mark.parametrize("platform", ["darwin", "win32"])
+@pytest.mark.extended_cases(1)
 def test_modules_use_only_names_that_other_systems_have(platform: str) -> None:
     """The short version of the next test: it checks only the modules that import a system-dependent library."""
     users = [source.name for source in sources("raftdoc", containing=SYSTEM_IMPORT) if source.name != LINUX_ONLY_MODULE]

@@ -44,6 +44,7 @@ def systems_with_throughput(rows: dict[str, Any]) -> dict[str, list[str]]:
     return {row: [name for name, figures in by_name.items() if figures["rate"] > 0] for row, by_name in rows.items()}
 
 
+@pytest.mark.long
 @pytest.mark.processes
 def test_the_mongodb_comparison_covers_every_family_and_results_match(tmp_path: Path) -> None:
     skip_unless_installed("mongod")
@@ -53,7 +54,7 @@ def test_the_mongodb_comparison_covers_every_family_and_results_match(tmp_path: 
     assert {name: row["fault"] for name, row in figures["rows"].items() if "fault" in row} == {}
 
 
-@pytest.mark.extended
+@pytest.mark.long
 @pytest.mark.processes
 def test_etcd_and_postgresql_are_compared(tmp_path: Path) -> None:
     skip_unless_installed("wrk", "etcd", postgres=True)
@@ -134,7 +135,7 @@ def test_result_comparison_ignores_only_rounding_date_format_and_touched_field()
     assert [other for other in others if is_same([ours], [order | other])] == []
 
 
-@pytest.mark.extended
+@pytest.mark.long
 @pytest.mark.processes
 def test_contention_benchmark_keeps_its_invariants(tmp_path: Path) -> None:
     flags = "--only", "flash sale: raftdoc 4 shards", "--seconds", 0.2, "--port", 32100, "--json", tmp_path / "rows"

@@ -140,7 +140,7 @@ def test_http_port_in_use_is_reported_before_any_node_starts(cluster: DevProcess
     assert not (tmp_path / "n1").exists()
 
 
-@pytest.mark.extended
+@pytest.mark.long
 def test_killed_node_is_reported_while_others_keep_serving_and_restart_recovers_all(tmp_path: Path) -> None:
     with DevProcess("--data", str(tmp_path)) as first:
         first.wait_until_ready()

@@ -109,6 +109,7 @@ class DyingSender:
 
 
 @pytest.mark.parametrize(("seed", "runner_count"), [extended_case(1, 1), extended_case(2, 2)])
+@pytest.mark.extended_cases(1)
 def test_killed_runs_end_like_one_call_of_up_without_a_runner(client, raftdoc_database, tmp_path, seed, runner_count):
     plain = client.create_database(f"plain-{uuid4().hex}").with_options(missing_is_empty=True)
     for database in (plain, raftdoc_database):

@@ -64,6 +64,7 @@ def run_and_check(program: RandomProgram) -> None:
 @pytest.mark.processes
 @pytest.mark.parametrize("seed", SEEDS)
 @pytest.mark.parametrize("options", [{}, {"parts": 3}], ids=["unsharded", "sharded"])
+@pytest.mark.extended_cases(1)
 def test_random_program_gets_the_results_of_mongodb(
     servers: ComparedServers, options: dict[str, int], seed: int
 ) -> None:

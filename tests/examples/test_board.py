@@ -362,6 +362,7 @@ def test_messages_about_the_connection_disappear_when_it_returns(log_in: Callabl
     expect(page.get_by_role("alert")).to_be_empty()
 
 
+@pytest.mark.long
 def test_a_team_shares_its_board_through_a_failover_and_a_stranger_sees_nothing(
     log_in: Callable[[str], Page], board: Board, root: Client
 ) -> None:

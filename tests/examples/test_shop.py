@@ -64,7 +64,7 @@ def run_chromium(*flags: str, url: str) -> str:
     return subprocess.run(command, capture_output=True, text=True, timeout=60, check=True).stdout
 
 
-@pytest.mark.extended
+@pytest.mark.long
 @pytest.mark.skipif(CHROMIUM is None, reason="needs chromium: apt-get install chromium")
 def test_the_page_shows_goods_stock_and_nodes_in_a_browser(tmp_path: Path) -> None:
     with open_shop() as url:

@@ -125,6 +125,7 @@ async def run_seed_and_compare(world: InProcessCluster, client: Any, seed: int, 
 
 @pytest.mark.extended
 @pytest.mark.parametrize("parts", [1, 3])
+@pytest.mark.extended_cases(1)
 async def test_committed_transactions_match_plain_commands_run_in_commit_order(
     world: InProcessCluster, client: Any, monkeypatch: pytest.MonkeyPatch, parts: int
 ) -> None:

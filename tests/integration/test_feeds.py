@@ -12,7 +12,7 @@ from raftdoc.testing import LocalCluster
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(300)]
 
 
-@pytest.mark.extended
+@pytest.mark.long
 async def test_a_watch_misses_nothing_and_repeats_nothing_while_each_node_is_killed() -> None:
     with LocalCluster(nodes=3) as cluster:
         async with AsyncClient(cluster.urls) as client:

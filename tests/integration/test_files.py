@@ -83,6 +83,7 @@ class ProcessKillingStream(io.BytesIO):
         return super().read(size)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("through", ["the leader", long_case("another node")])
 def test_an_upload_arrives_whole_although_the_leader_is_killed(through: str) -> None:
     with DevProcess("--ephemeral", RAFTDOC_ELECTION_TIMEOUT_MS="3000") as dev:

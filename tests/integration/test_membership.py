@@ -129,6 +129,7 @@ async def test_a_fourth_node_joins_and_the_leader_is_removed_under_load(tmp_path
         assert "was removed" in leader.log_path.read_text()
 
 
+@pytest.mark.long
 async def test_a_killed_node_is_replaced_under_load(tmp_path: Path) -> None:
     async with Cluster.plan(tmp_path, extra=FAST) as cluster:
         await cluster.create_database("shop")

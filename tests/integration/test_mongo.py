@@ -22,6 +22,7 @@ BEFORE = 50
 
 @pytest.mark.extended
 @pytest.mark.parametrize("identity", [[], ["--replica-set", "rs0"]], ids=["routers", "replica set"])
+@pytest.mark.extended_cases(1)
 def test_no_write_fails_and_none_is_lost_or_doubled_when_the_leader_is_killed(identity: list[str]) -> None:
     # A node rejects writes when its disk stalls for half this timeout, which can happen on a busy machine.
     patient = {"RAFTDOC_ELECTION_TIMEOUT_MS": "3000"}

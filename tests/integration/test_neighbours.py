@@ -27,6 +27,7 @@ def keep_leaders(url: str) -> None:
         assert kept.status == 202, kept
 
 
+@pytest.mark.long
 def test_heavy_requests_run_off_the_event_loop_and_cause_no_leader_change() -> None:
     with LocalCluster(3, settings=PATIENT) as cluster:
         rows = run_neighbours(

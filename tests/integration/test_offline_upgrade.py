@@ -68,6 +68,7 @@ async def wait_for_text(node: NodeProcess, text: str) -> None:
 
 
 @pytest.mark.parametrize("flags", [[], [f"--upgrade-offline={CLUSTER_VERSION_MAX - 1}"]], ids=["none", "outdated"])
+@pytest.mark.extended_cases(1)
 async def test_without_the_flag_an_old_directory_is_unchanged_and_its_release_still_opens_it(
     tmp_path: Path, flags: list[str]
 ) -> None:

@@ -39,6 +39,7 @@ def small_disk(tmp_path: Path) -> Iterator[Path]:
 
 
 @pytest.mark.parametrize("part", ["n1", "n1/state"])
+@pytest.mark.extended_cases(1)
 async def test_node_with_a_full_disk_rejects_writes_and_recovers_when_space_is_freed(
     tmp_path: Path, small_disk: Path, part: str
 ) -> None:

@@ -32,6 +32,7 @@ def proof_of(secret: str) -> dict[str, str]:
     return {"Authorization": f"Bearer {token}"}
 
 
+@pytest.mark.long
 async def test_the_secret_rotates_under_writes_while_a_node_joins(tmp_path: Path) -> None:
     cluster = Cluster.plan(tmp_path, 2, PATIENT)
     n1, n2 = cluster.nodes

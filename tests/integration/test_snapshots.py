@@ -104,6 +104,7 @@ async def test_node_lagging_beyond_log_retention_catches_up_by_snapshot(tmp_path
         check_digests_match(cluster)
 
 
+@pytest.mark.long
 async def test_kill_9_in_the_middle_of_an_install_leaves_the_old_state_or_the_new(tmp_path: Path) -> None:
     async with Cluster.plan(tmp_path, extra=[*FAST, *SMALL_LOG]) as cluster:
         victim, leader = await make_follower_lag(cluster)

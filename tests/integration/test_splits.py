@@ -112,6 +112,7 @@ async def _check_restores(client: AsyncClient, archive: BackupArchive, wanted: d
 
 @pytest.mark.asyncio
 @pytest.mark.parametrize("parts", [1, 2])
+@pytest.mark.extended_cases(1)
 async def test_backup_chain_restores_any_time_before_between_and_after_splits(
     served: RunningNode, tmp_path: Path, parts: int
 ) -> None:

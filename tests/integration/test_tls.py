@@ -107,6 +107,7 @@ async def wait_for_metric_on_all_nodes(
     await wait_until(what, is_true_on_all_nodes)
 
 
+@pytest.mark.long
 async def test_tls_between_nodes_is_turned_on_node_by_node_without_a_failed_request(tmp_path: Path) -> None:
     cluster = Cluster.plan(tmp_path, extra=FAST)
     files = TlsFiles(tmp_path)

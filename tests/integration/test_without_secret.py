@@ -83,6 +83,7 @@ async def test_a_node_that_was_down_while_the_cluster_was_locked_returns_under_a
 
 
 @pytest.mark.parametrize("has_home", [True, False])
+@pytest.mark.extended_cases(1)
 async def test_a_new_process_of_a_node_joins_a_locked_cluster(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, has_home: bool
 ) -> None:

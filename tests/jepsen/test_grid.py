@@ -94,6 +94,7 @@ def test_list_command_prints_all_workloads_and_faults() -> None:
         ("run", "--workload", "set", "--regions", "eu,us"),
     ],
 )
+@pytest.mark.extended_cases(2)
 def test_unknown_arguments_exit_with_a_usage_error(arguments: tuple[str, ...]) -> None:
     ran: subprocess.CompletedProcess[str] = run_harness(*arguments)
     assert ran.returncode == 2

@@ -42,7 +42,7 @@ pytestmark = pytest.mark.processes
         long_case("availability", "region-kill", ("--regions", "eu,uk,us", "--nodes", "5", "--replicas", "5")),
     ],
 )
-@pytest.mark.extended_cases(2)
+@pytest.mark.extended_cases(1)
 def test_a_short_run_is_ok(tmp_path: Path, workload: str, nemesis: str, options: tuple[str, ...]) -> None:
     named = ("--workload", workload, "--nemesis", nemesis, "--seed", "1", "--seconds", "8", "--store", str(tmp_path))
     ran = run_harness("run", *named, *options)

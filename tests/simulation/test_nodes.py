@@ -142,7 +142,7 @@ def test_cluster_of_two_releases_is_upgraded_in_the_middle_of_a_run(old_count: i
     assert any(result.counters.get("downgrades") for result in results)
 
 
-@pytest.mark.extended
+@pytest.mark.long
 def test_feed_readers_get_all_changes_despite_node_failures_and_log_compaction() -> None:
     plans = [
         NodeRunPlan(reader_count=3, faults=FAULTS),

@@ -33,5 +33,6 @@ def test_low_traffic_seeds_exercise_quiescent_groups(level: str, counter: str) -
     [fault if fault.level == "cores" else long_case(fault) for fault in QUIESCENCE if not fault.test],
     ids=lambda fault: fault.name,
 )
+@pytest.mark.extended_cases(1)
 def test_low_traffic_seeds_detect_an_injected_quiescence_bug(fault: InjectedBug) -> None:
     assert find_first_failing_seed(fault, SEEDS[fault.level]) is not None

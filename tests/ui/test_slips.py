@@ -245,6 +245,7 @@ def choose_import_file(page: Page, text: str) -> None:
 
 
 @pytest.mark.parametrize("act", ["Undo", "Create", "Import", "Write it again", "index"])
+@pytest.mark.extended_cases(2)
 def test_the_page_does_not_create_a_renamed_collection_again(
     look: BrowserTab, raftdoc_database: Any, goods: Any, act: str
 ) -> None:

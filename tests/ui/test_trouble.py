@@ -49,6 +49,7 @@ def open_document(look: BrowserTab, address: str, shown: str) -> Page:
     return page
 
 
+@pytest.mark.long
 def test_save_succeeds_after_the_leader_is_killed(browser: Browser, cluster: LocalCluster) -> None:
     with Client(cluster.urls) as client:
         orders = client.create_database("shop").collection("orders")

@@ -68,6 +68,7 @@ def ada(terminal: Terminal) -> Terminal:
     ids=" ".join,
 )
 @pytest.mark.extended
+@pytest.mark.extended_cases(3)
 def test_command_without_login_prints_one_line_hint(terminal: Terminal, command: list[str]) -> None:
     (terminal.home / "new.ndjson").write_text("{}")
     refused = terminal.run(*command)

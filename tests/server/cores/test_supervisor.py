@@ -122,6 +122,7 @@ def test_one_connection_string_spreads_a_driver_over_all_processes(node: Supervi
     node.stop(supervisor)
 
 
+@pytest.mark.long
 def test_node_keeps_its_data_when_its_core_count_grows_and_shrinks(node: SupervisedNode) -> None:
     single = node.start(1)
     node.fill()

@@ -452,7 +452,7 @@ def test_a_restore_that_is_interrupted_before_it_has_its_collections_still_sprea
     assert client["later"]["users"].index("name_1")["unique"]
 
 
-@pytest.mark.extended
+@pytest.mark.long
 @on_three_nodes
 def test_nodes_may_restart_meanwhile(cluster: LocalCluster, client: Client, tmp_path: Path) -> None:
     notes = _made(client, "notes")

@@ -243,6 +243,7 @@ def test_every_restore_point_is_consistent_across_shards(
 
 @pytest.mark.parametrize("flags", [[], ["--full"]])
 @pytest.mark.parametrize("parts", [1, 3])
+@pytest.mark.extended_cases(2)
 def test_manual_backup_is_restored_without_a_migration_in_a_later_scheduled_backup(
     cluster: LocalCluster, run: Callable[..., None], client: Client, tmp_path: Path, parts: int, flags: list[str]
 ) -> None:

@@ -70,7 +70,7 @@ def background_writes(source: Database[Any], count: int) -> Iterator[None]:
         writing.result()
 
 
-@pytest.mark.extended_cases(1)
+@pytest.mark.long
 def test_a_copy_that_is_killed_under_writes_ends_equal_to_its_source(pair: SourceAndTarget) -> None:
     source, count = pair.source, 6000
     shop.fill(source)
