@@ -76,7 +76,8 @@ class FourthReleaseCommandGenerator(ThirdReleaseCommandGenerator):
 
     def _chained_chunks(self, name: str) -> list[bytes]:
         """Return two chunks of a bulk. Sometimes the first one is lost."""
-        mode = self.random.choice(list(BulkMode))
+        has_all_modes = self.runner.level > LEVEL
+        mode = self.random.choice([each for each in BulkMode if has_all_modes or each != BulkMode.UNTIL_REJECTED])
         keys = [Idempotency(f"bulk{self.time_ms}/{number}", bytes(16), 3_000) for number in range(2)]
         first, second = (
             commands.write_many(name, [self._step(), self._step()], self._changes(), mode=mode, idempotency=key)
