@@ -7,8 +7,8 @@ durability of every raftdoc write. MongoDB reads use the default (fastest) read 
 linearizable.
 
 Each row of the output is one benchmark, whose name starts with its family. `point` rows operate on single documents.
-The other rows come from a suite: a module with `collections(count)`, `INDEXES` and `ROWS`, such as `shop_suite`. Each
-`page` row also runs as a `client` row, in which raftdoc is queried through its own Python client instead of pymongo.
+The other rows come from a suite: a module with `collections(count)`, `INDEXES` and `ROWS`, such as `shop_suite`. If a
+suite sets `HAS_JSON_PAGES`, each `page` row also runs as a `client` row, through raftdoc's client instead of pymongo.
 
 The systems take turns, and a document is updated before each run. The ratio compares the medians of 3 to 30 runs after
 a warm-up run. A ratio above 1 means that raftdoc is faster. A row whose results differ, or that fails, gets the ratio
@@ -102,7 +102,8 @@ def run_suite_rows(
     """Load the suite's data and yield the selected rows. Bulk rows run last because they modify the data."""
     suite = importlib.import_module(arguments.suite)
     pages = {name: ask for name, ask in suite.ROWS.items() if name.startswith("page:")}
-    asks = pages | {name.replace("page", "client", 1): ask for name, ask in pages.items()} | suite.ROWS
+    through_client = {name.replace("page", "client", 1): ask for name, ask in pages.items()}
+    asks = pages | (through_client if getattr(suite, "HAS_JSON_PAGES", False) else {}) | suite.ROWS
     asks = {name: ask for name, ask in asks.items() if arguments.only.search(name)}
     if not asks:
         return

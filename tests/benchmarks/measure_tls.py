@@ -48,7 +48,7 @@ async def main() -> None:
             clusters[scheme] = cluster = Cluster.plan(Path(directory) / scheme, count=1, extra=extra)
             cluster.nodes[0].scheme = scheme
             cluster.tls = certificates.client_tls()
-        load = ["--tls-ca", str(certificates.ca), "--workload", options.workload, "--seconds", str(options.seconds)]
+        load = ["--tls-ca", str(certificates.ca), "--workload", options.workload]
         load += ["--connections", str(options.connections), "--json"]
         found: dict[str, list[Measurement]] = {scheme: [] for scheme in clusters}
         async with clusters["http"], clusters["https"]:
@@ -56,7 +56,8 @@ async def main() -> None:
                 for scheme, cluster in clusters.items():
                     if not number:
                         await asyncio.to_thread(measure, cluster.nodes[0], [*load, "--seconds", "1"])
-                    found[scheme].append(await asyncio.to_thread(measure, cluster.nodes[0], [*load, "--no-fill"]))
+                    timed = [*load, "--seconds", str(options.seconds), "--no-fill"]
+                    found[scheme].append(await asyncio.to_thread(measure, cluster.nodes[0], timed))
                     print(
                         f"{scheme:5}  {found[scheme][-1].rate:8,.0f}/s  {found[scheme][-1].cpu_us:.1f} us", flush=True
                     )

@@ -12,6 +12,8 @@ from collections.abc import Callable
 from datetime import datetime, timedelta
 from typing import Any
 
+HAS_JSON_PAGES = True
+"""The pages need no BSON types, so raftdoc's client can run them."""
 START = datetime(2025, 1, 1)
 YEAR_S = 365 * 24 * 3600
 COUNTRIES = ["DE", "FR", "US", "JP", "BR", "IN", "NG", "PL", "SE", "CA", "MX", "KR"]

@@ -161,7 +161,8 @@ class UpgradeRun:
     async def restart(self, id: str, *, is_new: bool) -> None:
         """Restart a node with the new or the old release, and wait until it is ready."""
         node = self.cluster.node(id)
-        assert node.stop() == 0, node.log_path.read_text()[-3000:]
+        # The writers have to keep running while the node drains.
+        assert await asyncio.to_thread(node.stop) == 0, node.log_path.read_text()[-3000:]
         node.source = None if is_new else self._old
         node.start()
         await self.cluster.wait_until_ready([node])
