@@ -68,7 +68,7 @@ async def main() -> None:
     parser.add_argument("--wrong-logins", type=int, default=1000, help="a second")
     parser.add_argument("--data", type=Path, help="where the data is written: a real disk")
     options = parser.parse_args()
-    load = ["--seconds", str(options.seconds), "--connections", str(options.connections), "--json"]
+    load = ["--connections", str(options.connections), "--json"]
     with tempfile.TemporaryDirectory(dir=options.data) as directory:
         clusters = {}
         for kind in ("open", "locked"):
@@ -77,9 +77,10 @@ async def main() -> None:
         async with clusters["open"], clusters["locked"]:
             tokens = {"open": "", "locked": await enable_authentication(clusters["locked"].nodes[0])}
 
-            async def run_workload(kind: str, workload: str, *more: str) -> Measurement:
+            async def run_workload(kind: str, workload: str, *more: str, seconds: int = options.seconds) -> Measurement:
                 node = clusters[kind].nodes[0]
-                found = await asyncio.to_thread(measure, node, [*load, "--workload", workload, *more], tokens[kind])
+                flags = [*load, "--seconds", str(seconds), "--workload", workload, *more]
+                found = await asyncio.to_thread(measure, node, flags, tokens[kind])
                 print(
                     f"{workload} {kind:6}  {found.rate:8,.0f}/s  {found.cpu_us:.1f} us  p99 {found.p99_ms:.1f} ms",
                     flush=True,
@@ -88,7 +89,7 @@ async def main() -> None:
 
             for workload in ("get", "put"):
                 for kind in clusters:
-                    await run_workload(kind, workload, "--seconds", "1")
+                    await run_workload(kind, workload, seconds=1)
                 pairs = [
                     [await run_workload(kind, workload, "--no-fill") for kind in clusters]
                     for _ in range(options.rounds)
