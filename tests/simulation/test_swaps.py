@@ -120,6 +120,7 @@ def test_requests_stay_in_one_database_under_faults() -> None:
 def test_swap_checker_detects_an_injected_bug(fault: InjectedBug) -> None:
     small = replace(random_name_swap_plan(Random(0)), node_count=3, swapped_shard_counts=(1, 2), delay_tail_ns=0)
     plan = replace(small, faults=("miss_catalog",), fault_interval_ns=400 * MS)
-    caught = find_first_failing_seed(fault, range(1, 30), plan=plan)
+    # About one seed in 16 finds the second bug, and any change of timing decides anew which.
+    caught = find_first_failing_seed(fault, range(1, 120), plan=plan)
     assert caught is not None
     assert "did not have the name" in caught.verdict
