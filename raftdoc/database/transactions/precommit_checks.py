@@ -155,7 +155,8 @@ class PrecommitChecks:
     ) -> bool:
         own, send = self._dispatcher.internal_subrequest(request), self._dispatcher.dispatch_to_group
         with suppress(Moved, NotFound, Resharded):
-            return not any(await send(shard, UNIQUE_KEY_HOLDERS, own, database, collection, keys))
+            holders = await send(shard, UNIQUE_KEY_HOLDERS, own, database, collection, keys)
+            return not any(holders)
         return False
 
     def guess_id(self, database: str, collection: str, filter: Filter) -> DocumentId | None:
