@@ -17,6 +17,8 @@ from raftdoc.simulation.history import HistoryEvent, Operation, RaftPosition
 
 SETTLE_TIMEOUT_S = 40.0
 RETRY_S = 0.2
+TRANSIENT_STATUSES = frozenset((0, 503, 504, 507))
+"""507 is among them because a group accepts writes only some time after its disks have space again."""
 UPDATE_PATCH = "application/vnd.raftdoc.update+json"
 
 
@@ -80,7 +82,7 @@ def idempotency_headers(client: Client, **headers: str) -> dict[str, str]:
 
 
 async def send_with_retries(client: Client, request: Request) -> Reply:
-    """Retry a request until it succeeds or definitely fails with a status other than 0, 503 or 504.
+    """Retry a request until it succeeds or definitely fails with a status outside `TRANSIENT_STATUSES`.
 
     The request is not recorded in the history.
 
@@ -91,7 +93,7 @@ async def send_with_retries(client: Client, request: Request) -> Reply:
     deadline_s = clock.unstarved_elapsed_s() + SETTLE_TIMEOUT_S
     while True:
         answer = await client.send(request)
-        if answer.outcome == "ok" or (answer.status not in {0, 503, 504} and answer.outcome == "fail"):
+        if answer.outcome == "ok" or (answer.status not in TRANSIENT_STATUSES and answer.outcome == "fail"):
             return answer
         if clock.unstarved_elapsed_s() > deadline_s:
             raise ClusterNotRecovered(f"{request.method} {request.path}: {answer}")
