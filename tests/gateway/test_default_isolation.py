@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AsyncExitStack
+from functools import partial
 from random import Random
 from typing import Any
 
@@ -267,6 +268,55 @@ async def test_unique_value_taken_since_the_snapshot_is_a_conflict_and_not_a_dup
             with pytest.raises(DuplicateKeyError):
                 await session.with_transaction(lambda s, email=email: users.insert_one({"email": email}, session=s))
     assert "".join(runs) == "aabbccdd"
+
+
+async def place_order(bank: Bank, name: str, session: Any, overtakers: list[Any]) -> None:
+    """Take the next number from a counter, and use it as the order's field `name`."""
+    number = (await bank.accounts.find_one({"_id": 0}, session=session))["n"]
+    while overtakers:
+        await overtakers.pop()()
+    await bank.client.bank[f"orders{name}"].insert_one({name: number}, session=session)
+    await bank.accounts.update_one({"_id": 0}, {"$inc": {"n": 1}}, session=session)
+
+
+async def count_visit(bank: Bank, name: str, session: Any, overtakers: list[Any]) -> None:
+    await bank.client.bank.visits.find_one({"_id": name}, session=session)
+    while overtakers:
+        await overtakers.pop()()
+    await bank.client.bank.visits.update_one({"_id": name}, {"$inc": {"n": 1}}, upsert=True, session=session)
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize(("work", "name"), [(count_visit, "home"), (place_order, "_id"), (place_order, "number")])
+async def test_duplicate_that_follows_from_an_outdated_read_is_a_conflict_on_a_node_that_lacks_a_replica(
+    monkeypatch: pytest.MonkeyPatch, work: Any, name: str
+) -> None:
+    monkeypatch.setattr(snapshot_isolation.ExactnessForecasts, "needs_exact", lambda *_: False)
+
+    async def run(bank: Bank, overtakers: list[Any]) -> None:
+        async with bank.client.start_session() as session:
+            await session.with_transaction(lambda _: work(bank, name, session, overtakers))
+
+    async def insert_duplicate(bank: Bank, runs: list[int], session: Any) -> None:
+        runs.append((await bank.accounts.find_one({"_id": 1}, session=session))["n"])
+        await bank.add(1)
+        await bank.accounts.insert_one({"_id": 2}, session=session)
+
+    async with InProcessCluster(5) as world:
+        for id in world.ids:
+            async with connect_driver(world, id, GatewaySettings()) as client:
+                bank, runs = Bank(client), []
+                if id == "n1":
+                    await bank.open(world, 3)
+                    await client.bank.ordersnumber.create_index("number", unique=True)
+                await run(bank, [partial(run, bank, [])])
+                counter = await client.bank.visits.find_one_and_delete({}) or await bank.accounts.find_one({"_id": 0})
+                assert counter["n"] == (2 if work is count_visit else 2 * (1 + world.ids.index(id)))
+                # A true duplicate is still reported, even if the earlier read is outdated in every run.
+                async with client.start_session() as session:
+                    with pytest.raises(DuplicateKeyError):
+                        await session.with_transaction(partial(insert_duplicate, bank, runs))
+                assert len(runs) <= 2
 
 
 @pytest.mark.extended

@@ -124,6 +124,20 @@ async def check_holder(
         raise taken_key_error(written.collection)
 
 
+async def check_reads_before_duplicate(transaction: OpenTransaction, command: MongoCommand, collection: str) -> None:
+    """Raise a write conflict unless a duplicate is known to agree with the transaction's reads.
+
+    Without an exact snapshot, the duplicate was found in a later state. It may then follow from an outdated read, such
+    as that of an upsert or of a counter, and no driver reruns a transaction after a duplicate.
+    """
+    with translate_snapshot_errors():
+        if transaction.snapshot is None or await transaction.snapshot.confirm_reads(command.build_step_request()):
+            return
+    # The rerun gets an exact snapshot, so that it reports a true duplicate however often the read documents change.
+    transaction.has_lost_snapshot = True
+    raise taken_key_error(collection)
+
+
 def taken_key_error(collection: str) -> CommandRefused:
     detail = f"another client has written the same id or unique value in {collection} since the snapshot"
     return write_conflict_error(Conflict(detail))

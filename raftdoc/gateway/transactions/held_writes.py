@@ -50,7 +50,13 @@ from raftdoc.gateway.transactions.changes import (
     has_same_matches,
     make_shared_search,
 )
-from raftdoc.gateway.transactions.first_committer import check_holder, check_new_ids, protect_documents, taken_key_error
+from raftdoc.gateway.transactions.first_committer import (
+    check_holder,
+    check_new_ids,
+    check_reads_before_duplicate,
+    protect_documents,
+    taken_key_error,
+)
 from raftdoc.gateway.transactions.open_transactions import (
     OpenTransaction,
     TransactionRegistry,
@@ -372,6 +378,8 @@ class TransactionWriteBuffer:
         if duplicate := await find_first_duplicate(self._database, command, written, writes[:tried], moves[:tried]):
             await check_holder(self._database, transaction, command, written, duplicate)
             refused = _RejectedWrite(duplicate.position, duplicate.error)
+        if refused is not None and isinstance(refused.error, DuplicateKey):
+            await check_reads_before_duplicate(transaction, command, written.collection)
         return refused, moves
 
     async def _takes_only_free_keys(

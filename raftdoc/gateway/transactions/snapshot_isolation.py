@@ -345,6 +345,10 @@ class TransactionSnapshot:
         await self._cover(request, shard)
         return self.roughly_at
 
+    async def confirm_reads(self, request: Request) -> bool:
+        """Return whether the reads are known to agree with what has been seen `roughly_at` the snapshot."""
+        return self._reads == {} or _is_exact(self.at) or await self._try_move_to_exact(request)
+
     def _is_worth_moving(self, name: tuple[str, bytes]) -> bool:
         is_movable = not self._is_fixed and self._reads is not None and name not in self._reads
         is_movable = is_movable and not self._queries
