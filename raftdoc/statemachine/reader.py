@@ -380,7 +380,9 @@ class CollectionReader:
         after: tuple[bytes, bytes] | None = None,
         reverse: bool = False,
     ) -> Iterator[IndexEntry]:
-        return IndexView(self._usable[index.id]).scan(self._snapshot, start, stop, after=after, reverse=reverse)
+        # Diagnostics also sample the indexes that queries may not use, such as hidden ones.
+        (stored,) = (each for each in self._collection.indexes if each.definition.id == index.id)
+        return IndexView(stored).scan(self._snapshot, start, stop, after=after, reverse=reverse)
 
     def read_entries(
         self,

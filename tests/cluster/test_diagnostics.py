@@ -117,6 +117,16 @@ async def test_index_list_reports_sizes_and_use_counts_summed_over_all_nodes() -
         assert (await database.diagnostics.indexes.list(world.request(), "bank"))[0] == []
 
 
+async def test_index_list_omits_the_index_behind_the_expiry_of_a_collection() -> None:
+    async with InProcessCluster(1) as world:
+        await world.create("shop")
+        database = world.database("n1")
+        options = {"time_series": {"time_field": "at"}, "expire_after_s": 60}
+        await database.create_collection(world.request(), "shop", "visits", options)
+        await database.create_index(world.request(), "shop", "visits", {"fields": {"page": 1}})
+        assert [index["name"] for index in await indexes_of(world)] == ["page_1"]
+
+
 async def test_index_use_is_counted_when_a_query_sorts_the_ids_of_an_index_range() -> None:
     async with InProcessCluster(1) as world:
         await world.create("shop")

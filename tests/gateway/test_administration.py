@@ -65,6 +65,18 @@ async def test_index_stats_count_the_queries_of_each_index(world: InProcessClust
     assert await fetch_first_batch(wire, aggregate="none", pipeline=[{"$indexStats": {}}], cursor={}) == []
 
 
+async def test_a_hidden_index_keeps_its_statistics(wire: WireClient) -> None:
+    async def read_statistics():
+        rows = await fetch_first_batch(wire, aggregate="orders", pipeline=[{"$indexStats": {}}], cursor={})
+        sizes = (await wire.command(collStats="orders"))["indexSizes"]
+        return [row["name"] for row in rows], sizes, (await wire.command(dbStats=1))["indexSize"]
+
+    before = await read_statistics()
+    assert before[1]["tags_1"] > 0
+    assert (await wire.command(collMod="orders", index={"name": "tags_1", "hidden": True}))["ok"]
+    assert await read_statistics() == before
+
+
 async def test_top_counts_the_commands_of_each_collection(wire: WireClient) -> None:
     await wire.command(find="orders")
     await wire.command(delete="orders", deletes=[{"q": {"_id": 1}, "limit": 1}])

@@ -15,7 +15,7 @@ from raftdoc.cluster.diagnostics.nodes import DiagnosticsFanOut
 from raftdoc.cluster.services import NodeServices
 from raftdoc.ids import GroupId, Index, NodeId
 from raftdoc.platform.threads import wait_despite_cancellation
-from raftdoc.query.indexes.definition import ID_INDEX_NAME
+from raftdoc.query.indexes.definition import INTERNAL_INDEX_NAMES
 from raftdoc.routing.directory import database_machine
 from raftdoc.routing.requests import Request
 from raftdoc.statemachine.reader import CollectionReader, DatabaseReader
@@ -128,7 +128,7 @@ def _collection_index_rows(
     derived = reader.search_index_infos()
     for info in reader.index_infos():
         definition = info.definition
-        if definition.name == ID_INDEX_NAME:
+        if definition.name in INTERNAL_INDEX_NAMES:
             continue
         sizes = []
         if definition.state == "ready":
