@@ -92,3 +92,11 @@ def test_schemas_avoid_constructs_that_client_generators_mishandle() -> None:
         assert "array" not in types or "items" in schema, schema
         assert "object" not in types or "additionalProperties" in schema, schema
         assert not any("default" in member for member in schema.get("properties", {}).values()), schema
+
+
+def test_a_document_takes_any_id_without_a_separate_alternative_for_null() -> None:
+    """With such an alternative, openapi-generator gives every new document the id null."""
+    types = [each["type"] for each in SCHEMAS["Document"]["properties"]["_id"]["anyOf"]]
+    assert "null" not in types
+    names = [name for each in types for name in ([each] if isinstance(each, str) else each)]
+    assert sorted(names) == sorted(SCHEMAS["Id"]["type"])

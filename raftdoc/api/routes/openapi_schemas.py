@@ -145,7 +145,11 @@ COMMON_SCHEMAS: Final[dict[str, Schema]] = {
     },
     "Document": {
         "type": "object",
-        "properties": {"_id": ref("Id")},
+        # The same values as `Id`. If null is an alternative of its own, a client from openapi-generator sends a missing
+        # `_id` as null, which is a valid id.
+        "properties": {
+            "_id": {"anyOf": [{"type": each} for each in (["string", "null"], "number", "boolean", "object")]}
+        },
         "description": "A JSON object. `_id` is its only reserved member.",
     },
 }

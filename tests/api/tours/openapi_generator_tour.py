@@ -48,7 +48,7 @@ for update in ({"$inc": {"total": -1}}, [{"$set": {"paid": True}}]):
     request = UpdateRequest.from_dict({"filter": {"_id": "42", "total": {"$gte": 1}}, "update": update})
     assert last.update_documents(*orders, request).modified == 1
 fields = {"customer": 1, "total": -1}
-assert last.create_index(*orders, IndexRequest(fields=fields)).fields == fields
+assert last.create_index(*orders, IndexRequest.from_dict({"fields": fields})).to_dict()["fields"] == fields
 
 feed = last.follow_collection_without_preload_content(*orders)
 assert feed.status == 200
