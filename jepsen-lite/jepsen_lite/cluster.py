@@ -363,7 +363,9 @@ class Cluster:
         one = self.nodes[node]
         process = one.process
         assert process is not None, node
-        process.send_signal(number)
+        # Another fault may be stopping the node already. A second SIGTERM would abort its drain.
+        if number == signal.SIGKILL or not one.is_ending:
+            process.send_signal(number)
         # A paused process handles no signal except SIGKILL until it is resumed.
         process.send_signal(signal.SIGCONT)
         one.is_ending = True

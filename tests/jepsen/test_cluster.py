@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import signal
 import subprocess
 from itertools import chain
 from pathlib import Path
@@ -31,6 +32,22 @@ async def test_cancelling_a_graceful_stop_terminates_the_node(tmp_path: Path) ->
     assert [one.is_ordered for one in cluster.exits] == [True]
     assert not cluster.nodes["n1"].is_ending
     await cluster.close()
+
+
+async def test_two_faults_that_stop_one_node_send_one_sigterm(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A second one would end the node at once, with an exit code that the checker reports."""
+    cluster = Cluster(tmp_path, 1, LinkProxies(Random(0)), {})
+    sent = []
+    with subprocess.Popen(["cat"], stdin=subprocess.PIPE) as process:  # noqa: ASYNC220
+        monkeypatch.setattr(process, "send_signal", sent.append)
+        cluster.nodes["n1"].process = process
+        stopping = asyncio.gather(cluster.stop("n1"), cluster.stop("n1"))
+        await asyncio.sleep(0)
+        process.stdin.close()
+        await stopping
+    await cluster.close()
+    assert sent.count(signal.SIGTERM) == 1
+    assert [one.is_ordered for one in cluster.exits] == [True]
 
 
 async def test_two_runs_do_not_share_a_port_while_its_node_is_down(
