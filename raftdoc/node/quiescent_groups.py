@@ -255,9 +255,9 @@ class PeerLiveness:
         A pause of this node, or a jump of its clock, is mostly discounted. Otherwise the node would needlessly wake all
         its groups.
         """
-        pause_ns = max(0, now_ns - self._looked_ns - self._timeout_ns // 4)
-        self._looked_ns = now_ns
-        moved = {peer: min(now_ns, at_ns + pause_ns) for peer, at_ns in self._heard_ns.items()}
+        elapsed_ns, self._looked_ns = now_ns - self._looked_ns, now_ns
+        counted_ns = min(max(0, elapsed_ns), self._timeout_ns // 4)
+        moved = {peer: at_ns + elapsed_ns - counted_ns for peer, at_ns in self._heard_ns.items()}
         moved.update(dict.fromkeys(self._news, now_ns))
         self._news.clear()
         self._heard_ns = {peer: at_ns for peer, at_ns in moved.items() if now_ns - at_ns < self._timeout_ns}

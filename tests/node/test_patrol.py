@@ -60,3 +60,12 @@ def test_peer_liveness_timeout_counts_only_time_in_which_this_node_ran() -> None
     assert not liveness.update_live_peers(100 * W_NS)
     changes = [liveness.update_live_peers(now_ns) for now_ns in range(100 * W_NS, 101 * W_NS, TICK_NS)]
     assert (changes.count(True), liveness.live) == (1, frozenset())
+
+
+def test_clock_that_jumps_back_does_not_restart_the_liveness_timeout() -> None:
+    liveness = PeerLiveness(W_NS)
+    liveness.record_message(N2)
+    for now_ns in range(10 * W_NS, 11 * W_NS, TICK_NS):
+        liveness.update_live_peers(now_ns)
+    assert not liveness.update_live_peers(0)
+    assert liveness.update_live_peers(TICK_NS)
