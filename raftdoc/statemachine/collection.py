@@ -148,6 +148,9 @@ class Collection:
         """Return the index with this name, or None."""
         return next((index for index in self.indexes if index.definition.name == name), None)
 
+    def find_index_by_id(self, index_id: int) -> CollectionIndex | None:
+        return next((index for index in self.indexes if index.definition.id == index_id), None)
+
     def count_change(self, key: bytes, old: bytes | None, new: bytes | None) -> None:
         """Update the totals for the change of one stored value. None means that the document does not exist."""
         if self.watch:

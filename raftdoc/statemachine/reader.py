@@ -381,7 +381,8 @@ class CollectionReader:
         reverse: bool = False,
     ) -> Iterator[IndexEntry]:
         # Diagnostics also sample the indexes that queries may not use, such as hidden ones.
-        (stored,) = (each for each in self._collection.indexes if each.definition.id == index.id)
+        stored = self._collection.find_index_by_id(index.id)
+        assert stored is not None, index.name
         return IndexView(stored).scan(self._snapshot, start, stop, after=after, reverse=reverse)
 
     def read_entries(

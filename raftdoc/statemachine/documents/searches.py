@@ -143,7 +143,7 @@ def _open_entries(
         return collection.prefix, lambda key, _: key[len(collection.prefix) :]
     if searched.index_id == ORDER_INDEX_ID and (order := collection.order) is not None:
         return order.prefix, lambda key, _: order.parse_key(key)[1]
-    index = next((each for each in collection.indexes if each.definition.id == searched.index_id), None)
+    index = collection.find_index_by_id(searched.index_id)
     if index is None or not index.definition.is_usable or index.definition.multikey_paths != searched.multikey_paths:
         return None
     return index.prefix, lambda key, value: parse_entry(index, key, value).id_key

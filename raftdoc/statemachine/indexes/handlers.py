@@ -342,4 +342,4 @@ def _find_index(collection: Collection | None, collection_id: int, index_id: int
     """Return the index, or None if it was dropped or its collection was dropped and recreated."""
     if collection is None or collection.id != collection_id:
         return None
-    return next((index for index in collection.indexes if index.definition.id == index_id), None)
+    return collection.find_index_by_id(index_id)
