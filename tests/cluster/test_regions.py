@@ -8,9 +8,11 @@ from typing import Any
 
 import pytest
 
+from raftdoc.cluster.members.rebalancing import Planner
+from raftdoc.cluster.members.replica_scheduler import ReplicaScheduler
 from raftdoc.errors import InvalidRequest
 from raftdoc.ids import CATALOG_GROUP, GroupId, NodeId
-from raftdoc.placement import parse_policy, parse_policy_change
+from raftdoc.placement import PlacementMove, PlacementView, parse_policy, parse_policy_change
 from raftdoc.statemachine.catalog.machine import CatalogMachine
 from tests.cluster.test_membership import DB, Writers, assert_on_all_replicas
 from tests.database.world import InProcessCluster
@@ -89,6 +91,53 @@ async def test_split_keeps_the_new_shards_in_the_regions_and_their_leaders_at_ho
         assert replica_regions(world) == {("eu", "uk")}
         await wait_for(lambda: catalog_of(world).databases[DB].parts)
         assert leader_regions(world) == ["eu"] * 3
+
+
+@pytest.mark.parametrize("withdrawn", [{"replicas": 1}, {"regions": ["us"]}, {"read_replicas": {"us": 1}}], ids=str)
+async def test_move_does_not_start_if_the_placement_changed_while_it_was_planned(
+    monkeypatch: pytest.MonkeyPatch, withdrawn: dict[str, Any]
+) -> None:
+    plan_steps, plans = Planner.plan_steps, []
+    placement = {"replicas": 2, "regions": ["eu"], "read_replicas": None}
+
+    async def plan_and_restore_placement(planner: Planner[Any], view: PlacementView) -> list[Any]:
+        steps = await plan_steps(planner, view)
+        is_move = any(isinstance(step, PlacementMove) for step in steps)
+        if is_move and not plans:
+            await change(world, **placement)
+        if is_move or plans:
+            plans.append(steps)
+        return steps
+
+    async with InProcessCluster(4, localities=("eu", "eu", "us", "us")) as world:
+        await create(world, **placement)
+        monkeypatch.setattr(Planner, "plan_steps", plan_and_restore_placement)
+        await change(world, **withdrawn)
+        await wait_for(lambda: len(plans) > 2)
+        assert catalog_of(world).databases[DB].generation == 0
+
+
+async def test_group_takes_no_step_of_a_move_that_was_just_replaced(monkeypatch: pytest.MonkeyPatch) -> None:
+    advance_move, execute_step, steps = ReplicaScheduler._advance_move, ReplicaScheduler._execute_step, []
+
+    async def advance_once_replaced(scheduler: ReplicaScheduler, *arguments: Any) -> None:
+        if catalog_of(world).databases[DB].generation > 1:
+            await advance_move(scheduler, *arguments)
+
+    async def record_step(scheduler: ReplicaScheduler, group: GroupId, step: Any) -> None:
+        steps.append(step)
+        await execute_step(scheduler, group, step)
+
+    async with InProcessCluster() as world:
+        await create(world)
+        monkeypatch.setattr(ReplicaScheduler, "_advance_move", advance_once_replaced)
+        monkeypatch.setattr(ReplicaScheduler, "_verify_next_group", lambda *_: asyncio.sleep(0))
+        monkeypatch.setattr(ReplicaScheduler, "_execute_step", record_step)
+        await change(world, replicas=1)
+        await wait_for(lambda: catalog_of(world).databases[DB].wanted)
+        await change(world, replicas=3)
+        await wait_for(lambda: not catalog_of(world).databases[DB].wanted)
+        assert steps == []
 
 
 async def test_drain_waits_for_a_node_in_the_regions_and_says_why() -> None:

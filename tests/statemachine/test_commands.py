@@ -17,7 +17,7 @@ from raftdoc.errors import TooLarge, UpgradeUnfinished
 from raftdoc.ids import ClusterId, GroupId, Index, NodeId, StoreId
 from raftdoc.levels import CLUSTER_VERSION_MAX, SERVED_VERSION_MIN
 from raftdoc.limits import COMMAND_BYTES_MAX, NODE_GROUPS_MAX
-from raftdoc.placement import NO_POLICY
+from raftdoc.placement import NO_POLICY, PlacementPolicy
 from raftdoc.query.indexes.kinds import parse_index_definition
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.commands import AccessKind, Op, resharding
@@ -156,6 +156,10 @@ EXAMPLES = [
     ),
     (commands.set_node_state(NodeId("n"), "draining"), [70, 5, None, "n", "draining"]),
     (commands.place_group(GroupId(3), 2, [NodeId("n")], note="why"), [71, 5, None, 3, 2, ["n"], "why"]),
+    (
+        commands.place_group(GroupId(3), 2, [NodeId("n")], policy=PlacementPolicy(1, ("eu",))),
+        [71, 6, None, 3, 2, ["n"], "", None, [1, ["eu"], "", None]],
+    ),
     (commands.settle_group(GroupId(3), 2), [72, 5, None, 3, 2]),
     (commands.begin_rebalancing(7), [73, 5, None, 7]),
     (commands.end_rebalancing(2, note="why"), [74, 5, None, 2, "why"]),

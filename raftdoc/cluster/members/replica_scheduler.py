@@ -24,6 +24,7 @@ from raftdoc.cluster.services import NodeServices
 from raftdoc.cluster.view import PlacementViewBuilder
 from raftdoc.errors import NoLeader
 from raftdoc.ids import CATALOG_GROUP, GroupId, Index, NodeId
+from raftdoc.levels import Feature
 from raftdoc.limits import NS_PER_MS, NS_PER_S
 from raftdoc.placement import (
     AbortMoveStep,
@@ -166,8 +167,9 @@ class ReplicaScheduler:
             self._left_ns.clear()
         await self._begin_moves(view, len(known))
         for record in moving:
-            state = states[record.group]
-            if state is not None:
+            state, current = states[record.group], self._directory.group_record(record.group)
+            # Safety: the move may just have been replaced, and its next step could remove voters that are to stay.
+            if state is not None and current is not None and current.generation == record.generation:
                 await self._advance_move(record, state, view)
         await self._verify_next_group(view)
         await self._return_leaders(view, catalog_voters)
@@ -267,12 +269,13 @@ class ReplicaScheduler:
     # Groups -----------------------------------------------------------------------------------------
 
     async def _begin_moves(self, view: PlacementView, moving_count: int) -> None:
+        policies = {group.group: group.policy for group in view.groups}
         for record, move in await self._moves_to_start(view):
             if not record.wanted and moving_count >= CONCURRENT_MOVES_MAX:
                 # Don't stop here: groups that are already moving may come later in the list, and may need a new target
                 # because theirs has died.
                 continue
-            moving_count += await self._begin_move(record, move) and not record.wanted
+            moving_count += await self._begin_move(record, move, policies[move.group]) and not record.wanted
 
     async def _moves_to_start(self, view: PlacementView) -> list[tuple[GroupRecord, PlacementMove]]:
         """Return the groups that need a new placement, except those whose move is postponed."""
@@ -300,8 +303,8 @@ class ReplicaScheduler:
             await self._write_to_catalog(end)
             log.info("rebalancing has ended pass=%d", self._directory.catalog.rebalancing.number)
 
-    async def _begin_move(self, record: GroupRecord, move: PlacementMove) -> bool:
-        """Record a new placement for a group. Return whether it was recorded."""
+    async def _begin_move(self, record: GroupRecord, move: PlacementMove, policy: PlacementPolicy) -> bool:
+        """Record a group's new placement, which was planned for `policy`. Return whether it was recorded."""
         # Safety: a group gets a new placement only while it is working. A newly added replica starts without a
         # configuration, so other replicas must have one.
         state = await self._fetch_group_state(record)
@@ -312,9 +315,15 @@ class ReplicaScheduler:
         self._is_busy = True
         if not (state.is_settled or record.wanted):
             return False
-        await self._write_to_catalog(
-            commands.place_group(record.group, record.generation, move.replicas, read_replicas=move.read_replicas)
+        command = commands.place_group(
+            record.group,
+            record.generation,
+            move.replicas,
+            read_replicas=move.read_replicas,
+            policy=policy if self._directory.cluster_version >= Feature.MOVE_POLICIES else None,
         )
+        if not await self._write_to_catalog(command):
+            return False
         leaving = {*record.placement} - {*move.replicas}
         self._left_ns.update(dict.fromkeys([(record.group, node) for node in leaving], self._node.clock.now_ns()))
         if move.replicas != record.placement:
@@ -446,12 +455,14 @@ class ReplicaScheduler:
         roomy = [node.id for node in view.nodes.values() if not node.is_full]
         return [node for node in roomy if self._is_responsive(node)]
 
-    async def _write_to_catalog(self, command: bytes) -> None:
+    async def _write_to_catalog(self, command: bytes) -> bool:
+        """Return whether the catalog has accepted a command."""
         # Every command here is idempotent, so it can be repeated if its outcome is unknown.
         deadline_ns = self._node.clock.now_ns() + STEP_TIMEOUT_MS * NS_PER_MS
         outcome = await self._router.write(CATALOG_GROUP, command, deadline_ns, has_key=True)
         if not outcome.is_ok:
             log.debug("the catalog refused the change code=%s data=%s", outcome.code, outcome.data)
+        return outcome.is_ok
 
 
 def _nodes_unable_to_lead(view: PlacementView) -> list[NodeId]:

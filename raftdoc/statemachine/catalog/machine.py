@@ -22,6 +22,7 @@ from raftdoc.statemachine.catalog.records import (
     NodeRecord,
     RebalancingRecord,
     ShardRecord,
+    effective_policy,
     load_access,
     load_backups,
     load_cluster,
@@ -164,9 +165,8 @@ class CatalogMachine:
         return self._default_policy
 
     def policy_of(self, record: GroupRecord) -> PlacementPolicy:
-        """Return the effective placement policy of a group: its database's policy, merged with the default."""
-        owner = record if isinstance(record, DatabaseRecord) else self.owner_of(record.primary)
-        return self._default_policy if owner is None else owner.policy.with_defaults(self._default_policy)
+        """Return the effective placement policy of a group."""
+        return effective_policy(record, self._groups.get, self._default_policy)
 
     def is_excluded(self, group: GroupId, node: NodeId) -> bool:
         """Return whether the placement of a group keeps its data out of a node's region."""

@@ -115,6 +115,9 @@ def place_group(target: CatalogSlice, command: Command) -> Outcome:
     are_hosts = all(node is not None and node.state in HOSTING_STATES for node in nodes)
     if record.generation != command.generation or not are_hosts or not 0 < len(set(replicas)) <= REPLICAS_MAX:
         return Outcome("conflict", data=record.generation, time_ms=time_ms)
+    # Safety: a move for an outdated policy could drop voters that are required now, or copy data to an excluded region.
+    if command.policy is not None and command.policy != target.policy_of(record):
+        return Outcome("conflict", data=record.generation, time_ms=time_ms)
     # Safety: a read replica keeps its log until the leader has removed it. Otherwise it could come back empty, and be
     # promoted on the strength of entries that it no longer has.
     leaving = set(record.read_replicas) - readers

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any, Final, Literal, NamedTuple, TypeAlias
 
 import msgpack
@@ -199,6 +199,14 @@ class ShardRecord(NamedTuple):
 
 GroupRecord: TypeAlias = DatabaseRecord | ShardRecord
 """A record that holds the placement of a group."""
+
+
+def effective_policy(
+    record: GroupRecord, find_group: Callable[[GroupId], GroupRecord | None], default: PlacementPolicy
+) -> PlacementPolicy:
+    """Return the placement policy of a group's database, merged with the cluster's default."""
+    owner = record if isinstance(record, DatabaseRecord) else find_group(record.primary)
+    return owner.policy.with_defaults(default) if isinstance(owner, DatabaseRecord) else default
 
 
 class ChosenLeader(NamedTuple):

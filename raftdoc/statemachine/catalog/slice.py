@@ -37,6 +37,7 @@ from raftdoc.statemachine.catalog.records import (
     NodeRecord,
     RebalancingRecord,
     ShardRecord,
+    effective_policy,
     encode_record,
     encode_trimmed_record,
 )
@@ -115,6 +116,10 @@ class CatalogSlice:
         return self.shards.get(group) or next(
             (record for record in self.databases.values() if record.group == group), None
         )
+
+    def policy_of(self, record: GroupRecord) -> PlacementPolicy:
+        """Return the effective placement policy of a group."""
+        return effective_policy(record, self.group, self.default_policy)
 
     def set_group(self, record: GroupRecord) -> None:
         if isinstance(record, DatabaseRecord):

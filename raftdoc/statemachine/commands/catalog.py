@@ -8,6 +8,7 @@ from typing import Any, Final
 
 from raftdoc.access.quotas import QuotaChange
 from raftdoc.ids import ClusterId, GroupId, NodeId, StoreId
+from raftdoc.levels import Feature
 from raftdoc.limits import NODE_GROUPS_MAX, REPLICAS
 from raftdoc.placement.policy import NO_POLICY, PlacementPolicy, PolicyChange
 from raftdoc.placement.view import NodeState
@@ -82,15 +83,21 @@ def place_group(
     *,
     note: str = "",
     read_replicas: Sequence[NodeId] | None = None,
+    policy: PlacementPolicy | None = None,
 ) -> bytes:
     """Set the nodes that should have the replicas of a group. The old replicas remain until the group is settled.
 
-    `generation` is the generation of the record that this placement is based on. `note` says why an earlier placement
-    was aborted. `read_replicas`, if given, replace the group's non-voting replicas.
+    `generation` is the generation of the record that this placement is based on, and `policy`, if given, the effective
+    policy that it was planned for. `note` says why an earlier placement was aborted. `read_replicas`, if given, replace
+    the group's non-voting replicas.
 
-    Outcome: ok; conflict (the placement has changed since, or names a node that accepts no replicas); group_not_found.
+    Outcome: ok; conflict (the placement or the policy has changed since, or a node accepts no replicas);
+    group_not_found.
     """
-    return encode(Op.PLACE_GROUP, None, group, generation, tuple(replicas), note, *optional_field(read_replicas))
+    fields = group, generation, tuple(replicas), note
+    if policy is None:
+        return encode(Op.PLACE_GROUP, None, *fields, *optional_field(read_replicas))
+    return encode(Op.PLACE_GROUP, None, *fields, read_replicas, tuple(policy), needs=Feature.MOVE_POLICIES)
 
 
 def settle_group(group: GroupId, generation: int) -> bytes:

@@ -336,8 +336,10 @@ class Op(IntEnum):
     FORGET_DATABASE = OpSpec(68, "database group", OpTrait.CATALOG)
     ADD_NODE = OpSpec(69, "cluster_id node store_id http peer host labels", OpTrait.CATALOG, defaults=(None,))
     SET_NODE_STATE = OpSpec(70, "node state", OpTrait.CATALOG)
-    PLACE_GROUP = OpSpec(71, "group generation replicas note read_replicas", OpTrait.CATALOG, defaults=(None,))
-    """If `read_replicas` is nil, they stay unchanged."""
+    PLACE_GROUP = OpSpec(
+        71, "group generation replicas note read_replicas policy", OpTrait.CATALOG, defaults=(None, None)
+    )
+    """If `read_replicas` is nil, they stay unchanged. `policy` is a `PlacementPolicy`."""
     SETTLE_GROUP = OpSpec(72, "group generation", OpTrait.CATALOG)
     BEGIN_REBALANCING = OpSpec(73, "total", OpTrait.CATALOG)
     END_REBALANCING = OpSpec(74, "number note", OpTrait.CATALOG)

@@ -8,6 +8,7 @@ from hypothesis import strategies as st
 
 from raftdoc.ids import CATALOG_GROUP, ClusterId, GroupId, Incarnation, NodeId, StoreId
 from raftdoc.limits import CLUSTER_NODES_MAX
+from raftdoc.placement import PlacementPolicy
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.catalog.machine import CatalogMachine, NodeRecord
 from raftdoc.statemachine.digest import recompute_digest
@@ -153,6 +154,20 @@ def test_placing_a_group_on_ineligible_nodes_is_rejected(nodes: tuple[str, ...])
     assert catalog.run_for_code(place_group_command(0, *nodes)) == "conflict"
     assert catalog.run_for_code(commands.place_group(GroupId(9), 0, [NodeId("n1")])) == "group_not_found"
     assert catalog.run_for_code(commands.settle_group(GroupId(9), 0)) == "group_not_found"
+
+
+@pytest.mark.parametrize("group", [G1, GroupId(2)], ids=["primary", "shard"])
+@pytest.mark.parametrize("changed", [G1, CATALOG_GROUP], ids=["own", "default"])
+def test_group_is_placed_only_for_its_current_policy(group: GroupId, changed: GroupId) -> None:
+    catalog, nodes = MembershipCatalog("n1"), [NodeId("n1")]
+    shards = [(nodes, nodes[0])]
+    catalog.run_one(commands.create_database("shop", None, replicas=nodes, preferred_leader=nodes[0], parts=shards))
+    catalog.run_one(commands.open_database("shop", G1))
+    policy = PlacementPolicy(1, ("eu", "uk"), "eu", (("us", 1),))
+    catalog.run_one(commands.change_policy(changed, policy._asdict()))
+    catalog.machine = CatalogMachine(catalog.engine, KEYS)
+    assert catalog.run_for_code(commands.place_group(group, 0, nodes, policy=PlacementPolicy())) == "conflict"
+    assert catalog.run_for_code(commands.place_group(group, 0, nodes, policy=policy)) == "ok"
 
 
 def test_a_node_with_replicas_is_not_removed() -> None:
