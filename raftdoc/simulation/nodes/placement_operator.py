@@ -7,9 +7,11 @@ from collections.abc import Mapping
 from random import Random
 from typing import Final
 
+from raftdoc.database.database import Database
 from raftdoc.errors import InvalidRequest
 from raftdoc.ids import NodeId
 from raftdoc.placement import PlacementPolicy
+from raftdoc.routing.requests import Request
 from raftdoc.simulation.nodes.actors import ActorWorld
 from raftdoc.simulation.nodes.gateway import (
     CALL_ERRORS,
@@ -42,8 +44,15 @@ class PlacementOperator:
         self._send(nodes, "placements_changed", lambda on, request: on.change_placement(request, name, change))
 
     def drain(self, via: SimulatedProcess, node: NodeId, *, undo: bool) -> None:
-        counter = "drains_undone" if undo else "drains"
-        self._send([via.id], counter, lambda on, request: on.drain_member(request, node, undo=undo))
+        async def drain_unless_leaving(on: Database, request: Request) -> None:
+            try:
+                await on.drain_member(request, node, undo=undo)
+            except InvalidRequest:
+                # The node's replacement runs concurrently, and may have started its removal.
+                if (await on.get_member(request, node)).state not in ("leaving", "removed"):
+                    raise
+
+        self._send([via.id], "drains_undone" if undo else "drains", drain_unless_leaving)
 
     def _send(self, nodes: list[NodeId], counter: str, act: DatabaseAction) -> None:
         self.pending_count += 1
