@@ -18,6 +18,7 @@ from raftdoc.auth.permissions import (
     may_read_own_writes,
     redact_outcome,
     restrict_to_readable,
+    row_filter_of,
 )
 from raftdoc.cluster.services import NodeServices
 from raftdoc.database.reads.documents import DocumentReads
@@ -25,7 +26,7 @@ from raftdoc.database.reads.queries import QueryRunner
 from raftdoc.database.transactions.cross_shard import CrossShardTransactions
 from raftdoc.database.transactions.spec import ON_LOOP_STEPS_MAX, TransactionCheck, TransactionWrite
 from raftdoc.database.transactions.turns import Turn
-from raftdoc.database.writes.bulk_writes import BulkResult, encode_items, restrict_items_to_rights
+from raftdoc.database.writes.bulk_writes import BulkItem, BulkResult, encode_items, restrict_items_to_rights
 from raftdoc.database.writes.predecessors import PreSplitAttempt, PreSplitKeyLookup
 from raftdoc.database.writes.writes import CommandWriter, ErrorBuilder
 from raftdoc.document import encode_json, format_id, id_to_json_value, with_id
@@ -41,6 +42,7 @@ from raftdoc.routing.requests import Request
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.commands.reclaiming import has_only_deletes
 from raftdoc.statemachine.documents import update_steps
+from raftdoc.statemachine.documents.update_changes import ParsedChange
 from raftdoc.statemachine.documents.update_steps import (
     ChangeKind,
     StepKind,
@@ -304,31 +306,52 @@ def _restrict_write_to_rights(request: Request, database: str, write: Transactio
 def _protect_hidden_documents(
     request: Request, database: str, checks: Sequence[TransactionCheck], writes: Sequence[TransactionWrite]
 ) -> list[TransactionWrite]:
-    """Rewrite the writes so that no upsert changes a hidden document that a check has treated as missing."""
+    """Rewrite the writes so that none upserts or reveals a hidden document that a check has treated as missing.
+
+    Safety: a read may have seen a document that a pending update revealed. Its check cannot cover that document,
+    because a conflict must not depend on hidden ones.
+    """
     queried = {name for name, _, (kind, *_) in checks if kind == CheckKind.SINCE}
     absent = {
         (name, key) for name, _, (kind, key, revision, *_) in checks if kind == CheckKind.REVISION and not revision
     }
+    revealed = {
+        (name, item.step[1])
+        for name, item in writes
+        if (name in queried or (name, item.step[1]) in absent) and _may_reveal(request, database, name, item)
+    }
     written = set[tuple[str, bytes]]()
     spared = []
     for write in writes:
-        document = write.collection, write.item.step[1]
+        step = write.item.step
+        document = write.collection, step[1]
         # Only the first write of a document matters. A later one sees what the transaction itself stored, which may be
         # hidden too.
         may_be_misled = document not in written and (document in absent or write.collection in queried)
-        spared.append(_restrict_upsert(request, database, write) if may_be_misled else write)
+        is_unsafe = creates_document(step) or (step[0] == StepKind.UPDATE and document in revealed)
+        spared.append(_restrict_to_visible(request, database, write) if may_be_misled and is_unsafe else write)
         written.add(document)
     return spared
 
 
-def _restrict_upsert(request: Request, database: str, write: TransactionWrite) -> TransactionWrite:
-    """Rewrite an upsert so that it fails as a duplicate if a hidden document has its id. Other writes are unchanged.
+def _may_reveal(request: Request, database: str, collection: str, item: BulkItem) -> bool:
+    """Return whether a write is an update that may make a hidden document match the caller's row filter."""
+    if item.step[0] != StepKind.UPDATE or item.change is None or may_read_own_writes(request, database, collection):
+        return False
+    if (row_filter := row_filter_of(request, database, collection)) is None:
+        return False
+    changed = ParsedChange(item.change, bytes_max=0, now_ms=0).written_fields
+    return changed is None or row_filter.fields is None or not changed.isdisjoint(row_filter.fields)
+
+
+def _restrict_to_visible(request: Request, database: str, write: TransactionWrite) -> TransactionWrite:
+    """Rewrite a write so that it fails on a hidden document: an upsert as a duplicate, and an update as not found.
 
     Safety: the state machine decides this. This node could not tell another user's document from one written by an
     earlier attempt.
     """
     collection, (id, step, change, _) = write
-    if step[0] == StepKind.INSERT or not creates_document(step) or may_read_own_writes(request, database, collection):
+    if step[0] == StepKind.INSERT or may_read_own_writes(request, database, collection):
         return write
     if change is None:
         # A REPLACE step cannot have a guard, so use an update that consists of the whole document.
