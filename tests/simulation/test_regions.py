@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from itertools import product
 
 import pytest
 
@@ -31,6 +32,17 @@ CHANGES = NodeRunPlan(
 ONLY_EU = PlacementPolicy(regions=("eu",))
 ONE_REPLICA = PlacementPolicy(replicas=1)
 LED_FROM_UK = PlacementPolicy(leader_region="uk")
+DISTANT_SHARDS = replace(
+    CHANGES,
+    node_count=6,
+    localities=tuple(product(("eu", "us", "ap"), "ab")),
+    near_delay_ns=CHANGES.far_delay_ns,
+    duration_ns=1_000 * MS,
+    client_count=1,
+    shard_client_count=1,
+    faults=(),
+    lasting_faults=("cut_from_one",),
+)
 
 
 @pytest.mark.extended
@@ -40,6 +52,14 @@ def test_placement_is_reached_after_regions_were_lost_isolated_and_slow() -> Non
     assert (result.verdict, result.level) == ("ok", "regions")
     assert [name for name in faults if not result.counters.get(f"fault_{name}")] == []
     assert result.counters["placements_changed"]
+
+
+@pytest.mark.extended
+def test_probes_that_wait_for_each_other_in_a_healthy_cluster_report_no_outage() -> None:
+    result = run_region_seed(2, plan=DISTANT_SHARDS, suppressed=frozenset(range(100)))
+    assert [name for name in result.counters if name.startswith("fault_")] == []
+    assert result.verdict == "ok"
+    assert result.counters["endured"]
 
 
 @pytest.mark.long

@@ -360,9 +360,11 @@ class World:
             client.is_stopped = True
         since_ns = self.loop.now_ns + LASTING_FAULT_WARMUP_NS
         judged = [probe for probe in probes if probe.node not in self.nemesis.excused]
-        while waiting := [str(probe) for probe in judged if probe.served_ns < since_ns]:
-            is_in_time = self.loop.now_ns < since_ns + SERVED_WITHIN_NS
-            require(is_in_time, "I16: no service while faults last", *waiting, *self.watch.describe_states())
+        while waiting := [probe for probe in judged if probe.served_ns < since_ns]:
+            # Allow for the queueing of two rounds: the one that is running at `since_ns` does not count.
+            queueing_ns = 2 * min(probe.round_queueing_ns for probe in waiting)
+            is_in_time = self.loop.now_ns < since_ns + SERVED_WITHIN_NS + queueing_ns
+            require(is_in_time, "I16: no service while faults last", *map(str, waiting), *self.watch.describe_states())
             await self._run_for(POLL_NS)
         self.increment_counter("endured")
         for probe in probes:
