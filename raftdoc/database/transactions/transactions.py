@@ -101,14 +101,17 @@ class TransactionCommitter:
             RaftdocError: a write was rejected. Nothing was applied.
         """
         transaction_limits.LARGE_LIMITS.check_counts(len(checks), len(writes))
-        beside = partial(
-            self._queries.run_in_thread_if_large, 0, is_brief=len(checks) + len(writes) <= ON_LOOP_STEPS_MAX
-        )
+        is_brief = len(checks) + len(writes) <= ON_LOOP_STEPS_MAX
+        beside = partial(self._queries.run_in_thread_if_large, 0, is_brief=is_brief)
         checks, writes = await beside(self._validate_and_restrict, request, database, checks, writes)
         refusal = partial(_build_rejection_error, request, database, checks, writes)
         caller = request.caller if request.lease is None else None
         if caller is not None and any(caller.rights.may_hide(database, check.collection) for check in checks):
-            writes = await beside(_protect_hidden_documents, request, database, checks, writes)
+            # This parses the updates, so their size matters too.
+            byte_count = sum([write.item.byte_count for write in writes])
+            writes = await self._queries.run_in_thread_if_large(
+                byte_count, _protect_hidden_documents, request, database, checks, writes, is_brief=is_brief
+            )
             checks = await self._adapt_checks_to_row_filter(request, database, checks)
 
         request.is_deletion = has_only_deletes((write.collection, write.item.step) for write in writes)
