@@ -233,5 +233,5 @@ class Feature:
     """A query that concerns one shard is sent there whole, with the distribution by which the shard was chosen."""
     UPDATE_PATHS: Final = 6
     """The change log records the paths that an update names, so that a change stream can describe it by them."""
-    MOVE_POLICIES: Final = 6
-    """A move of replicas names the placement policy that it was planned for, and is rejected if that has changed."""
+    PLANNED_POLICIES: Final = 6
+    """A move or a split names the placement policy that it was planned for, and is rejected if that has changed."""

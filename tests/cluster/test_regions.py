@@ -10,10 +10,12 @@ import pytest
 
 from raftdoc.cluster.members.rebalancing import Planner
 from raftdoc.cluster.members.replica_scheduler import ReplicaScheduler
-from raftdoc.errors import InvalidRequest
+from raftdoc.database.resharding.disk_space import SplitSpaceChecker
+from raftdoc.errors import InvalidRequest, Unavailable
 from raftdoc.ids import CATALOG_GROUP, GroupId, NodeId
 from raftdoc.placement import PlacementMove, PlacementView, parse_policy, parse_policy_change
 from raftdoc.statemachine.catalog.machine import CatalogMachine
+from raftdoc.statemachine.outcome import Idempotency
 from tests.cluster.test_membership import DB, Writers, assert_on_all_replicas
 from tests.database.world import InProcessCluster
 
@@ -138,6 +140,25 @@ async def test_group_takes_no_step_of_a_move_that_was_just_replaced(monkeypatch:
         await change(world, replicas=3)
         await wait_for(lambda: not catalog_of(world).databases[DB].wanted)
         assert steps == []
+
+
+async def test_split_that_was_planned_for_an_earlier_placement_starts_only_when_retried(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    async def split() -> None:
+        request = world.request()
+        request.idempotency = Idempotency("split", b"f" * 16, 60_000)
+        await world.database("n1").set_shard_count(request, DB, 2)
+
+    async with InProcessCluster(4, localities=("eu", "eu", "us", "us")) as world:
+        await create(world, replicas=2, regions=["us"])
+        with monkeypatch.context() as patch:
+            patch.setattr(SplitSpaceChecker, "describe_shortage", lambda *_: change(world, regions=["eu"]))
+            with pytest.raises(Unavailable, match="placement of shop has just changed"):
+                await split()
+        await split()
+        catalog = catalog_of(world)
+        assert [catalog.groups[shard].hosts for shard in catalog.databases[DB].groups[1:]] == [("n1", "n2")] * 2
 
 
 async def test_drain_waits_for_a_node_in_the_regions_and_says_why() -> None:

@@ -160,6 +160,10 @@ EXAMPLES = [
         commands.place_group(GroupId(3), 2, [NodeId("n")], policy=PlacementPolicy(1, ("eu",))),
         [71, 6, None, 3, 2, ["n"], "", None, [1, ["eu"], "", None]],
     ),
+    (
+        commands.begin_split(GroupId(3), 0, [], 9, policy=PlacementPolicy(1)),
+        [87, 6, None, 3, 0, [], 9, "", [1, [], "", None]],
+    ),
     (commands.settle_group(GroupId(3), 2), [72, 5, None, 3, 2]),
     (commands.begin_rebalancing(7), [73, 5, None, 7]),
     (commands.end_rebalancing(2, note="why"), [74, 5, None, 2, "why"]),

@@ -320,7 +320,7 @@ class ReplicaScheduler:
             record.generation,
             move.replicas,
             read_replicas=move.read_replicas,
-            policy=policy if self._directory.cluster_version >= Feature.MOVE_POLICIES else None,
+            policy=policy if self._directory.cluster_version >= Feature.PLANNED_POLICIES else None,
         )
         if not await self._write_to_catalog(command):
             return False

@@ -60,7 +60,7 @@ class SplitService:
             InvalidRequest: the number is not valid.
             Conflict: the database is being restored, or is being split into a different number of shards.
             LimitReached: a node lacks disk space, or would have too many groups.
-            Unavailable: too few nodes are up.
+            Unavailable: too few nodes are up, or the placement has changed meanwhile.
         """
         count = (
             0
@@ -152,10 +152,10 @@ class SplitService:
     async def _start_split(self, request: Request, record: DatabaseRecord, count: int, reason: str = "") -> Outcome:
         view, running = self._views.build_view(), self._space.list_running_splits()
         catalog = self._directory.catalog
-        replica_count, policy = catalog.replica_count_of(record), catalog.policy_of(record)
+        replica_count, effective = catalog.replica_count_of(record), catalog.policy_of(record)
         # The new leaders start in the region of the present one.
         leader = next((each.leader for each in view.groups if each.group == record.group), None)
-        policy = policy.with_fallback_leader_region(view.region_of(leader))
+        policy = effective.with_fallback_leader_region(view.region_of(leader))
         # Safety: with fewer replicas than the old groups, the new shards would not survive the next node failure.
         placements = place_new_groups(view, replica_count, count, record.placement, policy)
         hosts = predict_hosts(view, policy, [nodes for nodes, _ in placements])
@@ -169,7 +169,13 @@ class SplitService:
             if lack := await self._space.describe_shortage(record, hosts, running):
                 raise LimitReached(f"there is no room for a split: {lack}. Add nodes, or make room")
         command = commands.begin_split(
-            record.group, record.layout, placements, self._node_groups_max, reason, idempotency=request.idempotency
+            record.group,
+            record.layout,
+            placements,
+            self._node_groups_max,
+            reason,
+            policy=effective if self._directory.cluster_version >= Feature.PLANNED_POLICIES else None,
+            idempotency=request.idempotency,
         )
         outcome = await self._write_to_catalog(request, record.name, command)
         if outcome.created and not outcome.replayed:

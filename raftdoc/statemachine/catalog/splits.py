@@ -21,6 +21,7 @@ from raftdoc.statemachine.commands import encode_options
 from raftdoc.statemachine.commands.ops import Command
 from raftdoc.statemachine.dispatch import Handler
 from raftdoc.statemachine.outcome import OK, Outcome
+from raftdoc.statemachine.refusal import RetryableConflict
 
 SPLIT_TRANSITIONS: Final = frozenset(
     {
@@ -63,6 +64,10 @@ def begin_split(target: CatalogSlice, known: DatabaseRecord, command: Command) -
         )
     if command.layout != known.layout:
         return _build_conflict(f"{known.name} has just been split: check its shards, and ask again if you need more")
+    # Safety: a split for an outdated policy could copy the whole database to an excluded region.
+    if command.policy is not None and command.policy != target.policy_of(known):
+        detail = f"the placement of {known.name} has just changed: try again"
+        raise RetryableConflict(Outcome("unavailable", data={"detail": detail}, time_ms=target.staged.time_ms))
     if group_count(target) + len(placements) > GROUPS_MAX:
         return Outcome("limit_reached")
     if crowd := describe_overloaded_node(target, [nodes for nodes, _ in placements], command.node_groups_max):

@@ -97,7 +97,7 @@ def place_group(
     fields = group, generation, tuple(replicas), note
     if policy is None:
         return encode(Op.PLACE_GROUP, None, *fields, *optional_field(read_replicas))
-    return encode(Op.PLACE_GROUP, None, *fields, read_replicas, tuple(policy), needs=Feature.MOVE_POLICIES)
+    return encode(Op.PLACE_GROUP, None, *fields, read_replicas, tuple(policy), needs=Feature.PLANNED_POLICIES)
 
 
 def settle_group(group: GroupId, generation: int) -> bytes:

@@ -375,7 +375,7 @@ class Op(IntEnum):
     CHANGE_ROLES = OpSpec(86, "name granted revoked", OpTrait.CATALOG)
     CHANGE_QUOTA = OpSpec(93, "database change subject may_raise", OpTrait.CATALOG)
     """`change` is [[limit, value]], and `subject` is a `QuotaSubject`."""
-    BEGIN_SPLIT = OpSpec(87, "group layout placements node_groups_max reason", OpTrait.CATALOG)
+    BEGIN_SPLIT = OpSpec(87, "group layout placements node_groups_max reason policy", OpTrait.CATALOG, defaults=(None,))
     """`group` is the primary shard, here and in the next five ops. `placements` is [[replicas, preferred leader]]."""
     STEP_SPLIT = OpSpec(88, "group ticket state note", OpTrait.CATALOG)
     END_SPLIT = OpSpec(89, "group ticket ends starts retired_ms keep_ms", OpTrait.CATALOG)

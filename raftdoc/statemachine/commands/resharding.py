@@ -8,6 +8,7 @@ from typing import Any
 from raftdoc.document.shard_hash import HashRange
 from raftdoc.ids import GroupId, Index, NodeId
 from raftdoc.levels import Feature
+from raftdoc.placement.policy import PlacementPolicy
 from raftdoc.statemachine.commands.envelope import encode
 from raftdoc.statemachine.commands.ops import Op
 from raftdoc.statemachine.commands.shards import CollectionDescription
@@ -130,15 +131,20 @@ def begin_split(
     node_groups_max: int,
     reason: str = "",
     *,
+    policy: PlacementPolicy | None = None,
     idempotency: Idempotency | None = None,
 ) -> bytes:
     """Create the next shards for the database whose primary shard is `group`.
 
-    `reason` is empty if a user requested the split.
+    `reason` is empty if a user requested the split. `policy`, if given, is the effective policy that the placements
+    were planned for.
 
-    Outcome: ok, created or not; database_not_found; conflict; limit_reached.
+    Outcome: ok, created or not; database_not_found; conflict; limit_reached; unavailable (the policy has changed).
     """
-    return encode(Op.BEGIN_SPLIT, idempotency, group, layout, tuple(placements), node_groups_max, reason)
+    fields = group, layout, tuple(placements), node_groups_max, reason
+    if policy is None:
+        return encode(Op.BEGIN_SPLIT, idempotency, *fields)
+    return encode(Op.BEGIN_SPLIT, idempotency, *fields, tuple(policy), needs=Feature.PLANNED_POLICIES)
 
 
 def advance_split(group: GroupId, ticket: int, state: str, note: str = "", *, key: Idempotency | None = None) -> bytes:
