@@ -63,7 +63,7 @@ def test_probes_that_wait_for_each_other_in_a_healthy_cluster_report_no_outage()
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize("seed", [15, 46, 73, 97, 120, 165, *map(long_case, range(15)), long_case(16), long_case(29)])
+@pytest.mark.parametrize("seed", [15, 46, 73, 97, 120, 165, 284, *map(long_case, [*range(15), 16, 29])])
 def test_region_seeds_pass_without_an_injected_bug(seed: int) -> None:
     assert run_region_seed(seed).verdict == "ok"
 

@@ -44,8 +44,11 @@ class PlacementMonitor:
         if catalog.applied_index <= self._catalog_index:
             return
         self._catalog_index = catalog.applied_index
+        member_count = sum(node.state == "member" for node in catalog.nodes.values())
         for group, record in catalog.groups.items():
-            policy = catalog.policy_of(record)._replace(replicas=catalog.replica_count_of(record))
+            policy, count = catalog.policy_of(record), catalog.replica_count_of(record)
+            # Unless a user has chosen the voters, a drain may leave a group with one replica on each remaining node.
+            policy = policy._replace(replicas=count if policy.is_binding else min(count, max(1, member_count)))
             history = self._groups.get(group)
             if history is None:
                 self._groups[group] = _GroupHistory([policy], frozenset(record.hosts))
