@@ -371,7 +371,7 @@ class Nemesis:
 
     def _drain(self, process: SimulatedProcess, random: Random) -> None:
         """Drain a node, or undo its drain. A drain may leave too few nodes for a placement."""
-        if process.is_serving and (record := process.directory.nodes().get(process.id)):
+        if process.is_serving and (record := process.directory.nodes().get(process.id)) and record.state != "joining":
             self._world.placements.drain(process, process.id, undo=record.state == "draining")
 
     def _replace_in_region(self, process: SimulatedProcess, random: Random) -> None:
