@@ -47,6 +47,12 @@ def hold_next_prefetch(world: InProcessCluster) -> asyncio.Future[None]:
     return held
 
 
+async def wait_until_prefetch_is_held(world: InProcessCluster) -> None:
+    """Wait until a request has taken the hold. Otherwise the prefetch of a later write could start first."""
+    executors = world.node("n1").executors
+    await world.wait_until("a prefetch is held", lambda: executors.prefetch.__name__ != "hold")
+
+
 @asynccontextmanager
 async def cold_cluster(node_count: int, **options: Any) -> AsyncIterator[tuple[InProcessCluster, Any, list[Any]]]:
     """Yield a cluster whose documents are not cached, its leader's database, and the engines of its nodes."""
@@ -125,10 +131,9 @@ async def test_updates_wait_for_their_documents_in_threads(filters: list[Any]) -
 async def test_an_update_that_waits_for_its_document_delays_no_read() -> None:
     async with cold_cluster(1) as (world, leader, _):
         await detect_slow_disk(world, leader)
-        executors, held = world.node("n1").executors, hold_next_prefetch(world)
-        hold, spec = executors.prefetch, UpdateSpec(filter={"_id": 7}, update={"$inc": {"n": 1}})
+        held, spec = hold_next_prefetch(world), UpdateSpec(filter={"_id": 7}, update={"$inc": {"n": 1}})
         update = asyncio.ensure_future(leader.change_documents(world.request(), "shop", "c", spec))
-        await world.wait_until("the prefetch starts", lambda: executors.prefetch is not hold)
+        await wait_until_prefetch_is_held(world)
         core = world.processes["n1"].directory.database_replica("shop").core
         await world.wait_until("all entries are committed", lambda: core.first_uncommitted_entry() is None)
         assert await maybe_await(leader.get_document(world.request(), "shop", "c", 0)) is not None
@@ -161,6 +166,7 @@ async def test_a_read_sees_a_write_that_completes_during_its_prefetch() -> None:
         await detect_slow_disk(world, leader)
         held = hold_next_prefetch(world)
         read = asyncio.ensure_future(leader.get_document(world.request(), "shop", "c", 7))
+        await wait_until_prefetch_is_held(world)
         await leader.delete_document(world.request(), "shop", "c", 7, if_match=None)
         held.set_result(None)
         assert await read is None
@@ -170,6 +176,7 @@ async def test_a_query_keeps_its_snapshot_while_writes_continue_during_its_prefe
     async with cold_cluster(1) as (world, leader, _):
         held, work = hold_next_prefetch(world), prepare_read(("find", {"filter": {"user": 1}}, None, None))
         query = asyncio.ensure_future(leader.query_fast_path(world.request(), "shop", "c", work, max_time_ms=None))
+        await wait_until_prefetch_is_held(world)
         await leader.delete_document(world.request(), "shop", "c", 5, if_match=None)
         assert not query.done()
         held.set_result(None)
