@@ -473,6 +473,7 @@ def test_the_coordinator_handles_every_rejection_the_state_machine_does_not_reco
             # No transaction runs the handlers of MODIFY, WRITE_MANY and FOLLOWING, or of the catalog.
             if getattr(definition, "name", None) not in (
                 "reject_for_now",
+                "begin_split",
                 "modify",
                 "write_many",
                 "_check_search",
