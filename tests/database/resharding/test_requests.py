@@ -260,7 +260,8 @@ async def test_a_split_starts_if_the_regions_of_its_policy_have_just_enough_node
 ) -> None:
     monkeypatch.setattr(splits, "place_new_groups", lambda _, __, count, *___: [(("n1", "n2"), N1)] * count)
     monkeypatch.setattr(splits, "predict_hosts", lambda _, __, hosts: hosts)
-    record = cluster.shop.record._replace(replicas=("n1", "n2"), policy=PlacementPolicy(regions=("eu",)))
+    assert cluster.shop.run_one(commands.change_policy(G1, {"regions": ("eu",)})).is_ok
+    record = cluster.shop.record._replace(replicas=("n1", "n2"))
     cluster.database_record = lambda _: record
     assert (await cluster.set_parts(2)).created
 
