@@ -606,7 +606,7 @@ class DocumentStore:
         """Return whether a database may be being restored. This node may be behind, so only the catalog can tell."""
         directory = self._directory
         # Safety: a recovery may have closed it, and its empty groups can be ready before the catalog is.
-        is_unknown = not directory.is_current and directory.awaits_recovery(database)
+        is_unknown = not directory.is_current and directory.awaits_recovery()
         return is_unknown or database.endswith(RESTORING_SUFFIX) or database in directory.unfinished
 
     async def check_not_restoring(self, request: Request, database: str) -> None:
@@ -615,7 +615,7 @@ class DocumentStore:
         is_local = (
             request.consistency == "stale" and not request.min_index and self.primary_shard_of(database) is not None
         )
-        if self.may_be_restoring(database) and (not is_local or self._directory.awaits_recovery(database)):
+        if self.may_be_restoring(database) and (not is_local or self._directory.awaits_recovery()):
             await self.components.router.read_barrier(CATALOG_GROUP, request.deadline_ns)
         if database in self._directory.unfinished:
             note = self._directory.catalog.databases[database].options[RESTORING_OPTION]

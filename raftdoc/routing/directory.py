@@ -182,9 +182,12 @@ class ClusterDirectory:
         if record.state == "open" and not record.parts and replica is not None:
             self._routes[record.name] = replica
 
-    def awaits_recovery(self, database: str) -> bool:
-        """Return whether a database's record may predate a `cluster recover` that this node has yet to apply."""
-        if self.is_current or database not in self.catalog.databases:
+    def awaits_recovery(self) -> bool:
+        """Return whether this node has yet to apply a `cluster recover`, which may have closed any database.
+
+        Safety: that includes those that this node does not know. A restart may have rolled back their creation.
+        """
+        if self.is_current:
             return False
         core = self._node.replicas[CATALOG_GROUP].core
         return core.term // TERM_BLOCK > core.log.term_at(core.applied_index) // TERM_BLOCK

@@ -2,16 +2,18 @@
 
 from __future__ import annotations
 
+import asyncio
 from contextlib import closing
 from pathlib import Path
 
 import pytest
 
-from raftdoc.errors import RaftdocError
+from raftdoc.errors import RaftdocError, Unfinished
 from raftdoc.ids import CATALOG_GROUP, TERM_BLOCK, NodeId, Term
 from raftdoc.limits import MIB
 from raftdoc.raft.messages import HardState
 from raftdoc.routing.requests import Consistency
+from raftdoc.statemachine.catalog.records import LOST_SHARDS_FIELD
 from raftdoc.storage.log.log import LogRecord, SharedLog
 from tests.database.world import InProcessCluster
 
@@ -22,6 +24,13 @@ async def create_shop_and_stop(cluster: InProcessCluster) -> None:
     await cluster.database(N1).create_database(cluster.request(), "shop", {"parts": 2})
     for id in cluster.ids:
         await cluster.stop(id)
+
+
+def set_term_of_recovery(cluster: InProcessCluster) -> None:
+    files = cluster.members[N1].files
+    with closing(SharedLog.open(Path("unused"), segment_bytes=MIB, reserve_bytes=0, files=files)) as log:
+        hard_state = HardState(Term(3 * TERM_BLOCK), None, log.groups[CATALOG_GROUP].hard_state.commit)
+        log.write([log.append([LogRecord(CATALOG_GROUP, hard_state=hard_state)])])
 
 
 async def test_sharded_database_needs_no_quorum_of_the_catalog_after_a_restart() -> None:
@@ -38,10 +47,7 @@ async def test_sharded_database_needs_no_quorum_of_the_catalog_after_a_restart()
 async def test_requests_wait_until_the_catalog_has_applied_a_recovery(consistency: Consistency) -> None:
     async with InProcessCluster() as cluster:
         await create_shop_and_stop(cluster)
-        files = cluster.members[N1].files
-        with closing(SharedLog.open(Path("unused"), segment_bytes=MIB, reserve_bytes=0, files=files)) as log:
-            hard_state = HardState(Term(3 * TERM_BLOCK), None, log.groups[CATALOG_GROUP].hard_state.commit)
-            log.write([log.append([LogRecord(CATALOG_GROUP, hard_state=hard_state)])])
+        set_term_of_recovery(cluster)
         database = (await cluster.start(N1)).database
         request = cluster.request()
         request.consistency = consistency
@@ -50,3 +56,24 @@ async def test_requests_wait_until_the_catalog_has_applied_a_recovery(consistenc
         await cluster.start(NodeId("n2"))
         await database.check_not_restoring(cluster.request(), "shop")
         assert not database.may_be_restoring("shop")
+
+
+@pytest.mark.parametrize("consistency", ["linearizable", "stale"])
+async def test_closed_database_is_rejected_by_a_survivor_that_does_not_know_it_yet(consistency: Consistency) -> None:
+    async with InProcessCluster() as cluster:
+        await cluster.stop(N1)
+        await cluster.create("shop", on="n2")
+        await cluster.database("n2").record_restore(cluster.request(), "shop", {LOST_SHARDS_FIELD: True}, None)
+        for id in list(cluster.processes):
+            await cluster.stop(id)
+        set_term_of_recovery(cluster)
+        process = await cluster.start(N1)
+        assert "shop" not in process.directory.catalog.databases
+        request = cluster.request(timeout_ms=60_000)
+        request.consistency = consistency
+        check = asyncio.create_task(process.database.check_not_restoring(request, "shop"))
+        await asyncio.sleep(0)
+        for id in cluster.ids[1:]:
+            await cluster.start(id)
+        with pytest.raises(Unfinished, match="has lost data"):
+            await check
