@@ -40,6 +40,8 @@ for line in sys.stdin:
     print(flush=True)
 """
 FORKING_PROGRAM = """
+# If a thread first imports logging during a fork, Python runs only half of its fork hooks, and prints an error.
+import logging
 import os, raftdoc, sys, threading, time, warnings
 warnings.filterwarnings("ignore", ".*fork", DeprecationWarning)
 clients, (parent_exit, parent) = [], os.pipe()
