@@ -23,7 +23,7 @@ from raftdoc.client.control import call as send_request
 
 from .machine import ComparisonFailed, Machine, argument_parser, run
 from .slow_disk import DOCUMENTS_PER_USER, Call, SlowDisk, list_random_calls, load_collection
-from .systems import Raftdoc
+from .systems import Raftdoc, is_ready
 
 TASKS_PER_CALL: Final = 2
 
@@ -45,6 +45,11 @@ def count_role_changes(urls: Sequence[str]) -> int:
     return sum(
         int(float(found)) for page in pages for found in re.findall(rb"(?m)^raftdoc_role_changes_total (\S+)", page)
     )
+
+
+def knows_leader(url: str) -> bool:
+    """Return whether a node has created its replica of the database, and that replica knows its leader."""
+    return send_request("GET", f"{url}/v1/dbs/cold", timeout_s=10.0).status == 200 and is_ready(url)
 
 
 async def run_beside_small_calls(uri: str, operation: Call, count: int) -> dict[str, float]:
@@ -69,6 +74,8 @@ def measure(machine: Machine, arguments: argparse.Namespace) -> None:
     disk = SlowDisk(machine, arguments.disk_us)
     nodes = Raftdoc(machine, with_gateway=True, variables=disk.variables | {"RAFTDOC_BLOCK_CACHE_BYTES": "16MiB"})
     load_collection(machine, [nodes.mongo_uri], arguments.documents)
+    # A small load can finish before the third replica has joined, which would count as a change of its role.
+    machine.wait_until("every replica knows its leader", lambda: all(map(knows_leader, nodes.urls)))
     rows: dict[str, Any] = {}
     with disk.enabled():
         for name, operation in list_long_operations(arguments.documents).items():
