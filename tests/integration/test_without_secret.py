@@ -47,6 +47,15 @@ async def lock(cluster: Cluster) -> None:
     await cluster.write_until_accepted("PUT", "/v1/users/ada", body={"password": PASSWORD, "roles": ["root"]})
 
 
+async def wait_until_locked(cluster: Cluster, node: NodeProcess) -> None:
+    """A restarted node can be ready before it has applied the lock. Until then, it ignores credentials."""
+
+    async def requires_login() -> bool:
+        return (await cluster.request(node, "GET", "/v1/users"))[0] == 401
+
+    await wait_until(f"{node.id} requires a login", requires_login)
+
+
 async def test_a_locked_cluster_admits_no_other_process_even_if_its_nodes_have_different_homes(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -79,6 +88,7 @@ async def test_a_node_that_was_down_while_the_cluster_was_locked_returns_under_a
         monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path / "other"))
         late.start()
         await cluster.wait_until_ready()
+        await wait_until_locked(cluster, late)
         assert (await cluster.request(late, "PUT", "/v1/dbs/shop", body={}, headers=ADA))[0] == 201
 
 
