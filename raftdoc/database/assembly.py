@@ -28,8 +28,9 @@ from raftdoc.database.indexes.readiness import IndexReadiness
 from raftdoc.database.rpc_handlers import build_rpc_handlers
 from raftdoc.database.search_indexes.upgrader import SearchIndexUpgrader
 from raftdoc.database.search_indexes.worker import SearchIndexWorker
-from raftdoc.ids import CATALOG_GROUP, GroupId, NodeId
+from raftdoc.ids import CATALOG_GROUP, GroupId, Index, NodeId
 from raftdoc.levels import SERVED_VERSION_MIN
+from raftdoc.limits import MIB
 from raftdoc.node.cycle import CycleRunner
 from raftdoc.node.maintenance import StorageMaintenance
 from raftdoc.node.metrics import NodeMetrics
@@ -40,7 +41,9 @@ from raftdoc.node.ticker import Ticker
 from raftdoc.raft import Configuration
 from raftdoc.routing.directory import ClusterDirectory
 from raftdoc.routing.leaders import LeaderTracker
+from raftdoc.statemachine.commands.ops import Op
 from raftdoc.statemachine.database_machine import DatabaseMachine
+from raftdoc.statemachine.dispatch import may_have_op
 from raftdoc.storage.engine import Engine
 from raftdoc.storage.keyspace import GroupKeys
 
@@ -197,6 +200,17 @@ class NodeAssembly:
             # Peers are admitted based on the cluster version, and may send commands to this node before it has applied
             # any entry. So set the version now.
             self.node.level = max(SERVED_VERSION_MIN, self.directory.catalog.level)
+            self.directory.recovered_user_index = self._find_unapplied_user(groups[CATALOG_GROUP].last_index)
+
+    def _find_unapplied_user(self, last: Index) -> Index:
+        """Return the last unapplied entry of the catalog that may set a user, or 0 if there is none."""
+        reader, index, found = self._log.reader(CATALOG_GROUP), self.directory.catalog.applied_index, Index(0)
+        while index < last:
+            for entry in reader.read(Index(index + 1), last, MIB):
+                index = entry.index
+                if may_have_op(entry, Op.SET_USER):
+                    found = index
+        return found
 
     async def connect(self) -> None:
         """Connect to the peers and start the ticker.

@@ -11,7 +11,7 @@ from typing import Final
 
 from raftdoc.access.quotas import Quota
 from raftdoc.errors import NotFound, Resharded
-from raftdoc.ids import CATALOG_GROUP, TERM_BLOCK, GroupId, NodeId, StoreId
+from raftdoc.ids import CATALOG_GROUP, TERM_BLOCK, GroupId, Index, NodeId, StoreId
 from raftdoc.limits import NS_PER_MS
 from raftdoc.node.node import Node
 from raftdoc.node.replica import Replica
@@ -57,6 +57,8 @@ class ClusterDirectory:
         """
         self.is_open = False
         """Whether the cluster has no users, in which case no request needs a credential."""
+        self.recovered_user_index = Index(0)
+        """The last entry of the catalog that may set a user, of those that were not applied when this node started."""
         self.access_number = -1
         """The sequence number of the latest access change that this node knows."""
         self.on_refresh: Callable[[], object] = lambda: None
@@ -141,8 +143,10 @@ class ClusterDirectory:
             self._quotas = quotas
             self.request_rates.clear()
             self.request_rates.update({name: its.requests_per_s for name, its in quotas.items() if its.requests_per_s})
-        # A new node has not received the catalog yet, so its lack of users does not prove that the cluster is open.
-        self.is_open = not self.catalog.access.users and (self.is_current or self.catalog.cluster_id is not None)
+        # Safety: a lack of users does not prove that the cluster is open. A new node has not received the catalog yet,
+        # and a restarted one may have forgotten that the entry of the first user is committed.
+        knows_users = self.catalog.cluster_id is not None and self.catalog.applied_index >= self.recovered_user_index
+        self.is_open = not self.catalog.access.users and (self.is_current or knows_users)
         ledger = self._node.tenants
         tenants: dict[GroupId, Tenant] = {}
         # Remove all outdated records first: a name may have passed from one group to another.

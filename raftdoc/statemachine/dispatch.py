@@ -55,6 +55,12 @@ def has_commands(entry: Entry) -> bool:
     return False
 
 
+def may_have_op(entry: Entry, op: int) -> bool:
+    """Return whether an entry has a command with this op, or assembles a command whose op it does not show."""
+    commands = _parse_commands(_decode_payload(entry), entry) if has_commands(entry) else ()
+    return any(command.op in (op, _ASSEMBLE) for command in commands)
+
+
 def apply_commands(target: ApplyTarget, requests: IdempotencyRecords, entry: Entry) -> list[Outcome]:
     """Return the outcome of each command of an entry, in their order.
 

@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from raftdoc.auth.accounts import UserChange
 from raftdoc.errors import RaftdocError, Unfinished
 from raftdoc.ids import CATALOG_GROUP, TERM_BLOCK, NodeId, Term
 from raftdoc.limits import MIB
@@ -15,6 +16,7 @@ from raftdoc.raft.messages import HardState
 from raftdoc.routing.requests import Consistency
 from raftdoc.statemachine.catalog.records import LOST_SHARDS_FIELD
 from raftdoc.storage.log.log import LogRecord, SharedLog
+from raftdoc.storage.memory import MemoryEngine
 from tests.database.world import InProcessCluster
 
 N1 = NodeId("n1")
@@ -77,3 +79,23 @@ async def test_closed_database_is_rejected_by_a_survivor_that_does_not_know_it_y
             await cluster.start(id)
         with pytest.raises(Unfinished, match="has lost data"):
             await check
+
+
+@pytest.mark.parametrize("has_user", [True, False])
+async def test_node_that_restarts_without_a_quorum_is_open_only_if_it_was_before(has_user: bool) -> None:
+    async with InProcessCluster() as cluster:
+        await cluster.create("shop")
+        if has_user:
+            ada = UserChange(password="correct horse", roles=("root",))
+            await cluster.database(N1).accounts.set_user(cluster.request(), "ada", ada, must_exist=False)
+        for id in cluster.ids:
+            await cluster.kill(id)
+        # The state has never been flushed, so a crash can lose all of it.
+        cluster.members[N1].engine = MemoryEngine()
+        process = await cluster.start(N1)
+        catalog = process.directory.catalog
+        core = process.node.replicas[CATALOG_GROUP].core
+        await cluster.wait_until("the log is applied", lambda: catalog.applied_index == core.commit_index)
+        # The node has the user's entry, but has forgotten that it is committed.
+        assert (catalog.cluster_id is not None, len(catalog.access.users)) == (True, 0)
+        assert process.database.access.is_open != has_user
