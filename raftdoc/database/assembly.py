@@ -30,7 +30,6 @@ from raftdoc.database.search_indexes.upgrader import SearchIndexUpgrader
 from raftdoc.database.search_indexes.worker import SearchIndexWorker
 from raftdoc.ids import CATALOG_GROUP, GroupId, Index, NodeId
 from raftdoc.levels import SERVED_VERSION_MIN
-from raftdoc.limits import MIB
 from raftdoc.node.cycle import CycleRunner
 from raftdoc.node.maintenance import StorageMaintenance
 from raftdoc.node.metrics import NodeMetrics
@@ -203,14 +202,9 @@ class NodeAssembly:
             self.directory.recovered_user_index = self._find_unapplied_user(groups[CATALOG_GROUP].last_index)
 
     def _find_unapplied_user(self, last: Index) -> Index:
-        """Return the last unapplied entry of the catalog that may set a user, or 0 if there is none."""
-        reader, index, found = self._log.reader(CATALOG_GROUP), self.directory.catalog.applied_index, Index(0)
-        while index < last:
-            for entry in reader.read(Index(index + 1), last, MIB):
-                index = entry.index
-                if may_have_op(entry, Op.SET_USER):
-                    found = index
-        return found
+        """Return the index of the last unapplied catalog entry that may contain SET_USER, or 0 if there is none."""
+        entries = self._log.reader(CATALOG_GROUP).iter_entries(Index(self.directory.catalog.applied_index + 1), last)
+        return max((entry.index for entry in entries if may_have_op(entry, Op.SET_USER)), default=Index(0))
 
     async def connect(self) -> None:
         """Connect to the peers and start the ticker.

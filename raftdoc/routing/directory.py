@@ -58,7 +58,7 @@ class ClusterDirectory:
         self.is_open = False
         """Whether the cluster has no users, in which case no request needs a credential."""
         self.recovered_user_index = Index(0)
-        """The last entry of the catalog that may set a user, of those that were not applied when this node started."""
+        """The index of the last catalog entry that was unapplied at startup and may contain SET_USER, or 0."""
         self.access_number = -1
         """The sequence number of the latest access change that this node knows."""
         self.on_refresh: Callable[[], object] = lambda: None

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from threading import Lock
 
 from raftdoc.errors import DiskFailed, LogCorrupt
@@ -15,6 +15,7 @@ from raftdoc.storage.log.records import LogRecord, decode_records
 from raftdoc.storage.log.segments import segment_name
 
 READ_AHEAD_BYTES = 32 * 1024
+ENTRY_READ_BATCH_BYTES = 1 << 20
 OPEN_SEGMENTS_MAX = 16
 
 
@@ -105,6 +106,13 @@ class GroupReader:
                 entries.append(entry)
             index = Index(entries[-1].index + 1)
         return entries
+
+    def iter_entries(self, first: Index, last: Index) -> Iterator[Entry]:
+        """Yield the entries from `first` to `last` inclusive, with only one batch in memory. Raises like `read`."""
+        while first <= last:
+            entries = self.read(first, last, ENTRY_READ_BATCH_BYTES)
+            yield from entries
+            first = Index(entries[-1].index + 1)
 
     def _entries_from(self, index: Index, last: Index) -> list[Entry]:
         """Return the live entries from `index` on that are stored in the same frame as `index`."""

@@ -32,7 +32,6 @@ from raftdoc.storage.log.recovery import RecoveredLog, recover
 from raftdoc.storage.memory import MemoryEngine
 from raftdoc.storage.rocksdb import RocksEngine
 
-ENTRY_READ_BATCH_BYTES = 1 << 20
 ENTRIES_REPLAYED_MAX = 1 << 40
 SHOWN_CHARS_MAX = 60
 
@@ -82,11 +81,7 @@ class StoppedNode:
         log = self.log.groups[group]
         index = max(first, log.compacted_index + 1)
         last = min(log.last_index, index + count - 1)
-        reader = GroupReader(group, self.log.groups, self._frames)
-        while index <= last:
-            entries = reader.read(Index(index), Index(last), ENTRY_READ_BATCH_BYTES)
-            yield from entries
-            index = entries[-1].index + 1
+        yield from GroupReader(group, self.log.groups, self._frames).iter_entries(Index(index), Index(last))
 
     def check_state(self) -> None:
         """Raise StateCorrupt if the state does not match the log. This is the same check as at startup."""
