@@ -53,7 +53,7 @@ if TYPE_CHECKING:
     from raftdoc.client.watch import Change
     from raftdoc.platform.child_processes import freeze_support
 
-__version__ = "0.6.0"
+__version__ = "0.7.0"
 __all__ = [
     "AccessDenied",
     "AsyncClient",

@@ -44,7 +44,7 @@ CLUSTER_VERSION_MIN: Final = 1
 SERVED_VERSION_MIN: Final = 5
 """The lowest cluster version at which a node serves requests and proposes commands. Apply must not depend on it."""
 
-CLUSTER_VERSION_MAX: Final = 6
+CLUSTER_VERSION_MAX: Final = 7
 """The highest cluster version that this release supports."""
 
 
@@ -67,6 +67,7 @@ CLUSTER_VERSIONS: Final[Mapping[int, ClusterVersionSpec]] = MappingProxyType(
         4: ClusterVersionSpec(release="0.4.0", disk_format=4, wire_version=4),
         5: ClusterVersionSpec(release="0.5.0", disk_format=5, wire_version=5),
         6: ClusterVersionSpec(release="0.6.0", disk_format=6, wire_version=6),
+        7: ClusterVersionSpec(release="0.7.0", disk_format=7, wire_version=7),
     }
 )
 
@@ -235,3 +236,5 @@ class Feature:
     """The change log records the paths that an update names, so that a change stream can describe it by them."""
     PLANNED_POLICIES: Final = 6
     """A move or a split names the placement policy that it was planned for, and is rejected if that has changed."""
+
+    # Cluster version 7 (release 0.7.0)

@@ -3,7 +3,7 @@
     DIR/
       lock                  held by the process that uses the directory
       open.lock, open.log   present if `raftdoc.open` has used the directory: see `client.lease`
-      format.json           {"format": 6}: the version of this layout; a newer one is rejected
+      format.json           {"format": 7}: the version of this layout; a newer one is rejected
       identity.json         {"cluster", "node", "store", "created_ms"}: whose data this is; never changes
       known_stores.json     {node: store}: the store id that each peer had when it was first seen
       start.json            {"start", "log_segment", "marked", "election_timeout_ms", "old_copy"}: the node's latest

@@ -11,7 +11,14 @@ from typing import Final
 import pytest
 
 ROOT: Final = Path(__file__).resolve().parents[2]
-COMMITS: Final = {"0.1.0": "865c4eb", "0.2.0": "9fc0d1c", "0.3.0": "7a1b0e59", "0.4.0": "4f281662", "0.5.0": "d8249929"}
+COMMITS: Final = {
+    "0.1.0": "865c4eb",
+    "0.2.0": "9fc0d1c",
+    "0.3.0": "7a1b0e59",
+    "0.4.0": "4f281662",
+    "0.5.0": "d8249929",
+    "0.6.0": "567b324d",
+}
 
 
 class ReleaseNotFound(Exception):

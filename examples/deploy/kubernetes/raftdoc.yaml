@@ -56,7 +56,7 @@ spec:
         # cluster. A pod that starts later or has lost its volume finds an existing cluster, and gets a name that has
         # never been used.
         - name: identity
-          image: &image raftdoc:0.6.0
+          image: &image raftdoc:0.7.0
           command:
             - sh
             - -euc
