@@ -34,11 +34,16 @@ def run(arguments: argparse.Namespace) -> int:
         database, folder = client[arguments.database], arguments.folder
         try:
             if arguments.status:
+                statuses = list_migrations(database, folder)
                 rows = [
                     (each.name, each.state, "" if each.finished_ms is None else format_utc_time(each.finished_ms))
-                    for each in list_migrations(database, folder)
+                    for each in statuses
                 ]
-                print(format_table(("MIGRATION", "STATE", "FINISHED"), rows))
+                print(
+                    format_table(("MIGRATION", "STATE", "FINISHED"), rows),
+                    *[each.error for each in statuses if each.error],
+                    sep="\n",
+                )
             elif arguments.dry_run:
                 print("\n".join(list_due(database, folder)) or "no migration is due")
             elif not migrate(database, folder, report=lambda text: _report(progress, text)):

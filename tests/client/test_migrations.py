@@ -16,6 +16,7 @@ import pytest
 import raftdoc
 from raftdoc import AsyncDatabase, CallOptions, Client, Long, MigrationFailed
 from raftdoc.cli.main import main
+from raftdoc.client.migrations.runner import ERROR_CHARACTERS_MAX
 from raftdoc.testing import LocalCluster
 from tests.support.long import extended_case
 
@@ -259,6 +260,18 @@ def test_two_runners_finish_a_migration_that_blocks_their_heartbeats(raftdoc_clu
     with ThreadPoolExecutor() as threads:
         assert sorted(threads.map(run, range(2))) == [[], ["0001_a"]]
     assert raftdoc_database["c"].get(1)["n"] == 1
+
+
+def test_record_keeps_the_error_until_the_next_run(raftdoc_database, tmp_path):
+    write(tmp_path, "0001_a", "def up(db):\n    raise ValueError('no rate for \\udc80' + 'x' * 10**4)\n")
+    with pytest.raises(MigrationFailed):
+        raftdoc.migrate(raftdoc_database, tmp_path)
+    (status,) = raftdoc.list_migrations(raftdoc_database, tmp_path)
+    assert "0001_a.py, line 2: ValueError: no rate for" in status.error
+    assert len(status.error) == ERROR_CHARACTERS_MAX
+    write(tmp_path, "0001_a", "def up(db):\n    assert 'error' not in db['_migrations'].get('0001_a')\n")
+    assert raftdoc.migrate(raftdoc_database, tmp_path) == ["0001_a"]
+    assert not raftdoc_database["_migrations"].get("0001_a").keys() & {"error", "failed_ms"}
 
 
 def test_failed_index_build_is_started_again(raftdoc_database, tmp_path):

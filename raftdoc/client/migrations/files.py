@@ -25,6 +25,8 @@ class MigrationStatus:
     state: Literal["done", "started", "due", "changed"]
     """`started`: it is running, or has stopped early. `changed`: it is done, but its file was different then."""
     finished_ms: int | None = None
+    error: str | None = None
+    """Why the last run of a `started` migration failed. None while it runs, or if its runner was killed."""
 
 
 class MigrationFile(NamedTuple):
@@ -82,7 +84,7 @@ def compare(files: Sequence[MigrationFile], records: Mapping[str, Mapping[str, A
     checksums = {file.name: file.checksum for file in files}
     for name, record in records.items():
         if "finished_ms" not in record:
-            statuses[name] = MigrationStatus(name, "started")
+            statuses[name] = MigrationStatus(name, "started", error=record.get("error"))
         else:
             is_same = checksums.get(name, record["checksum"]) == record["checksum"]
             statuses[name] = MigrationStatus(name, "done" if is_same else "changed", record["finished_ms"])

@@ -15,7 +15,7 @@ from uuid import uuid4
 
 from raftdoc.client.blocking import Database, Portal
 from raftdoc.client.database import AsyncDatabase
-from raftdoc.client.errors import InvalidUse, MigrationFailed, missing_is_answer
+from raftdoc.client.errors import InvalidUse, MigrationFailed, RaftdocError, missing_is_answer
 from raftdoc.client.migrations.files import MigrationFile, MigrationStatus, compare, read_folder, select_due
 from raftdoc.client.migrations.journal import Journal, select_steps
 from raftdoc.client.migrations.lease import RECORDS_COLLECTION, STEPS_COLLECTION, Lease, LeaseLost
@@ -31,6 +31,8 @@ Report: TypeAlias = Callable[[str], None]
 LEASE_S: Final = 10.0
 TIMEOUT_S: Final = 120.0
 """Of each request and transaction. It outlasts a failover, and the search of a backfill for its next documents."""
+ERROR_CHARACTERS_MAX: Final = 2000
+"""Of the error in a migration's record. An exception can quote more data than fits in a document."""
 
 
 def migrate(database: Database, folder: Folder, *, report: Report = log.info, lease_s: float = LEASE_S) -> list[str]:
@@ -99,16 +101,12 @@ async def _delete_steps(database: AsyncDatabase, migration: str) -> None:
 
 async def _run_file(file: MigrationFile, database: AsyncDatabase, lease: Lease, report: Report) -> None:
     async def start(transaction: AsyncTransaction) -> Document:
-        if (record := await transaction[RECORDS_COLLECTION].get(file.name)) is None:
-            record = {"_id": file.name, "number": file.number, "started_ms": _now_ms(), "seed": uuid4().hex}
-            transaction[RECORDS_COLLECTION].insert_one(record)
-        return record
-
-    async def finish(transaction: AsyncTransaction) -> None:
-        transaction[RECORDS_COLLECTION].put(record | {"finished_ms": _now_ms(), "checksum": file.checksum})
+        return await transaction[RECORDS_COLLECTION].get(file.name) or _create_record(file)
 
     report(f"{file.name}: running")
     record, journal = await lease.commit(start), Journal(lease, file.name)
+    record = {field: value for field, value in record.items() if field not in ("error", "failed_ms")}
+    await _store_record(lease, record)
     await journal.open()
     keys = RepeatableKeys(record["started_ms"], record["seed"])
     sender = StepSender(database._caller, journal, keys, lambda text: report(f"{file.name}: {text}"))
@@ -121,9 +119,31 @@ async def _run_file(file: MigrationFile, database: AsyncDatabase, lease: Lease, 
     except Exception as error:  # a migration can raise anything
         if isinstance(sender.failure, LeaseLost):
             raise sender.failure from None
-        raise _build_failure(file, error) from error
-    await lease.commit(finish)
+        failure = _build_failure(file, error)
+        await _record_failure(lease, record, failure)
+        raise failure from error
+    await _store_record(lease, record | {"finished_ms": _now_ms(), "checksum": file.checksum})
     report(f"{file.name}: done")
+
+
+def _create_record(file: MigrationFile) -> Document:
+    return {"_id": file.name, "number": file.number, "started_ms": _now_ms(), "seed": uuid4().hex}
+
+
+async def _store_record(lease: Lease, record: Document) -> None:
+    async def put(transaction: AsyncTransaction) -> None:
+        transaction[RECORDS_COLLECTION].put(record)
+
+    await lease.commit(put)
+
+
+async def _record_failure(lease: Lease, record: Document, failure: MigrationFailed) -> None:
+    """Store the error for `--status` and the admin page. Give up early, because the cause may be a lost cluster."""
+    error = failure.detail.encode(errors="backslashreplace").decode()[:ERROR_CHARACTERS_MAX]
+    try:
+        await asyncio.wait_for(_store_record(lease, record | {"error": error, "failed_ms": _now_ms()}), LEASE_S)
+    except (RaftdocError, TimeoutError) as cause:
+        log.warning("the failure of %s was not recorded: %r", record["_id"], cause)
 
 
 async def _call_up(up: Callable[[object], object], handle: AsyncDatabase) -> None:
