@@ -41,7 +41,7 @@ from typing import Final, NamedTuple
 CLUSTER_VERSION_MIN: Final = 1
 """The first cluster version. Stored data and commands in a log can have any version from this one up."""
 
-SERVED_VERSION_MIN: Final = 5
+SERVED_VERSION_MIN: Final = 6
 """The lowest cluster version at which a node serves requests and proposes commands. Apply must not depend on it."""
 
 CLUSTER_VERSION_MAX: Final = 7
@@ -184,40 +184,20 @@ class Feature:
 
     EVICTION_AT_COMMIT: Final = 6
     """A transaction evicts from a capped collection after its last write, instead of after each insert."""
-    KEY_DISTRIBUTIONS: Final = 6
-    """The primary shard records a collection's `near` with an idempotency key, so a retry outlives the collection."""
-    KEY_GENERATIONS: Final = 6
-    """The later commands of a request say when it first used its key, and replace the records of an expired use."""
     KEY_SEARCHES: Final = 6
     """After a collection's name has got another distribution, older keys are looked up in all groups before a write."""
-    SHARD_KEYS: Final = 6
-    """A collection can place its documents by a field, and the shards then bind each id to its place."""
-    BOUND_SHARES: Final = 6
-    """Each shard's share of a multi-document change names the id of the collection that it is for."""
     STRICT_GUARDS: Final = 6
     """A write filter rejects an array that it does not ask for, and a file whose folder is not that of its name."""
     GUARD_TERMS: Final = 6
     """A guarded command can limit the size of documents for the user of an issuer, and carry the time of `$$NOW`."""
-    ACCESS_RULES: Final = 6
-    """Grants can have `when`, narrow verbs and lookups. A forbidden write of a readable document is denied."""
-    ISSUER_OPTIONS: Final = 6
-    """An issuer can have a size limit, several URLs, a URL for its keys, longer signed URLs, and banned users."""
-    DATED_RIGHTS: Final = 6
-    """The index token of a read under a row filter has the catalog's index, which shows if its grants are outdated."""
     IMPLICIT_SECRETS: Final = 6
     """The nodes of a locked cluster without a secret prove a key from the catalog, and reject the empty secret."""
     COLLATED_IDS: Final = 6
     """A collection with a default collation has an index that rejects a new id if it equals another one."""
     HOLD_TICKETS: Final = 6
     """A hold on documents recognizes its holder's commands by a ticket, which is forwarded with them."""
-    SNAPSHOT_VOTES: Final = 6
-    """A shard that rejects a PREPARE for a consistent snapshot reports its age, so that the older of the two wins."""
     DRIVER_SNAPSHOTS: Final = 6
     """A driver's transaction has snapshot isolation by default, from a snapshot that is pinned on its node."""
-    KILLED_SESSIONS: Final = 6
-    """A node can abort the transactions of drivers' sessions on the other nodes."""
-    KEYED_FEEDS: Final = 6
-    """A feed can require values of a changed document, and reads only one shard if they name it."""
     STRICTER_INDEXES: Final = 6
     """An index that rejects duplicates satisfies a request for one that allows them. A conflict says what differs."""
     DEFINITION_FEEDS: Final = 6
@@ -226,15 +206,7 @@ class Feature:
     """A backup schedule stays with its name when the database is dropped or renamed."""
     LOST_SHARDS_IN_SPLITS: Final = 6
     """A recovery can close a database that has lost shards even while it is being split."""
-    ONE_SHARD_COMMITS: Final = 6
-    """A shard decides a driver's transaction that concerns no other, and write intents are spread over the shards."""
-    SPARSE_PINGS: Final = 6
-    """Nodes that share no database group ping each other less often, and remember each other's saturation longer."""
-    ONE_SHARD_QUERIES: Final = 6
-    """A query that concerns one shard is sent there whole, with the distribution by which the shard was chosen."""
     UPDATE_PATHS: Final = 6
     """The change log records the paths that an update names, so that a change stream can describe it by them."""
-    PLANNED_POLICIES: Final = 6
-    """A move or a split names the placement policy that it was planned for, and is rejected if that has changed."""
 
     # Cluster version 7 (release 0.7.0)

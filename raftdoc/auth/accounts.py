@@ -43,12 +43,10 @@ from raftdoc.errors import (
     RaftdocError,
     TooLarge,
     Unavailable,
-    UpgradeUnfinished,
     format_for_message,
 )
 from raftdoc.errors.mongo_codes import BAD_VALUE
 from raftdoc.ids import CATALOG_GROUP, Index, NodeId
-from raftdoc.levels import Feature
 from raftdoc.limits import GRANTS_BYTES_MAX, INHERITANCE_LINKS_MAX, INHERITED_ROLES_MAX, LOOKUPS_MAX, NS_PER_MS
 from raftdoc.node.node import Node
 from raftdoc.platform.threads import wait_despite_cancellation
@@ -142,7 +140,7 @@ class Accounts:
             name,
             keys=keys,
             roles=change.roles,
-            grants=_encode_grants(change.grants, self._directory.cluster_version),
+            grants=_encode_grants(change.grants),
             must_exist=must_exist,
             must_be_new=must_be_new,
             epoch=_caller_password_epoch(request, name),
@@ -205,7 +203,7 @@ class Accounts:
             PreconditionFailed: `must_be_new` is set and the role exists.
         """
         key = self._router.catalog_key(request)
-        encoded = _encode_grants(grants, self._directory.cluster_version) or b"[]"
+        encoded = _encode_grants(grants) or b"[]"
         command = commands.set_role(name, encoded, roles=roles, must_be_new=must_be_new, idempotency=key)
         with _explain_inheritance_errors(name, roles):
             return await self._set_record(request, command, "role", name)
@@ -220,7 +218,7 @@ class Accounts:
         """
         while True:
             before = (await self.get_role(request, name)).grants_json
-            after = _encode_grants(change(decode_grants(before)), self._directory.cluster_version) or b"[]"
+            after = _encode_grants(change(decode_grants(before))) or b"[]"
             key = self._router.new_idempotency_key(CATALOG_GROUP)
             command = commands.set_role(name, after, expected=before, idempotency=key)
             with suppress(PreconditionFailed):
@@ -506,17 +504,14 @@ def check_filters(grants: Sequence[Grant]) -> None:
                 raise InvalidRequest(f"there can be at most {LOOKUPS_MAX} different lookups", pointer=pointer)
 
 
-def _encode_grants(grants: Sequence[Grant] | None, level: int) -> bytes | None:
+def _encode_grants(grants: Sequence[Grant] | None) -> bytes | None:
     """Encode grants in their stored form.
 
     Raises:
         TooLarge: the encoded grants would be too large for a restore to send.
-        UpgradeUnfinished: a node of the cluster version `level` could not read them.
     """
     if grants is None:
         return None
-    if any(grant.when or grant.is_narrow or grant.has_lookups for grant in grants):
-        UpgradeUnfinished.check(Feature.ACCESS_RULES, level)
     encoded = encode_json(grants_to_json(grants))
     if len(encoded) > GRANTS_BYTES_MAX:
         raise TooLarge("the stored form of the grants", limit=GRANTS_BYTES_MAX, came=len(encoded))

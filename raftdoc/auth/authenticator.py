@@ -33,7 +33,6 @@ from raftdoc.auth.login_backoff import LoginBackoff, LoginSource
 from raftdoc.auth.token_verifier import TokenVerifier
 from raftdoc.errors import LoginRequired, NoLeader, OverBudget
 from raftdoc.ids import CATALOG_GROUP
-from raftdoc.levels import Feature
 from raftdoc.limits import NS_PER_MS
 from raftdoc.node.node import Node
 from raftdoc.platform.threads import wait_despite_cancellation
@@ -256,7 +255,7 @@ class Authenticator:
         catalog = self._directory.catalog
         if caller is None or not caller.rights.has_filters or caller.number != catalog.access.number:
             return 0
-        return catalog.applied_index if self._directory.cluster_version >= Feature.DATED_RIGHTS else 0
+        return catalog.applied_index
 
     def revalidate(self, caller: Caller) -> Caller:
         """Revalidate the caller of a logged-in connection for another request. Return it with its current rights.

@@ -23,7 +23,6 @@ from raftdoc.access.staging import UNRESTRICTED_SCOPE, parse_staging_name
 from raftdoc.document import JsonValue, encode_json
 from raftdoc.document.tagged import date_value
 from raftdoc.errors import AccessDenied, DuplicateKey, SchemaViolation
-from raftdoc.levels import SERVED_VERSION_MIN, Feature
 from raftdoc.query.expressions.calendar import tagged_now
 from raftdoc.query.filters.filter import Filter, parse_filter
 from raftdoc.query.filters.named import extract_filter_id, is_id_only_filter
@@ -110,12 +109,11 @@ def restrict_to_writable(
     reveals: bool,
     is_delete: bool,
     is_upsert: bool,
-    level: int,
 ) -> JsonValue:
     """Restrict the filter of an update or a delete to the documents that the caller may change in that way.
 
     A filter that names an id also selects a document that the caller may only read, so that apply denies the write
-    instead of finding nothing. That depends on the cluster version `level`.
+    instead of finding nothing.
 
     `reveals` means that the response includes the document, so the caller also needs the right to read it. That right
     is also needed if the filter tests more than the id, because the caller could infer content from what matches.
@@ -134,7 +132,7 @@ def restrict_to_writable(
             can_only_create = is_upsert and not rights.is_allowed(verb, database, collection)
             writable = NO_DOCUMENTS if can_only_create else grant_filter_of(request, verb, database, collection)
         if not is_upsert and extract_filter_id(filter) is not None:
-            readable = _find_readable_filter(request, database, collection, level)
+            readable = _find_readable_filter(request, database, collection)
     if readable is not None:
         filters: list[JsonValue] = [readable if needs_read else {"$or": [writable, readable]}]
     elif needs_read and not may_read_own_writes(request, database, collection):
@@ -149,7 +147,7 @@ def restrict_to_writable(
     return whole
 
 
-def _find_readable_filter(request: Request, database: str, collection: str, level: int) -> JsonValue:
+def _find_readable_filter(request: Request, database: str, collection: str) -> JsonValue:
     """Return the filter for the documents whose forbidden writes are denied, rather than treated as not found.
 
     Return None if the write filter makes that distinction by itself.
@@ -158,7 +156,7 @@ def _find_readable_filter(request: Request, database: str, collection: str, leve
     rights = request.caller.rights
     readable = rights.get_permit(Verb.READ, database, collection)
     # The permits for chunks list only the files of the current request.
-    if level < Feature.ACCESS_RULES or rights.follows_files(Verb.WRITE, database, collection):
+    if rights.follows_files(Verb.WRITE, database, collection):
         return None
     if isinstance(readable, AllDocuments):
         return {}
@@ -205,10 +203,10 @@ def restrict_to_readable(request: Request, database: str, collection: str, chang
     return kind, body, array_filters, row_filter if guard is None else b'{"$and":[%b,%b]}' % (row_filter, guard)
 
 
-def add_write_guards(request: Request, database: str, command: bytes, level: int = SERVED_VERSION_MIN) -> bytes:
+def add_write_guards(request: Request, database: str, command: bytes) -> bytes:
     """Return the command with guards that enforce the caller's write filters and its limit of a document's size.
 
-    `level` is the cluster version. If the command stores the request's `$$NOW`, a guard carries that for validators.
+    If the command stores the request's `$$NOW`, a guard carries that for validators.
 
     Raises:
         AccessDenied: the caller may not write to one of the command's collections.
@@ -216,10 +214,8 @@ def add_write_guards(request: Request, database: str, command: bytes, level: int
     """
     caller = request.caller
     has_filters = caller is not None and caller.rights.has_filters
-    bytes_max = now_ms = None
-    if level >= Feature.GUARD_TERMS:
-        bytes_max = None if caller is None else caller.document_bytes_max
-        now_ms = request.now_ms if request.now_ms and _contains_date(command, request.now_ms) else None
+    bytes_max = None if caller is None else caller.document_bytes_max
+    now_ms = request.now_ms if request.now_ms and _contains_date(command, request.now_ms) else None
     if (request.validates and not (has_filters or bytes_max or now_ms)) or not commands.writes_documents(command):
         return command
 
@@ -234,7 +230,7 @@ def add_write_guards(request: Request, database: str, command: bytes, level: int
     def rules_for_collection(collection: str) -> bytes | None:
         assert caller is not None
         rules = caller.rights.get_write_rules(database, collection)
-        readable = _find_readable_filter(request, database, collection, level)
+        readable = _find_readable_filter(request, database, collection)
         note = caller.rights.explain_failed_lookups()
         return encode_rules_guard(rules, readable, note) if rules or note or readable is not None else None
 

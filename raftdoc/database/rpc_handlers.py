@@ -15,7 +15,6 @@ from raftdoc.database.components import DatabaseComponents
 from raftdoc.database.quotas.rpcs import GROUP_SIZE, REPORT_TRAFFIC
 from raftdoc.database.resharding.rpcs import EXPORT, INVENTORY, MOVING_COUNT, RECORDS_PAGE, STORED_BYTES, SURVEY
 from raftdoc.database.updates.rpcs import (
-    ADMIT_HOLDER_COMMAND,
     CHANGE_BY_FILTER,
     FIND_CLAIM,
     RELEASE_DOCUMENTS,
@@ -90,7 +89,6 @@ def build_rpc_handlers(the: DatabaseComponents) -> dict[RpcKind[Any], RpcHandler
         FIND_CLAIM: RpcHandlers(the.sharded_search.find_claim_here),
         SEARCH_SHARD: RpcHandlers(the.sharded_search.search_here),
         RESERVE_DOCUMENTS: RpcHandlers(the.document_holds.acquire),
-        ADMIT_HOLDER_COMMAND: RpcHandlers(the.document_holds.admit_next_command),
         RELEASE_DOCUMENTS: RpcHandlers(the.document_holds.release),
         # On a group that takes part in a split, or that a split has retired
         SURVEY: RpcHandlers(the.group_reports.survey),
@@ -110,7 +108,6 @@ def build_rpc_handlers(the: DatabaseComponents) -> dict[RpcKind[Any], RpcHandler
         rpcs.TAKE_WRITE_INTENTS: RpcHandlers(the.intents.acquire_here),
         rpcs.ARE_OWNERS_WRITING: RpcHandlers(the.intents.is_any_writing_here),
         rpcs.TAKE_TURN: RpcHandlers(the.turns.take_here),
-        rpcs.ADMIT_TURN: RpcHandlers(the.turns.admit_here),
         rpcs.RELEASE_TURN: RpcHandlers(the.turns.release_here),
         REPORT_TRAFFIC: RpcHandlers(the.traffic.receive_report),
         DIAGNOSE: RpcHandlers(the.diagnostics.nodes.diagnose_locally),

@@ -246,7 +246,6 @@ DOCUMENT_SIZES: Final[RpcKind[Sequence[int]]] = RpcKind("document_sizes", passth
 TAKE_WRITE_INTENTS: Final[RpcKind[bool]] = RpcKind("intend", passthrough, passthrough, is_of_node=True)
 ARE_OWNERS_WRITING: Final[RpcKind[bool]] = RpcKind("are_writing", passthrough, passthrough, is_of_node=True)
 TAKE_TURN: Final[RpcKind[tuple[bool, bool]]] = RpcKind("take_turn", passthrough, passthrough, is_of_node=True)
-ADMIT_TURN: Final[RpcKind[None]] = RpcKind("admit_turn", passthrough, passthrough, is_of_node=True)
 RELEASE_TURN: Final[RpcKind[None]] = RpcKind("release_turn", passthrough, passthrough, is_of_node=True)
 WAIT_FOR_UNLOCK: Final[RpcKind[None]] = RpcKind("wait_for_unlock", passthrough, passthrough)
 TAKE_SNAPSHOT: Final[RpcKind[ConsistentSnapshot]] = RpcKind(

@@ -149,11 +149,6 @@ class DocumentStore:
         return self._directory.cluster_version
 
     @property
-    def first_level(self) -> int:
-        """The cluster version at which the cluster was founded."""
-        return self._directory.catalog.first_level
-
-    @property
     def page_bytes_max(self) -> int:
         """The approximate maximum size of a page of documents, in bytes."""
         return LIST_BYTES_MAX

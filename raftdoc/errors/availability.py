@@ -56,8 +56,6 @@ class Moved(Unavailable):
 
     code = "moved"
     title = "Another group of the database has the document"
-    shard_key: str | None = None
-    """The default applies to an error from a node of release 0.5.0."""
 
     def __init__(
         self, near: str | None = None, *, is_whole: bool = False, shard_key: str | None = None, is_missing: bool = False

@@ -128,7 +128,7 @@ class CycleRunner:
                     self._node.outbox.put(peer, replica.group, message)
 
     def _forward_queued(self, now_ns: int) -> None:
-        for peer, group, forward in self._node.forwarding.take_messages(now_ns, self._node.level):
+        for peer, group, forward in self._node.forwarding.take_messages(now_ns):
             self._node.outbox.put(peer, group, forward)
 
     def _piggyback_non_urgent(self) -> None:

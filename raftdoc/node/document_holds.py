@@ -12,11 +12,9 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from typing import Any, Final, NamedTuple, TypeAlias
 
-import msgpack
-
 from raftdoc.statemachine.commands import op_of, unordered_bulk_key, unwrap_fence, unwrap_guard
 from raftdoc.statemachine.commands.inspection import list_writes
-from raftdoc.statemachine.commands.ops import TRANSACTION_ENDING_OPS, TRANSACTION_OPS, WRITING_OPS, Op, decode
+from raftdoc.statemachine.commands.ops import TRANSACTION_ENDING_OPS, WRITING_OPS, Op, decode
 from raftdoc.statemachine.transactions.checks import CheckKind
 
 DocumentKey: TypeAlias = tuple[str, bytes]
@@ -32,7 +30,7 @@ class Footprint(NamedTuple):
     bulk: tuple[str, str | None] | None = None
     """Identifies the bulk whose chunks must stay in order, if the command is one of them."""
     is_decision: bool = False
-    """True for a DECIDE or DECIDE_GROUP whose transaction has locks in other groups."""
+    """True for a DECIDE whose transaction has locks in other groups."""
 
 
 _NO_FOOTPRINT: Final = Footprint()
@@ -66,7 +64,6 @@ class DocumentHold:
         "_collection",
         "_documents",
         "_held",
-        "_marker",
         "_overtaking",
         "covers_collection",
         "is_turn",
@@ -74,9 +71,8 @@ class DocumentHold:
         "ticket",
     )
 
-    def __init__(self, collection: str, id_keys: Iterable[bytes], ticket: str = "", *, is_turn: bool = False) -> None:
+    def __init__(self, collection: str, id_keys: Iterable[bytes], ticket: str, *, is_turn: bool = False) -> None:
         self.ticket = ticket
-        """Empty below `Feature.HOLD_TICKETS`: see `expect_marker`."""
         self.is_turn = is_turn
         """Whether the holder is a transaction."""
         self.on_block: Callable[[int, Any], None] | None = None
@@ -86,14 +82,13 @@ class DocumentHold:
         self.covers_collection = (collection, b"") in self._documents
         self._blocks_locks = not is_turn
         """False until a transaction commits, because it may validate its own reads with a PREPARE before that."""
-        self._marker: bytes | None = None
         self._overtaking: dict[int, bytes] = {}
         self._held: dict[int, bytes] = {}
         """The held commands by `id()`. Identity matters, because two writers may send the same bytes."""
 
     def conflicts_with(self, other: DocumentHold) -> bool:
         """Return whether each of two holds would block the command of the other's holder."""
-        if self._collection != other._collection or (self.ticket and self.ticket == other.ticket):
+        if self._collection != other._collection or self.ticket == other.ticket:
             return False
         return self.covers_collection or other.covers_collection or not self._documents.isdisjoint(other._documents)
 
@@ -101,30 +96,12 @@ class DocumentHold:
         """Exempt the commands that another hold is blocking, so that a series of holds cannot starve them."""
         self._overtaking |= other._held
 
-    def expect_marker(self, value: bytes | str, number: int | None) -> None:
-        """Admit the commands that contain a `CommandMarker`, or the idempotency key of a transaction and None.
-
-        Nodes below `Feature.HOLD_TICKETS` cannot forward a ticket, and describe the holder's command in this way.
-        """
-        self._marker = (msgpack.packb(value) if value else b"") + (b"" if number is None else msgpack.packb(number))
-
-    def is_admitted(self, command: bytes, ticket: str) -> bool:
-        """Return whether a command is the holder's."""
-        if self.ticket:
-            return ticket == self.ticket
-        if self._marker is None or id(command) in self._held:
-            return False
-        if not self.is_turn:
-            return self._marker in command
-        # A PREPARE does not have the idempotency key of its transaction.
-        return (op := op_of(command)) == Op.PREPARE or (op in TRANSACTION_OPS and self._marker in command)
-
     def should_block(self, command: bytes, ticket: str, footprint: Footprint) -> bool:
         """Return whether a command has to wait."""
         named = footprint.written | footprint.locked if self._blocks_locks and footprint.locked else footprint.written
         if self._documents.isdisjoint(named) or id(command) in self._overtaking:
             return False
-        if self.is_admitted(command, ticket):
+        if ticket == self.ticket:
             self._blocks_locks = True
             return False
         self._held[id(command)] = command

@@ -22,7 +22,6 @@ from raftdoc.errors import (
     Unavailable,
 )
 from raftdoc.ids import GroupId, NodeId
-from raftdoc.levels import SERVED_VERSION_MIN, Feature
 from raftdoc.limits import ENTRY_BYTES_MAX, KIB, NS_PER_MS, PROPOSALS_WAITING_MAX
 from raftdoc.node.admission import check_admission
 from raftdoc.node.proposals import Proposal, split_into_batches
@@ -87,30 +86,26 @@ class CommandForwarder:
         is_step = (op_of(proposal.command) if op in WRAPPING_OPS or op == Op.GUARDED else op) in TWO_PHASE_OPS
         self.queued.setdefault((peer, group, proposal.ticket, is_step), []).append(proposal)
 
-    def take_messages(
-        self, now_ns: int, level: int = SERVED_VERSION_MIN
-    ) -> list[tuple[NodeId, GroupId, ForwardMessage]]:
-        """Return this cycle's messages, for the cluster version `level`.
+    def take_messages(self, now_ns: int) -> list[tuple[NodeId, GroupId, ForwardMessage]]:
+        """Return this cycle's messages.
 
         There is one per leader and group, or more if the commands or their responses are large.
         """
         queued, self.queued = self.queued, {}
         return [
-            (peer, group, self._build_message(peer, group, proposals, now_ns, level))
+            (peer, group, self._build_message(peer, group, proposals, now_ns))
             for (peer, group, _, _), waiting in queued.items()
             for proposals in split_into_batches(waiting, _command_weight)
         ]
 
-    def _build_message(
-        self, peer: NodeId, group: GroupId, proposals: list[Proposal], now_ns: int, level: int
-    ) -> ForwardMessage:
+    def _build_message(self, peer: NodeId, group: GroupId, proposals: list[Proposal], now_ns: int) -> ForwardMessage:
         self._next_id += 1
         self._sent[self._next_id] = PendingForward(peer, group, proposals)
         timeout_ms = max(1, (max(proposal.deadline_ns for proposal in proposals) - now_ns) // NS_PER_MS)
         commands = tuple(proposal.command for proposal in proposals)
         request = ForwardRequest(self._next_id, group, commands, timeout_ms)
         parents = [each.waiter.on_forwarded(peer) if type(each.waiter) is TracedWaiter else b"" for each in proposals]
-        if proposals[0].ticket and level >= Feature.HOLD_TICKETS:
+        if proposals[0].ticket:
             return HolderForwardRequest(request, tuple(parents), proposals[0].ticket)
         return TracedForwardRequest(request, tuple(parents)) if any(parents) else request
 

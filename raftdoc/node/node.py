@@ -12,7 +12,7 @@ from typing import Any, Final, Protocol
 
 from raftdoc.errors import DiskFailed, Draining, NoLeader, NotHosted, NotLeader, OverBudget, RaftdocError
 from raftdoc.ids import CATALOG_GROUP, BootId, GroupId, Index, NodeId
-from raftdoc.levels import SERVED_VERSION_MIN, Feature
+from raftdoc.levels import SERVED_VERSION_MIN
 from raftdoc.limits import (
     HEARTBEAT_INTERVAL_MS,
     NS_PER_MS,
@@ -540,7 +540,7 @@ class Node:
         last response, so a failure is noticed no later.
         """
         catalog = self.replicas.get(CATALOG_GROUP)
-        if catalog is None or self.level < Feature.SPARSE_PINGS or self.round_trips.remote:
+        if catalog is None or self.round_trips.remote:
             return peers
         # A leader rejects this node's writes until a Ping has reported the latest change of access.
         if self._pinged_catalog_index != catalog.machine.applied_index:

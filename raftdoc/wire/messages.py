@@ -26,7 +26,7 @@ from raftdoc.raft import messages as raft
 ReadRound = NewType("ReadRound", int)
 """The number of a ReadIndex round, counted from 0 in each term."""
 
-WIRE_VERSION_MIN: Final = 5
+WIRE_VERSION_MIN: Final = 6
 WIRE_VERSION_MAX: Final = 7
 """The wire versions that this code supports. Two nodes use the highest one that both support."""
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from raftdoc.ids import NodeId
-from raftdoc.levels import CLUSTER_VERSION_MAX, CLUSTER_VERSIONS
+from raftdoc.levels import CLUSTER_VERSION_MAX, CLUSTER_VERSIONS, SERVED_VERSION_MIN
 from raftdoc.limits import SHARDS_MAX
 from tests.database.world import CLUSTER, InProcessCluster
 
@@ -107,7 +107,10 @@ async def test_valid_request_id_is_echoed_and_otherwise_one_is_generated(api: Ap
 async def test_finish_upgrade_succeeds_only_after_all_nodes_are_upgraded(contract: Contract) -> None:
     async with InProcessCluster(2, old=["n2"]) as world, serve_node(world.database("n1"), contract) as api:
         shown = (await api("GET", "/v1/cluster")).json()
-        assert (shown["level"], shown["members"][0]["version"]) == (5, CLUSTER_VERSIONS[CLUSTER_VERSION_MAX].release)
+        assert (shown["level"], shown["members"][0]["version"]) == (
+            SERVED_VERSION_MIN,
+            CLUSTER_VERSIONS[CLUSTER_VERSION_MAX].release,
+        )
         (reason,) = shown["upgrade"]["waits_for"]
         assert (shown["upgrade"]["level"], "n2" in reason) == (CLUSTER_VERSION_MAX, True)
         refused = await api("POST", FINISH)

@@ -16,7 +16,6 @@ from raftdoc.access.staging import StagingName
 from raftdoc.auth import permissions
 from raftdoc.document import id_key
 from raftdoc.errors import AccessDenied, InvalidRequest
-from raftdoc.levels import Feature
 from raftdoc.query.filters.filter import parse_filter
 from raftdoc.query.spec_size import SHORT_QUERY_LIMITS
 from raftdoc.routing.requests import Request
@@ -28,7 +27,7 @@ from tests.statemachine.histories import MachineRunner
 
 DOCUMENTS = [{"_id": id, "mine": id % 2, "open": id // 2} for id in range(4)]
 ALL = frozenset(range(4))
-UPSERT: dict[str, Any] = {"is_delete": False, "is_upsert": True, "level": Feature.ACCESS_RULES}
+UPSERT: dict[str, Any] = {"is_delete": False, "is_upsert": True}
 
 
 class ModelRight(NamedTuple):

@@ -364,17 +364,3 @@ def test_a_drivers_privileges_neither_drop_nor_extend_the_limits_of_a_grant() ->
     first, second = add_grants(own, parse_grants([grant(["schema"])]))
     assert (first, second.to_json()["verbs"]) == (own[0], {"update": {"fields": []}, "schema": {}})
     assert remove_grants(own, parse_grants([grant(["write"])])) == own[:1]
-
-
-class TestBeforeTheUpgradeIsFinished:
-    @pytest_asyncio.fixture
-    async def world(self) -> AsyncIterator[InProcessCluster]:
-        async with InProcessCluster(1, old=["n1"], old_level=5) as world:
-            yield world
-
-    async def test_new_syntax_is_rejected_and_a_forbidden_write_finds_nothing(self, locked: SendHttpRequest) -> None:
-        for new in (STAFF, grant(["create"]), reading(OF_TEAM)):
-            assert (await locked("PUT", "/v1/roles/a", {"grants": [new]}, by="ada")).code == "upgrade_unfinished"
-        await admit(locked, grant({"read": {}, "write": {"filter": OWN}}))
-        assert (await locked("DELETE", f"{ORDERS}/docs/1", by=EVE)).status == 404
-        assert await update(locked, "1", {"$set": {"n": 1}}) == (200, "")

@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator
 from typing import Any
 
 import orjson
 import pytest
-import pytest_asyncio
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -18,7 +16,6 @@ from tests.api.wire import Wire
 from tests.auth.conftest import SendHttpRequest
 from tests.auth.provider import Provider
 from tests.auth.test_issuers import Serve
-from tests.database.world import InProcessCluster
 
 SHOP = "/v1/dbs/shop"
 POSTS = f"{SHOP}/collections/posts"
@@ -144,17 +141,3 @@ async def test_the_size_limit_belongs_to_the_issuer_and_lets_a_larger_document_s
     assert (await locked("PUT", f"{POSTS}/docs/a", {"a": "x" * 200}, by="ada")).status == 201
     assert (await locked("PUT", f"{POSTS}/docs/a", {"a": "x" * 150}, by=eve)).status == 200
     assert (await locked("PUT", f"{POSTS}/docs/a", {"a": "x" * 151}, by=eve)).status == 413
-
-
-class TestBeforeTheUpgradeIsFinished:
-    @pytest_asyncio.fixture
-    async def world(self) -> AsyncIterator[InProcessCluster]:
-        async with InProcessCluster(1, old=["n1"], old_level=5) as world:
-            yield world
-
-    async def test_writes_are_applied_as_in_the_earlier_release(self, locked: SendHttpRequest) -> None:
-        eve = await admit_eve(locked, "posts", {"owner": "$user.name"})
-        post = {"owner": ["web:eve", "web:ada"], "a": "x" * DEFAULT_DOCUMENT_BYTES_MAX}
-        assert (await locked("PUT", f"{POSTS}/docs/a", post, by=eve)).status == 201
-        limited = await locked("PUT", "/v1/issuers/anonymous", {"roles": [], "document_bytes_max": 9}, by="ada")
-        assert limited.code == "upgrade_unfinished"

@@ -19,7 +19,7 @@ from raftdoc.database.writes.bulk_writes import BulkItem
 from raftdoc.document import id_key
 from raftdoc.errors import DuplicateKey, InvalidQuery, KeyExpired, NotFound, RaftdocError, UpdateRefused
 from raftdoc.ids import NodeId
-from raftdoc.levels import CLUSTER_VERSION_MAX
+from raftdoc.levels import CLUSTER_VERSION_MAX, SERVED_VERSION_MIN
 from raftdoc.limits import IDEMPOTENCY_RETENTION_MS, MIB
 from raftdoc.routing.directory import database_machine
 from raftdoc.statemachine.database_machine import DatabaseMachine
@@ -129,7 +129,7 @@ async def test_a_half_finished_request_is_reported_as_unfinished_and_its_retry_r
 async def test_request_that_was_begun_before_an_upgrade_continues_after_it(send: Send) -> None:
     async with InProcessCluster(old=["n3"]) as world:
         await world.create("shop")
-        assert world.database("n1").level == 5
+        assert world.database("n1").level == SERVED_VERSION_MIN
         if send is update:
             await load_documents(world, COUNT)
         await cancel_halfway(world, send)

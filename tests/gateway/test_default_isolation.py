@@ -159,16 +159,6 @@ async def test_plain_write_waits_for_the_transaction_that_has_written_its_docume
     assert await bank.accounts.distinct("n", {"_id": 0}) == expected
 
 
-@pytest.mark.extended
-async def test_default_changes_with_the_cluster_version() -> None:
-    async with (
-        InProcessCluster(1, old=["n1"], old_level=5) as world,
-        connect_driver(world, "n1", GatewaySettings()) as client,
-    ):
-        await (bank := Bank(client)).open(world, 1)
-        assert len(await bank.run(0, bank.other_adds(0), ("add", 1))) == 2
-
-
 @sharded_too
 async def test_snapshot_moves_to_avoid_a_conflict_only_after_a_rerun_and_only_if_its_reads_hold(bank: Bank) -> None:
     assert await bank.run(0, bank.other_adds(1), 1, ("add", 1)) == [[0, 0], [0, 1]]

@@ -99,7 +99,7 @@ async def test_every_index_that_a_statement_reads_counts_as_used(world: InProces
 
 
 def test_statement_with_an_expression_keeps_its_own_key_although_apply_could_run_it() -> None:
-    """Release 0.5.0 runs it alone, so a retry there would not find it under the key of a bulk."""
+    """Release 0.6.0 runs it alone, so a retry there would not find it under the key of a bulk."""
     spec = UpdateSpec(filter={"_id": 1, "$expr": {"$eq": ["$n", 1]}}, update={"$inc": {"n": 1}})
     assert UpdatePlan(spec, 0).build_by_id_step() is not None
     assert statements._to_bulk_item(spec, {}, 0) is None

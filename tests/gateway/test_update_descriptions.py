@@ -13,9 +13,7 @@ from raftdoc.statemachine.changes.log import UPDATE
 from raftdoc.statemachine.documents.update_changes import ParsedChange
 from raftdoc.statemachine.documents.update_steps import (
     ChangeKind,
-    convert_for_version,
     encode_change,
-    precomputed_update_step,
 )
 from tests.database.world import InProcessCluster
 from tests.support.mongodb_servers import run_replica_set
@@ -104,5 +102,3 @@ def test_paths_are_not_logged_below_their_cluster_version() -> None:
     change, before = encode_change(ChangeKind.UPDATE, {"$set": {"a.b": 1}}), Feature.UPDATE_PATHS - 1
     parsed = [ParsedChange(change, bytes_max=100, now_ms=0, level=level) for level in (before, Feature.UPDATE_PATHS)]
     assert [each.operation_for(b"{}") for each in parsed] == [UPDATE, b'["a.b"]']
-    step = precomputed_update_step(b"k", b"{}", paths=b'["a.b"]')
-    assert convert_for_version(before, step) == precomputed_update_step(b"k", b"{}") != step

@@ -8,7 +8,6 @@ import pytest
 
 from raftdoc.document import id_key
 from raftdoc.ids import GroupId, NodeId
-from raftdoc.levels import Feature
 from raftdoc.node.document_holds import DocumentHold
 from raftdoc.node.forwarding import CommandForwarder
 from raftdoc.node.proposals import Proposal, ProposalQueue
@@ -21,7 +20,7 @@ from raftdoc.statemachine.documents.update_steps import BulkMode, delete_step
 from raftdoc.statemachine.idempotency.records import DERIVED_KEY_SEPARATOR
 from raftdoc.statemachine.outcome import Idempotency, Outcome
 from raftdoc.statemachine.transactions.checks import revision_check
-from raftdoc.wire.messages import ForwardRequest, HolderForwardRequest
+from raftdoc.wire.messages import HolderForwardRequest
 from tests.statemachine.transactions.group_commits import decide_group
 
 from .test_large_commands import LARGE, NEVER_NS, Leader, document
@@ -136,12 +135,11 @@ def test_large_commit_of_a_turn_overtakes_a_large_write_that_waits_for_it() -> N
     assert (own.result().created, rival.result().is_ok) == (True, True)
 
 
-@pytest.mark.parametrize("level", [Feature.HOLD_TICKETS - 1, Feature.HOLD_TICKETS])
-def test_commands_that_a_holder_needs_share_no_forward_with_writes_that_may_wait(level: int) -> None:
+def test_commands_that_a_holder_needs_share_no_forward_with_writes_that_may_wait() -> None:
     forwarder, write = CommandForwarder(1), commands.delete("stock", "a")
     finish = commands.finish(TRANSACTION, is_committed=True)
     for command, ticket in [(write, ""), (write, "ticket"), (finish, ""), (write, "")]:
         forwarder.add(NodeId("n1"), GroupId(1), Proposal(command, Future[Outcome](), NEVER_NS, ticket))
-    plain, own, step = [message for _, _, message in forwarder.take_messages(0, level)]
+    plain, own, step = [message for _, _, message in forwarder.take_messages(0)]
     assert (plain.commands, step.commands) == ((write, write), (finish,))
-    assert type(own) is (HolderForwardRequest if level >= Feature.HOLD_TICKETS else ForwardRequest)
+    assert type(own) is HolderForwardRequest

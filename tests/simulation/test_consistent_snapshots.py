@@ -42,11 +42,11 @@ FAULTS: Final = (
         "groups are held one after the other",
         CUTS,
         "            subrequest = await self._hold_writes(request, database, groups, line.hold_ms, name, "
-        "line.hold_ms, *age)\n",
+        "line.hold_ms, age_ms)\n",
         "            found = []\n"
         "            for group in groups:\n"
         "                subrequest = await self._hold_writes(request, database, (group,), line.hold_ms, name, "
-        "line.hold_ms, *age)\n"
+        "line.hold_ms, age_ms)\n"
         "                found.append(await ask(group, rpcs.PIN_STATE, subrequest, database, *terms))\n"
         "            is_taken = True\n"
         "            return tuple(found)\n",

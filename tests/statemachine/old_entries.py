@@ -17,6 +17,7 @@ _FIRST_VERSION_OF_OP = {
     **dict.fromkeys([*range(8, 12), *range(39, 48), *range(49, 56), *range(75, 86)], 2),
     **dict.fromkeys([12, 18, *range(56, 62), *range(86, 92), *range(96, 104), 106, 107, 108, 112, 113], 3),
     **dict.fromkeys([23, *range(92, 96), 104, 120, 121, 122, 126], 4),
+    **dict.fromkeys([op.number for op in (Op.ROUTED, Op.BIND, Op.PLACE_KEYS, Op.QUEUE_SPLIT, Op.SET_BAN)], 6),
 }
 _FIRST_VERSION_OF_MODE = {BulkMode.ORDERED_PAST_MISSING: 2, BulkMode.PREFIX: 3, BulkMode.UNTIL_REJECTED: 5}
 _PLAIN_WRITES = range(Op.PUT, Op.WRITE_MANY + 1)
@@ -30,7 +31,7 @@ def first_version_of(command: bytes) -> int:
     op, fields = command[OP_OFFSET], decode(command)
     if command[LEVEL_OFFSET] != SERVED_VERSION_MIN or op == Op.RAISE_LEVEL:
         return command[LEVEL_OFFSET]
-    versions = [_FIRST_VERSION_OF_OP.get(op, SERVED_VERSION_MIN)]
+    versions = [_FIRST_VERSION_OF_OP.get(op, 5)]
     if op in _PLAIN_WRITES:
         versions += [_first_version_of_step(write.step) for write in list_writes(command)]
     if op == Op.WRITE_MANY:

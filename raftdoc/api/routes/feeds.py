@@ -52,8 +52,7 @@ from raftdoc.database.changes.feeds import FeedStart
 from raftdoc.database.changes.scope import DEFINITION_CHANGES, FeedScope, FeedScopeParameters
 from raftdoc.database.changes.token import FeedPosition, ShardedFeedPosition, TokenHolder, encode_token
 from raftdoc.document import JsonValue
-from raftdoc.errors import AccessDenied, Fatal, InvalidCursor, InvalidRequest, RaftdocError, UpgradeUnfinished
-from raftdoc.levels import Feature
+from raftdoc.errors import AccessDenied, Fatal, InvalidCursor, InvalidRequest, RaftdocError
 from raftdoc.limits import MIB, NS_PER_MS, NS_PER_S
 from raftdoc.routing.cancellation import report_cancellation
 from raftdoc.routing.requests import Request
@@ -276,7 +275,6 @@ class FeedRoutes:
         with_old = read_flag(call.query, "previous", default=False)
         subject = FeedScopeParameters(collection[0] if collection else None, asked, with_old, until=end)
         if read_flag(call.query, "definitions", default=False):
-            UpgradeUnfinished.check(Feature.DEFINITION_FEEDS, self._database.level)
             subject = subject._replace(with_definitions=True)
         feed = FeedSubscription(database, FeedScope(subject), TokenHolder.for_reader(database, row_filter))
         since = self._parse_start_position(call, feed)

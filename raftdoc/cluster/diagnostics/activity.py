@@ -8,9 +8,8 @@ from typing import Any, Final, NamedTuple, Protocol
 from raftdoc.cluster.diagnostics.nodes import DiagnosticsFanOut, NodeReplies
 from raftdoc.cluster.diagnostics.redaction import redact
 from raftdoc.cluster.diagnostics.sources import ReadSources
-from raftdoc.errors import NoLeader, NotFound, UpgradeUnfinished
+from raftdoc.errors import NoLeader, NotFound
 from raftdoc.ids import NodeId
-from raftdoc.levels import Feature
 from raftdoc.limits import NS_PER_MS
 from raftdoc.node.clock import Clock
 from raftdoc.routing.requests import Request
@@ -106,14 +105,13 @@ class RequestActivity:
         if not replies.answers[NodeId(node)]:
             raise NotFound("request", id)
 
-    async def kill_sessions(self, request: Request, patterns: Sequence[Any], level: int) -> None:
+    async def kill_sessions(self, request: Request, patterns: Sequence[Any]) -> None:
         """Abort the open transactions of drivers' sessions on all nodes.
 
         Raises:
-            NoLeader, UpgradeUnfinished: another node may still have one of them.
+            NoLeader: another node may still have one of them.
         """
         self.kill_local_sessions(request, patterns)
-        UpgradeUnfinished.check(Feature.KILLED_SESSIONS, level)
         if silent := (await self._nodes.query_all(request, KILL_SESSIONS_TOPIC, patterns)).unreachable:
             raise NoLeader(f"the sessions may still be open on {', '.join(silent)}, which did not respond")
 

@@ -24,7 +24,6 @@ from raftdoc.cluster.services import NodeServices
 from raftdoc.cluster.view import PlacementViewBuilder
 from raftdoc.errors import NoLeader
 from raftdoc.ids import CATALOG_GROUP, GroupId, Index, NodeId
-from raftdoc.levels import Feature
 from raftdoc.limits import NS_PER_MS, NS_PER_S
 from raftdoc.placement import (
     AbortMoveStep,
@@ -320,7 +319,7 @@ class ReplicaScheduler:
             record.generation,
             move.replicas,
             read_replicas=move.read_replicas,
-            policy=policy if self._directory.cluster_version >= Feature.PLANNED_POLICIES else None,
+            policy=policy,
         )
         if not await self._write_to_catalog(command):
             return False

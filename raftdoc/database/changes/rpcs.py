@@ -21,9 +21,7 @@ GroupBaseline: TypeAlias = tuple[Index, int, Index, dict[str, str] | None]
 
 
 def _encode_batch(found: FeedBatch) -> MsgpackValue:
-    # Nodes below `Feature.UPDATE_PATHS` do not accept an event's last field.
-    events = [event if event.paths else event[:-1] for event in found.batch.events]
-    return found.epoch, (events, found.batch.reached), *found[2:]
+    return found.epoch, (found.batch.events, found.batch.reached), *found[2:]
 
 
 def _decode_batch(value: MsgpackValue) -> FeedBatch:
@@ -36,8 +34,7 @@ def _decode_batch(value: MsgpackValue) -> FeedBatch:
 
 def _encode_feed_arguments(arguments: Sequence[Any]) -> MsgpackValue:
     scope, *rest = arguments
-    # Nodes below cluster version 6 do not accept the last two fields.
-    return scope.subject if any(scope.subject[-2:]) else scope.subject[:-2], *rest
+    return scope.subject, *rest
 
 
 def _decode_feed_arguments(arguments: Sequence[Any]) -> Sequence[Any]:

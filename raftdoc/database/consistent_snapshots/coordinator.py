@@ -14,7 +14,6 @@ from raftdoc.database.consistent_snapshots.holds import WriteHolds
 from raftdoc.database.consistent_snapshots.pins import SnapshotPins
 from raftdoc.errors import DeadlineExceeded, NotLeader, RaftdocError, Resharded, Unavailable
 from raftdoc.ids import GroupId
-from raftdoc.levels import Feature
 from raftdoc.limits import NS_PER_MS, NS_PER_S
 from raftdoc.primitives.backoff import exponential_backoff
 from raftdoc.routing.directory import database_machine
@@ -267,8 +266,7 @@ class SnapshotCoordinator:
             if line.failed_count:
                 # First check that every group has a leader, so that writes are not held back for an attempt that cannot
                 # succeed. For the same reason, let the transactions finish that may have outlasted the last hold.
-                if self._node.level >= Feature.SNAPSHOT_VOTES:
-                    await self._hold_writes(request, database, groups, BUSY_HOLD_MS_MAX, name, 0, 0)
+                await self._hold_writes(request, database, groups, BUSY_HOLD_MS_MAX, name, 0, 0)
                 begun_ns = self._now_ns()
                 await self._hold_writes(request, database, groups, BUSY_HOLD_MS_MAX, name, 0)
                 line.record_round_trip(self._now_ns() - begun_ns)
@@ -323,10 +321,9 @@ class SnapshotCoordinator:
         ask, primary = self._dispatcher.dispatch_to_leader, groups[0]
         terms = name, ticket_count, keep_ms
         age_ms = (self._now_ns() - line.waiting[0].began_ns) // NS_PER_MS
-        age = [age_ms] if self._node.level >= Feature.SNAPSHOT_VOTES else []
         is_taken = False
         try:
-            subrequest = await self._hold_writes(request, database, groups, line.hold_ms, name, line.hold_ms, *age)
+            subrequest = await self._hold_writes(request, database, groups, line.hold_ms, name, line.hold_ms, age_ms)
             on_primary = await ask(primary, rpcs.PIN_STATE, subrequest, database, *terms)
             begun_ns = self._now_ns()
             in_shards = await fan_out(ask(group, rpcs.PIN_STATE, subrequest, database, *terms) for group in groups[1:])

@@ -14,7 +14,6 @@ from raftdoc.database.default_collations import DefaultCollations
 from raftdoc.database.indexes.segmentation import IndexSegmentation
 from raftdoc.database.rpcs import INDEXES
 from raftdoc.errors import CollationTablesDiffer, NotFound
-from raftdoc.levels import Feature
 from raftdoc.query.indexes.definition import IndexDefinition
 from raftdoc.query.indexes.kinds import parse_index_definition
 from raftdoc.routing.requests import Request
@@ -43,7 +42,7 @@ class IndexCollations:
 
     async def get_id_tables(self, request: Request, database: str, name: str, options: Mapping[str, Any]) -> str | None:
         """Return the `tables` for `commands.create_collection`. Raises the same errors as `get_tables_version`."""
-        if "collation" not in options or "view_on" in options or self._directory.cluster_version < Feature.COLLATED_IDS:
+        if "collation" not in options or "view_on" in options:
             return None
         try:
             return await self.get_tables_version(request)

@@ -19,7 +19,6 @@ from raftdoc.database.indexes.expiry_pace import ExpiryPacer
 from raftdoc.database.indexes.readiness import IndexReadiness
 from raftdoc.database.wait_queues import wait_for_event
 from raftdoc.ids import GroupId
-from raftdoc.levels import Feature
 from raftdoc.limits import INDEX_LONG_STEP_DOCUMENTS_MAX, INDEX_STEP_BYTES_MAX, NS_PER_MS, NS_PER_S
 from raftdoc.node.patrol import TIME_DRIVEN_VISITS_PER_ROUND
 from raftdoc.node.replica import Replica
@@ -92,7 +91,7 @@ class IndexDriver:
         return found if found and self._directory.is_complete(self._directory.database_name_of(replica.group)) else []
 
     def _list_lacking_id_index(self, replica: Replica, machine: DatabaseMachine) -> list[str]:
-        found = machine.index_work.list_lacking_id_index() if self._node.level >= Feature.COLLATED_IDS else []
+        found = machine.index_work.list_lacking_id_index()
         return found if found and self._directory.is_complete(self._directory.database_name_of(replica.group)) else []
 
     async def _run_group_work(self, replica: Replica, machine: DatabaseMachine) -> None:

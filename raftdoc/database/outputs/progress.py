@@ -17,7 +17,6 @@ from raftdoc.database.store import DocumentStore, find_request_status
 from raftdoc.database.transactions.spec import TransactionCheck, TransactionWrite
 from raftdoc.document import encode_json
 from raftdoc.errors import Conflict, KeyReused, KeysFull, NotFound, OutcomeUnknown, RaftdocError
-from raftdoc.levels import Feature
 from raftdoc.limits import NS_PER_S
 from raftdoc.primitives.backoff import exponential_backoff
 from raftdoc.routing.outcomes import error_from_code, mark_errors_applied
@@ -45,7 +44,6 @@ class OutputResult(NamedTuple):
 class OutputProgress:
     def __init__(self, store: DocumentStore, request: Request, output: OutputStage, bytes_max: int) -> None:
         self._store = store
-        self._level = store.level
         self.request = request
         self._output = output
         self._bytes_max = bytes_max
@@ -329,7 +327,7 @@ class OutputProgress:
         key = self.request.idempotency
         if key is None:
             return None
-        if self._level >= Feature.KEY_GENERATIONS and number > 1 and not self._begun_ms and can_be_reused(key.key):
+        if number > 1 and not self._begun_ms and can_be_reused(key.key):
             first = await self._get_key_status(key._replace(key=_step_key(key.key, 1)))
             self._begun_ms = 0 if first is None else first.outcome.time_ms
         return key._replace(key=_step_key(key.key, number), begun_ms=self._begun_ms if number > 1 else 0)

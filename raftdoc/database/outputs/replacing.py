@@ -91,7 +91,6 @@ class OutStageExecutor:
             try:
                 if conflict_count >= CONFLICTS_BEFORE_HOLD:
                     await reservation.reserve_collection(groups)
-                    await reservation.admit((output.collection, progress.lease.epoch))
                 watches = await self._switch.watch_target()
                 groups = list(watches)
                 if (made := await self._prepare_result(make)) is not None:

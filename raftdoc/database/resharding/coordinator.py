@@ -164,7 +164,7 @@ class SplitCoordinator:
             raise SplitCannotSucceed(STALLED_PREFIX + _build_switch_obstacle(failed_switches).text)
         if failed_switches:
             await asyncio.sleep(exponential_backoff(BACKOFF_S, len(failed_switches), bound=BACKOFF_S_MAX))
-        await copy.begin(self._directory.cluster_version)
+        await copy.begin()
         await copy.refresh()
         complete_count = 0
         while should_continue():

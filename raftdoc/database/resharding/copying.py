@@ -16,7 +16,6 @@ from raftdoc.database.resharding.rpcs import EXPORT, SURVEY
 from raftdoc.document.shard_hash import shard_hash_ranges
 from raftdoc.errors import InvalidDocument, Unavailable
 from raftdoc.ids import GroupId, Index
-from raftdoc.levels import Feature
 from raftdoc.limits import NS_PER_MS, NS_PER_S
 from raftdoc.routing.dispatcher import RpcDispatcher
 from raftdoc.routing.fan_out import fan_out
@@ -86,13 +85,13 @@ class SplitCopier:
         self._reshaped: dict[GroupId, Index] = {}
         """The log index of the last RESHAPE in each new shard."""
 
-    async def begin(self, level: int) -> None:
-        """Make the old groups log their changes, and the new shards accept copies. `level` is the cluster version."""
-        if level >= Feature.SHARD_KEYS:
-            # Safety: a split that began before the upgrade was finished may have copied documents by their ids.
-            is_late = (await self._survey_group(self.new[0])).participation.stage == SplitStage.FILLING
-            outcome = await self._write_command(self.record.group, place_keys(self.new[0], is_late=is_late))
-            self._placing = outcome.data
+    async def begin(self) -> None:
+        """Make the old groups log their changes, and the new shards accept copies."""
+        # Safety: a split that began before an offline upgrade to cluster version 6 may have copied documents by
+        # their ids.
+        is_late = (await self._survey_group(self.new[0])).participation.stage == SplitStage.FILLING
+        outcome = await self._write_command(self.record.group, place_keys(self.new[0], is_late=is_late))
+        self._placing = outcome.data
         logging = await self.broadcast(self.sources, commands.set_changes(ChangesAction.BORROW))
         positions = [entry_end_position(outcome.entry_index) for outcome in logging]
         await fan_out(

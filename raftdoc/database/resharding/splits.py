@@ -23,7 +23,6 @@ from raftdoc.errors import (
     Unavailable,
 )
 from raftdoc.ids import CATALOG_GROUP, GroupId, NodeId
-from raftdoc.levels import Feature
 from raftdoc.placement.placement import place_new_groups
 from raftdoc.placement.read_replicas import predict_hosts
 from raftdoc.placement.splitting import recommend_shard_count
@@ -96,7 +95,7 @@ class SplitService:
                 # Unless the database is being restored, another split has begun meanwhile.
                 if RESTORING_OPTION in record.options:
                     raise
-        if self._directory.cluster_version >= Feature.SHARD_KEYS and (has_new_key or not record.parts):
+        if has_new_key or not record.parts:
             await self._write_to_catalog(request, database, queue_split(record.group, 0, count))
 
     async def start_queued_split(self, record: DatabaseRecord, deadline_ns: int) -> None:
@@ -174,7 +173,7 @@ class SplitService:
             placements,
             self._node_groups_max,
             reason,
-            policy=effective if self._directory.cluster_version >= Feature.PLANNED_POLICIES else None,
+            policy=effective,
             idempotency=request.idempotency,
         )
         outcome = await self._write_to_catalog(request, record.name, command)

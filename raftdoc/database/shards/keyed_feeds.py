@@ -41,7 +41,6 @@ from raftdoc.database.changes.token import (
 from raftdoc.database.reads.documents import DocumentReads
 from raftdoc.errors import Fatal, RaftdocError
 from raftdoc.ids import GroupId, Index
-from raftdoc.levels import Feature
 from raftdoc.limits import NS_PER_MS, NS_PER_S
 from raftdoc.node.replica import Replica
 from raftdoc.routing.directory import database_machine
@@ -144,8 +143,7 @@ class KeyedFeeds:
         return FeedBatch(epoch, _embed_batch(found.batch, reached, number, scope.subject.marks), ends=ends)
 
     def _may_have_sole_shard(self, scope: FeedScope) -> bool:
-        is_narrow = scope.collection is not None and not scope.subject.until and bool(scope.key_choices)
-        return is_narrow and self._directory.cluster_version >= Feature.KEYED_FEEDS
+        return scope.collection is not None and not scope.subject.until and bool(scope.key_choices)
 
     def _get_baseline(self, record: DatabaseRecord, age_ns_max: int) -> Baseline:
         """Return the cached baseline. Refresh an old one in the background, because that waits for every group."""

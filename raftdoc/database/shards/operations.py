@@ -48,7 +48,6 @@ from raftdoc.errors import (
     suppress_missing,
 )
 from raftdoc.ids import GroupId
-from raftdoc.levels import Feature
 from raftdoc.query.filters.filter import parse_filter
 from raftdoc.query.plans.inline_cost import can_run_inline
 from raftdoc.query.sharded.targets import target_shards
@@ -197,16 +196,14 @@ class ShardedOperations:
         record = await self._placements.fetch_record(database, deadline_ns=deadline_ns)
         if key_record is not None:
             request.idempotency = key_record.key_for_shares
-        collection_id = None
-        if self._directory.cluster_version >= Feature.BOUND_SHARES:
-            # Safety: all shards and attempts must work on one collection, or its successor is changed in some shards.
-            collection_id = spec.collection_id or (
-                await self._fetch_collection_id(request, database, collection)
-                if key_record is None
-                else key_record.collection_id
-            )
-            if key_record is None and self._placements.distribution(database, collection) != distribution:
-                return await self._change_many(request, database, collection, spec)
+        # Safety: all shards and attempts must work on one collection, or its successor is changed in some shards.
+        collection_id = spec.collection_id or (
+            await self._fetch_collection_id(request, database, collection)
+            if key_record is None
+            else key_record.collection_id
+        )
+        if key_record is None and self._placements.distribution(database, collection) != distribution:
+            return await self._change_many(request, database, collection, spec)
         share = replace(spec, is_share=True, upsert=False, collection_id=collection_id)
         request.now_ms = request.now_ms or self._wall_ms()
         request.routes = () if distribution.shard_key is None else (Route(collection, distribution.shard_key, {}),)
@@ -256,8 +253,7 @@ class ShardedOperations:
         filter chooses no shards, because it can change between two attempts.
         """
         filter = spec.filter if spec.own_filter is None else spec.own_filter
-        is_bound_here = self._directory.cluster_version >= Feature.BOUND_SHARES and not spec.collection_id
-        if is_bound_here and spec.collation is None and can_run_inline(filter):
+        if not spec.collection_id and spec.collation is None and can_run_inline(filter):
             # Let the shards report an invalid filter.
             with suppress(InvalidQuery):
                 return [

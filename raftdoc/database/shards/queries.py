@@ -60,7 +60,6 @@ from raftdoc.errors import (
     suppress_missing,
 )
 from raftdoc.ids import GroupId, Index, NodeId
-from raftdoc.levels import Feature
 from raftdoc.limits import KIB, NS_PER_MS
 from raftdoc.query.context import EvaluationContext, GatheredByteCounter, QueryBudget
 from raftdoc.query.filters.filter import Filter
@@ -224,13 +223,7 @@ class ShardedQueries:
         if record is None:
             raise NotFound("database", database)
         distribution = self._placements.distribution(database, collection)
-        if self._directory.cluster_version < Feature.ONE_SHARD_QUERIES:
-            if distribution.is_whole and work.value.kind == "find" and work.query.is_tailing:
-                # The merge cannot tail. Only a capped collection allows that, and it is in one group.
-                return await self._dispatcher.dispatch_to_group(
-                    record.group, rpcs.QUERY, request, database, collection, work, None
-                )
-        elif request.snapshot is None and record.parts:
+        if request.snapshot is None and record.parts:
             # Fall back to the merge if the query turns out to need other shards.
             with suppress(OnePartOnly):
                 in_shard = partial(self._run_in_shard, request, database, collection, work, pending)

@@ -51,7 +51,6 @@ from raftdoc.document import DocumentId
 from raftdoc.document.shard_hash import hash_of, shard_of
 from raftdoc.errors import Conflict, KeyExpired, KeyReused, Moved, PreconditionFailed, RaftdocError, Resharded
 from raftdoc.ids import GroupId
-from raftdoc.levels import Feature
 from raftdoc.query.filters.filter import parse_filter
 from raftdoc.query.filters.normal import normalize_filter
 from raftdoc.query.sharded.targets import candidate_shard_sets
@@ -256,7 +255,7 @@ class CrossShardTransactions:
 
     def _list_checked_collections(self, collection: str | None) -> list[str]:
         """Return what a record has to name: if it has or had a shard key, a shard may have executed the request."""
-        return [] if collection is None or self._directory.cluster_version < Feature.SHARD_KEYS else [collection]
+        return [] if collection is None else [collection]
 
     async def _record_in_primary(self, request: Request, database: str, command: bytes) -> Outcome:
         primary = (await self._placements.fetch_record(database, deadline_ns=request.deadline_ns)).group
@@ -304,7 +303,7 @@ class CrossShardTransactions:
 
         Unless it `waits`, that may be `locked`, also without any documents: a split freezes the groups for its switch.
         """
-        command = add_write_guards(request, database, command, self._directory.cluster_version)
+        command = add_write_guards(request, database, command)
         if claimer is not None:
             command = claimer.attach_permits(group, command)
         # Only a traced request needs a copy for the shard, to hold that shard's span.
@@ -357,8 +356,7 @@ class CrossShardTransactions:
             take_turn = partial(self._turns.take_once, turn, request, changed)
             is_contended = self._turns.is_queued_here(primary, changed)
         own = participants.pop(primary, ParticipantShare())
-        if self._directory.cluster_version >= Feature.KEY_SEARCHES:
-            own = own._replace(other_collections=[name for each in participants.values() for name in each.collections])
+        own = own._replace(other_collections=[name for each in participants.values() for name in each.collections])
         decisive = key or self._router.new_idempotency_key(primary)
         aside = self._queries.run_in_thread
         wait = partial(self._janitor.wait_for_unlock, database, request.deadline_ns)
@@ -433,7 +431,7 @@ class CrossShardTransactions:
         command = await self._queries.run_in_thread_if_large(
             0, encode, is_brief=count_steps(participant) <= ON_LOOP_STEPS_MAX
         )
-        command = add_write_guards(request, database, command, self._directory.cluster_version)
+        command = add_write_guards(request, database, command)
         has_key = key is not None
         outcome = await self._router.write(group, command, request.deadline_ns, has_key=has_key, request=request)
         return TwoPhaseDecision(outcome, {group: outcome})

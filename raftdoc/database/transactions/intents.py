@@ -28,7 +28,6 @@ from raftdoc.database.writes.open_documents import LIVENESS_CHECK_NS
 from raftdoc.document.shard_hash import hash_of, shard_of
 from raftdoc.errors import TRANSIENT_ERRORS
 from raftdoc.ids import GroupId, NodeId
-from raftdoc.levels import Feature
 from raftdoc.limits import NS_PER_MS
 from raftdoc.node.document_holds import DocumentKey
 from raftdoc.routing.fan_out import fan_out
@@ -116,7 +115,7 @@ class WriteIntents:
     ) -> dict[NodeId, list[DocumentKey]]:
         """Group documents and unique values by the node that keeps their intents. Omit those without a known node."""
         groups = {record.group: documents}
-        if record.parts and self._directory.cluster_version >= Feature.ONE_SHARD_COMMITS:
+        if record.parts:
             groups = {}
             for document in documents:
                 # Ignore the collection's distribution. Nodes learn it at different times, but have to agree here.

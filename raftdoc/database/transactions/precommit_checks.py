@@ -26,7 +26,6 @@ from raftdoc.document.shard_hash import hash_of, shard_of
 from raftdoc.document.shard_keys import read_shard_value
 from raftdoc.errors import Moved, NotFound, NotHosted, Resharded
 from raftdoc.ids import GroupId, Index
-from raftdoc.levels import Feature
 from raftdoc.node.replica import Replica
 from raftdoc.query.filters.filter import Filter
 from raftdoc.routing.directory import database_machine
@@ -235,7 +234,7 @@ class PrecommitChecks:
     ) -> bool:
         """Return whether the homes of a few unique values confirm that they have no claims."""
         view = next(filter(None, map(self._directory.claims_view, groups)), None)
-        if view is None or len(keys) >= len(groups) or self._directory.cluster_version < Feature.ONE_SHARD_QUERIES:
+        if view is None or len(keys) >= len(groups):
             return False
         homes: dict[GroupId, list[tuple[str, bytes, bytes]]] = {}
         for key in keys:

@@ -60,7 +60,6 @@ from raftdoc.errors import (
     Unavailable,
     suppress_missing,
 )
-from raftdoc.levels import Feature
 from raftdoc.limits import TRANSACTION_ANSWER_BYTES_MAX
 from raftdoc.query.plans.inline_cost import LARGE_DOCUMENT_BYTES
 from raftdoc.query.sharded.targets import target_shards
@@ -222,7 +221,7 @@ class ShardedSingleUpdates:
         """Raise KeyExpired if the collection is gone, and the shard of a value of its key has executed the change."""
         is_gone = isinstance(rejection, NotFound) and rejection.what == "collection"
         has_fresh_key = request.idempotency is not None and request.is_key_fresh
-        if is_gone and has_fresh_key and self._directory.cluster_version >= Feature.SHARD_KEYS:
+        if is_gone and has_fresh_key:
             primary = (await self._placements.fetch_record(database, deadline_ns=request.deadline_ns)).group
             await self._primary.reject_if_applied_elsewhere(request, database, primary)
 
@@ -326,7 +325,6 @@ class ShardedSingleUpdates:
         self._share_result(attempts)
         if not match.read_sets:
             return await self._record_answer(request, database, collection, plan.spec, None)
-        await attempts.reservation.admit(match.markers)
         checks = _build_search_checks(collection, plan, match)
         return await self._transactions.commit(
             request, database, checks, [], bytes_max=plan.spec.bytes_max, answer=None, undecided=SEARCH_AGAIN_CODES
@@ -377,7 +375,6 @@ class ShardedSingleUpdates:
             # The next attempt searches all shards, for their read sets.
             return Outcome(PreconditionFailed.code)
         checks = [] if is_guarded_by_index else _build_search_checks(collection, plan, match)
-        await attempts.reservation.admit(match.markers if checks else step[1:3])
         looks_again = found is None and attempts.duplicate_count < UPSERT_RETRIES_MAX
         undecided = (SEARCH_AGAIN_CODES if checks else STALE_MATCH_CODES) | (
             {DuplicateKey.code} if looks_again else set()

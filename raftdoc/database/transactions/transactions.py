@@ -33,7 +33,6 @@ from raftdoc.document import encode_json, format_id, id_to_json_value, with_id
 from raftdoc.document.value import NULL_ID
 from raftdoc.errors import InvalidRequest, NotFound, RaftdocError, TransactionConflict
 from raftdoc.ids import CATALOG_GROUP, GroupId
-from raftdoc.levels import Feature
 from raftdoc.limits import FILTERED_FILES_MAX
 from raftdoc.query.filters.named import extract_listed_ids
 from raftdoc.routing.fan_out import fan_out
@@ -193,8 +192,7 @@ class TransactionCommitter:
         read_index = dict(since).get(CATALOG_GROUP) if kind == CheckKind.SINCE else None
         if read_index is None or read_index >= self._node.access_index:
             return restricted
-        is_filtered = request.caller is not None and request.caller.rights.has_filters
-        if not is_filtered or self._writes.level < Feature.DATED_RIGHTS:
+        if request.caller is None or not request.caller.rights.has_filters:
             return restricted
         return (
             restricted

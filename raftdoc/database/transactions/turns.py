@@ -6,7 +6,7 @@ transaction has its turn, younger driver transactions cannot take write intents 
 shards' leaders can hold back other writes to them (`updates.holds`).
 
     await turns.take(turn, ...)    wait in line, then run the transaction again
-    await turns.admit(turn, ...)   then send its commit
+    turns.admit(turn, request)     then send its commit
     turns.release(turn)
 
 Turns are advisory, because the checks at commit decide. So they are kept only in memory, every wait and every turn has
@@ -27,7 +27,7 @@ from raftdoc.access.rights import AllDocuments
 from raftdoc.cluster.diagnostics.contention import ContentionStatistics
 from raftdoc.cluster.services import NodeServices
 from raftdoc.database.reads.documents import DocumentReads
-from raftdoc.database.rpcs import ADMIT_TURN, RELEASE_TURN, TAKE_TURN
+from raftdoc.database.rpcs import RELEASE_TURN, TAKE_TURN
 from raftdoc.database.transactions.intents import WriteIntents, digest_document
 from raftdoc.database.transactions.spec import TransactionCheck, TransactionWrite
 from raftdoc.database.updates.holds import HOLD_NS_MAX
@@ -41,7 +41,6 @@ from raftdoc.errors import TRANSIENT_ERRORS, NotFound, RaftdocError, Transaction
 from raftdoc.ids import GroupId, NodeId
 from raftdoc.limits import NS_PER_S
 from raftdoc.node.document_holds import DocumentKey
-from raftdoc.routing.fan_out import fan_out
 from raftdoc.routing.requests import Request
 from raftdoc.routing.rpc.encoding import Result, RpcKind
 from raftdoc.statemachine.commands import ParticipantShare
@@ -173,7 +172,7 @@ class TransactionTurns:
         is_rerun, keeps_turn = bool(turn.ticket), False
         try:
             if is_rerun:
-                await self.admit(turn, request)
+                self.admit(turn, request)
             return await send()
         except TransactionConflict as conflict:
             failed = [checks[position] for position, _ in conflict.failed]
@@ -261,7 +260,7 @@ class TransactionTurns:
     ) -> AsyncIterator[None]:
         """Hold the documents that a large two-phase commit writes in one group, while it sends its command there."""
         keys: dict[tuple[str, GroupId], list[bytes]] = {}
-        for collection, step in share.writes if self._holds.has_tickets else ():
+        for collection, step in share.writes:
             keys.setdefault((collection, group), []).append(step[1])
         holds: list[HoldHandle] = []
         try:
@@ -285,12 +284,9 @@ class TransactionTurns:
                 break
         return turn.is_granted
 
-    async def admit(self, turn: Turn, request: Request) -> None:
+    def admit(self, turn: Turn, request: Request) -> None:
         """Let the request's commit pass the holds of a turn."""
         request.hold_ticket = turn.name
-        if not self._holds.has_tickets:
-            key = "" if request.idempotency is None else request.idempotency.key
-            await self._send(ADMIT_TURN, turn, None, request.deadline_ns, key)
 
     def release(self, turn: Turn) -> None:
         """Give a turn to the next transaction."""
@@ -404,11 +400,6 @@ class TransactionTurns:
             id_keys = some if all(some) else ()
             if handle := await self._holds.acquire(request, database, group, collection, id_keys, turn_ns=turn_ns):
                 holds.append(handle)
-
-    async def admit_here(self, request: Request, name: str, key: str) -> None:
-        """Describe a commit to the holds of its turn, which have no ticket below `Feature.HOLD_TICKETS`."""
-        if (queued := self._queued.get(name)) is not None:
-            await fan_out(self._holds.admit(request, each, key, None) for each in queued.holds)
 
     async def release_here(self, _: Request, name: str) -> None:
         if len(self._released_ns) > TURNS_MAX:

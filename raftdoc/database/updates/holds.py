@@ -97,13 +97,6 @@ class DocumentHolds:
             raise
         return self._node.node, number
 
-    async def admit_next_command(
-        self, _: Request, __: str, number: int, id_key: bytes | str, revision: int | None
-    ) -> None:
-        """Let the holder's next command pass a hold that has no ticket: see `DocumentHold.expect_marker`."""
-        if (held := self._held.get(number)) is not None:
-            held.hold.expect_marker(id_key, revision)
-
     async def release(self, _: Request, __: str, number: int) -> None:
         """Let the other writes continue."""
         self._end_hold(number)

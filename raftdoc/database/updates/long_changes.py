@@ -73,11 +73,11 @@ class DocumentModification(NamedTuple):
         document = check_id(decode_key(step[1])[0]) if spec.upsert else spec.named
         return cls(collection, document, step, plan.changes_used_by([step]), spec.answer, spec.bytes_max, aim, search)
 
-    def encode_command(self, request: Request, level: int) -> bytes:
-        """Return the command for this change, encoded for a cluster version."""
+    def encode_command(self, request: Request) -> bytes:
+        """Return the command for this change."""
         return commands.modify(
             self.collection,
-            update_steps.convert_for_version(level, self.step),
+            self.step,
             self.changes,
             answer=self.answer,
             bytes_max=self.bytes_max,
@@ -197,7 +197,7 @@ class ExpensiveUpdates:
         return await self._propose(request, database, modification)
 
     def _propose(self, request: Request, database: str, modification: DocumentModification) -> Awaitable[Outcome]:
-        command = modification.encode_command(request, self._writes.level)
+        command = modification.encode_command(request)
         return self._writes.write(
             request, database, command, collection=modification.collection, document=modification.document
         )

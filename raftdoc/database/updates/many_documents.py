@@ -184,8 +184,6 @@ class MultiUpdate:
     async def _send_chunk(
         self, steps: list[WriteStep], resume: ResumeState, key: Idempotency | None, refused: list[RejectedUpdate]
     ) -> tuple[ResumeState, list[bytes]]:
-        if steps:
-            await self._task.reservation.admit(steps[0][1:3])
         mode = BulkMode.UNTIL_REJECTED if self._plan.spec.stops_at_rejection else BulkMode.UNORDERED
         outcome = await self._task.write_command(self._build_chunk_command(steps, resume, key, mode))
         reached = self._count_chunk_results(outcome, refused)
@@ -222,7 +220,7 @@ class MultiUpdate:
     ) -> bytes:
         return commands.write_many(
             self._collection,
-            [update_steps.convert_for_version(self._task.writes.level, step) for step in steps],
+            steps,
             self._plan.changes_used_by(steps),
             mode=mode,
             resume=resume.encode(),
@@ -359,7 +357,7 @@ class MultiUpdate:
         resume = self._build_resume_state(None, [id_key(id_)], (), is_last=True)
         resume = resume._replace(upserted=encode_json(id_), upserts=False)
         try:
-            command = self._build_chunk_command([step], resume, key, BulkMode.ATOMIC, await self._task.admit(step))
+            command = self._build_chunk_command([step], resume, key, BulkMode.ATOMIC, self._task.prepare_write(step))
             outcome = await self._task.write_command(command)
         except (PreconditionFailed, DuplicateKey) as error:
             self._task.reservation.release()
@@ -429,7 +427,7 @@ class MultiUpdate:
                 steps = []
             changed = [step[1] for step in steps if revisions.get(step[1], step[2]) != step[2]]
             busy = [*dict.fromkeys(changed + busy)]
-            search = await self._task.admit(steps[0]) if steps else None
+            search = self._task.prepare_write(steps[0]) if steps else None
             resume = ResumeState(None, True, (), None if new_id is None else encode_json(new_id))
             command = self._build_chunk_command(steps, resume, self._request.idempotency, BulkMode.ATOMIC, search)
             try:

@@ -128,7 +128,7 @@ class FirstMatchUpdate:
         subject = self._database, self._collection, step[1]
         self._contention.writing.add(subject)
         try:
-            return await self._modify(step, aim=DocumentSelection.FOUND, search=await self._task.admit(step))
+            return await self._modify(step, aim=DocumentSelection.FOUND, search=self._task.prepare_write(step))
         except NotFound as error:
             if error.what != "document" or error.replayed:
                 raise
@@ -143,7 +143,7 @@ class FirstMatchUpdate:
         Return None if another write created it first.
         """
         try:
-            return await self._modify(step, aim=DocumentSelection.FOUND, search=await self._task.admit(step))
+            return await self._modify(step, aim=DocumentSelection.FOUND, search=self._task.prepare_write(step))
         except (PreconditionFailed, DuplicateKey) as error:
             if error.replayed or not await self._task.is_blocked_by_match(error, id_):
                 raise

@@ -30,7 +30,6 @@ from raftdoc.document.strict_json import is_too_deep
 from raftdoc.document.value import NULL_ID
 from raftdoc.errors import InvalidQuery, RaftdocError
 from raftdoc.errors.mongo_codes import BAD_VALUE, FAILED_TO_PARSE
-from raftdoc.levels import CLUSTER_VERSION_MAX, Feature
 from raftdoc.limits import DOCUMENT_BYTES_MAX, FILTER_DEPTH_MAX, MIB
 from raftdoc.query.context import REQUEST_STEPS_MAX, STEPS_PER_PAUSE, EvaluationContext
 from raftdoc.query.expressions.calendar import tagged_now
@@ -206,27 +205,17 @@ class MatchedDocument:
 
 
 class UpdatePlan:
-    def __init__(
-        self,
-        spec: UpdateSpec,
-        now_ms: int,
-        seed: int = 0,
-        level: int = CLUSTER_VERSION_MAX,
-        *,
-        is_any_size: bool = False,
-    ) -> None:
+    def __init__(self, spec: UpdateSpec, now_ms: int, seed: int = 0, *, is_any_size: bool = False) -> None:
         """Parse and validate the request.
 
-        `seed` is for `$rand`: requests with the same seed draw the same numbers. `level` is the cluster version, needed
-        if the plan may compute documents here. `is_any_size` means that the caller can only use the state machine, so
-        that even a large change runs there.
+        `seed` is for `$rand`: requests with the same seed draw the same numbers. `is_any_size` means that the caller
+        can only use the state machine, so that even a large change runs there.
 
         Raises:
             InvalidQuery: the filter, the update, the array filters or the sort is not valid.
         """
         self.spec = spec
         self.now_ms = now_ms
-        self.level = level
         self._seed = seed
         self._rested_at = REQUEST_STEPS_MAX
         collation = None if spec.collation is None else parse_collation(spec.collation, "/collation")
@@ -244,7 +233,7 @@ class UpdatePlan:
         self._change_size = 0
         if not spec.is_delete:
             text = encode_json(spec.update)
-            self._update = _parse_update(spec, text, level, collation)
+            self._update = _parse_update(spec, text, collation)
             self._change_size = len(text)
             if spec.multi and self._update.is_replacement:
                 detail = (
@@ -537,8 +526,7 @@ class UpdatePlan:
         assert self._update is not None
         if self._update.is_replacement:
             return update_steps.replace_step(key, changed, expected=expected)
-        paths = self._update.paths if self.level >= Feature.UPDATE_PATHS else b""
-        return update_steps.precomputed_update_step(key, changed, expected=expected, paths=paths)
+        return update_steps.precomputed_update_step(key, changed, expected=expected, paths=self._update.paths)
 
     def build_upsert_step(self) -> tuple[WriteStep, DocumentId]:
         """Return the step that creates the new document unless its id exists by then, and that id.
@@ -644,13 +632,13 @@ def _parse_frame(
     return sort, bool(reading.metadata_read_count), projection
 
 
-def _parse_update(spec: UpdateSpec, text: bytes, level: int, collation: Collation | None) -> Update:
+def _parse_update(spec: UpdateSpec, text: bytes, collation: Collation | None) -> Update:
     is_pipeline = isinstance(spec.update, list)
     if collation is None and not is_pipeline:
-        return parse_encoded_update(spec.update, text, spec.array_filters, level)
+        return parse_encoded_update(spec.update, text, spec.array_filters)
     slot = find_frame_slot("update", spec.update, spec.array_filters, spec.collation) if is_pipeline else None
     slot = slot or CacheSlot()
-    slot.entry = slot.entry or parse_update(spec.update, spec.array_filters, "/update", level, collation=collation)
+    slot.entry = slot.entry or parse_update(spec.update, spec.array_filters, "/update", collation=collation)
     update: Update = slot.entry
     return update
 

@@ -5,8 +5,7 @@ run in the state machine and never lose a race, so under a steady stream of them
 leader therefore holds back other writes to the document, and waits for those already in the log (`holds`). Only then is
 the document read.
 
-    await reservation.reserve(group, id_keys)   then read the documents
-    await reservation.admit(marker)             then send the command, with the reservation's request
+    await reservation.reserve(group, id_keys)   then read the documents, and write them with the reservation's request
     reservation.release()
 
 A write whose search keeps being invalidated (`first_match`), or whose match keeps moving to another document, reserves
@@ -17,17 +16,15 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from typing import Any, Final, NamedTuple, TypeAlias
+from typing import Final, NamedTuple
 
 from raftdoc.cluster.services import NodeServices
 from raftdoc.database.updates.holds import HELD_DOCUMENTS_MAX, HOLD_NS_MAX, HoldId
-from raftdoc.database.updates.rpcs import ADMIT_HOLDER_COMMAND, RELEASE_DOCUMENTS, RESERVE_DOCUMENTS
+from raftdoc.database.updates.rpcs import RELEASE_DOCUMENTS, RESERVE_DOCUMENTS
 from raftdoc.errors import RaftdocError
 from raftdoc.ids import GroupId
-from raftdoc.levels import Feature
 from raftdoc.routing.fan_out import fan_out
 from raftdoc.routing.requests import Request
-from raftdoc.routing.rpc.encoding import RpcKind
 from raftdoc.statemachine.documents.searches import SearchReadSet
 
 WAIT_NS_MAX: Final = 4 * HOLD_NS_MAX
@@ -35,11 +32,6 @@ WAIT_NS_MAX: Final = 4 * HOLD_NS_MAX
 TICKET_BYTES: Final = 12
 LOST_DOCUMENTS_MAX: Final = 2
 """The workers of a job queue often lose this many documents. If a search loses more, its match keeps moving."""
-
-CommandMarker: TypeAlias = tuple[bytes | str, int | None]
-"""Two adjacent values by which a hold recognizes the holder's command below `Feature.HOLD_TICKETS`: the id key and the
-revision of a step, the `marker` of a read set, or the collection and the epoch of a lease.
-"""
 
 
 class HoldHandle(NamedTuple):
@@ -57,14 +49,9 @@ class DocumentHoldClient:
 
     def __init__(self, services: NodeServices) -> None:
         self._node = services.node
-        self._directory = services.directory
         self._dispatcher = services.dispatcher
         self._begin = services.start_task
         self._random = services.random
-
-    @property
-    def has_tickets(self) -> bool:
-        return self._directory.cluster_version >= Feature.HOLD_TICKETS
 
     def generate_ticket(self) -> str:
         return self._random.randbytes(TICKET_BYTES).hex()
@@ -81,26 +68,22 @@ class DocumentHoldClient:
     ) -> HoldHandle | None:
         """Hold documents for the commands of a request, and give the request a ticket if it has none."""
         request.hold_ticket = request.hold_ticket or self.generate_ticket()
-        terms = (turn_ns, request.hold_ticket) if self.has_tickets else (turn_ns,) if turn_ns else ()
         own = self._dispatcher.internal_request(min(request.deadline_ns, self._node.clock.now_ns() + WAIT_NS_MAX))
         id = None
         with suppress(RaftdocError):
             id = await self._dispatcher.dispatch_to_leader(
-                group, RESERVE_DOCUMENTS, own, database, collection, id_keys, *terms
+                group, RESERVE_DOCUMENTS, own, database, collection, id_keys, turn_ns, request.hold_ticket
             )
         return None if id is None else HoldHandle(database, group, id)
 
-    async def admit(self, request: Request, reserved: HoldHandle, id_key: bytes | str, revision: int | None) -> None:
-        await self._send(ADMIT_HOLDER_COMMAND, reserved, request.deadline_ns, id_key, revision)
-
     def release(self, reserved: HoldHandle) -> None:
-        self._begin(self._send(RELEASE_DOCUMENTS, reserved, self._node.clock.now_ns() + HOLD_NS_MAX))
+        self._begin(self._send_release(reserved))
 
-    async def _send(self, kind: RpcKind[None], reserved: HoldHandle, deadline_ns: int, *arguments: Any) -> None:
+    async def _send_release(self, reserved: HoldHandle) -> None:
         database, group, (node, number) = reserved
-        own = self._dispatcher.internal_request(min(deadline_ns, self._node.clock.now_ns() + HOLD_NS_MAX))
+        own = self._dispatcher.internal_request(self._node.clock.now_ns() + HOLD_NS_MAX)
         with suppress(RaftdocError):
-            await self._dispatcher.dispatch_to_replica(node, group, kind, own, database, number, *arguments)
+            await self._dispatcher.dispatch_to_replica(node, group, RELEASE_DOCUMENTS, own, database, number)
 
 
 class DocumentReservation:
@@ -166,14 +149,6 @@ class DocumentReservation:
             await self.reserve_collection(groups)
             return True
         return document is not None and await self.reserve_if_contended(*document)
-
-    async def admit(self, marker: CommandMarker | Mapping[GroupId, CommandMarker]) -> None:
-        """Describe the next command to holds that have no ticket. Each group may have its own marker."""
-        admitted = [(each, marker if isinstance(marker, tuple) else marker.get(each.group)) for each in self._reserved]
-        if admitted and not self._rpcs.has_tickets:
-            await fan_out(
-                self._rpcs.admit(self._request, each, *own) for each, own in admitted if own and own[1] is not None
-            )
 
     def release(self) -> None:
         """Let the other writes continue."""

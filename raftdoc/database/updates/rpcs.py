@@ -69,9 +69,6 @@ def _encode_spec(arguments: Sequence[Any]) -> MsgpackValue:
 def _spec_to_fields(spec: UpdateSpec) -> MsgpackValue:
     members = {field.name: getattr(spec, field.name) for field in fields(spec)}
     members["following"] = [_spec_to_fields(each) for each in spec.following]
-    # Nodes below `Feature.BOUND_SHARES` do not know this field.
-    if spec.collection_id is None:
-        del members["collection_id"]
     if spec.named is NULL_ID:
         members |= {"named": None, "names_null": True}
     return members
@@ -112,5 +109,4 @@ FIND_CLAIM: Final[RpcKind[ValueClaim | None]] = RpcKind(
 )
 
 RESERVE_DOCUMENTS: Final[RpcKind[HoldId | None]] = RpcKind("reserve", passthrough, passthrough)
-ADMIT_HOLDER_COMMAND: Final[RpcKind[None]] = RpcKind("admit", passthrough, passthrough)
 RELEASE_DOCUMENTS: Final[RpcKind[None]] = RpcKind("release", passthrough, passthrough)

@@ -23,7 +23,6 @@ from raftdoc.database.reads.documents import DocumentReads
 from raftdoc.database.reads.queries import QueryRunner
 from raftdoc.database.updates.first_match import FirstMatch, find_first_match
 from raftdoc.database.updates.plan import MatchedDocument, UpdatePlan, UpdateSpec
-from raftdoc.database.updates.reservation import CommandMarker
 from raftdoc.database.updates.rpcs import FIND_CLAIM, SEARCH_SHARD, ShardMatch
 from raftdoc.database.updates.updates import UpdateService
 from raftdoc.document import JsonValue, encode_json
@@ -56,10 +55,6 @@ class ShardedMatch(NamedTuple):
     is_reused: bool = False
     is_unclaimed: bool = False
     """Whether nothing matches because the filter's unique value has no claim. There are no read sets then."""
-
-    @property
-    def markers(self) -> dict[GroupId, CommandMarker]:
-        return {group: read_set.marker for group, read_set in self.read_sets.items()}
 
 
 class ClaimLocation(NamedTuple):
@@ -245,8 +240,9 @@ class ShardedSearch:
             earlier, replica = self._runners_up.pop((group, collection), None), self._directory.group_replica(group)
             if earlier is not None and earlier[0] == query and replica is not None:
                 with suppress(NotFound, Resharded):
-                    info, (digest, count) = database_machine(replica).collection(collection), earlier[1].read_set.marker
-                    if info.digest == format_documents_digest(int.from_bytes(digest), count, info.document_bytes):
+                    info, read_set = database_machine(replica).collection(collection), earlier[1].read_set
+                    digest, count = int.from_bytes(read_set.digest), read_set.document_count
+                    if info.digest == format_documents_digest(digest, count, info.document_bytes):
                         unchanged[group] = earlier[1]
         return unchanged
 

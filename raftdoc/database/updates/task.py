@@ -91,17 +91,12 @@ class UpdateTask:
         """
         return self.plan.spec.upsert and is_collection_not_found(error) and not isinstance(error, CollectionReplaced)
 
-    async def admit(self, step: WriteStep) -> SearchCheck | None:
-        """Let the command with a step pass this task's reservation, and return the check that it has to carry."""
-        check = self.search.check
-        if check is not None:
-            await self.reservation.admit(check.read_set.marker)
-        elif step[2] is None:
-            # The leader could not recognize a step without a revision, and no other write can defeat it.
+    def prepare_write(self, step: WriteStep) -> SearchCheck | None:
+        """Return the check that a step's command has to carry, and release the reservation if it needs none."""
+        if self.search.check is None and step[2] is None:
+            # No other write can defeat a step that checks neither a search nor a revision.
             self.reservation.release()
-        else:
-            await self.reservation.admit(step[1:3])
-        return check
+        return self.search.check
 
     def write_command(self, command: bytes) -> Awaitable[Outcome]:
         named = self.plan.spec.named

@@ -168,11 +168,9 @@ class UpdateService:
     async def _attempt_batch(
         self, request: Request, database: str, collection: str, first: UpdatePlan, reservation: DocumentReservation
     ) -> FilterUpdateResult | None:
-        (now_ms, seed), level = self._time_and_seed(request), self._writes.level
+        now_ms, seed = self._time_and_seed(request)
         following = (
-            UpdatePlan(
-                restrict_spec_to_rights(request, database, collection, spec, level), now_ms, seed + number, level
-            )
+            UpdatePlan(restrict_spec_to_rights(request, database, collection, spec), now_ms, seed + number)
             for number, spec in enumerate(first.spec.following, 1)
         )
         is_long = any(map(_is_large_spec, [first.spec, *first.spec.following]))
@@ -191,7 +189,6 @@ class UpdateService:
         search = None
         if read_set is not None:
             search = SearchCheck(None, read_set)
-            await reservation.admit(read_set.marker)
         else:
             reservation.release()
         command = commands.write_many(
@@ -246,14 +243,14 @@ class UpdateService:
             permitted = await self._reads.chunk_access.for_filter(
                 request, database, collection, spec.filter, READ_AND_WRITE
             )
-            spec = restrict_spec_to_rights(permitted, database, collection, spec, self._writes.level)
+            spec = restrict_spec_to_rights(permitted, database, collection, spec)
         now_ms, seed = self._time_and_seed(request)
         if isinstance(spec.update, list) or (isinstance(spec.update, dict) and "$currentDate" in spec.update):
             # The document may be computed on this node, and a validator must then see the same time.
             request.now_ms = now_ms
         if _is_large_spec(spec):
-            return await self._queries.run_in_thread(UpdatePlan, spec, now_ms, seed, self._writes.level)
-        return UpdatePlan(spec, now_ms, seed, self._writes.level)
+            return await self._queries.run_in_thread(UpdatePlan, spec, now_ms, seed)
+        return UpdatePlan(spec, now_ms, seed)
 
     def _time_and_seed(self, request: Request) -> tuple[int, int]:
         """Return the current time and the random seed for a request's plan."""
@@ -264,9 +261,7 @@ def _is_large_spec(spec: UpdateSpec) -> bool:
     return is_long_request([spec.filter, spec.update, spec.array_filters, spec.projection], INLINE_PARSE_VALUES_MAX)
 
 
-def restrict_spec_to_rights(
-    request: Request, database: str, collection: str, spec: UpdateSpec, level: int
-) -> UpdateSpec:
+def restrict_spec_to_rights(request: Request, database: str, collection: str, spec: UpdateSpec) -> UpdateSpec:
     """Return the update, narrowed to the documents that the caller of a request may change."""
     if request.caller is None:
         return spec
@@ -279,6 +274,5 @@ def restrict_spec_to_rights(
             reveals=spec.reveals_document,
             is_delete=spec.is_delete,
             is_upsert=spec.upsert,
-            level=level,
         )
     )

@@ -40,7 +40,6 @@ from raftdoc.errors import (
     suppress_missing,
 )
 from raftdoc.ids import GroupId
-from raftdoc.levels import Feature
 from raftdoc.limits import NS_PER_MS, NS_PER_S
 from raftdoc.routing.directory import database_machine
 from raftdoc.routing.fan_out import fan_out
@@ -254,7 +253,7 @@ class PrimaryShard:
             # The database was recreated without shards, and its single group executes the write itself.
             return None
         collection_id = 0 if info is None else info.id
-        near = (distribution.rule or "") if self._node.level >= Feature.KEY_DISTRIBUTIONS else None
+        near = distribution.rule or ""
         command = self._build_registration(request, collection_id, key._replace(whole=whole, begun_ms=0), near)
         if info is None and must_exist:
             await self.finish_drop(record, request.deadline_ns)
@@ -269,9 +268,9 @@ class PrimaryShard:
         is_same = registered == collection_id
         # The write that first used the key may itself have created the collection, with the default distribution.
         near_then = None if registered is None else outcome.data.get("near", None if registered else "")
-        if self._node.level >= Feature.KEY_GENERATIONS and can_be_reused(key.key):
+        if can_be_reused(key.key):
             key = key._replace(begun_ms=outcome.time_ms)
-        return KeyRecord(registered or 0, is_same, is_same or near_then == (distribution.rule or ""), key)
+        return KeyRecord(registered or 0, is_same, is_same or near_then == near, key)
 
     async def is_registered_for(self, request: Request, database: str, collection: str) -> bool:
         """Return whether a request's key is registered for the collection that has this name now."""

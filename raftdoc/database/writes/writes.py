@@ -67,11 +67,6 @@ class CommandWriter:
         self._primary = primary
         self._predecessors = predecessors
 
-    @property
-    def level(self) -> int:
-        """The cluster version, as this node knows it."""
-        return self._directory.cluster_version
-
     def window_factor(self, request: Request, database: str) -> int:
         """Return the `Router.write_window_factor` of the group that `write` sends a bulk's chunks to."""
         group = self._known_group(request, database)
@@ -145,14 +140,14 @@ class CommandWriter:
             if limits_writes(request, database, collections):
                 return self._write_in_bucket(request, command, names, after)
         if request.caller is not None or not request.validates or request.now_ms:
-            command = add_write_guards(request, database, command, self.level)
+            command = add_write_guards(request, database, command)
         return self._route(request, command, names, after)
 
     async def _write_in_bucket(
         self, request: Request, command: bytes, names: WriteErrorContext, after: commands.PreviousChunk | None
     ) -> Outcome:
         async with self.chunk_access.writing(request, names[0], list_writes(command)) as permitted:
-            return await self._route(request, add_write_guards(permitted, names[0], command, self.level), names, after)
+            return await self._route(request, add_write_guards(permitted, names[0], command), names, after)
 
     async def _route_after(
         self, writers: set[DocumentWriter], request: Request, command: bytes, names: WriteErrorContext

@@ -17,7 +17,6 @@ from raftdoc.errors import NotFound
 from raftdoc.gateway.change_streams.event_times import EventClusterTimes
 from raftdoc.gateway.request.command import MongoCommand
 from raftdoc.gateway.request.databases import write_creating_database
-from raftdoc.levels import Feature
 from raftdoc.statemachine.documents.guards import check_size_with_grants
 
 ROW_FILTER_OPERATION_NAMES: Final = {"enter": "insert", "leave": "delete"}
@@ -75,8 +74,7 @@ class DatabaseSource:
 
     def require_keys(self, required: RequiredKeys) -> None:
         """Let the source omit the writes that lack these keys: see `FeedScopeParameters.required`."""
-        if self._database.level >= Feature.KEYED_FEEDS:
-            self._scope = FeedScope(self._scope.subject._replace(required=required))
+        self._scope = FeedScope(self._scope.subject._replace(required=required))
 
     def find_holder(self, command: MongoCommand) -> TokenHolder:
         return TokenHolder.for_reader(self._name, self._find_row_filter(command))

@@ -48,7 +48,6 @@ from raftdoc.gateway.transactions.open_transactions import (
 )
 from raftdoc.gateway.transactions.snapshot_isolation import TransactionSnapshot
 from raftdoc.ids import CATALOG_GROUP, GroupId, Index
-from raftdoc.levels import Feature
 from raftdoc.limits import DATABASES_MAX, NS_PER_MS, VALIDATION_KEEP_MS
 from raftdoc.routing.fan_out import fan_out
 from raftdoc.routing.fast_path import maybe_await
@@ -57,7 +56,7 @@ from raftdoc.routing.requests import Request
 from raftdoc.statemachine.catalog.records import DatabaseRecord
 from raftdoc.statemachine.outcome import Idempotency
 from raftdoc.statemachine.transactions import checks
-from raftdoc.statemachine.transactions.transaction_limits import LARGE_LIMITS, limits_for_version
+from raftdoc.statemachine.transactions.transaction_limits import LARGE_LIMITS
 
 CHANGE_LOG_RECHECK_MS: Final = VALIDATION_KEEP_MS // 5
 """How long a node assumes that a database's change log is still enabled, without checking again."""
@@ -94,8 +93,6 @@ class CommitCommands:
         self._transactions = transactions
         self._followed: dict[str, tuple[GroupId | None, int]] = {}
         """For each database name: its primary shard, and until when its change log is known to be enabled."""
-        self._upgraded_ns: int | None = None
-        """A time at which the cluster was known to have no nodes of 0.5.0."""
 
     def command_specs(self) -> Mapping[str, CommandSpec]:
         fields = frozenset({RECOVERY_TOKEN_FIELD})
@@ -112,7 +109,7 @@ class CommitCommands:
         """
         database, request = transaction.database, command.build_step_request()
         request.barriers = {}
-        level, record = self._database.level, self._database.record_of(database)
+        record = self._database.record_of(database)
         is_sharded = record is not None and bool(record.parts)
         if is_sharded or await self._database.precommit_checks.is_unsharded_and_local(request, database):
             # The command's reads reuse the read barrier that confirmed the database name.
@@ -127,21 +124,18 @@ class CommitCommands:
         transaction.record = transaction.record or self._database.record_of(transaction.database)
         if transaction.record is None:
             raise write_conflict_error(NotFound("database", transaction.database))
-        transaction.limits = limits_for_version(level)
         await self._assign_transaction(command, transaction)
-        await self._take_snapshot(command, transaction, collection, level)
+        await self._take_snapshot(command, transaction, collection)
 
-    async def _take_snapshot(
-        self, command: MongoCommand, transaction: OpenTransaction, collection: str, level: int
-    ) -> None:
+    async def _take_snapshot(self, command: MongoCommand, transaction: OpenTransaction, collection: str) -> None:
         """Take the snapshot of a new transaction, unless it is serializable.
 
         Raises:
             CommandRefused: a serializable transaction has `atClusterTime`.
         """
         concern, caller, database = command.body.get("readConcern") or {}, command.request.caller, transaction.database
-        has_time, setting = concern.get("atClusterTime") is not None, self._settings.mongo_isolation
-        has_snapshots = level >= Feature.DRIVER_SNAPSHOTS if setting is None else setting == "snapshot"
+        has_time = concern.get("atClusterTime") is not None
+        has_snapshots = self._settings.mongo_isolation != "serializable"
         if transaction.snapshot is not None:
             # A driver can send `startTransaction` with several commands.
             transaction.before_query = None
@@ -158,16 +152,13 @@ class CommitCommands:
         if caller is not None and not caller.rights.can_see(database):
             # A caller without access can get here, because a bulkWrite's privileges are checked later.
             return
-        may_be_narrow = level >= Feature.ONE_SHARD_QUERIES and not transaction.has_lost_snapshot
+        may_pin = not transaction.has_lost_snapshot
         try:
             if has_time:
                 snapshot.fix_at((await self._snapshots.resolve_snapshot(command, database)).indexes)
-            elif (
-                snapshot.is_sharded and may_be_narrow and self._transactions.exactness.expects_one_shard(snapshot.kind)
-            ):
+            elif snapshot.is_sharded and may_pin and self._transactions.exactness.expects_one_shard(snapshot.kind):
                 snapshot.narrow()
             else:
-                may_pin = level >= Feature.DRIVER_SNAPSHOTS and not transaction.has_lost_snapshot
                 wants_exact = self._transactions.exactness.needs_exact(snapshot.kind, command.started_ns)
                 await snapshot.take(command.build_step_request(), may_pin=may_pin, wants_exact=wants_exact)
         except NotFound as error:
@@ -257,15 +248,6 @@ class CommitCommands:
         request.idempotency = Idempotency(
             f"{key}:node", fingerprint.digest(), ASSIGNMENT_RETENTION_MS, owner=request.key_owner
         )
-        record, now_ns = self._database.record_of(database), self._database.now_ns()
-        if self._upgraded_ns is None and self._database.level >= Feature.ONE_SHARD_COMMITS:
-            self._upgraded_ns = now_ns
-        # Safety: a node of 0.5.0 records its assignments only in the primary shard.
-        has_old_records = self._database.first_level < Feature.ONE_SHARD_COMMITS and (
-            self._upgraded_ns is None or now_ns < self._upgraded_ns + ASSIGNMENT_RETENTION_MS * NS_PER_MS
-        )
-        if has_old_records and (record is None or record.parts):
-            await self._send_commit(request, database)
         request.key_scope = "one_shard"
         await self._send_commit(request, database)
 
@@ -346,8 +328,7 @@ class CommitCommands:
             return {"ok": 1.0}
         request = self._build_short_request(command, more_ms=transaction.step_count // STEPS_PER_MS)
         request.idempotency = _build_idempotency(transaction.key, COMMIT_PAYLOAD, request)
-        # Safety: the recovery of a node of 0.5.0 asks only the primary shard.
-        request.is_key_fresh = self._database.level >= Feature.ONE_SHARD_COMMITS
+        request.is_key_fresh = True
         try:
             await self._commit(request, transaction, transaction.writes)
         except KeyReused:
@@ -402,7 +383,7 @@ class CommitCommands:
         session = encode_session(transaction.key)
         checked = transaction.checks
         if transaction.holding_turn is not None:
-            await self._database.turns.admit(transaction.holding_turn, request)
+            self._database.turns.admit(transaction.holding_turn, request)
         try:
             await self._send_commit(request, transaction.database, checked, writes, session)
         except TransactionConflict as conflict:
@@ -533,7 +514,6 @@ class CommitCommands:
         """
         request = self._build_short_request(command, record)
         fence = request.idempotency = _build_idempotency(key, FENCE_PAYLOAD, request)
-        # Safety: fence the shards at any cluster version, because the committing node may know a higher one.
         request.key_scope = "all_groups"
         try:
             await self._send_commit(request, record.name)

@@ -8,7 +8,7 @@ from typing import Final
 
 from raftdoc.access.grants import Verb
 from raftdoc.database.database import Database
-from raftdoc.errors import NoLeader, UpgradeUnfinished
+from raftdoc.errors import NoLeader
 from raftdoc.errors.mongo_codes import TYPE_MISMATCH
 from raftdoc.gateway.monitoring.sessions import RecentSessions
 from raftdoc.gateway.options.field_types import check_known_fields, wrong_value_error
@@ -40,7 +40,7 @@ class SessionCommands:
         patterns = [(_parse_session(lsid), caller.name if caller else "") for lsid in command.get_list(command.name)]
         if caller is not None or self._database.access.is_open:
             # Every driver sends this when it closes, so it must not fail because of another node.
-            with suppress(NoLeader, UpgradeUnfinished):
+            with suppress(NoLeader):
                 await self._abort(command, patterns)
         return {"ok": 1.0}
 
@@ -67,7 +67,7 @@ class SessionCommands:
 
     async def _abort(self, command: MongoCommand, patterns: Sequence[SessionPattern]) -> Body:
         request = self._database.build_internal_request(command.request)
-        await self._database.diagnostics.activity.kill_sessions(request, patterns, self._database.level)
+        await self._database.diagnostics.activity.kill_sessions(request, patterns)
         return {"ok": 1.0}
 
 

@@ -30,6 +30,7 @@ from raftdoc.query.reads.find import FindQuery
 from raftdoc.query.updates.numbers import TIMESTAMP_TYPE_SPEC
 from raftdoc.statemachine.documents import update_steps
 from raftdoc.statemachine.documents.update_steps import EncodedChange, ReturnDocument
+from raftdoc.statemachine.transactions.transaction_limits import LARGE_LIMITS
 
 CURRENT_DATE: Final = "$currentDate"
 REPEATED_UPDATE_BYTES_MAX: Final = 512
@@ -65,17 +66,17 @@ def has_same_matches(plan: UpdatePlan, changed: Set[str] | None) -> bool:
     return plan.sort is None or changed.isdisjoint([field.path[0] for field in plan.sort.fields])
 
 
-def build_plans(specs: Sequence[UpdateSpec], now_ms: int, level: int, seed: int) -> list[UpdatePlan]:
+def build_plans(specs: Sequence[UpdateSpec], now_ms: int, seed: int) -> list[UpdatePlan]:
     """Return the plan of the first statement, and the plans of the next ones if one search can serve them all.
 
     Raises:
         InvalidQuery: the first statement is not valid. A later one reports its error when it comes first.
     """
-    plans = [_build_plan(specs[0], now_ms, level, seed)]
+    plans = [_build_plan(specs[0], now_ms, seed)]
     if len(specs) > 1 and _can_share_search(plans[0]):
         with suppress(InvalidRequest):
             for spec in specs[1:]:
-                plan = _build_plan(spec, now_ms, level, seed)
+                plan = _build_plan(spec, now_ms, seed)
                 if not _can_share_search(plan):
                     break
                 plan.context = plans[0].context
@@ -87,12 +88,12 @@ def _can_share_search(plan: UpdatePlan) -> bool:
     return plan.only_id_key is not None or (plan.is_filter_cheap and can_match_in_memory(plan))
 
 
-def _build_plan(wanted: UpdateSpec, now_ms: int, level: int, seed: int) -> UpdatePlan:
+def _build_plan(wanted: UpdateSpec, now_ms: int, seed: int) -> UpdatePlan:
     """Build the plan of a change, with `$currentDate` replaced by a `$set` of the current date.
 
     The commit may evaluate the change again, and would otherwise use a different date.
     """
-    plan = UpdatePlan(wanted, now_ms, seed, level)
+    plan = UpdatePlan(wanted, now_ms, seed)
     if not isinstance(wanted.update, dict) or CURRENT_DATE not in wanted.update:
         return plan
     update: dict[str, Any] = dict(wanted.update)
@@ -101,7 +102,7 @@ def _build_plan(wanted: UpdateSpec, now_ms: int, level: int, seed: int) -> Updat
         for path, form in update.pop(CURRENT_DATE).items()
     }
     update["$set"] = update.get("$set", {}) | dates
-    return UpdatePlan(replace(wanted, update=update), now_ms, seed, level)
+    return UpdatePlan(replace(wanted, update=update), now_ms, seed)
 
 
 def make_shared_search(plans: Sequence[UpdatePlan], query: FindQuery) -> ReadWork[FindResult]:
@@ -178,8 +179,8 @@ def _compute_statement(
         TooLarge: the new documents exceed the limits of a transaction.
     """
     wanted, changed, writes = plan.spec, FilterUpdateResult(matched=len(found)), list[BufferedWrite]()
-    change, limits = _choose_change_to_buffer(plan, found, len(transaction.writes)), transaction.limits
-    bytes_max = limits.byte_count if change is None else limits.work_bytes
+    change = _choose_change_to_buffer(plan, found, len(transaction.writes))
+    bytes_max = LARGE_LIMITS.byte_count if change is None else LARGE_LIMITS.work_bytes
     shown, document, byte_count = b"null", None, 0
     for before in found:
         document = decode_json(before)

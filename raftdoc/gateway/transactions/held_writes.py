@@ -88,6 +88,7 @@ from raftdoc.query.plans.inline_cost import LARGE_DOCUMENT_BYTES, has_too_many_p
 from raftdoc.query.reads import answers, requests
 from raftdoc.query.reads.prepared import PreparedRead
 from raftdoc.routing.requests import Request
+from raftdoc.statemachine.transactions.transaction_limits import LARGE_LIMITS
 
 T = TypeVar("T")
 
@@ -128,7 +129,7 @@ class TransactionWriteBuffer:
     ) -> dict[int, RaftdocError]:
         """Buffer inserts. If one fails, return a dict that maps its position to its error; otherwise {}."""
         await self._begin_statement(transaction, command)
-        transaction.limits.check_counts(0, len(transaction.writes) + len(items))
+        LARGE_LIMITS.check_counts(0, len(transaction.writes) + len(items))
         writes = map(BufferedWrite.for_insert, items.values())
         refused = await self._buffer_writes(transaction, command, collection, writes)
         return {} if refused is None else {[*items][refused.position]: refused.error}
@@ -175,7 +176,7 @@ class TransactionWriteBuffer:
             with suppress(AccessDenied, InvalidRequest):
                 for spec in offered[1:]:
                     specs.append(await self._restrict_to_rights(command, collection, spec))
-        parse = partial(build_plans, specs, database.wall_ms(), database.level, database.now_ns())
+        parse = partial(build_plans, specs, database.wall_ms(), database.now_ns())
         parts = [part for spec in specs for part in (spec.filter, spec.update, spec.array_filters, spec.projection)]
         return await self._run_parser(parse, [*filter(None, parts)])
 
@@ -183,7 +184,7 @@ class TransactionWriteBuffer:
         permitted = await self._database.chunk_access.for_filter(
             command.request, command.database, collection, wanted.filter, READ_AND_WRITE
         )
-        return restrict_spec_to_rights(permitted, command.database, collection, wanted, self._database.level)
+        return restrict_spec_to_rights(permitted, command.database, collection, wanted)
 
     async def _compute(
         self, transaction: OpenTransaction, command: MongoCommand, collection: str, plans: Sequence[UpdatePlan]
@@ -259,8 +260,8 @@ class TransactionWriteBuffer:
         Raises:
             TooLarge: the documents exceed the limits of a transaction, or of a shared search.
         """
-        wanted, limits = plans[0].spec, transaction.limits
-        count_max, bytes_max, takes_all = limits.write_count, limits.work_bytes, wanted.multi or len(plans) > 1
+        takes_all = plans[0].spec.multi or len(plans) > 1
+        count_max, bytes_max = LARGE_LIMITS.write_count, LARGE_LIMITS.work_bytes
         if len(plans) > 1:
             count_max, bytes_max = 2 * len(plans), BATCH_BYTES_MAX
         body = _build_search_body(plans, min(count_max + 1, LIST_LIMIT_MAX) if takes_all else 1)

@@ -52,7 +52,7 @@ from raftdoc.read_sets.projections import ReadProjection
 from raftdoc.routing.requests import Request
 from raftdoc.statemachine.catalog.records import DatabaseRecord
 from raftdoc.statemachine.transactions import checks
-from raftdoc.statemachine.transactions.transaction_limits import SMALL_LIMITS, TransactionLimits
+from raftdoc.statemachine.transactions.transaction_limits import LARGE_LIMITS
 
 LIFETIME_S_MAX: Final = 60
 """The lifetime of a transaction. Drivers expect it to expire after a minute."""
@@ -114,7 +114,6 @@ class OpenTransaction:
     """
     caller: Caller | None = None
     """The sender of the first command, with its rights at that time."""
-    limits: TransactionLimits = SMALL_LIMITS
     """The transaction limits of the cluster version, set by the first command."""
     snapshot: TransactionSnapshot | None = None
     """What all reads see. None for a serializable transaction, which reads the current state."""
@@ -268,8 +267,8 @@ class OpenTransaction:
             CommandRefused: the transaction has ended in the meantime.
         """
         self.check_open()
-        self.limits.check_counts(0, len(self.writes) + len(writes))
-        self.limits.check_bytes(self.byte_count + sum([write.item.byte_count for write in writes]))
+        LARGE_LIMITS.check_counts(0, len(self.writes) + len(writes))
+        LARGE_LIMITS.check_bytes(self.byte_count + sum([write.item.byte_count for write in writes]))
 
     def check_not_failed(self) -> None:
         """Reject a command that arrives after a non-retryable error aborted the transaction.
@@ -458,7 +457,7 @@ class TransactionRegistry:
         return recorded
 
     def _add_read(self, transaction: OpenTransaction, read: TransactionRead, byte_count: int) -> TransactionRead:
-        count_max = transaction.limits.check_count
+        count_max = LARGE_LIMITS.check_count
         if len(transaction.reads) >= count_max or transaction.checks_bytes + byte_count > ATOMIC_BATCH_BYTES_MAX:
             raise TooLarge("what a transaction reads", limit=count_max, unit="different queries, or 8 MiB of them")
         self._reserve_memory(transaction, byte_count)

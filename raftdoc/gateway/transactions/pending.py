@@ -58,6 +58,7 @@ from raftdoc.read_sets.projections import ReadProjection
 from raftdoc.routing.fast_path import MaybeAwaitable, maybe_await
 from raftdoc.routing.requests import Request
 from raftdoc.statemachine.draft import DraftOrder
+from raftdoc.statemachine.transactions.transaction_limits import LARGE_LIMITS
 
 T = TypeVar("T")
 
@@ -308,7 +309,7 @@ class TransactionReader:
         if not writes:
             return None
         byte_count = sum([write.item.byte_count for write in writes])
-        if len(writes) > len(transaction.writes) or byte_count > transaction.limits.byte_count:
+        if len(writes) > len(transaction.writes) or byte_count > LARGE_LIMITS.byte_count:
             # These derived writes may exceed the limits of a command. The original writes are known to fit.
             writes = transaction.writes
         return await self.encode_writes(writes, transaction)

@@ -69,10 +69,6 @@ def tuples_to_lists(value: MsgpackValue) -> MsgpackValue:
     return value
 
 
-_OMITTED_TERMS: Final[tuple[Any, ...]] = (False, b"", None, False, ())
-"""The values of the last five terms of a call, if its sender has omitted them."""
-
-
 class RpcCall(NamedTuple):
     """A decoded RPC."""
 
@@ -113,13 +109,9 @@ def encode_call(
 ) -> bytes:
     """Encode an operation together with its request's requirements: consistency, tokens and idempotency key."""
     caller = request.caller
-    # Only `Feature.ACCESS_RULES` allows lookups, so no older node gets more than two fields.
     sender = None if caller is None else (caller.identity, caller.number, *caller.rights.bindings.items())
     pin = None if request.snapshot is None else request.snapshot.pin
-    key = request.idempotency
-    # Nodes below `Feature.KEY_GENERATIONS` do not accept the last field.
-    fields = key if key is None or key.begun_ms else key[:-1]
-    terms = request.consistency, request.max_staleness_ms, request.min_index, fields, sender, pin
+    terms = request.consistency, request.max_staleness_ms, request.min_index, request.idempotency, sender, pin
     asks = request.joined_reads is not None, not request.validates, request.written is not None, request.at
     later = *asks, is_divided, parent, request.required_collection, is_queued
     routes = (request.routes,) if request.routes and kind.has_routes else ()
@@ -142,8 +134,7 @@ def decode_call(data: bytes, kinds: Mapping[str, RpcKind[Any]], deadline_ns: int
 def _decode_call(data: bytes, kinds: Mapping[str, RpcKind[Any]], deadline_ns: int) -> RpcCall:
     name, database, arguments, terms = msgpack.unpackb(data, strict_map_key=False)
     consistency, max_staleness_ms, min_index, idempotency, sender, pin, attempt, now_ms, *later = terms
-    notes_joins, is_unvalidated, notes_time, at, *rest = later or (False, False, False, ())
-    is_divided, parent, required_collection, is_queued, routes = tuple(rest) + _OMITTED_TERMS[len(rest) :]
+    notes_joins, is_unvalidated, notes_time, at, is_divided, parent, required_collection, is_queued, *routes = later
     kind = kinds[name]
     request = Request(
         deadline_ns,
@@ -154,7 +145,7 @@ def _decode_call(data: bytes, kinds: Mapping[str, RpcKind[Any]], deadline_ns: in
         is_forwarded=True,
         attempt=attempt,
         required_collection=required_collection,
-        routes=tuple(map(Route._make, routes)) if routes else (),
+        routes=tuple(map(Route._make, routes[0])) if routes else (),
         now_ms=now_ms,
         joined_reads=JoinedReads() if notes_joins else None,
         validates=not is_unvalidated,

@@ -8,7 +8,6 @@ from enum import IntEnum
 from raftdoc.access.issuers import Issuer, PublicKey
 from raftdoc.access.passwords import PasswordKeys
 from raftdoc.access.quotas import QuotaChange
-from raftdoc.levels import SERVED_VERSION_MIN, Feature
 from raftdoc.statemachine.commands.envelope import encode, optional_field
 from raftdoc.statemachine.commands.ops import Op
 from raftdoc.statemachine.outcome import Idempotency
@@ -110,9 +109,7 @@ def set_issuer(
     Outcome: ok with created, data = number of the change; precondition_failed; limit_reached; role_not_found with
     data = the role; conflict with a detail.
     """
-    fields = settings.to_fields()
-    needs = Feature.ISSUER_OPTIONS if len(fields) == len(settings) else SERVED_VERSION_MIN
-    return encode(Op.SET_ISSUER, idempotency, name, fields, must_be_new, needs=needs)
+    return encode(Op.SET_ISSUER, idempotency, name, settings.to_fields(), must_be_new)
 
 
 def set_ban(name: str, subject: str, *, is_banned: bool, idempotency: Idempotency | None = None) -> bytes:
@@ -120,7 +117,7 @@ def set_ban(name: str, subject: str, *, is_banned: bool, idempotency: Idempotenc
 
     Outcome: ok with created, data = number of the change; issuer_not_found; conflict with a detail.
     """
-    return encode(Op.SET_BAN, idempotency, name, subject, is_banned, needs=Feature.ISSUER_OPTIONS)
+    return encode(Op.SET_BAN, idempotency, name, subject, is_banned)
 
 
 def set_issuer_keys(

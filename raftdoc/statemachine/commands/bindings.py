@@ -7,10 +7,9 @@ from typing import NamedTuple, TypeAlias
 
 import msgpack
 
-from raftdoc.levels import Feature
 from raftdoc.statemachine.commands.envelope import encode
 from raftdoc.statemachine.commands.inspection import request_of
-from raftdoc.statemachine.commands.ops import Op
+from raftdoc.statemachine.commands.ops import LEVEL_OFFSET, Op
 
 Places: TypeAlias = Mapping[bytes, int | None]
 """A place for each of some id keys, or None for an id without one."""
@@ -31,7 +30,7 @@ class Route(NamedTuple):
 
 def wrap_with_routes(command: bytes, routes: Sequence[Route]) -> bytes:
     """Wrap a command with its routes. Outcome: that of the inner command; moved."""
-    encoded: bytes = msgpack.packb((Op.ROUTED.number, Feature.SHARD_KEYS, request_of(command), routes, command))
+    encoded: bytes = msgpack.packb((Op.ROUTED.number, command[LEVEL_OFFSET], request_of(command), routes, command))
     return encoded
 
 
@@ -40,4 +39,4 @@ def bind(collection: str, shard_key: str, places: Places) -> bytes:
 
     Outcome: ok, data = [collection id, [the binding of each id, or nil]]; moved; locked.
     """
-    return encode(Op.BIND, None, collection, shard_key, places, needs=Feature.SHARD_KEYS)
+    return encode(Op.BIND, None, collection, shard_key, places)

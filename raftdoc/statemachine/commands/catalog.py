@@ -8,7 +8,6 @@ from typing import Any, Final
 
 from raftdoc.access.quotas import QuotaChange
 from raftdoc.ids import ClusterId, GroupId, NodeId, StoreId
-from raftdoc.levels import Feature
 from raftdoc.limits import NODE_GROUPS_MAX, REPLICAS
 from raftdoc.placement.policy import NO_POLICY, PlacementPolicy, PolicyChange
 from raftdoc.placement.view import NodeState
@@ -97,7 +96,7 @@ def place_group(
     fields = group, generation, tuple(replicas), note
     if policy is None:
         return encode(Op.PLACE_GROUP, None, *fields, *optional_field(read_replicas))
-    return encode(Op.PLACE_GROUP, None, *fields, read_replicas, tuple(policy), needs=Feature.PLANNED_POLICIES)
+    return encode(Op.PLACE_GROUP, None, *fields, read_replicas, tuple(policy))
 
 
 def settle_group(group: GroupId, generation: int) -> bytes:

@@ -9,7 +9,6 @@ from typing import NamedTuple, TypeAlias
 import msgpack
 
 from raftdoc.document.shard_hash import hash_of
-from raftdoc.levels import Feature
 from raftdoc.statemachine.claims.table import CLAIM_KEY_BYTES, ClaimEntry
 from raftdoc.statemachine.commands.envelope import encode
 from raftdoc.statemachine.commands.inspection import request_of
@@ -123,7 +122,7 @@ def take_claims(table: ClaimTableRef, ticket: bytes, takes: Sequence[ClaimUpdate
     Outcome: ok, data = [[position of a take, [each conflicting `ListedClaim`]]]; moved.
     """
     if takes and takes[0].owner_hash is not None:
-        return encode(Op.TAKE_CLAIMS, None, *table, ticket, takes, is_shared, needs=Feature.SHARD_KEYS)
+        return encode(Op.TAKE_CLAIMS, None, *table, ticket, takes, is_shared)
     return encode(Op.TAKE_CLAIMS, None, *table, ticket, [take[:4] for take in takes], is_shared)
 
 

@@ -6,10 +6,9 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from raftdoc.document.json_writer import encode_json
-from raftdoc.levels import SERVED_VERSION_MIN, Feature
-from raftdoc.query.collections.options import KEY_OPTIONS, OPTIONS
+from raftdoc.query.collections.options import OPTIONS
 from raftdoc.query.indexes.definition import IndexDefinition
-from raftdoc.statemachine.commands.envelope import encode, encode_options, sort_keys_deeply
+from raftdoc.statemachine.commands.envelope import encode, encode_options, optional_field, sort_keys_deeply
 from raftdoc.statemachine.commands.ops import Op
 from raftdoc.statemachine.outcome import Idempotency
 
@@ -24,19 +23,13 @@ def create_collection(
     """Create a collection. Outcome: ok, created or not, data = its id; conflict (other options); limit_reached;
     invalid_query with the reason (a view would read itself)."""
     fields = name, encode_collection_options(options or {})
-    if tables is not None:
-        return encode(Op.CREATE_COLLECTION, idempotency, *fields, tables, needs=Feature.COLLATED_IDS)
-    return encode(Op.CREATE_COLLECTION, idempotency, *fields, needs=_version_for(options or {}))
+    return encode(Op.CREATE_COLLECTION, idempotency, *fields, *optional_field(tables))
 
 
 def set_collection(name: str, changes: dict[str, Any], *, idempotency: Idempotency | None = None) -> bytes:
     """Change options of a collection; null removes one. Outcome: ok, data = its id; collection_not_found;
     invalid_request with the reason (the resulting options contradict each other)."""
-    return encode(Op.SET_COLLECTION, idempotency, name, encode_collection_options(changes), needs=_version_for(changes))
-
-
-def _version_for(options: Mapping[str, Any]) -> int:
-    return SERVED_VERSION_MIN if options.keys().isdisjoint(KEY_OPTIONS) else Feature.SHARD_KEYS
+    return encode(Op.SET_COLLECTION, idempotency, name, encode_collection_options(changes))
 
 
 def encode_collection_options(options: Mapping[str, Any]) -> bytes:

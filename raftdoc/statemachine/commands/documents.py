@@ -9,7 +9,6 @@ import msgpack
 
 from raftdoc.document import DocumentId, id_key
 from raftdoc.errors import TooLarge
-from raftdoc.levels import SERVED_VERSION_MIN, Feature
 from raftdoc.limits import DOCUMENT_BYTES_MAX
 from raftdoc.statemachine.commands.envelope import encode, optional_field
 from raftdoc.statemachine.commands.inspection import request_of
@@ -22,7 +21,6 @@ from raftdoc.statemachine.documents.update_steps import (
     DocumentSelection,
     EncodedChange,
     ReturnDocument,
-    StepKind,
     WriteStep,
 )
 from raftdoc.statemachine.outcome import Idempotency
@@ -137,7 +135,7 @@ def modify(
     reason.
     """
     fields = collection, tuple(changes), step, int(answer), bytes_max, int(aim)
-    return encode(Op.MODIFY, idempotency, *fields, *optional_field(search), needs=_version_for_steps((step,)))
+    return encode(Op.MODIFY, idempotency, *fields, *optional_field(search))
 
 
 def write_many(
@@ -167,7 +165,7 @@ def write_many(
     if len(steps) > steps_max:
         raise TooLarge("one command", limit=steps_max, unit="documents", came=len(steps))
     fields = collection, tuple(changes), tuple(steps), int(mode), resume, bytes_max
-    return encode(Op.WRITE_MANY, idempotency, *fields, *optional_field(search), needs=_version_for_steps(steps))
+    return encode(Op.WRITE_MANY, idempotency, *fields, *optional_field(search))
 
 
 def wrap_with_guards(
@@ -196,22 +194,17 @@ def wrap_with_guards(
     guards = tuple([(name, filter) for name in names if (filter := guard(name)) is not None])
     for name in dict(guards):
         if rules is not None and (encoded_rules := rules(name)) is not None:
-            guards, level = (*guards, (RULES_GUARD_PREFIX + name, encoded_rules)), max(level, Feature.ACCESS_RULES)
+            guards = *guards, (RULES_GUARD_PREFIX + name, encoded_rules)
     if validates is not None and not any(map(validates, names)):
         guards = *guards, (SKIP_VALIDATION_GUARD, b"")
     for name, number in ((SIZE_GUARD, document_bytes_max), (TIME_GUARD, now_ms)):
         if number:
-            guards, level = (*guards, (name, b"%d" % number)), max(level, Feature.GUARD_TERMS)
+            guards = *guards, (name, b"%d" % number)
     if not guards:
         return command
     inner = op, level, None, *fields
     encoded: bytes = msgpack.packb((Op.GUARDED.number, level, request, guards, inner))
     return encoded
-
-
-def _version_for_steps(steps: Sequence[WriteStep]) -> int:
-    has_paths = any(step[0] == StepKind.UPDATED and step[4:] for step in steps)
-    return Feature.UPDATE_PATHS if has_paths else SERVED_VERSION_MIN
 
 
 class PreviousChunk(NamedTuple):

@@ -8,7 +8,7 @@ from typing import Any, Final
 import msgpack
 
 from raftdoc.document.json_writer import encode_json
-from raftdoc.levels import CLUSTER_VERSION_MAX, SERVED_VERSION_MIN, Feature
+from raftdoc.levels import CLUSTER_VERSION_MAX, SERVED_VERSION_MIN
 from raftdoc.statemachine.commands.ops import LEVEL_OFFSET, Op
 from raftdoc.statemachine.outcome import Idempotency
 
@@ -17,14 +17,10 @@ _LEVEL_BYTES: Final = tuple(bytes((level,)) for level in range(CLUSTER_VERSION_M
 
 def encode(op: Op, idempotency: Idempotency | None, *fields: Any, needs: int = SERVED_VERSION_MIN) -> bytes:
     """Encode a command. `needs` is the lowest cluster version that supports its op and its fields."""
-    level = needs
     request: tuple[Any, ...] | None = idempotency
-    if idempotency is not None:
-        if idempotency.begun_ms:
-            level = max(level, Feature.KEY_GENERATIONS)
-        else:
-            request = idempotency[: 5 if idempotency.owner else 3 if idempotency.whole is None else 4]
-    encoded: bytes = msgpack.packb((op.number, level, request, *fields))
+    if idempotency is not None and not idempotency.begun_ms:
+        request = idempotency[: 5 if idempotency.owner else 3 if idempotency.whole is None else 4]
+    encoded: bytes = msgpack.packb((op.number, needs, request, *fields))
     return encoded
 
 

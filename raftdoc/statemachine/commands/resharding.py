@@ -7,7 +7,6 @@ from typing import Any
 
 from raftdoc.document.shard_hash import HashRange
 from raftdoc.ids import GroupId, Index, NodeId
-from raftdoc.levels import Feature
 from raftdoc.placement.policy import PlacementPolicy
 from raftdoc.statemachine.commands.envelope import encode
 from raftdoc.statemachine.commands.ops import Op
@@ -71,7 +70,7 @@ def place_keys(split: GroupId, *, is_late: bool) -> bytes:
 
     `is_late`: the copy may have begun without this command, so none are. Outcome: ok, data = their ids; locked.
     """
-    return encode(Op.PLACE_KEYS, None, split, is_late, needs=Feature.SHARD_KEYS)
+    return encode(Op.PLACE_KEYS, None, split, is_late)
 
 
 def freeze(ticket: int) -> bytes:
@@ -144,7 +143,7 @@ def begin_split(
     fields = group, layout, tuple(placements), node_groups_max, reason
     if policy is None:
         return encode(Op.BEGIN_SPLIT, idempotency, *fields)
-    return encode(Op.BEGIN_SPLIT, idempotency, *fields, tuple(policy), needs=Feature.PLANNED_POLICIES)
+    return encode(Op.BEGIN_SPLIT, idempotency, *fields, tuple(policy))
 
 
 def advance_split(group: GroupId, ticket: int, state: str, note: str = "", *, key: Idempotency | None = None) -> bytes:
@@ -175,7 +174,7 @@ def set_auto_split(group: GroupId, *, is_auto: bool, idempotency: Idempotency | 
 
 def queue_split(group: GroupId, ticket: int, shard_count: int) -> bytes:
     """Set `ReshardingState.queued_count`. Only 0 needs the current ticket. Outcome: ok; database_not_found."""
-    return encode(Op.QUEUE_SPLIT, None, group, ticket, shard_count, needs=Feature.SHARD_KEYS)
+    return encode(Op.QUEUE_SPLIT, None, group, ticket, shard_count)
 
 
 def archive_layout(group: GroupId, layout: int, expires_ms: int) -> bytes:

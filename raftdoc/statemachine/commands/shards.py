@@ -7,7 +7,6 @@ from typing import TypeAlias
 
 from raftdoc.document.shard_hash import HashRange
 from raftdoc.ids import Index
-from raftdoc.levels import Feature
 from raftdoc.statemachine.commands.envelope import encode
 from raftdoc.statemachine.commands.ops import Op
 from raftdoc.statemachine.outcome import Idempotency
@@ -61,7 +60,7 @@ def register_idempotency_key(
     "near" and "is_divided": whether the write spans several groups}; or the error that rejects the key.
     """
     if near is not None:
-        return encode(Op.REGISTER_KEY, idempotency, collection_id, is_deletion, near, needs=Feature.KEY_DISTRIBUTIONS)
+        return encode(Op.REGISTER_KEY, idempotency, collection_id, is_deletion, near)
     if is_deletion:
         return encode(Op.REGISTER_KEY, idempotency, collection_id, True)
     return encode(Op.REGISTER_KEY, idempotency, collection_id)

@@ -61,11 +61,6 @@ class SearchReadSet(NamedTuple):
     sequence_number: int = 0
     """The position of that document in the insertion order, if the search takes the oldest match."""
 
-    @property
-    def marker(self) -> tuple[bytes, int]:
-        """Two adjacent fields, by which a hold recognizes the command with this read set."""
-        return self.digest, self.document_count
-
 
 class SearchCheck(NamedTuple):
     """The search that a MODIFY or WRITE_MANY depends on. A transaction has it as a SINCE check."""

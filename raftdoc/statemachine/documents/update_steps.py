@@ -241,11 +241,6 @@ def should_log_paths(paths: bytes, document: bytes) -> bool:
     return 0 < len(paths) <= min(len(document) + PATHS_EXCESS_BYTES_MAX, PATHS_BYTES_MAX)
 
 
-def convert_for_version(level: int, step: WriteStep) -> WriteStep:
-    """Convert a step to a form that cluster version `level` supports."""
-    return step[:4] if step[0] == StepKind.UPDATED and level < Feature.UPDATE_PATHS else step
-
-
 def delete_step(key: bytes, *, expected: int | None = None, change: int = NO_CHANGE) -> WriteStep:
     return int(StepKind.DELETE), key, expected, change
 

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 import pytest_asyncio
 
-from raftdoc.errors import InvalidDocument, InvalidRequest, UpdateRefused, UpgradeUnfinished
+from raftdoc.errors import InvalidDocument, InvalidRequest, UpdateRefused
 from raftdoc.query.collections.options import build_initial_options, check_options, select_creation_time_options
 from tests.database.shards.keyed import KEYED, Desk
 from tests.database.world import InProcessCluster
@@ -103,9 +103,3 @@ def test_impossible_key_is_rejected(options: dict[str, Any]) -> None:
 def test_restore_creates_a_collection_with_its_key_unless_that_awaits_a_split() -> None:
     assert select_creation_time_options({**KEYED, "placed_by_split": 2}) == KEYED
     assert select_creation_time_options({**KEYED, "awaits_split": True}) == {}
-
-
-async def test_key_needs_cluster_version_6() -> None:
-    async with InProcessCluster(3, old=["n3"]) as world:
-        with pytest.raises(UpgradeUnfinished):
-            await Desk(world).create()

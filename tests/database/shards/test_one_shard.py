@@ -79,8 +79,7 @@ async def test_read_of_one_shard_asks_no_other(shard_count: int) -> None:
             assert without_times(await shop.run(**command)) == without_times(await shop.run("one", **command))
 
 
-@pytest.mark.parametrize("old", [(), ("n2",)], ids=["current", "upgrading"])
-async def test_every_node_returns_the_results_of_an_unsharded_database(old: tuple[str, ...]) -> None:
+async def test_every_node_returns_the_results_of_an_unsharded_database() -> None:
     # The division fails in a shard that takes the friends that it lacks for missing.
     divide = {"$set": {"share": {"$divide": [1, {"$size": "$joined"}]}}}
     ranges = [
@@ -98,10 +97,10 @@ async def test_every_node_returns_the_results_of_an_unsharded_database(old: tupl
         join("orders", ORDERS_OF_ADA, "missing", "user"),
         join("sizes", {}, "users", "colour"),
     ]
-    async with loaded_shop(4, 4, old=old) as shop:
+    async with loaded_shop(4, 4) as shop:
         for command in [command for command, _ in READS] + leaving:
             expected = without_times(await shop.run("one", **command))
-            for node in shop.world.ids[::3] if old else shop.world.ids:
+            for node in shop.world.ids:
                 assert without_times(await shop.run("shop", node, **command)) == expected, (node, command)
 
 

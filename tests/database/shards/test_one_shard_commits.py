@@ -75,19 +75,6 @@ async def test_every_node_checks_the_writes_of_a_transaction_without_a_trial_and
             assert "shard_query" not in (await shop.measure(partial(insert, node, **{node: 8}))).rpcs
 
 
-async def test_commit_stays_in_the_primary_shard_while_a_node_of_the_last_release_may_recover_it() -> None:
-    async with metered_database(4, COLLECTIONS, 3, old=["n2"]) as shop:
-        numbers = count(1)
-
-        async def transact() -> None:
-            await shop.run("admin", **await begin(shop, next(numbers), ["ada"]))
-
-        plain = await shop.measure(transact)
-        assert plain.primary_entries
-        await shop.run("admin", hello=1, client=NODE_JS)
-        assert (await shop.measure(transact)).primary_entries > plain.primary_entries
-
-
 @pytest.mark.parametrize("names", [["ada"], ["ada", "bob", "cy", "dee"]], ids=["one shard", "several"])
 @pytest.mark.parametrize(
     "order",
@@ -104,15 +91,6 @@ async def test_all_nodes_report_the_same_outcome_of_a_commit(order: str, names: 
         is_applied = order.startswith("commit")
         assert set(codes) == {None if is_applied else NO_SUCH_TRANSACTION}
         assert len(await shop.run(find="orders")) == (len(names) if is_applied else 0)
-
-
-@pytest.mark.parametrize("is_applied", [True, False])
-async def test_commit_is_recovered_before_the_upgrade_is_finished(is_applied: bool) -> None:
-    async with metered_database(3, COLLECTIONS, 3, old=["n3"]) as shop:
-        commit = await begin(shop, 1, ["ada"])
-        nodes = ["n1", "n2"] if is_applied else ["n2", "n1"]
-        codes = {(await shop.send("admin", node, **commit)).get("code") for node in nodes}
-        assert codes == {None if is_applied else NO_SUCH_TRANSACTION}
 
 
 @pytest.mark.parametrize("step", ["assignment", "recovery"])

@@ -27,7 +27,6 @@ from raftdoc.database.updates.holds import HOLD_NS_MAX
 from raftdoc.document import id_key
 from raftdoc.gateway.server import GatewayServer
 from raftdoc.gateway.settings import GatewaySettings
-from raftdoc.levels import Feature
 from raftdoc.limits import NS_PER_S
 from raftdoc.node.document_holds import DocumentHold
 from raftdoc.node.lanes import Lane
@@ -230,18 +229,6 @@ async def test_transaction_commits_among_a_stream_of_unordered_bulks(shop: Shop,
     while not buying.done():
         await viewer.send(update="stock", updates=updates, ordered=False)
     assert 1 < buying.result() <= 3
-
-
-@pytest.mark.parametrize("kind", ["driver", "http"])
-@pytest.mark.parametrize("parts", [1, 3])
-async def test_turns_work_below_the_cluster_version_of_tickets(parts: int, kind: str) -> None:
-    async with InProcessCluster(3, old=["n3"], old_level=Feature.HOLD_TICKETS - 1) as world:
-        await world.database("n1").create_database(world.request(), "shop", {"parts": parts})
-        shop = Shop(world)
-        await shop.connect().send(insert="stock", documents=[{"_id": "a", "n": 0}])
-        for _ in world.ids:
-            # Each round takes four clients, so its transaction is on another node.
-            await test_transaction_commits_among_a_stream_of_plain_writes(shop, kind)
 
 
 @pytest.mark.parametrize("shop", [1], indirect=True)
@@ -555,7 +542,7 @@ async def test_only_contended_documents_are_reported_as_hot(shop: Shop, monkeypa
 PLANTED_BUGS = {
     "the queue ignores ages": (wait_queues, "insort", lambda queue, place, **_: queue.append(place)),
     "a turn holds back no writes": (DocumentHold, "should_block", lambda *_: False),
-    "a hold blocks its own commit": (DocumentHold, "is_admitted", lambda *_: False),
+    "a hold blocks its own commit": (turns.TransactionTurns, "admit", lambda *_: None),
 }
 
 
@@ -616,14 +603,14 @@ async def test_hot_document_is_reported_with_any_type_of_id(shop: Shop, id: Any)
 @pytest.mark.usefixtures("two_slots")
 @pytest.mark.parametrize("shop", [1], indirect=True)
 async def test_commits_with_made_up_tickets_need_slots(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
-    started, may_commit, admit = [], asyncio.Event(), turns.TransactionTurns.admit
+    started, may_commit, commit = [], asyncio.Event(), turns.TransactionTurns.commit
 
-    async def admit_later(self: Any, turn: turns.Turn, request: Any) -> None:
+    async def commit_later(self: Any, turn: turns.Turn, *arguments: Any) -> Any:
         started.append(turn)
         await may_commit.wait()
-        await admit(self, turn, request)
+        return await commit(self, turn, *arguments)
 
-    monkeypatch.setattr(turns.TransactionTurns, "admit", admit_later)
+    monkeypatch.setattr(turns.TransactionTurns, "commit", commit_later)
     for client in (clients := shop.connect_to_one_node("http", 5)):
         client.turn = "madeup"
         await client.write("a", 1)

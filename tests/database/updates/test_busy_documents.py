@@ -16,15 +16,10 @@ from raftdoc.database.updates.plan import UpdateSpec
 from raftdoc.database.updates.results import FilterUpdateResult
 from raftdoc.database.writes.bulk_writes import BulkItem
 from raftdoc.document import id_key
-from raftdoc.levels import Feature
 from raftdoc.limits import MIB
-from raftdoc.node.document_holds import DocumentHold, read_footprint
-from raftdoc.statemachine import commands
 from raftdoc.statemachine.documents.update_steps import (
-    BulkMode,
     ChangeKind,
     ReturnDocument,
-    delete_step,
     encode_change,
     update_step,
 )
@@ -108,11 +103,10 @@ async def test_a_cross_shard_update_does_not_starve(rivals: str, multi: bool) ->
 @pytest.mark.usual_cases(1)
 @pytest.mark.parametrize("update", [ADD, ADD_BY_PIPELINE], ids=["operators", "pipeline"])
 @pytest.mark.parametrize(("parts", "is_atomic"), [(1, False), (4, False), (1, True)])
-@pytest.mark.parametrize("old", [[], ["n3"]], ids=["tickets", "markers"])
 async def test_an_update_does_not_starve_while_its_match_moves_between_documents(
-    old: list[str], parts: int, is_atomic: bool, update: Any
+    parts: int, is_atomic: bool, update: Any
 ) -> None:
-    async with InProcessCluster(3, old=old, old_level=Feature.HOLD_TICKETS - 1) as world:
+    async with InProcessCluster(3) as world:
         await world.database("n1").create_database(world.request(), "shop", {"parts": parts})
         items = [(id, orjson.dumps({"_id": id, "open": id == 0, "n": 0})) for id in range(20)]
         await world.database("n1").create_documents(world.request(), "shop", "jobs", items, atomic=False)
@@ -166,12 +160,3 @@ async def test_workers_take_each_job_once_and_share_the_jobs_fairly(world: InPro
     taken = await asyncio.gather(*[work() for _ in range(8)])
     assert sorted([job for jobs in taken for job in jobs]) == list(range(48))
     assert min(map(len, taken)) >= 4
-
-
-def test_a_hold_without_a_ticket_blocks_another_writer_that_expects_the_same_revision() -> None:
-    key = id_key("a")
-    rival, own = [commands.write_many("jobs", [delete_step(key, expected=7)], mode=BulkMode.ATOMIC) for _ in range(2)]
-    hold = DocumentHold("jobs", [key])
-    assert hold.should_block(rival, "", read_footprint(rival))
-    hold.expect_marker(key, 7)
-    assert [hold.should_block(each, "", read_footprint(each)) for each in (rival, own)] == [True, False]

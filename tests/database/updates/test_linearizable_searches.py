@@ -20,6 +20,7 @@ from raftdoc.database.updates.one_document import FirstMatchUpdate
 from raftdoc.database.updates.plan import UpdatePlan, UpdateSpec
 from raftdoc.database.updates.reservation import DocumentReservation
 from raftdoc.database.updates.shard_search import ShardedSearch
+from raftdoc.database.writes.writes import CommandWriter
 from raftdoc.errors import InvalidRequest
 from raftdoc.limits import FILTER_DEPTH_MAX
 from raftdoc.node.document_holds import DocumentHold
@@ -125,7 +126,7 @@ async def test_a_batch_does_not_upsert_what_appears_after_a_later_statements_sea
     await shop.create(*[{"_id": n, "row": n, "seat": n, "n": 0} for n in range(100)])
     await shop.world.database("n1").create_index(shop.world.request(), "shop", "jobs", {"fields": {"row": 1}})
     rival = partial(shop.put, {"_id": "rival", "row": 200, "seat": 2, "n": 0})
-    shop.run_before_calls(DocumentReservation, "admit", rival)
+    shop.run_before_calls(CommandWriter, "write", rival)
     later = UpdateSpec(filter={"row": 200, "seat": 2}, update=ADD, upsert=True, new_id="new")
     changed = await shop.change(filter={"row": 1, "seat": 1}, update=ADD, following=(later,))
     assert [each.matched for each in changed.following] == [1]
