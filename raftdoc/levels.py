@@ -210,3 +210,8 @@ class Feature:
     """The change log records the paths that an update names, so that a change stream can describe it by them."""
 
     # Cluster version 7 (release 0.7.0)
+
+    SCHEMA_PARTS: Final = 7
+    """Grants can have the verbs `define` and `alter`, and there are the built-in roles `readWrite` and `dbAdmin`."""
+    USER_DATABASES: Final = 7
+    """A user records the database in which a driver has created it."""

@@ -50,7 +50,11 @@ class Verb(StrEnum):
     UPDATE = "update"
     DELETE = "delete"
     SCHEMA = "schema"
-    """Creating, changing and deleting databases, collections, indexes and schemas."""
+    """`define` and `alter`, and also sharding, configuring, renaming and restoring a database."""
+    DEFINE = "define"
+    """Creating a database, and creating, renaming and dropping collections and indexes."""
+    ALTER = "alter"
+    """Changing the options of collections and indexes, bypassing validators, and dropping a database."""
     MONITOR = "monitor"
     """Cluster-wide verb: reading the cluster's state and metrics."""
     ADMIN = "admin"
@@ -61,6 +65,8 @@ CLUSTER_VERBS: Final = frozenset({Verb.MONITOR, Verb.ADMIN})
 FILTERED_VERBS: Final = frozenset({Verb.READ, Verb.WRITE})
 """The verbs that the chunks of a file inherit from it."""
 NARROW_VERBS: Final = frozenset({Verb.CREATE, Verb.UPDATE, Verb.DELETE})
+SCHEMA_PARTS: Final = frozenset({Verb.DEFINE, Verb.ALTER})
+"""The verbs that `schema` includes."""
 
 DATABASE_PATTERN: Final = re.compile(rf'[^\x00-\x20\x7f-\x9f/\\"$\ud800-\udfff]{{1,{NAME_LENGTH_MAX}}}')
 _COLLECTION_PATTERN: Final = re.compile(rf"[^\x00$\ud800-\udfff]{{1,{PATTERN_CHARS_MAX}}}")

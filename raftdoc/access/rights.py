@@ -22,6 +22,7 @@ from raftdoc.access.grants import (
     FILTERED_VERBS,
     NARROW_VERBS,
     NO_TERMS,
+    SCHEMA_PARTS,
     Filter,
     Grant,
     Verb,
@@ -301,6 +302,8 @@ class Rights:
     def _permit_from_own_grants(self, verb: Verb, database: str, collection: str) -> Permit:
         if verb in CLUSTER_VERBS:
             return ALL_DOCUMENTS if any(verb in grant.verbs for grant in self.grants) else None
+        if verb in SCHEMA_PARTS:
+            return ALL_DOCUMENTS if any(self._iter_grants(database, collection, {verb, Verb.SCHEMA})) else None
         whole = Verb.WRITE if verb in NARROW_VERBS else verb
         verbs = {verb, whole, *(NARROW_VERBS if verb == Verb.WRITE else ())}
         filters, may_create = [], False

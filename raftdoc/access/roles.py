@@ -5,6 +5,7 @@ monitor                         the state of the cluster and its metrics, but no
 backup                          reads all data, and the state of the cluster
 read  write  owner              on all databases: read; read and write; read, write and schema
 read@shop  write@shop  owner@shop     the same rights on one database, or on the databases matching a pattern
+readWrite@shop  dbAdmin@shop    MongoDB's roles: read, write and define; define and alter
 """
 
 from __future__ import annotations
@@ -25,9 +26,13 @@ _DATABASE_ROLES: Final[Mapping[str, tuple[Verb, ...]]] = MappingProxyType(
         "read": (Verb.READ,),
         "write": (Verb.READ, Verb.WRITE),
         "owner": (Verb.READ, Verb.WRITE, Verb.SCHEMA),
+        "readWrite": (Verb.READ, Verb.WRITE, Verb.DEFINE),
+        "dbAdmin": (Verb.DEFINE, Verb.ALTER),
     }
 )
 """The built-in roles that can be restricted to one database."""
+MONGO_ROLE_PREFIXES: Final = ("readWrite@", "dbAdmin@")
+"""These roles exist only with a database or a pattern, because a cluster may have custom roles with the bare names."""
 
 
 def _unfiltered_verbs(*verbs: Verb) -> Mapping[Verb, None]:
@@ -42,7 +47,7 @@ BUILT_IN_ROLES: Final[Mapping[str, tuple[Grant, ...]]] = MappingProxyType(
         ),
         "monitor": (Grant("", "", _unfiltered_verbs(Verb.MONITOR)),),
         "backup": (Grant("*", "*", _unfiltered_verbs(Verb.READ)), Grant("", "", _unfiltered_verbs(Verb.MONITOR))),
-        **{name: (Grant("*", "*", _unfiltered_verbs(*verbs)),) for name, verbs in _DATABASE_ROLES.items()},
+        **{name: (Grant("*", "*", _unfiltered_verbs(*_DATABASE_ROLES[name])),) for name in ("read", "write", "owner")},
     }
 )
 

@@ -49,6 +49,8 @@ READ: Final = (Verb.READ,)
 WRITE: Final = (Verb.WRITE,)
 READ_WRITE: Final = (Verb.READ, Verb.WRITE)
 SCHEMA: Final = (Verb.SCHEMA,)
+DEFINE: Final = (Verb.DEFINE,)
+ALTER: Final = (Verb.ALTER,)
 MONITOR: Final = (Verb.MONITOR,)
 ADMIN: Final = (Verb.ADMIN,)
 

@@ -18,7 +18,7 @@ from random import Random
 from typing import Final, Literal, NamedTuple, TypeVar
 
 from raftdoc.access.caller import Caller
-from raftdoc.access.grants import Grant, Verb, grants_to_json, iter_filters_to_validate
+from raftdoc.access.grants import SCHEMA_PARTS, Grant, Verb, grants_to_json, iter_filters_to_validate
 from raftdoc.access.issuers import Issuer, PublicKey
 from raftdoc.access.lookups import iter_lookups
 from raftdoc.access.passwords import SALT_BYTES, PasswordKeys, check_new_password, derive_keys
@@ -27,7 +27,7 @@ from raftdoc.access.roles import ROLES_MAX, grants_of_role
 from raftdoc.access.tokens import SECRET_BYTES, format_token, token_hash
 from raftdoc.auth.signatures import parse_key_set
 from raftdoc.document import encode_json
-from raftdoc.document.names import parse_collection_name
+from raftdoc.document.names import parse_collection_name, parse_database_name
 from raftdoc.document.path import parse_path
 from raftdoc.errors import (
     AccessDenied,
@@ -43,10 +43,12 @@ from raftdoc.errors import (
     RaftdocError,
     TooLarge,
     Unavailable,
+    UpgradeUnfinished,
     format_for_message,
 )
 from raftdoc.errors.mongo_codes import BAD_VALUE
 from raftdoc.ids import CATALOG_GROUP, Index, NodeId
+from raftdoc.levels import Feature
 from raftdoc.limits import GRANTS_BYTES_MAX, INHERITANCE_LINKS_MAX, INHERITED_ROLES_MAX, LOOKUPS_MAX, NS_PER_MS
 from raftdoc.node.node import Node
 from raftdoc.platform.threads import wait_despite_cancellation
@@ -65,6 +67,8 @@ from raftdoc.statemachine.outcome import Outcome
 
 DISK_CHECK_INTERVAL_MS: Final = 2_000
 """While a node waits to apply a change locally, it checks at this interval whether its disk has stalled."""
+EXTERNAL_DATABASE: Final = "$external"
+"""For drivers, the database of users who have no password, and log in with a certificate."""
 _USER_NAME_PATTERN: Final = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.@+-]{0,119}")
 
 Record = TypeVar("Record")
@@ -89,6 +93,8 @@ class UserChange(NamedTuple):
     roles: tuple[str, ...] | None = None
     grants: tuple[Grant, ...] | None = None
     quota: QuotaChange | None = None
+    database: str = ""
+    """See `UserRecord.database`. If empty, it is left unchanged."""
 
 
 class Accounts:
@@ -127,6 +133,8 @@ class Accounts:
             NotFound: a role does not exist, or `must_exist` is set and the user does not exist.
             PreconditionFailed: `must_be_new` is set and the user exists.
         """
+        if change.database not in ("", EXTERNAL_DATABASE):
+            parse_database_name(change.database)
         keys = change.keys
         if change.password is not None:
             check_new_password(change.password)
@@ -140,11 +148,12 @@ class Accounts:
             name,
             keys=keys,
             roles=change.roles,
-            grants=_encode_grants(change.grants),
+            grants=_encode_grants(change.grants, self._directory.cluster_version),
             must_exist=must_exist,
             must_be_new=must_be_new,
             epoch=_caller_password_epoch(request, name),
             quota=change.quota,
+            database=change.database,
             idempotency=key,
         )
         return await self._set_record(request, command, "user", name)
@@ -203,7 +212,7 @@ class Accounts:
             PreconditionFailed: `must_be_new` is set and the role exists.
         """
         key = self._router.catalog_key(request)
-        encoded = _encode_grants(grants) or b"[]"
+        encoded = _encode_grants(grants, self._directory.cluster_version) or b"[]"
         command = commands.set_role(name, encoded, roles=roles, must_be_new=must_be_new, idempotency=key)
         with _explain_inheritance_errors(name, roles):
             return await self._set_record(request, command, "role", name)
@@ -218,7 +227,7 @@ class Accounts:
         """
         while True:
             before = (await self.get_role(request, name)).grants_json
-            after = _encode_grants(change(decode_grants(before))) or b"[]"
+            after = _encode_grants(change(decode_grants(before)), self._directory.cluster_version) or b"[]"
             key = self._router.new_idempotency_key(CATALOG_GROUP)
             command = commands.set_role(name, after, expected=before, idempotency=key)
             with suppress(PreconditionFailed):
@@ -504,14 +513,17 @@ def check_filters(grants: Sequence[Grant]) -> None:
                 raise InvalidRequest(f"there can be at most {LOOKUPS_MAX} different lookups", pointer=pointer)
 
 
-def _encode_grants(grants: Sequence[Grant] | None) -> bytes | None:
+def _encode_grants(grants: Sequence[Grant] | None, level: int) -> bytes | None:
     """Encode grants in their stored form.
 
     Raises:
         TooLarge: the encoded grants would be too large for a restore to send.
+        UpgradeUnfinished: a node of the cluster version `level` could not read them.
     """
     if grants is None:
         return None
+    if any(SCHEMA_PARTS.intersection(grant.verbs) for grant in grants):
+        UpgradeUnfinished.check(Feature.SCHEMA_PARTS, level)
     encoded = encode_json(grants_to_json(grants))
     if len(encoded) > GRANTS_BYTES_MAX:
         raise TooLarge("the stored form of the grants", limit=GRANTS_BYTES_MAX, came=len(encoded))

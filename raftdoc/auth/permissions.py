@@ -253,10 +253,12 @@ def _contains_date(command: bytes, ms: int) -> bool:
 def should_validate_schema(request: Request, database: str, collection: str) -> bool:
     """Return whether a write must satisfy the collection's schema.
 
-    Only a caller that may remove the schema may bypass it.
+    Raises:
+        AccessDenied: the request asks to bypass the schema, but its caller may not remove it.
     """
-    caller = request.caller
-    return request.validates or (caller is not None and not caller.rights.is_allowed(Verb.SCHEMA, database, collection))
+    if not request.validates:
+        grant_filter_of(request, Verb.ALTER, database, collection)
+    return request.validates
 
 
 def authorize_writes(request: Request, database: str, pending: bytes) -> bytes:
@@ -398,14 +400,14 @@ def require_whole_database(caller: Caller, verb: Verb, database: str, what: str)
 def require_rename(caller: Caller, database: str, name: str, to: str) -> None:
     """Require the rights to rename a collection.
 
-    The caller needs the schema right for both names. The rename must not let it read more documents, or put documents
+    The caller needs the right `define` for both names. The rename must not let it read more documents, or put documents
     under the new name that it could not write there.
 
     Raises:
         AccessDenied: the caller lacks a right.
     """
     for collection in (name, to):
-        caller.rights.require(Verb.SCHEMA, database, collection)
+        caller.rights.require(Verb.DEFINE, database, collection)
     if not isinstance(caller.rights.require(Verb.READ, database, name), AllDocuments):
         raise caller.rights.build_denied_error(f"may read some documents of {name} only, and so cannot rename it")
     written = caller.rights.get_permit(Verb.WRITE, database, name)

@@ -9,7 +9,7 @@ from dataclasses import replace
 from random import Random
 from typing import Final
 
-from raftdoc.access.grants import Verb
+from raftdoc.access.grants import SCHEMA_PARTS, Verb
 from raftdoc.auth.audit import AuditLog
 from raftdoc.database.database import Database
 from raftdoc.errors import (
@@ -118,8 +118,8 @@ TOO_FEW_NODES_ERROR: Final = {
     "codeName": code_name_of(UNSATISFIABLE_WRITE_CONCERN),
     "errmsg": "Not enough data-bearing nodes",
 }
-MUTATING_VERBS: Final = frozenset({Verb.WRITE, Verb.SCHEMA, Verb.ADMIN})
-ALWAYS_AUDITED_VERBS: Final = frozenset({Verb.SCHEMA, Verb.ADMIN})
+ALWAYS_AUDITED_VERBS: Final = SCHEMA_PARTS | {Verb.SCHEMA, Verb.ADMIN}
+MUTATING_VERBS: Final = ALWAYS_AUDITED_VERBS | {Verb.WRITE}
 """A command that has one of these verbs, and accesses no documents, is always audited."""
 CANCELLABLE_WRITE_COMMANDS: Final = frozenset(
     {"bulkWrite", "insert", "update", "delete", "findAndModify", "findandmodify", "aggregate"}
@@ -606,6 +606,8 @@ class CommandDispatcher:
         collection = named if isinstance(named, str) and not (row.is_of_database or row.is_of_account) else ""
         for verb in (Verb.MONITOR,) if is_current_op_pipeline(command.body) else row.needs:
             caller.rights.require(verb, command.database, collection)
+        if Verb.WRITE in row.needs and is_true(command.body.get("bypassDocumentValidation", False)):
+            caller.rights.require(Verb.ALTER, command.database, collection)
 
 
 def _add_common_fields(rows: Mapping[str, CommandSpec]) -> Mapping[str, CommandSpec]:

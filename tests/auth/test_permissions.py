@@ -245,10 +245,15 @@ def test_the_command_of_a_caller_without_filters_is_not_decoded() -> None:
 
 def test_bypassing_validation_requires_the_schema_right() -> None:
     writer, owner = (build_request(grant("shop", "orders", write=WHOLE, schema=each)) for each in (NOTHING, WHOLE))
-    for request, is_wanted in product([Request(0), writer, owner], [False, True]):
-        request.validates = is_wanted
-        assert permissions.should_validate_schema(request, "shop", "orders") == (is_wanted or request is writer)
-        assert permissions.should_validate_schema(request, "shop", "notes") == (is_wanted or request.caller is not None)
+    for request, collection in product([Request(0), writer, owner], ["orders", "notes"]):
+        request.validates = True
+        assert permissions.should_validate_schema(request, "shop", collection)
+        request.validates = False
+        if request.caller is None or (request is owner and collection == "orders"):
+            assert not permissions.should_validate_schema(request, "shop", collection)
+        else:
+            with pytest.raises(AccessDenied, match="the right alter"):
+                permissions.should_validate_schema(request, "shop", collection)
 
 
 @pytest.mark.parametrize("chunks", [WHOLE, OPEN])

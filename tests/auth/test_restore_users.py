@@ -20,6 +20,7 @@ from raftdoc.client.client import AsyncClient
 from raftdoc.client.errors import AccessDenied, NotFound, OutcomeUnknown, Refused, error_of_problem
 from raftdoc.database.backups.options import DAY_MS
 from raftdoc.document import encode_json
+from raftdoc.ids import NodeId
 from raftdoc.limits import GRANTS_BYTES_MAX, OPTIONS_BYTES_MAX
 from raftdoc.server.backups.access_records import AccessRecordsEncoder
 from raftdoc.tools.backup.access import store_access
@@ -348,3 +349,15 @@ async def test_a_role_with_a_field_path_is_reported_and_costs_only_its_own_users
     err = capsys.readouterr().err
     assert "the role reviewer is not restored" in err
     assert "the user eve is not restored" in err
+
+
+@pytest.mark.parametrize("database", ["shop", "$external"])
+async def test_the_database_of_a_user_is_backed_up_in_the_form_that_a_restore_sends(
+    locked: SendHttpRequest, world: InProcessCluster, database: str
+) -> None:
+    assert (await locked("PUT", "/v1/users/app", {"database": database}, by="ada")).status == 201
+    access = world.processes[NodeId("n1")].directory.catalog.access
+    _, user = orjson.loads(AccessRecordsEncoder(has_keys=False).encode(access, {}))["users"]
+    assert user.pop("name") == "app"
+    assert (await locked("PUT", "/v1/users/copy", user, by="ada")).status == 201
+    assert (await locked("GET", "/v1/users/copy", by="ada")).json()["database"] == database

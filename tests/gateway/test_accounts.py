@@ -5,7 +5,8 @@ from __future__ import annotations
 import asyncio
 import json
 import logging
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Awaitable, Callable
+from functools import partial
 from pathlib import Path
 from random import Random
 from typing import Any
@@ -14,12 +15,16 @@ import pytest
 import pytest_asyncio
 
 from raftdoc.access.grants import Grant, Verb
+from raftdoc.access.roles import BUILT_IN_ROLES
+from raftdoc.auth.accounts import UserChange
 from raftdoc.auth.audit import AuditLog
-from raftdoc.gateway.accounts.privileges import grants_to_privileges, privileges_to_grants
-from raftdoc.gateway.accounts.role_names import to_mongo_role_name
+from raftdoc.errors import UpgradeUnfinished
+from raftdoc.gateway.accounts.privileges import grants_to_privileges, privileges_to_grants, remove_grants
+from raftdoc.gateway.accounts.role_names import DATABASE_ROLES, to_mongo_role_name
 from raftdoc.gateway.protocol.failures import CommandRefused
 from raftdoc.gateway.server import GatewayServer
 from raftdoc.gateway.settings import GatewaySettings
+from raftdoc.routing.requests import Request
 from raftdoc.telemetry.metrics import Registry
 from tests.database.world import InProcessCluster
 
@@ -82,33 +87,147 @@ async def test_a_new_user_logs_in_and_has_the_rights_of_its_roles(gateway: Gatew
     assert (await app.command("bank", find="accounts"))["code"] == 13
     await app.close()
     (shown,) = (await ada.command("shop", usersInfo=1))["users"]
-    assert (shown["user"], shown["roles"]) == ("app", [{"role": "readWrite", "db": "shop"}])
+    assert (shown["user"], shown["roles"]) == (
+        "app",
+        [{"role": role, "db": "shop"} for role in ("readWrite", "dbAdmin")],
+    )
     assert (await ada.command("shop", dropUser="app"))["ok"]
     assert (await ada.command("shop", usersInfo="app"))["users"] == []
     assert (await ada.command("shop", dropUser="app"))["code"] == 11
 
 
+async def test_built_in_roles_allow_only_the_commands_that_mongodb_allows_them(
+    world: InProcessCluster, gateway: GatewayServer, ada: WireClient
+) -> None:
+    writers = {"readWrite", "readWriteAnyDatabase", "dbOwner"}
+    administrators = {"dbAdmin", "dbAdminAnyDatabase", "dbOwner"}
+    bypass, insert = {"bypassDocumentValidation": True}, {"insert": "orders", "documents": [{"total": 1}]}
+    out = {"aggregate": "orders", "pipeline": [{"$out": "totals"}], "cursor": {}}
+    bulk = {"bulkWrite": 1, "ops": [{"insert": 0, "document": {}}], "nsInfo": [{"ns": "shop.orders"}]}
+    allowed: list[tuple[str, dict[str, Any], set[str]]] = [
+        ("shop", {"create": "orders", "validator": {"total": 1}}, writers | administrators),
+        ("shop", {"createIndexes": "orders", "indexes": [{"key": {"a": 1}, "name": "a"}]}, writers | administrators),
+        ("shop", insert, writers),
+        ("shop", out, writers),
+        ("shop", insert | bypass, {"dbOwner"}),
+        ("shop", out | bypass, {"dbOwner"}),
+        ("admin", bulk | bypass, {"dbOwner"}),
+        ("shop", {"collMod": "orders", "validator": {}}, administrators),
+        ("shop", {"planCacheClear": "orders"}, administrators),
+        ("shop", {"validate": "orders"}, {"dbOwner"}),
+        ("admin", {"enableSharding": "shop"}, {"dbOwner"}),
+        ("admin", {"renameCollection": "shop.totals", "to": "shop.sums", "dropTarget": True}, writers),
+        ("shop", {"dropIndexes": "orders", "index": "*"}, writers | administrators),
+        ("shop", {"drop": "orders"}, writers | administrators),
+        ("admin", {"currentOp": 1}, {"clusterMonitor"}),
+        ("admin", {"balancerStop": 1}, set()),
+        ("shop", {"dropDatabase": 1}, administrators),
+    ]
+    await add_user(world, "app")
+    app = await log_in(gateway, "app")
+    for role in sorted({*writers, *administrators, "read", "readAnyDatabase", "backup", "clusterMonitor"}):
+        named = {"role": role, "db": "shop" if role in DATABASE_ROLES else "admin"}
+        assert (await ada.command("admin", updateUser="app", roles=[named]))["ok"]
+        for database, command, roles in allowed:
+            assert (await app.command(database, **command)).get("code") == (None if role in roles else 13), role
+    await app.close()
+
+
+async def test_read_write_moves_documents_that_are_older_than_their_validator(
+    world: InProcessCluster, gateway: GatewayServer, ada: WireClient
+) -> None:
+    await ada.command("shop", insert="orders", documents=[{"total": -1}])
+    await ada.command("shop", collMod="orders", validator={"total": 1})
+    await add_user(world, "app", "readWrite@*")
+    app = await log_in(gateway, "app")
+    assert (await app.command("admin", renameCollection="shop.orders", to="archive.orders"))["ok"]
+    assert (await app.command("archive", insert="orders", documents=[{"total": -2}]))["writeErrors"][0]["code"] == 121
+    assert (await app.command("archive", count="orders"))["n"] == 1
+    await app.close()
+
+
 async def test_no_mongodb_role_name_grants_more_than_it_implies(world: InProcessCluster, ada: WireClient) -> None:
     await add_user(world, "bob", password=None)
     for database, role, own in [("admin", "read", "read@admin"), ("shop", "owner", "owner@shop")]:
-        assert (await ada.command(database, updateUser="bob", roles=[role]))["ok"]
+        assert (await ada.command("admin", updateUser="bob", roles=[{"role": role, "db": database}]))["ok"]
         assert await roles_of(world, "bob") == (own,)
     for database, role in [
         ("shop", "root"),
         ("shop", "monitor"),
-        ("shop", "dbAdmin"),
         ("admin", "userAdminAnyDatabase"),
         ("admin", "owner@bank"),
-        ("admin", {"role": "read", "db": "*"}),
+        ("*", "read"),
     ]:
-        assert not (await ada.command(database, updateUser="bob", roles=[role]))["ok"], role
+        answer = await ada.command("admin", updateUser="bob", roles=[{"role": role, "db": database}])
+        assert answer["code"] in (2, 31), role
+
+
+def test_a_displayed_role_name_maps_back_to_the_same_role() -> None:
+    kinds = ("read", "write", "owner", "readWrite", "dbAdmin")
+    of_databases = [f"{kind}@{database}" for kind in kinds for database in ("a", "a*", "*")]
+    for own in [*BUILT_IN_ROLES, *of_databases, "a", "a.b.c", "admin.a", "a.read"]:
+        assert to_mongo_role_name(own).to_cluster_name() == own
 
 
 @pytest.mark.parametrize(
-    "own", ["root", "read", "write", "owner", "monitor", "write@a", "owner@a*", "a", "a.b.c", "admin.a", "a.read"]
+    ("own", "revoked"), [("owner@shop", "readWrite"), ("owner", "readWriteAnyDatabase"), ("backup", "backup")]
 )
-def test_a_displayed_role_name_maps_back_to_the_same_role(own: str) -> None:
-    assert to_mongo_role_name(own).to_cluster_name() == own
+async def test_revoking_a_role_fails_if_the_larger_role_of_an_earlier_release_would_stay(
+    world: InProcessCluster, ada: WireClient, own: str, revoked: str
+) -> None:
+    await add_user(world, "bob", own, password=None)
+    await world.database("n1").accounts.set_role(admin_request(world), "clerk", (), roles=(own,))
+    roles = [{"role": revoked, "db": "shop" if "@" in own else "admin"}]
+    for command in ({"revokeRolesFromUser": "bob"}, {"revokeRolesFromRole": "clerk"}):
+        assert to_mongo_role_name(own).role in (await ada.command("admin", **command, roles=roles))["errmsg"]
+
+
+async def test_user_commands_find_a_user_only_in_its_own_database(world: InProcessCluster, ada: WireClient) -> None:
+    async def list_users(database: str, asked: object = 1) -> list[str]:
+        return [user["_id"] for user in (await ada.command(database, usersInfo=asked))["users"]]
+
+    await ada.command("shop", createUser="app", pwd=SECRET, roles=[{"role": "read", "db": "staging"}])
+    # A user of the HTTP API, or of an earlier release, has no database of its own.
+    await add_user(world, "bob", "read@shop")
+    for database, name in [("staging", "app"), ("admin", "app"), ("staging", "bob")]:
+        for command in ("updateUser", "grantRolesToUser", "revokeRolesFromUser"):
+            assert (await ada.command(database, **{command: name}, roles=["read"]))["code"] == 11
+        assert (await ada.command(database, dropUser=name))["code"] == 11
+        assert await list_users(database, name) == []
+    assert await list_users("staging") == []
+    assert await list_users("shop") == ["shop.app", "shop.bob"]
+    assert await list_users("staging", {"forAllDBs": True}) == ["admin.ada", "shop.app", "admin.bob"]
+    assert (await ada.command("shop", updateUser="app", pwd=PASSWORD))["ok"]
+    for name in ("app", "bob"):
+        assert (await ada.command("shop", dropUser=name))["ok"]
+
+
+async def test_nothing_that_a_node_of_version_6_cannot_read_is_stored() -> None:
+    async with InProcessCluster(1, old=["n1"], old_level=6) as world:
+        await add_user(world, "ada", "root")
+        accounts, grants = world.database("n1").accounts, (Grant("shop", "*", {Verb.DEFINE: None}),)
+        changes: list[Callable[[Request], Awaitable[object]]] = [
+            partial(accounts.set_user, name="ada", change=UserChange(database="shop"), must_exist=True),
+            partial(accounts.set_user, name="bob", change=UserChange(roles=("readWrite@shop",)), must_exist=False),
+            partial(accounts.change_roles, name="ada", granted=["dbAdmin@*"]),
+            partial(accounts.set_role, name="clerk", grants=(), roles=("readWrite@*",)),
+            partial(accounts.set_role, name="clerk", grants=grants),
+            partial(accounts.add_token, name="web", user="ada", roles=["readWrite@shop"], expires_ms=None),
+        ]
+        for change in changes:
+            with pytest.raises(UpgradeUnfinished):
+                await change(admin_request(world))
+
+
+def test_the_parts_of_schema_are_granted_and_revoked_separately() -> None:
+    def grants(*actions: str) -> tuple[Grant, ...]:
+        return privileges_to_grants([{**READ_ORDERS, "actions": [*actions]}])
+
+    define = grants("createCollection", "dropCollection", "createIndex", "dropIndex")
+    alter, schema = grants("collMod", "dropDatabase"), (Grant("shop", "orders", {Verb.SCHEMA: None}),)
+    assert [[*each[0].verbs] for each in (define, alter)] == [[Verb.DEFINE], [Verb.ALTER]]
+    assert (remove_grants(schema, define), remove_grants(schema, alter)) == (alter, define)
+    assert remove_grants(schema, privileges_to_grants(grants_to_privileges(schema))) == ()
 
 
 async def test_concurrent_grants_and_revocations_are_all_applied(
@@ -117,7 +236,7 @@ async def test_concurrent_grants_and_revocations_are_all_applied(
     await add_user(world, "bob", "read@a", "read@b", password=None)
     other = await log_in(gateway, "ada")
     await asyncio.gather(
-        ada.command("c", grantRolesToUser="bob", roles=["read"]),
+        ada.command("b", grantRolesToUser="bob", roles=[{"role": "read", "db": "c"}]),
         other.command("a", revokeRolesFromUser="bob", roles=["read"]),
     )
     await other.close()
@@ -149,8 +268,8 @@ async def test_a_custom_role_belongs_to_its_database(world: InProcessCluster, ad
     assert (await ada.command("shop", updateRole="clerk", privileges=[READ_ORDERS]))["ok"]
     (shown,) = (await ada.command("shop", rolesInfo=1, showPrivileges=True))["roles"]
     assert (shown["role"], shown["db"], shown["privileges"]) == ("clerk", "shop", [READ_ORDERS])
-    await add_user(world, "bob", password=None)
-    assert (await ada.command("bank", grantRolesToUser="bob", roles=["clerk"]))["code"] == 31
+    await ada.command("shop", createUser="bob", pwd=SECRET, roles=[])
+    assert (await ada.command("shop", grantRolesToUser="bob", roles=[{"role": "clerk", "db": "bank"}]))["code"] == 31
     assert (await ada.command("shop", grantRolesToUser="bob", roles=["clerk"]))["ok"]
     (bob,) = (await ada.command("shop", usersInfo="bob", showPrivileges=True))["users"]
     assert bob["inheritedPrivileges"] == [READ_ORDERS]

@@ -166,7 +166,7 @@ async def test_views_and_validation_bypass_give_a_user_no_extra_rights(
         assert await collect_ids(bob.shop.orders.aggregate([{"$unionWith": "all_orders"}])) == [1, 1]
         assert await expect_error_code(bob.shop.all_secrets.find_one()) == 13
         assert await expect_error_code(bob.shop.orders.aggregate([{"$unionWith": "all_secrets"}])) == 13
-        assert await expect_error_code(bob.shop.orders.insert_one({}, bypass_document_validation=True)) == 121
+        assert await expect_error_code(bob.shop.orders.insert_one({}, bypass_document_validation=True)) == 13
 
 
 async def test_a_validator_applies_unless_bypassed_or_the_document_was_already_invalid(shop: Any) -> None:

@@ -151,7 +151,7 @@ async def test_rename_cannot_bypass_the_read_permission_of_a_collection(
     await ada.shop.orders.insert_one({"_id": 1})
     own = Grant("shop", "own*", {Verb.SCHEMA: None, Verb.READ: None})
     for verbs, refusal in (
-        ({}, "schema"),
+        ({}, "define"),
         ({Verb.SCHEMA: None}, "read"),
         ({Verb.SCHEMA: None, Verb.READ: {"a": 1}}, "some"),
     ):
@@ -161,7 +161,7 @@ async def test_rename_cannot_bypass_the_read_permission_of_a_collection(
         assert refused.value.code == 13
     await add_user(world, "bob", grants=(own, Grant("shop", "orders", own.verbs)))
     bob = await connect("bob")
-    with pytest.raises(OperationFailure, match="schema"):
+    with pytest.raises(OperationFailure, match="define"):
         await bob.shop.orders.rename("other")
     await bob.shop.orders.rename("own")
     assert await ada.shop.own.find_one({}) == {"_id": 1}

@@ -132,12 +132,13 @@ SCHEMAS: Final[dict[str, Schema]] = {
             "roles": ROLES_SCHEMA,
             "grants": _GRANTS_SCHEMA,
             "keys": STRING_SCHEMA | {"description": "Only for PUT, instead of a password: what a backup has of it."},
+            "database": STRING_SCHEMA | {"description": "Only for PUT: the database in which drivers find the user."},
             "quota": {
                 "description": "Changes these limits; by default they stay, also in a PUT. null removes all.",
                 "anyOf": [ref("UserQuota"), {"type": "null"}],
             },
         },
-        optional=("password", "roles", "grants", "keys", "quota"),
+        optional=("password", "roles", "grants", "keys", "database", "quota"),
     ),
     "UserQuota": quota_schema(
         requests_per_s="The rate of requests, over all nodes and databases.",
@@ -151,8 +152,9 @@ SCHEMAS: Final[dict[str, Schema]] = {
             "has_password": {"type": "boolean"},
             "created_ms": TIME_MS,
             "quota": ref("UserQuota") | {"description": "The limits that are set, if any."},
+            "database": STRING_SCHEMA | {"description": "The database in which a driver has created the user."},
         },
-        optional=("quota",),
+        optional=("quota", "database"),
     ),
     "Users": _list_schema("users", "User"),
     "RoleSettings": object_of(
@@ -510,9 +512,9 @@ class AccessRoutes:
 def _parse_user_change(call: Call) -> UserChange:
     body = parse_body_fields(call)
     if call.route.method != "PUT":
-        check_known_fields(body, [name for name in call.route.body_fields if name != "keys"])
+        check_known_fields(body, [name for name in call.route.body_fields if name not in ("keys", "database")])
     exclude_from_fingerprint(call, body, "password")
-    password, keys = (_read_string_field(body, name) for name in ("password", "keys"))
+    password, keys, database = (_read_string_field(body, name) for name in ("password", "keys", "database"))
     if password is not None and keys is not None:
         raise InvalidRequest("a user has a password or its keys, not both", pointer="/keys")
     return UserChange(
@@ -521,6 +523,7 @@ def _parse_user_change(call: Call) -> UserChange:
         parse_roles(body["roles"]) if "roles" in body else None,
         _parse_and_check_grants(body["grants"]) if "grants" in body else None,
         parse_quota_change(body["quota"], USER_LIMITS) if "quota" in body else None,
+        database or "",
     )
 
 
@@ -573,6 +576,7 @@ def build_change_response(call: Call, change: AccessChange, more: dict[str, Any]
 
 
 def _describe_user(user: UserRecord) -> dict[str, Any]:
+    optional = {"quota": user.quota and Quota(*user.quota).describe(), "database": user.database}
     return {
         "name": user.name,
         "roles": user.roles,
@@ -580,7 +584,7 @@ def _describe_user(user: UserRecord) -> dict[str, Any]:
         "grants": orjson.Fragment(user.grants_json),
         "has_password": user.keys is not None,
         "created_ms": user.created_ms,
-    } | ({"quota": Quota(*user.quota).describe()} if user.quota else {})
+    } | {name: value for name, value in optional.items() if value}
 
 
 def _describe_role(role: RoleRecord) -> dict[str, Any]:

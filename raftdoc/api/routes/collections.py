@@ -5,8 +5,10 @@ from __future__ import annotations
 from typing import Any, Final
 
 from raftdoc.api.operation import (
+    ALTER,
     COLLECTION_PATH,
     COLLECTIONS_PATH,
+    DEFINE,
     DELETE,
     GET,
     PATCH,
@@ -123,7 +125,7 @@ class CollectionRoutes:
     @PUT(
         path=COLLECTION_PATH,
         summary="Create a collection with options. Without options, the first write also creates it.",
-        needs=SCHEMA,
+        needs=DEFINE,
         body=BodyKind.OPTIONS,
         responses=(
             ResponseSpec(201, "It was created.", "Collection", headers=("Location",)),
@@ -150,7 +152,7 @@ class CollectionRoutes:
     @PATCH(
         path=COLLECTION_PATH,
         summary="Change options of a collection: its schema, its validator, its cap, the definition of a view.",
-        needs=SCHEMA,
+        needs=ALTER,
         body=BodyKind.OPTIONS,
         request="CollectionOptions",
         is_body_required=False,
@@ -166,7 +168,7 @@ class CollectionRoutes:
     @POST(
         path=COLLECTION_PATH + "/rename",
         summary="Give a collection another name. It keeps its documents, options and indexes, and the rename is quick.",
-        needs=SCHEMA,
+        needs=DEFINE,
         body=BodyKind.OPTIONS,
         request="NewCollectionName",
         responses=(ResponseSpec(200, "What it is now.", "Collection"),),
@@ -185,7 +187,7 @@ class CollectionRoutes:
     @POST(
         path=COLLECTION_PATH + "/cap",
         summary="Make a capped collection of the newest documents of a collection, without its indexes.",
-        needs=SCHEMA,
+        needs=DEFINE,
         body=BodyKind.OPTIONS,
         request="CappedCopy",
         responses=(ResponseSpec(200, "The capped collection.", "Collection"),),
@@ -224,7 +226,7 @@ class CollectionRoutes:
     @DELETE(
         path=COLLECTION_PATH,
         summary="Delete a collection with its documents. A later write creates it again.",
-        needs=SCHEMA,
+        needs=DEFINE,
         responses=(ResponseSpec(204, "It was deleted."),),
     )
     async def delete_collection(self, call: Call) -> Response:

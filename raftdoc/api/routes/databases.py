@@ -11,8 +11,10 @@ from raftdoc.access.grants import Verb
 from raftdoc.access.quotas import DATABASE_LIMITS, NO_QUOTA, parse_quota_change
 from raftdoc.access.rights import ALL_DOCUMENTS
 from raftdoc.api.operation import (
+    ALTER,
     DATABASE_PATH,
     DATABASES_PATH,
+    DEFINE,
     DELETE,
     GET,
     PATCH,
@@ -207,7 +209,7 @@ class DatabaseRoutes:
     @PUT(
         path=DATABASE_PATH,
         summary="Create a database. The response comes when it accepts writes.",
-        needs=SCHEMA,
+        needs=DEFINE,
         body=BodyKind.OPTIONS,
         responses=(
             ResponseSpec(201, "It was created.", "Database", headers=("Location",)),
@@ -216,6 +218,8 @@ class DatabaseRoutes:
     )
     async def create_database(self, call: Call) -> Response:
         name, options = validate_database_name(call.parameters[0]), parse_object(call.body)
+        if options and call.request.caller is not None:
+            call.request.caller.rights.require(Verb.SCHEMA, name)
         policy = parse_policy(options.pop("placement", None))
         quota = parse_quota_change(options.pop("quota", {}), DATABASE_LIMITS)
         outcome, info = await self._database.create_database(call.request, name, options, policy, quota)
@@ -352,7 +356,7 @@ class DatabaseRoutes:
     @DELETE(
         path=DATABASE_PATH,
         summary="Delete a database with all its collections.",
-        needs=SCHEMA,
+        needs=ALTER,
         responses=(ResponseSpec(204, "It was deleted."),),
     )
     async def delete_database(self, call: Call) -> Response:

@@ -6,12 +6,13 @@ from typing import Any, Final
 
 from raftdoc import limits
 from raftdoc.api.operation import (
+    ALTER,
     COLLECTION_PATH,
+    DEFINE,
     DELETE,
     GET,
     PATCH,
     POST,
-    SCHEMA,
     Audience,
     BodyKind,
     ResponseSpec,
@@ -160,7 +161,7 @@ class IndexRoutes:
     @POST(
         path=INDEXES_PATH,
         summary="Create an index. It is built in the background, and used when it is ready.",
-        needs=SCHEMA,
+        needs=DEFINE,
         preconditions=(b"raftdoc-collection",),
         body=BodyKind.OPTIONS,
         request="IndexRequest",
@@ -184,7 +185,7 @@ class IndexRoutes:
     @POST(
         path=COLLECTION_PATH + "/create-indexes",
         summary="Create several indexes, or none. They become ready together, or all fail.",
-        needs=SCHEMA,
+        needs=DEFINE,
         body=BodyKind.OPTIONS,
         request="IndexesRequest",
         responses=(
@@ -209,7 +210,7 @@ class IndexRoutes:
     @PATCH(
         path=INDEX_PATH,
         summary="Hide an index, or change its expiry time or its uniqueness.",
-        needs=SCHEMA,
+        needs=ALTER,
         body=BodyKind.OPTIONS,
         request="IndexChanges",
         query=("name_type",),
@@ -244,7 +245,7 @@ class IndexRoutes:
         path=INDEX_PATH,
         query=("name_type",),
         summary="Delete an index.",
-        needs=SCHEMA,
+        needs=DEFINE,
         responses=(ResponseSpec(204, "The index was deleted."),),
     )
     async def delete_index(self, call: Call) -> Response:

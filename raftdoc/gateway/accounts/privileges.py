@@ -10,18 +10,22 @@ from collections.abc import Iterable, Mapping
 from types import MappingProxyType
 from typing import Any, Final
 
-from raftdoc.access.grants import GRANTS_MAX, NARROW_VERBS, Grant, Verb, parse_grants
+from raftdoc.access.grants import GRANTS_MAX, NARROW_VERBS, SCHEMA_PARTS, Grant, Verb, parse_grants
 from raftdoc.document import encode_json
 from raftdoc.errors.mongo_codes import BAD_VALUE
 from raftdoc.gateway.protocol.failures import CommandRefused
 from raftdoc.gateway.protocol.framing import Body
 from raftdoc.gateway.request.command import format_bson_for_message
 
+_DEFINE_ACTIONS: Final = ("createCollection", "dropCollection", "createIndex", "dropIndex")
+_ALTER_ACTIONS: Final = ("collMod", "dropDatabase")
 ACTIONS_BY_VERB: Final[Mapping[Verb, tuple[str, ...]]] = MappingProxyType(
     {
         Verb.READ: ("find",),
         Verb.WRITE: ("insert", "update", "remove"),
-        Verb.SCHEMA: ("createCollection", "dropCollection", "createIndex", "dropIndex"),
+        Verb.DEFINE: _DEFINE_ACTIONS,
+        Verb.ALTER: _ALTER_ACTIONS,
+        Verb.SCHEMA: (*_DEFINE_ACTIONS, *_ALTER_ACTIONS, "enableSharding"),
         Verb.MONITOR: ("serverStatus", "replSetGetStatus", "inprog"),
         Verb.ADMIN: ("createUser", "dropUser", "createRole", "dropRole", "grantRole", "revokeRole"),
     }
@@ -32,7 +36,8 @@ _SHOWN_ACTIONS_BY_VERB: Final[Mapping[Verb, tuple[str, ...]]] = MappingProxyType
 IMPLIED_ACTIONS_BY_VERB: Final[Mapping[Verb, tuple[str, ...]]] = MappingProxyType(
     {
         Verb.READ: ("listCollections", "listIndexes", "collStats", "dbStats", "dbHash", "changeStream", "killCursors"),
-        Verb.SCHEMA: ("collMod", "dropDatabase", "renameCollectionSameDB"),
+        Verb.DEFINE: ("renameCollectionSameDB", "convertToCapped"),
+        Verb.ALTER: ("bypassDocumentValidation", "validate"),
         Verb.MONITOR: (
             "getParameter",
             "getLog",
@@ -88,7 +93,12 @@ def remove_grants(own: tuple[Grant, ...], removed: tuple[Grant, ...]) -> tuple[G
         revoked = {verb for each in removed if _has_same_resource(each, grant) for verb in each.verbs}
         if Verb.WRITE in revoked:
             revoked |= NARROW_VERBS
-        if verbs := {verb: filter_ for verb, filter_ in grant.verbs.items() if verb not in revoked}:
+        held = dict(grant.verbs)
+        if Verb.SCHEMA in held and revoked & SCHEMA_PARTS:
+            # `schema` includes the revoked part, so only the other part can remain.
+            held |= dict.fromkeys(sorted(SCHEMA_PARTS))
+            revoked.add(Verb.SCHEMA)
+        if verbs := {verb: filter_ for verb, filter_ in held.items() if verb not in revoked}:
             grants.append(grant._replace(verbs=verbs))
     return tuple(grants)
 
@@ -145,7 +155,7 @@ def grants_to_privileges(grants: Iterable[Grant]) -> list[Body]:
         limits = {verb: grant.describe_verb(verb) | when for verb in grant.verbs}
         whole = [action for verb, own in limits.items() if not own for action in _SHOWN_ACTIONS_BY_VERB[verb]]
         if whole:
-            privileges.append({"resource": resource, "actions": whole})
+            privileges.append({"resource": resource, "actions": [*dict.fromkeys(whole)]})
         for verb, own in limits.items():
             if texts := {name: encode_json(value).decode() for name, value in own.items()}:
                 privileges.append({"resource": resource, "actions": [*_SHOWN_ACTIONS_BY_VERB[verb]], **texts})

@@ -6,7 +6,7 @@ becomes the cluster role `shop.clerk`, and two databases that use the same role 
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from types import MappingProxyType
 from typing import Final, NamedTuple
 
@@ -20,40 +20,42 @@ from raftdoc.gateway.protocol.framing import Body
 from raftdoc.gateway.request.command import ADMIN_DATABASE, MongoCommand, format_bson_for_message
 
 DATABASE_ROLES: Final[Mapping[str, str]] = MappingProxyType(
-    {"read": "read", "readWrite": "owner", "dbOwner": "owner", "owner": "owner", "write": "write"}
+    {
+        "read": "read",
+        "readWrite": "readWrite",
+        "dbAdmin": "dbAdmin",
+        "dbOwner": "owner",
+        "owner": "owner",
+        "write": "write",
+    }
 )
 """Built-in roles that exist in every database, mapped to cluster roles.
 
-`readWrite` maps to `owner` because it can create collections and indexes, which requires the `schema` privilege.
+`owner` can also shard its database. In MongoDB, `dbOwner` can grant itself that right.
 """
 CLUSTER_ROLES: Final[Mapping[str, str]] = MappingProxyType(
     {
         "root": "root",
         "readAnyDatabase": "read",
-        "readWriteAnyDatabase": "owner",
+        "readWriteAnyDatabase": "readWrite@*",
+        "dbAdminAnyDatabase": "dbAdmin@*",
+        "ownerAnyDatabase": "owner",
         "writeAnyDatabase": "write",
         "clusterMonitor": "monitor",
         "monitor": "monitor",
-        "backup": "backup",
+        # Unlike the cluster's role of this name, MongoDB's `backup` cannot see operations, logs or settings.
+        "backup": "read@*",
+        "backupAndMonitor": "backup",
     }
 )
 """Built-in roles of the `admin` database, mapped to cluster roles.
 
 If several names in this table or in `DATABASE_ROLES` map to the same cluster role, clients see the first one.
 """
-ROLES_WITHOUT_EQUIVALENT: Final[Mapping[str, str]] = MappingProxyType(
-    {
-        "dbAdmin": "readWrite",
-        "dbAdminAnyDatabase": "readWriteAnyDatabase",
-        **dict.fromkeys(
-            ("userAdmin", "userAdminAnyDatabase", "clusterAdmin", "clusterManager", "hostManager", "restore"), "root"
-        ),
-    }
+ROLES_WITHOUT_EQUIVALENT: Final = frozenset(
+    {"userAdmin", "userAdminAnyDatabase", "clusterAdmin", "clusterManager", "hostManager", "restore"}
 )
-"""Built-in roles without an equivalent, each mapped to the nearest supported role, which allows more.
-
-Such a role is accepted only together with a role that covers it.
-"""
+"""Built-in roles that are accepted only together with `root`, which covers them."""
 RESERVED_ROLE_NAMES: Final = frozenset({*DATABASE_ROLES, *CLUSTER_ROLES, *ROLES_WITHOUT_EQUIVALENT})
 
 
@@ -82,9 +84,12 @@ class MongoRoleName(NamedTuple):
 def to_mongo_role_name(own: str) -> MongoRoleName:
     """Return MongoDB's name for a role of the cluster."""
     kind, _, database = own.partition("@")
-    for name, mapped in (DATABASE_ROLES if database else CLUSTER_ROLES).items():
-        if mapped == kind:
-            return MongoRoleName(name, database or ADMIN_DATABASE)
+    for name, mapped in CLUSTER_ROLES.items():
+        if mapped == own:
+            return MongoRoleName(name, ADMIN_DATABASE)
+    for name, mapped in DATABASE_ROLES.items():
+        if database and mapped == kind:
+            return MongoRoleName(name, database)
     database, _, role = own.partition(".")
     is_of_database = database and role and database != ADMIN_DATABASE and role not in RESERVED_ROLE_NAMES
     return MongoRoleName(role, database) if is_of_database else MongoRoleName(own, ADMIN_DATABASE)
@@ -135,6 +140,18 @@ def require_roles(command: MongoCommand, roles: tuple[str, ...]) -> tuple[str, .
     return roles
 
 
+def check_revocable(revoked: Iterable[str], held: Sequence[str]) -> None:
+    """Reject the revocation of a role that is not held, if a larger role is held that was stored for it until 0.6.0.
+
+    Safety: the command would succeed, and leave all rights in place.
+    """
+    for role in revoked:
+        former = {"readWrite@*": "owner", "read@*": "backup"}.get(role) or role.replace("readWrite@", "owner@", 1)
+        if former in held and role not in held:
+            asked, larger = to_mongo_role_name(role).role, to_mongo_role_name(former).role
+            raise CommandRefused(f"the role to revoke is not {asked} but {larger}, which includes it", BAD_VALUE)
+
+
 def custom_role_name(name: MongoRoleName) -> str:
     """Return the cluster's name for a custom role.
 
@@ -158,12 +175,8 @@ def role_not_found_error(name: MongoRoleName) -> CommandRefused:
 
 def _check_role_covered(name: MongoRoleName, roles: list[str]) -> None:
     """Reject a role that has no equivalent, unless one of `roles` includes all of its privileges."""
-    nearest = ROLES_WITHOUT_EQUIVALENT.get(name.role)
-    if nearest is None:
+    if name.role not in ROLES_WITHOUT_EQUIVALENT:
         raise role_not_found_error(name)
-    covering = (
-        {"root"} if nearest == "root" else {"root", "owner", MongoRoleName(nearest, name.database).to_cluster_name()}
-    )
-    if covering.isdisjoint(roles):
-        detail = f"the role {name.role} has no equivalent here: the nearest is {nearest}, which allows more"
+    if "root" not in roles:
+        detail = f"the role {name.role} has no equivalent here: the nearest is root, which allows more"
         raise CommandRefused(detail, ROLE_NOT_FOUND)

@@ -23,6 +23,7 @@ from raftdoc.gateway.accounts.role_names import (
     DATABASE_ROLES,
     RESERVED_ROLE_NAMES,
     MongoRoleName,
+    check_revocable,
     custom_role_name,
     format_roles,
     parse_command_roles,
@@ -93,6 +94,7 @@ class RoleCommands:
     async def revoke_roles(self, command: MongoCommand) -> AccessChange:
         name = _parse_command_role(command)
         roles = require_roles(command, parse_command_roles(command, allows_patterns=True))
+        check_revocable(roles, (await self._accounts.get_role(command.request, name)).roles)
         return await _await_change(self._accounts.change_inherited_roles(command.request, name, revoked=roles))
 
     async def _change_grants(

@@ -1,7 +1,7 @@
 """createUser, updateUser, dropUser, usersInfo, grantRolesToUser and revokeRolesFromUser.
 
-A user belongs to the whole cluster, and can log in with any database as its `authSource`. So a user name refers to the
-same user whichever database these commands run in.
+A user's name is unique in the cluster, and it can log in with any database as its `authSource`. But as in MongoDB,
+these commands find a user only in the database in which it was created: see `_belongs_to`.
 """
 
 from __future__ import annotations
@@ -13,32 +13,38 @@ from typing import Final
 
 from raftdoc.access.passwords import MECHANISM
 from raftdoc.access.roles import effective_grants
-from raftdoc.auth.accounts import AccessChange, UserChange, check_may_change, parse_user_name
+from raftdoc.auth.accounts import EXTERNAL_DATABASE, AccessChange, UserChange, check_may_change, parse_user_name
 from raftdoc.database.database import Database
-from raftdoc.errors import InvalidName, PreconditionFailed
+from raftdoc.errors import InvalidName, NotFound, PreconditionFailed
 from raftdoc.errors.mongo_codes import BAD_VALUE, TYPE_MISMATCH
 from raftdoc.gateway.accounts.changes import (
     declare_account_command,
     get_account_name,
 )
 from raftdoc.gateway.accounts.privileges import grants_to_privileges
-from raftdoc.gateway.accounts.role_names import format_roles, parse_command_roles, require_roles, to_mongo_role_name
+from raftdoc.gateway.accounts.role_names import (
+    check_revocable,
+    format_roles,
+    parse_command_roles,
+    require_roles,
+    to_mongo_role_name,
+)
 from raftdoc.gateway.options.field_types import wrong_value_error
 from raftdoc.gateway.protocol.failures import CommandRefused
 from raftdoc.gateway.protocol.framing import Body
 from raftdoc.gateway.request.command import ADMIN_DATABASE, CommandSpec, MongoCommand
 from raftdoc.gateway.settings import GatewaySettings
+from raftdoc.levels import Feature
 from raftdoc.limits import USERS_MAX
 from raftdoc.statemachine.catalog.access_records import UserRecord, decode_grants, expand_roles
 
 USER_EXISTS: Final = 51003
-EXTERNAL_DATABASE: Final = "$external"
-"""The database of users who have no password, and log in with a certificate."""
 USER_FIELDS: Final = ("pwd", "roles", "mechanisms", "digestPassword")
 
 
 class UserCommands:
     def __init__(self, database: Database, settings: GatewaySettings) -> None:
+        self._database = database
         self._accounts = database.accounts
         self._timeout_ms = settings.request_timeout_ms
 
@@ -60,10 +66,12 @@ class UserCommands:
         change = UserChange(parse_command_password(command), roles=parse_command_roles(command), grants=())
         if change.password is None and command.database != EXTERNAL_DATABASE:
             raise CommandRefused(f"createUser must have a pwd, except in the database {EXTERNAL_DATABASE}", BAD_VALUE)
+        if self._database.level >= Feature.USER_DATABASES:
+            change = change._replace(database=command.database)
         try:
             return await self._accounts.set_user(command.request, name, change, must_exist=False, must_be_new=True)
         except PreconditionFailed:
-            detail = f'User "{name}@{command.database}" already exists: a name means the same user in all databases'
+            detail = f'User "{name}@{command.database}" already exists: a name can be used in only one database'
             raise CommandRefused(detail, USER_EXISTS) from None
 
     async def update(self, command: MongoCommand) -> AccessChange:
@@ -72,18 +80,30 @@ class UserCommands:
         check_may_change(command.request.caller, name, change)
         if change == UserChange():
             raise CommandRefused("updateUser must have a pwd or roles", BAD_VALUE)
+        await self._find_user(command)
         return await self._accounts.set_user(command.request, name, change, must_exist=True)
 
     async def drop(self, command: MongoCommand) -> AccessChange:
-        return await self._accounts.drop_user(command.request, parse_command_user(command))
+        return await self._accounts.drop_user(command.request, (await self._find_user(command)).name)
 
     async def grant(self, command: MongoCommand) -> AccessChange:
         roles = require_roles(command, parse_command_roles(command))
-        return await self._accounts.change_roles(command.request, parse_command_user(command), granted=roles)
+        return await self._accounts.change_roles(command.request, (await self._find_user(command)).name, granted=roles)
 
     async def revoke(self, command: MongoCommand) -> AccessChange:
         roles = require_roles(command, parse_command_roles(command, allows_patterns=True))
-        return await self._accounts.change_roles(command.request, parse_command_user(command), revoked=roles)
+        user = await self._find_user(command)
+        check_revocable(roles, user.roles)
+        return await self._accounts.change_roles(command.request, user.name, revoked=roles)
+
+    async def _find_user(self, command: MongoCommand) -> UserRecord:
+        """Return the user that a command names. Raises NotFound if it does not belong to the command's database."""
+        user = await self._accounts.get_user(command.request, parse_command_user(command))
+        if not _belongs_to(user, command.database):
+            error = NotFound("user", user.name)
+            error.detail += f" in {command.database}: that user is in the database {user.database or ADMIN_DATABASE}"
+            raise error
+        return user
 
     async def describe(self, command: MongoCommand) -> Body:
         users = {user.name: user for user in await self._accounts.list_users(command.request)}
@@ -91,13 +111,14 @@ class UserCommands:
         is_all = asked == {"forAllDBs": True}
         if not is_all and asked != 1:
             named = [(users[name], database) for name, database in parse_requested_users(command) if name in users]
-            return {"users": [await self._describe_with_privileges(command, *each) for each in named], "ok": 1.0}
+            shown = [await self._describe_with_privileges(command, *each) for each in named if _belongs_to(*each)]
+            return {"users": shown, "ok": 1.0}
         if command.get_flag("showPrivileges"):
             raise CommandRefused("showPrivileges needs the names of the users", BAD_VALUE)
-        database = ADMIN_DATABASE if is_all else command.database
         shown = []
         for user in users.values():
-            if database == ADMIN_DATABASE or any(to_mongo_role_name(role).database == database for role in user.roles):
+            database = (user.database or ADMIN_DATABASE) if is_all else command.database
+            if _belongs_to(user, database):
                 shown.append(_format_user(user, database))
             # Yield to the event loop, because each user can have a hundred roles.
             await asyncio.sleep(0)
@@ -116,6 +137,19 @@ class UserCommands:
             privileges += grants_to_privileges(decode_grants(records[name].grants_json))
             await asyncio.sleep(0)
         return {**shown, "inheritedRoles": format_roles(roles), "inheritedPrivileges": privileges}
+
+
+def _belongs_to(user: UserRecord, database: str) -> bool:
+    """Return whether the commands that are sent to a database can find a user.
+
+    A user that was created over HTTP, or before cluster version 7, has no database of its own. It is found in `admin`,
+    in the databases of its roles, and in `$external` if it has no password.
+    """
+    if user.database:
+        return user.database == database
+    if database == ADMIN_DATABASE or (database == EXTERNAL_DATABASE and user.keys is None):
+        return True
+    return any(to_mongo_role_name(role).database == database for role in user.roles)
 
 
 def parse_command_user(command: MongoCommand) -> str:

@@ -95,6 +95,8 @@ class BulkWriteCommands:
         size, errors_only = parse_count_field(command.cursor_options(), "batchSize"), command.get_flag("errorsOnly")
         for database, collection in {(each.database, each.collection) for each in operations}:
             command.require_right(Verb.WRITE, collection, database=database)
+            if command.get_flag("bypassDocumentValidation"):
+                command.require_right(Verb.ALTER, collection, database=database)
             await self._database.check_not_restoring(command.request, database)
         made = {each.database for each in operations if each.kind == "insert" or each.asked.get("upsert")}
         now_ms = self._database.wall_ms()

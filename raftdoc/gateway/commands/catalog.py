@@ -63,11 +63,11 @@ class CatalogCommands:
         self._cursors = cursors
 
     def command_specs(self) -> Mapping[str, CommandSpec]:
-        read, schema = (Verb.READ,), (Verb.SCHEMA,)
+        read, alter = (Verb.READ,), (Verb.ALTER,)
         stats = CommandSpec(self.database_stats, frozenset({"scale"}), read, is_of_database=True)
         return {
             "listDatabases": CommandSpec(self.list_databases, frozenset({"nameOnly", "filter"})),
-            "dropDatabase": CommandSpec(self.drop_database, needs=schema, is_of_database=True),
+            "dropDatabase": CommandSpec(self.drop_database, needs=alter, is_of_database=True),
             "listCollections": CommandSpec(self.list_collections, frozenset({"filter", "nameOnly", "cursor"})),
             "dbStats": stats,
             "dbstats": stats,

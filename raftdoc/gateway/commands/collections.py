@@ -50,16 +50,16 @@ class CollectionCommands:
         self._transactions = transactions
 
     def command_specs(self) -> Mapping[str, CommandSpec]:
-        schema = (Verb.SCHEMA,)
+        define = (Verb.DEFINE,)
         return {
-            "create": CommandSpec(self.create, frozenset(CREATE_OPTION_TYPES), schema),
-            "collMod": CommandSpec(self.modify, INDEX_FIELDS.union(MODIFY_OPTION_TYPES), schema),
-            "drop": CommandSpec(self.drop, needs=schema),
+            "create": CommandSpec(self.create, frozenset(CREATE_OPTION_TYPES), define),
+            "collMod": CommandSpec(self.modify, INDEX_FIELDS.union(MODIFY_OPTION_TYPES), (Verb.ALTER,)),
+            "drop": CommandSpec(self.drop, needs=define),
             "renameCollection": CommandSpec(
-                self.rename, frozenset({"to", "dropTarget", "collectionUUID"}), does=schema
+                self.rename, frozenset({"to", "dropTarget", "collectionUUID"}), does=define
             ),
-            "convertToCapped": CommandSpec(self.convert_to_capped, frozenset({"size"}), schema),
-            "cloneCollectionAsCapped": CommandSpec(self.clone_as_capped, frozenset({"toCollection", "size"}), schema),
+            "convertToCapped": CommandSpec(self.convert_to_capped, frozenset({"size"}), define),
+            "cloneCollectionAsCapped": CommandSpec(self.clone_as_capped, frozenset({"toCollection", "size"}), define),
         }
 
     async def create(self, command: MongoCommand) -> Body:

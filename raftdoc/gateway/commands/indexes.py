@@ -73,14 +73,14 @@ class IndexCommands:
         self._transactions = transactions
 
     def command_specs(self) -> Mapping[str, CommandSpec]:
-        read, schema = (Verb.READ,), (Verb.SCHEMA,)
+        read, define = (Verb.READ,), (Verb.DEFINE,)
         return {
             "createIndexes": CommandSpec(
-                self.create_indexes, frozenset({"indexes", "ignoreUnknownIndexOptions"}), schema
+                self.create_indexes, frozenset({"indexes", "ignoreUnknownIndexOptions"}), define
             ),
             "listIndexes": CommandSpec(self.list_indexes, frozenset({"cursor", *BUILD_FLAGS}), read),
-            "dropIndexes": CommandSpec(self.drop_indexes, frozenset({"index"}), schema),
-            "deleteIndexes": CommandSpec(self.drop_indexes, frozenset({"index"}), schema),
+            "dropIndexes": CommandSpec(self.drop_indexes, frozenset({"index"}), define),
+            "deleteIndexes": CommandSpec(self.drop_indexes, frozenset({"index"}), define),
         }
 
     async def _get_indexes(self, command: MongoCommand, collection: str) -> list[IndexStatus]:

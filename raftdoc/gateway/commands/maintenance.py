@@ -32,16 +32,16 @@ class MaintenanceCommands:
         self._database = database
 
     def command_specs(self) -> Mapping[str, CommandSpec]:
-        schema = (Verb.SCHEMA,)
-        clear = CommandSpec(self.clear_plans, QUERY_SHAPE_FIELDS, schema, only_looks=True)
+        alter = (Verb.ALTER,)
+        clear = CommandSpec(self.clear_plans, QUERY_SHAPE_FIELDS, alter, only_looks=True)
         return {
-            "validate": CommandSpec(self.validate, VALIDATE_FIELDS, (Verb.READ, Verb.SCHEMA), only_looks=True),
+            "validate": CommandSpec(self.validate, VALIDATE_FIELDS, (Verb.READ, Verb.ALTER), only_looks=True),
             # A compaction loads the disks that all databases share, so a database's owner may not start one.
             "compact": CommandSpec(self.compact, frozenset({"force"}), (Verb.ADMIN,)),
             "dataSize": CommandSpec(self.data_size, frozenset({"estimate"}), does=(Verb.READ,)),
             "planCacheClear": clear,
             "planCacheClearFilters": clear,
-            "planCacheListFilters": CommandSpec(self.list_plan_filters, needs=schema, only_looks=True),
+            "planCacheListFilters": CommandSpec(self.list_plan_filters, needs=alter, only_looks=True),
         }
 
     async def validate(self, command: MongoCommand) -> Body:

@@ -29,7 +29,9 @@ from raftdoc.gateway.protocol.failures import ILLEGAL_OPERATION, CommandRefused
 from raftdoc.gateway.request.command import MongoCommand
 from raftdoc.gateway.request.databases import find_collection, write_creating_database
 from raftdoc.limits import NS_PER_S
+from raftdoc.query.collections.options import VALIDATION_OPTIONS
 from raftdoc.query.indexes.definition import IndexDefinition
+from raftdoc.query.validation.rules import VALIDATION_OFF
 from raftdoc.routing.fast_path import maybe_await
 from raftdoc.routing.requests import Request
 
@@ -71,13 +73,11 @@ class CollectionMover:
         """
         if (caller := command.request.caller) is not None:
             for database in (source.database, target.database):
-                for verb in (Verb.SCHEMA, Verb.READ, Verb.WRITE):
+                for verb in (Verb.DEFINE, Verb.READ, Verb.WRITE):
                     require_whole_database(caller, verb, database, "copy")
         await self._database.check_not_restoring(command.build_step_request(), target.database)
         contents = await self._read_contents(command, source)
         await self._check_movable(command, source, target, contents, drop_target=drop_target)
-        # Documents that are older than their validator must move too.
-        command.request.validates = False
         temporary = f"tmp{self._random.getrandbits(48):012x}.renameCollection"
         detached, copy = Namespace(source.database, temporary), Namespace(target.database, temporary)
         rename, drop = self._database.rename_collection, self._database.drop_collection
@@ -126,10 +126,13 @@ class CollectionMover:
 
     async def _copy(self, command: MongoCommand, source: Namespace, copy: Namespace, contents: _Contents) -> None:
         in_target = command.with_database(copy.database)
+        # Documents that are older than their validator must move too, and the caller may have no right to bypass it.
+        has_validator = not contents.options.keys().isdisjoint(VALIDATION_OPTIONS)
+        options = contents.options | {"validation": VALIDATION_OFF} if has_validator else contents.options
         await write_creating_database(
             self._database,
             in_target,
-            lambda: self._database.create_collection(command.build_step_request(), *copy, contents.options),
+            lambda: self._database.create_collection(command.build_step_request(), *copy, options),
         )
         for index in contents.indexes:
             await self._database.create_index(command.build_step_request(), *copy, index.to_specification())
@@ -137,6 +140,9 @@ class CollectionMover:
         pipeline = [{"$out": {"db": copy.database, "coll": copy.collection}}]
         body = {"aggregate": source.collection, "pipeline": pipeline, "cursor": {}}
         await maybe_await(self._reads.aggregate(command.with_database(source.database).with_body(body)))
+        if has_validator:
+            validation = {"validation": contents.options.get("validation")}
+            await self._database.set_collection_options(command.build_step_request(), *copy, validation)
 
     async def _undo(
         self, command: MongoCommand, source: Namespace, detached: Namespace, copy: Namespace, error: RaftdocError

@@ -42,11 +42,11 @@ class SearchIndexCommands:
         self._database = database
 
     def command_specs(self) -> Mapping[str, CommandSpec]:
-        schema = (Verb.SCHEMA,)
+        define = (Verb.DEFINE,)
         return {
-            "createSearchIndexes": CommandSpec(self.create, frozenset({"indexes"}), schema),
-            "updateSearchIndex": CommandSpec(self.update, frozenset({"id", "name", "definition"}), schema),
-            "dropSearchIndex": CommandSpec(self.drop, frozenset({"id", "name"}), schema),
+            "createSearchIndexes": CommandSpec(self.create, frozenset({"indexes"}), define),
+            "updateSearchIndex": CommandSpec(self.update, frozenset({"id", "name", "definition"}), define),
+            "dropSearchIndex": CommandSpec(self.drop, frozenset({"id", "name"}), define),
         }
 
     async def create(self, command: MongoCommand) -> Body:

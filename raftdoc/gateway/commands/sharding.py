@@ -40,15 +40,15 @@ class ShardingCommands:
         self._indexes = indexes
 
     def command_specs(self) -> Mapping[str, CommandSpec]:
-        schema, monitor = (Verb.SCHEMA,), (Verb.MONITOR,)
+        schema, monitor, admin = (Verb.SCHEMA,), (Verb.MONITOR,), (Verb.ADMIN,)
         enable = CommandSpec(self.enable_sharding, does=schema)
         shard = CommandSpec(self.shard_collection, SHARD_COLLECTION_FIELDS, does=schema)
         return {
             **dict.fromkeys(("enableSharding", "enablesharding"), enable),
             **dict.fromkeys(("shardCollection", "shardcollection"), shard),
             "balancerStatus": CommandSpec(self.get_balancer_status, needs=monitor),
-            **dict.fromkeys(("balancerStart", "balancerStop"), CommandSpec(self.switch_balancer, needs=monitor)),
-            "flushRouterConfig": CommandSpec(self.flush_router_config, needs=monitor, is_of_database=True),
+            **dict.fromkeys(("balancerStart", "balancerStop"), CommandSpec(self.switch_balancer, needs=admin)),
+            "flushRouterConfig": CommandSpec(self.flush_router_config, needs=admin, is_of_database=True),
         }
 
     def enable_sharding(self, command: MongoCommand) -> Body:

@@ -30,9 +30,7 @@ IGNORED_OPTIONS: Final[Mapping[str, IgnoredOption]] = MappingProxyType(
         "apiVersion": IgnoredOption((), "there is one version of each command"),
         "authorizedCollections": IgnoredOption(("listCollections",), "you see what you may read"),
         "authorizedDatabases": IgnoredOption(("listDatabases",), "you see what you may read"),
-        "bypassDocumentValidation": IgnoredOption(
-            (), "in a transaction, and for a user who may not change the collection, its validator applies all the same"
-        ),
+        "bypassDocumentValidation": IgnoredOption((), "in a transaction, the validator applies all the same"),
         "autoIndexId": IgnoredOption(("create",), "every collection is in the order of its `_id`"),
         "changeStreamPreAndPostImages": IgnoredOption(
             ("create", "collMod"), "a change stream has both if it asks for them"

@@ -39,7 +39,7 @@ async def write_creating_database(
         # hide the first run's writes.
         if error.what != "database" or error.outcome != "not_applied":
             raise
-    command.require_right(Verb.SCHEMA, database=name)
+    command.require_right(Verb.DEFINE, database=name)
     options: dict[str, object] = {"parts": command.shard_count} if command.shard_count > 1 else {}
     try:
         with mark_errors_not_applied():

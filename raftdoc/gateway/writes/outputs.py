@@ -105,7 +105,7 @@ class OutputStageRunner:
         if found is not None and found["time_series"] != series:
             raise CommandRefused(f"{command.to} is a time series with other options", TIME_SERIES_OPTIONS_MISMATCH)
         if found is None:
-            grant_filter_of(request, Verb.SCHEMA, output.database, output.collection)
+            grant_filter_of(request, Verb.DEFINE, output.database, output.collection)
             options: dict[str, object] = {"time_series": series}
             if output.orders_new_target:
                 options["insertion_order"] = True

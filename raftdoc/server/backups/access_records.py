@@ -63,5 +63,7 @@ def _serialize_user(user: UserRecord, *, has_keys: bool) -> dict[str, Any]:
     shown: dict[str, Any] = {"name": user.name, "roles": user.roles, "grants": orjson.Fragment(user.grants_json)}
     if user.quota:
         shown["quota"] = Quota(*user.quota).describe()
+    if user.database:
+        shown["database"] = user.database
     keys = user.password_keys if has_keys else None
     return shown if keys is None else shown | {"keys": format_keys(keys)}

@@ -60,6 +60,7 @@ def set_user(target: CatalogSlice, command: Command) -> Outcome:
     quota = Quota(*record.quota).with_change(dict(command.quota))
     record = record._replace(
         quota=() if quota == NO_QUOTA else tuple(quota),
+        database=command.database or record.database,
         keys=record.keys if command.keys is None else command.keys,
         roles=record.roles if command.roles is None else command.roles,
         grants_json=record.grants_json if command.grants is None else command.grants,

@@ -32,6 +32,8 @@ class UserRecord(NamedTuple):
     """The `AccessState.number` at which the password was set. Sessions that began earlier are invalid."""
     quota: tuple[int | None, ...] = ()
     """The fields of the user's Quota, or empty if it has none."""
+    database: str = ""
+    """The database in which a driver has created the user, if known. It has no effect on logins or rights."""
 
     @property
     def password_keys(self) -> PasswordKeys | None:

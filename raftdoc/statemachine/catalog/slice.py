@@ -171,9 +171,10 @@ class CatalogSlice:
             AccessKind.TOKEN: TOKEN_PREFIX,
             AccessKind.ISSUER: ISSUER_PREFIX,
         }[kind]
-        # Invariant: a role that inherits nothing, and a user without a quota, are stored as in cluster version 3.
-        fields: tuple[object, ...] | None
-        fields = record[:-1] if isinstance(record, RoleRecord | UserRecord) and not record[-1] else record
+        fields: tuple[object, ...] | None = record
+        if isinstance(record, RoleRecord | UserRecord):
+            # Invariant: empty trailing fields are omitted, so the record is stored as before those fields existed.
+            fields = record[: max(at for at, value in enumerate(record, 1) if value not in ((), ""))]
         if isinstance(record, IssuerRecord):
             fields = record.name, record.settings.to_fields(), *record[2:]
         self._put_meta(f"{prefix}{name}", None if fields is None else encode_record(fields))

@@ -8,6 +8,8 @@ from enum import IntEnum
 from raftdoc.access.issuers import Issuer, PublicKey
 from raftdoc.access.passwords import PasswordKeys
 from raftdoc.access.quotas import QuotaChange
+from raftdoc.access.roles import MONGO_ROLE_PREFIXES
+from raftdoc.levels import SERVED_VERSION_MIN, Feature
 from raftdoc.statemachine.commands.envelope import encode, optional_field
 from raftdoc.statemachine.commands.ops import Op
 from raftdoc.statemachine.outcome import Idempotency
@@ -32,21 +34,23 @@ def set_user(
     must_be_new: bool = False,
     epoch: int | bytes | None = None,
     quota: QuotaChange | None = None,
+    database: str = "",
     idempotency: Idempotency | None = None,
 ) -> bytes:
     """Create or change a user. None leaves a field unchanged.
 
     `must_exist` forbids creating a user, and `must_be_new` forbids changing one. If `epoch` is given, the command
-    applies only if the user's password is still the one set in that epoch.
+    applies only if the user's password is still the one set in that epoch. For `database`, see `UserRecord`.
 
     Outcome: ok with created, data = number of the change; user_not_found; role_not_found with data = the role;
     precondition_failed; login_required; last_administrator; limit_reached.
     """
     roles = None if roles is None else tuple(roles)
-    fields = name, keys, roles, grants, must_exist, must_be_new
-    if quota:
-        return encode(Op.SET_USER, idempotency, *fields, epoch, sorted(quota.items()))
-    return encode(Op.SET_USER, idempotency, *fields, *optional_field(epoch))
+    fields, limits = (name, keys, roles, grants, must_exist, must_be_new), sorted((quota or {}).items())
+    if database:
+        return encode(Op.SET_USER, idempotency, *fields, epoch, limits, database, needs=Feature.USER_DATABASES)
+    optional = (epoch, limits) if limits else optional_field(epoch)
+    return encode(Op.SET_USER, idempotency, *fields, *optional, needs=_version_for_roles(roles))
 
 
 def change_roles(
@@ -57,7 +61,8 @@ def change_roles(
     Outcome: ok with data = number of the change; user_not_found; role_not_found with data = the role;
     last_administrator; limit_reached (the user would have too many roles).
     """
-    return encode(Op.CHANGE_ROLES, idempotency, name, tuple(granted), tuple(revoked))
+    needs = _version_for_roles((*granted, *revoked))
+    return encode(Op.CHANGE_ROLES, idempotency, name, tuple(granted), tuple(revoked), needs=needs)
 
 
 def set_role(
@@ -79,7 +84,7 @@ def set_role(
     """
     if roles is not None or expected_roles is not None:
         fields = name, grants, must_be_new, expected, roles, expected_roles
-        return encode(Op.SET_ROLE, idempotency, *fields)
+        return encode(Op.SET_ROLE, idempotency, *fields, needs=_version_for_roles(roles))
     return encode(Op.SET_ROLE, idempotency, name, grants, must_be_new, *optional_field(expected))
 
 
@@ -98,7 +103,7 @@ def add_token(
     role_not_found with data = the role; limit_reached.
     """
     roles = None if roles is None else tuple(roles)
-    return encode(Op.ADD_TOKEN, idempotency, name, user, hash, roles, expires_ms)
+    return encode(Op.ADD_TOKEN, idempotency, name, user, hash, roles, expires_ms, needs=_version_for_roles(roles))
 
 
 def set_issuer(
@@ -109,7 +114,8 @@ def set_issuer(
     Outcome: ok with created, data = number of the change; precondition_failed; limit_reached; role_not_found with
     data = the role; conflict with a detail.
     """
-    return encode(Op.SET_ISSUER, idempotency, name, settings.to_fields(), must_be_new)
+    needs = _version_for_roles(settings.roles)
+    return encode(Op.SET_ISSUER, idempotency, name, settings.to_fields(), must_be_new, needs=needs)
 
 
 def set_ban(name: str, subject: str, *, is_banned: bool, idempotency: Idempotency | None = None) -> bytes:
@@ -141,3 +147,8 @@ def drop_access(
     last_administrator; role_in_use.
     """
     return encode(Op.DROP_ACCESS, idempotency, int(kind), name, *((token_hash,) if token_hash else ()))
+
+
+def _version_for_roles(roles: Sequence[str] | None) -> int:
+    has_new_role = any(role.startswith(MONGO_ROLE_PREFIXES) for role in roles or ())
+    return Feature.SCHEMA_PARTS if has_new_role else SERVED_VERSION_MIN

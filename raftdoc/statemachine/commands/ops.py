@@ -346,10 +346,10 @@ class Op(IntEnum):
     RAISE_LEVEL = OpSpec(75, "new_level", OpTrait.CATALOG)
     SET_USER = OpSpec(
         76,
-        "name keys roles grants must_exist must_be_new epoch quota",
+        "name keys roles grants must_exist must_be_new epoch quota database",
         OpTrait.CATALOG,
         secret="keys",
-        defaults=(None, ()),
+        defaults=(None, (), ""),
     )
     """A nil field stays unchanged. When users change their own password, `epoch` is the epoch
     of the current password. `quota` is [[limit, value]], as in CHANGE_QUOTA.
