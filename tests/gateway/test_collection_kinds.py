@@ -128,6 +128,21 @@ async def test_a_view_is_read_like_a_collection_also_through_views_and_joins(sho
     assert sorted(await shop.list_collection_names(filter={"type": "view"})) == ["low", "open"]
 
 
+@pytest.mark.parametrize("keeps_order", [False, True])
+async def test_natural_order_of_a_view_is_the_direction_in_which_its_source_is_read(
+    shop: Any, keeps_order: bool
+) -> None:
+    await shop.command("create", "orders", insertionOrder=keeps_order)
+    await shop.orders.insert_many([{"_id": n} for n in (3, 1, 2, 5, 4)])
+    await shop.create_collection("open", viewOn="orders", pipeline=[{"$match": {"_id": {"$ne": 2}}}])
+    view = await shop.create_collection("renamed", viewOn="open", pipeline=[{"$set": {"n": "$_id"}}])
+    backwards, some = [4, 5, 1] if keeps_order else [5, 4, 1], {"n": {"$ne": 3}}
+    assert await collect_ids(view.find(some).sort("$natural", 1)) == backwards[::-1]
+    assert await collect_ids(view.find(some, batch_size=1).sort("$natural", -1)) == backwards
+    assert await collect_ids(view.find(some).hint([("$natural", -1)]).skip(1).limit(1)) == backwards[1:2]
+    assert await collect_ids(view.aggregate([{"$match": some}], hint={"$natural": -1})) == backwards
+
+
 async def test_a_view_is_read_only_and_cannot_be_cyclic(shop: Any) -> None:
     await shop.orders.insert_one({"_id": 1})
     view = await shop.create_collection("view", viewOn="orders")

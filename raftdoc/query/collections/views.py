@@ -14,6 +14,7 @@ from raftdoc.errors import InvalidQuery
 from raftdoc.errors.mongo_codes import INVALID_NAMESPACE
 from raftdoc.query.aggregate import parse_pipeline
 from raftdoc.query.pipeline_specs import PRE_JOIN_STAGES_FIELD, WRITE_STAGES
+from raftdoc.query.sort import NATURAL
 
 VIEW_DEPTH_MAX: Final = 20
 """The maximum nesting depth of views, including nesting through joins."""
@@ -129,10 +130,8 @@ def expand_views(collection: str, stages: list[Any], views: Mapping[str, ViewDef
         if left < 0 or depth > VIEW_DEPTH_MAX:
             raise _build_too_deep_error()
         source, first = resolve_view(views[name].source, depth + 1)
-        return source, [
-            *first,
-            *_expand_joined_views(views[name].stages, lambda joined: resolve_view(joined, depth + 1)),
-        ]
+        own = _expand_joined_views(views[name].stages, lambda joined: resolve_view(joined, depth + 1))
+        return source, _prepend_view_stages(first, own)
 
     source, first = resolve_view(collection, 0)
     own = _expand_joined_views(stages, lambda joined: resolve_view(joined, 0))
@@ -140,7 +139,12 @@ def expand_views(collection: str, stages: list[Any], views: Mapping[str, ViewDef
 
 
 def _prepend_view_stages(first: list[Any], stages: list[Any]) -> list[Any]:
-    """Put a view's stages before `stages`. For a leading `$rankFusion`, put them into each input pipeline."""
+    """Put a view's stages before `stages`. For a leading `$rankFusion`, put them into each input pipeline.
+
+    A leading sort by `$natural` stays first: as in MongoDB, it is the direction in which the collection is scanned.
+    """
+    if stages and NATURAL in stages[0].get("$sort", ()):
+        return [stages[0], *first, *stages[1:]]
     if not first or not stages or "$rankFusion" not in stages[0]:
         return [*first, *stages]
     spec = stages[0]["$rankFusion"]

@@ -48,7 +48,9 @@ def find_to_pipeline(body: Mapping[str, Any], skip: int, limit: int) -> list[Any
     else:
         # The planner knows this stage.
         stages["$project"] = projection
-    return [*_match_stages(body), *[{name: spec} for name, spec in stages.items() if spec]]
+    # Only a first stage can sort by `$natural`.
+    first = [{"$sort": stages.pop("$sort")}] if sort and NATURAL in sort else []
+    return [*first, *_match_stages(body), *[{name: spec} for name, spec in stages.items() if spec]]
 
 
 def extract_result_fields(kind: str, documents: list[bytes]) -> dict[str, Any]:
