@@ -6,13 +6,15 @@ file and infers their types, and `write_spooled` then builds the columns.
 
 from __future__ import annotations
 
+import base64
 import io
 import tempfile
-from collections.abc import Container, Iterable, Iterator
+import zlib
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from functools import partial
-from itertools import chain
-from typing import IO, TYPE_CHECKING, Any, Final
+from itertools import chain, cycle, repeat
+from typing import IO, TYPE_CHECKING, Any, Final, TypeAlias
 
 import orjson
 import zstandard
@@ -46,6 +48,17 @@ LEVELS_MAX: Final = 100
 """The maximum schema depth of a file. pyarrow can write a deeper schema, but cannot read it back."""
 NULL_PATHS_KEY: Final = b"raftdoc:nulls"
 """The file metadata that lists the fields that were null in any document. Any other null is a missing field."""
+NULL_RUNS_KEY: Final = b"raftdoc:null_runs"
+"""The file metadata that has the `_NullRuns` of the fields that were null in some documents and missing in others. It
+is a list of (path, runs) pairs in JSON, compressed with zlib, in Base64.
+"""
+
+_Path: TypeAlias = tuple[str, ...]
+"""The names that lead to a field. A path has no steps for the positions in lists."""
+_NullRuns: TypeAlias = dict[_Path, list[int]]
+"""A run-length encoding of what the nulls of each column stand for, in the order of the file: so many missing fields,
+then so many null values, then so many missing fields, and so on.
+"""
 
 
 def check_installed() -> None:
@@ -108,39 +121,67 @@ def _stored_lines(stored: IO[bytes]) -> Iterator[bytes]:
     return io.BufferedReader(zstandard.ZstdDecompressor().stream_reader(stored, closefd=False))
 
 
-def _next_group(lines: Iterator[bytes], kind: ColumnType, nulls: set[tuple[str, ...]]) -> Iterator[dict[str, Any]]:
-    """Yield the documents for the next row group, and add the paths of their null fields to `nulls`."""
+def _next_group(lines: Iterator[bytes], kind: ColumnType, nulls: _NullRuns) -> Iterator[dict[str, Any]]:
+    """Yield the documents for the next row group, and record their null and missing fields in `nulls`."""
     byte_count = 0
     for count, line in enumerate(lines, 1):
         yield (document := orjson.loads(line))
-        if b":null" in line:
-            nulls.update(_find_nulls(document, kind, ()))
+        _record_nulls(document, kind, (), nulls)
         byte_count += len(line)
         if count >= ROW_GROUP_ROWS_MAX or byte_count >= ROW_GROUP_BYTES_MAX:
             return
 
 
-def _find_nulls(value: Any, kind: ColumnType, path: tuple[str, ...]) -> Iterator[tuple[str, ...]]:
-    """Yield the paths of the null fields that have a column. A path has no steps for the positions in lists."""
+def _record_nulls(value: Any, kind: ColumnType, path: _Path, nulls: _NullRuns) -> None:
+    """Add the fields of an object, or of the objects in a list, that will be null in their columns."""
     if kind.name == "list":
-        for each in value or ():
-            yield from _find_nulls(each, kind.members[0][1], path)
-    elif kind.name == "object" and value is not None:
-        for name, member in kind.members:
-            if value.get(name) is not None:
-                yield from _find_nulls(value[name], member, (*path, name))
-            elif name in value:
-                yield *path, name
+        element = kind.members[0][1]
+        for each in value if element.members else ():
+            if each is not None:
+                _record_nulls(each, element, path, nulls)
+        return
+    for name, member in kind.members:
+        if value.get(name) is None:
+            runs = nulls.setdefault((*path, name), [0])
+            if (name in value) != (len(runs) % 2 == 0):
+                runs.append(0)
+            runs[-1] += 1
+        elif member.members:
+            _record_nulls(value[name], member, (*path, name), nulls)
 
 
-def _without_nulls(value: Any, kept: Container[tuple[str, ...]], path: tuple[str, ...] = ()) -> Any:
-    """Return a value without its null fields, except those whose paths are `kept`."""
+def _encode_nulls(nulls: _NullRuns) -> dict[bytes, bytes]:
+    """Return the file metadata from which `_decode_nulls` tells null values from missing fields."""
+    paths = sorted(path for path, runs in nulls.items() if len(runs) > 1)
+    mixed = [(path, nulls[path]) for path in paths if any(nulls[path][::2])]
+    return {NULL_PATHS_KEY: orjson.dumps(paths), NULL_RUNS_KEY: base64.b64encode(zlib.compress(orjson.dumps(mixed)))}
+
+
+def _decode_nulls(metadata: Mapping[bytes, bytes]) -> dict[_Path, Iterator[bool]] | None:
+    """Return an iterator for each field that has null values, which yields whether the next null of its column is one.
+
+    Return None for the file of another program, where every null is a value.
+    """
+    if NULL_PATHS_KEY not in metadata:
+        return None
+    nulls: dict[_Path, Iterator[bool]] = {tuple(path): repeat(True) for path in orjson.loads(metadata[NULL_PATHS_KEY])}
+    if NULL_RUNS_KEY in metadata:
+        for path, runs in orjson.loads(zlib.decompress(base64.b64decode(metadata[NULL_RUNS_KEY]))):
+            nulls[tuple(path)] = chain.from_iterable(map(repeat, cycle((False, True)), runs))
+    return nulls
+
+
+def _without_nulls(value: Any, nulls: Mapping[_Path, Iterator[bool]], path: _Path = ()) -> Any:
+    """Return a value without the nulls that stand for missing fields. Call this once for each row, in order."""
     if isinstance(value, list):
-        return [_without_nulls(each, kept, path) for each in value]
+        return [_without_nulls(each, nulls, path) for each in value]
     if not isinstance(value, dict):
         return value
-    names = [name for name, each in value.items() if each is not None or (*path, name) in kept]
-    return {name: _without_nulls(value[name], kept, (*path, name)) for name in names}
+    return {
+        name: _without_nulls(each, nulls, (*path, name))
+        for name, each in value.items()
+        if each is not None or ((*path, name) in nulls and next(nulls[*path, name], True))
+    }
 
 
 def write_spooled(stored: IO[bytes], kind: ColumnType, file: IO[bytes]) -> None:
@@ -156,11 +197,11 @@ def write_spooled(stored: IO[bytes], kind: ColumnType, file: IO[bytes]) -> None:
         raise BadFile(f"the documents have more than {OBJECT_KEYS_MAX} fields: choose some with --fields")
     kind = finalize_type(kind, LEVELS_MAX)
     schema = to_arrow_schema(kind)
-    lines, nulls = _stored_lines(stored), set[tuple[str, ...]]()
+    lines, nulls = _stored_lines(stored), _NullRuns()
     with pyarrow.parquet.ParquetWriter(file, schema, compression="zstd", write_page_checksum=True) as writer:
         while documents := list(_next_group(lines, kind, nulls)):
             writer.write_batch(to_record_batch(documents, kind))
-        writer.add_key_value_metadata({NULL_PATHS_KEY: orjson.dumps(sorted(nulls))})
+        writer.add_key_value_metadata(_encode_nulls(nulls))
 
 
 def read_parquet(file: io.BufferedReader, notes: Notes, *, ignore_blanks: bool) -> Iterator[Record]:
@@ -184,8 +225,7 @@ def read_parquet(file: io.BufferedReader, notes: Notes, *, ignore_blanks: bool) 
             notes.add_guess(f"read the durations in {', '.join(names)} as milliseconds")
         ranges = dict(_usable_index_ranges(table.schema_arrow, table.metadata.num_rows, notes))
         marked = [field for field in table.schema_arrow if has_type_metadata(field)]
-        listed = b"[]" if ignore_blanks else (table.metadata.metadata or {}).get(NULL_PATHS_KEY)
-        nulls = None if listed is None else set(map(tuple, orjson.loads(listed)))
+        nulls = {} if ignore_blanks else _decode_nulls(table.metadata.metadata or {})
         # Keep each batch within one row group, because a group has few rows if they are large.
         groups = (_batches(table, group) for group in range(table.num_row_groups))
         for batch in chain.from_iterable(groups):
@@ -197,7 +237,7 @@ def read_parquet(file: io.BufferedReader, notes: Notes, *, ignore_blanks: bool) 
         raise
     except UnreadableSchema as error:
         raise BadFile(str(error)) from None
-    except (pyarrow.ArrowException, OSError, TypeError, ValueError, OverflowError) as error:
+    except (pyarrow.ArrowException, OSError, TypeError, ValueError, OverflowError, zlib.error) as error:
         raise BadFile(f"the Parquet file cannot be read after row {number}: {error}") from None
 
 
@@ -248,11 +288,11 @@ def _named_index_ranges(schema: pyarrow.Schema) -> Iterator[tuple[str, range]]:
 
 
 def _encode_row(
-    row: dict[str, Any], number: int, marked: list[pyarrow.Field], nulls: Container[tuple[str, ...]] | None
+    row: dict[str, Any], number: int, marked: list[pyarrow.Field], nulls: Mapping[_Path, Iterator[bool]] | None
 ) -> bytes:
     """Encode a row as a JSON document.
 
-    `marked` are the fields with a recorded type. `nulls` are the paths at which null is a value, or None for all paths.
+    `marked` are the fields with a recorded type. `nulls` is the result of `_decode_nulls`.
 
     Raises:
         BadFile: a value cannot be represented in JSON.

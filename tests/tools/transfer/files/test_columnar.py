@@ -14,6 +14,7 @@ from typing import Any
 
 import pytest
 from hypothesis import given
+from hypothesis import strategies as st
 
 from raftdoc.tools.transfer.files import columnar
 from raftdoc.tools.transfer.files.bad_file import BadFile
@@ -73,13 +74,12 @@ def test_a_column_that_is_too_deep_for_readers_is_text(tmp_path: Path, start: st
 
 
 @given(documents=DOCUMENTS_OF_ALL_KINDS)
-def test_documents_keep_their_fields_and_gain_only_those_that_are_null_elsewhere(
+def test_documents_keep_exactly_their_fields(
     tmp_path_factory: pytest.TempPathFactory, documents: list[dict[str, Any]]
 ) -> None:
     documents = [{"_id": str(number)} | document for number, document in enumerate(documents)]
     path = write_parquet_file(tmp_path_factory.mktemp("files") / "a.parquet", documents)
-    nulls = {name for document in documents for name, value in document.items() if value is None}
-    assert [each.keys() for each in read_documents(path)] == [each.keys() | nulls for each in documents]
+    assert [each.keys() for each in read_documents(path)] == [each.keys() for each in documents]
 
 
 def test_documents_round_trip_through_parquet(tmp_path: Path) -> None:
@@ -114,10 +114,29 @@ def test_foreign_uuid_column_becomes_strings(tmp_path: Path) -> None:
     assert read_documents(tmp_path / "a.parquet") == [{"key": "00010203-0405-0607-0809-0a0b0c0d0e0f"}]
 
 
-def test_missing_field_stays_missing_unless_another_document_has_null_there(tmp_path: Path) -> None:
-    documents: list[dict[str, Any]] = [{"a": 1, "b": None, "c": [{"d": None}, {"d": 1, "e": 2}]}, {"b": 2, "c": []}]
-    assert read_documents(write_parquet_file(tmp_path / "a.parquet", documents)) == documents
-    assert read_documents(write_parquet_file(tmp_path / "a.parquet", [{"a": None}, {}])) == [{"a": None}] * 2
+def _draw_objects(**fields: st.SearchStrategy[Any]) -> st.SearchStrategy[dict[str, Any]]:
+    return st.fixed_dictionaries({}, optional={name: st.none() | each for name, each in fields.items()})
+
+
+_INNER = _draw_objects(n=st.just(1), mixed=st.sampled_from([1, "a", {"n": None}]))
+
+
+@given(documents=st.lists(_draw_objects(n=st.just(1), inner=_INNER, list=st.lists(st.none() | _INNER)), max_size=6))
+def test_null_and_missing_fields_stay_distinct_at_any_depth(
+    tmp_path_factory: pytest.TempPathFactory, documents: list[dict[str, Any]]
+) -> None:
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(columnar, "ROW_GROUP_BYTES_MAX", 50)
+        path = write_parquet_file(tmp_path_factory.mktemp("files") / "a.parquet", documents)
+    assert read_documents(path) == documents
+
+
+def test_nulls_of_a_file_that_pyarrow_has_reordered_are_not_taken_for_missing_fields(tmp_path: Path) -> None:
+    import pyarrow.parquet
+
+    path = write_parquet_file(tmp_path / "a.parquet", [{"_id": 1, "a": None}, {"_id": 2}])
+    pyarrow.parquet.write_table(pyarrow.parquet.read_table(path).take([1, 0]), path)
+    assert read_documents(path) == [{"_id": 2, "a": None}, {"_id": 1, "a": None}]
 
 
 def test_a_collection_without_documents_is_a_table_without_rows(tmp_path: Path) -> None:
