@@ -53,7 +53,7 @@ HEADER_LINES_MAX: Final = 10
 FILE_ONLY_OPTIONS: Final = (
     *("upsert", "drop", "restart", "keep", "skip", "format", "id", "member", "encoding", "infer", "type", "decimal"),
     *("dates", "delimiter", "header", "columns", "ignore_blanks", "verbatim", "sheet", "from"),
-    *("quotes", "short_rows", "totals"),
+    *("quotes", "short_rows", "totals", "missing"),
 )
 """The options that apply only to file imports, and are rejected for a mongodump folder."""
 
@@ -153,6 +153,9 @@ def _add_reading_options(parser: argparse.ArgumentParser) -> None:
     tables.add_argument(
         "--columns", type=_parse_names, metavar="NAME,...", help="the names of the columns, if no line has them"
     )
+    tables.add_argument(
+        "--missing", type=_parse_names, metavar="MARK,...", help="cells that count as empty, such as x or -999"
+    )
     tables.add_argument("--ignore-blanks", action="store_true", help="leave out the field of an empty cell")
     tables.add_argument("--verbatim", action="store_true", help="keep the apostrophe of cells such as '=1+1")
     tables.add_argument("--sheet", metavar="NAME", help="name of the sheet, if a spreadsheet has several")
@@ -236,6 +239,7 @@ def _build_read_options(arguments: argparse.Namespace) -> ReadOptions:
         short_rows=arguments.short_rows,
         totals=arguments.totals,
         columns=arguments.columns,
+        missing=arguments.missing or (),
         ignore_blanks=arguments.ignore_blanks,
         verbatim=arguments.verbatim,
     )

@@ -69,7 +69,7 @@ from raftdoc.statemachine.outcome import OK, Idempotency
 FLAG_OPTIONS: Final = ("infer", "short_rows", "ignore_blanks", "verbatim")
 VALUE_OPTIONS: Final = (
     *("format", "id", "member", "from", "encoding", "type", "decimal", "dates"),
-    *("delimiter", "header", "quotes", "totals", "columns", "sheet"),
+    *("delimiter", "header", "quotes", "totals", "columns", "missing", "sheet"),
 )
 POLL_INTERVAL_S: Final = 0.02
 """How often the child's memory is measured. A decompressor fills a few tens of MiB in this time."""

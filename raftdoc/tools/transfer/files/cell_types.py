@@ -30,7 +30,7 @@ from raftdoc.tools.transfer.files.written_numbers import (
 BLANK: Final = "blank"
 NULL: Final = "null"
 MISSING: Final = "missing"
-"""A placeholder for a missing number or date, which could be an ordinary word elsewhere: n/a, NaN, -, #DIV/0!."""
+"""A placeholder for a missing number or date, which could be an ordinary word elsewhere: n/a, NaN, -, ***, #DIV/0!."""
 BOOLEAN: Final = "boolean"
 JSON: Final = "json"
 ACCOUNTING_NEGATIVE: Final = "booked"
@@ -50,7 +50,7 @@ NOTHING: Final = frozenset({BLANK, NULL, MISSING})
 NULLS: Final = frozenset({"null", "NULL", "\\N"})
 """The spellings of null that programs write. `Null` is excluded because it is a surname."""
 MISSING_WORDS: Final = (
-    *("n/a", "na", "#n/a", "nan", "none", "nil", "null", "-", "--", "–", "—", "?"),  # dashes
+    *("n/a", "n.a.", "na", "#n/a", "nan", "none", "nil", "null"),
     *("#div/0!", "#value!", "#ref!", "#name?", "#num!", "#null!"),
 )
 NOTABLE_WORDS: Final = {
@@ -69,6 +69,8 @@ _ISO_DATE: Final = re.compile(
     re.ASCII,
 )
 """A fast path for the most common date formats."""
+_MISSING_MARK: Final = re.compile(r"[-–—.…:?]+|\*{2,}")
+"""Matches the marks with which statistics fill a cell that has no number. A single `*` often means "any value"."""
 _SPAN: Final = re.compile(r" \d\d?:\d\d ?-\d\d:\d\d\Z", re.ASCII)
 """Matches the end of a time range such as 2024-03-05 09:00-10:00. Before a real UTC offset, programs write a T or
 seconds.
@@ -104,8 +106,10 @@ def _classify_short(text: str) -> str:
         return BLANK
     if is_time_range(text):
         return WORD
+    if _MISSING_MARK.fullmatch(text):
+        return MISSING
     first = text[0]
-    if first in DIGITS or (first in "-.+(" and text not in NOTABLE_WORDS):
+    if first in DIGITS or first in "-.+(":
         if match := _ISO_DATE.fullmatch(text):
             return MOMENT if match.lastindex else DAY
         return classify_number(text) or _classify_other(text)

@@ -121,6 +121,9 @@ def _guess_row(rows: Sequence[TableRow], notes: Notes) -> int:
     """Return the index of the header row. Report the rows skipped above it, and ask if the choice is uncertain."""
     comment_count = _preamble_length(rows)
     offset = comment_count + _header_row(rows[comment_count:])
+    later = _find_header_below_details(rows, offset)
+    if later is not None and _is_certain_header(rows, offset, later):
+        offset, later = later, None
     if offset:
         texts = [repr(_text_of(row)) for row in rows[:offset]]
         if comment_count > COMMENTS_SHOWN:
@@ -141,17 +144,60 @@ def _guess_row(rows: Sequence[TableRow], notes: Notes) -> int:
         text = f"the lines above line {head.line} may be comments, or the file has one column of tags"
         answer = "--header", str(rows[0].line), "--delimiter", "tab"
         notes.add_question(f"{text}. Use {other} if they are comments", answer, as_comments)
+    elif later is not None and _is_set_apart(rows, later):
+        _ask_about_details(head, rows[later], notes)
     elif is_data:
         text = f"line {head.line} looks like data, not like names of columns: {_text_of(head)!r}"
         text += f". Give names, or use --header {head.line} if these are the names"
         notes.add_question(text, columns, ("--header", str(head.line)))
     elif (count := _count_further_name_rows(head, rows[offset + 1 :])) or is_below_groups:
         _ask_about_header_rows(rows[offset - is_below_groups : offset + count + 1], head, notes)
+    elif later is not None and later > offset + 1 and _has_typed_cells(rows[later + 1 :]):
+        _ask_about_details(head, rows[later], notes)
     elif _LIKE_REMARK.match(str(head.cells[0])):
         notes.add_guess(
             f"read line {head.line} as the names of the columns: {_text_of(head)!r}. --header names another line"
         )
     return offset
+
+
+def _find_header_below_details(rows: Sequence[TableRow], top: int) -> int | None:
+    """Return the index of the header row if the rows from `top` on may be details such as `Source,Census`, or None.
+
+    The candidate looks like names. It is the first row that is as wide as the table. A table of two columns is no wider
+    than the details, so there the candidate is the first after an empty line.
+    """
+    usual = _usual_width(rows[top:])
+    for number in range(top + 1, len(rows) - 1):
+        row = rows[number]
+        is_first_wide = _width(row) >= usual > max(map(_width, rows[top:number]))
+        is_after_gap = usual == 2 and _is_set_apart(rows, number) and _has_typed_cells(rows[number + 1 :])
+        # The first column may have no name.
+        are_names = all(map(_has_value, row.cells[1:usual])) and not any(map(_kind, row.cells))
+        if are_names and _width(row) >= usual and (is_first_wide or is_after_gap):
+            return number
+    return None
+
+
+def _is_certain_header(rows: Sequence[TableRow], top: int, number: int) -> bool:
+    """Return whether a row has only narrower rows and an empty line above it, and numbers or dates below it."""
+    is_widest = _width(rows[number]) > max(map(_width, rows[top:number]))
+    return is_widest and _is_set_apart(rows, number) and _has_typed_cells(rows[number + 1 :])
+
+
+def _is_set_apart(rows: Sequence[TableRow], number: int) -> bool:
+    """Return whether an empty line precedes a row. The row before it may span several lines."""
+    above = rows[number - 1]
+    return rows[number].line > above.line + 1 + sum(str(cell).count("\n") for cell in above.cells)
+
+
+def _has_typed_cells(rows: Sequence[TableRow]) -> bool:
+    return any(_kind(cell) for row in rows for cell in row.cells)
+
+
+def _ask_about_details(head: TableRow, later: TableRow, notes: Notes) -> None:
+    text = f"the names of the columns may be in line {later.line} ({_text_of(later)!r}), or in line {head.line}"
+    notes.add_question(f"{text} ({_text_of(head)!r})", *[("--header", str(row.line)) for row in (later, head)])
 
 
 def _ask_about_header_rows(rows: Sequence[TableRow], head: TableRow, notes: Notes) -> None:
@@ -198,9 +244,7 @@ def _header_row(rows: Sequence[TableRow]) -> int:
     """Return the index of the header row. It is the first row that is not a title, a comment
     or a row of group labels.
     """
-    widths = Counter(map(_width, rows))
-    usual = max(widths, key=lambda width: (widths[width], width), default=0)
-    offset = 0
+    usual, offset = _usual_width(rows), 0
     while (
         offset < len(rows)
         and _width(rows[offset]) < usual
@@ -213,7 +257,12 @@ def _header_row(rows: Sequence[TableRow]) -> int:
     is_group = _filled_count(rows[offset]) * 2 <= usual == _filled_count(below) and not any(map(_kind, below.cells))
     # The second row counts as the header only if later rows have numbers or dates. Otherwise it could be a row of text
     # data.
-    return offset + (is_group and any(_kind(cell) for row in rows[offset + 2 :] for cell in row.cells))
+    return offset + (is_group and _has_typed_cells(rows[offset + 2 :]))
+
+
+def _usual_width(rows: Sequence[TableRow]) -> int:
+    widths = Counter(map(_width, rows))
+    return max(widths, key=lambda width: (widths[width], width), default=0)
 
 
 def is_comment(row: TableRow) -> bool:

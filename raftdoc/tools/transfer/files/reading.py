@@ -55,6 +55,7 @@ _TEXT_TABLE_OPTIONS: Final = _SPLITTING_OPTIONS | {
     "--totals",
     "--decimal",
     "--dates",
+    "--missing",
 }
 INAPPLICABLE_OPTIONS: Final[Mapping[str, frozenset[str]]] = {
     "json": _TEXT_TABLE_OPTIONS | {"--sheet", "--ignore-blanks"},
@@ -362,6 +363,7 @@ def _check_options(kind: str, options: ReadOptions) -> None:
         "--header": table.header,
         "--decimal": table.decimal,
         "--dates": table.dates,
+        "--missing": table.missing,
         "--delimiter": table.delimiter,
         "--quotes": table.quotes,
         "--short-rows": table.short_rows,

@@ -58,6 +58,8 @@ class TableOptions:
     """Whether to keep or to skip a last row that looks like totals, or None to ask."""
     columns: Sequence[str] | None = None
     """Column names supplied by the user. If set, the data starts after line `header`."""
+    missing: Sequence[str] = ()
+    """The cells that count as empty in every column, such as `-999`."""
     ignore_blanks: bool = False
     """Whether to omit the field for an empty cell."""
     verbatim: bool = False
@@ -120,7 +122,7 @@ class TableSurvey:
         short = ShortRows(columns)
         misfit_count = 0
         totals: list[int] = []
-        below = dropwhile(lambda row: row.line <= header.line, chain(first, rows))
+        below = self._iter_data_rows(chain(first, rows), header)
         for count, row in enumerate(without_totals(below, self._options.totals, self._notes, totals)):
             cells = row.cells
             if all(map(is_blank, cells)):
@@ -150,6 +152,15 @@ class TableSurvey:
         aside = self._classify_malformed_rows(strays, names, last)
         short.report(self._notes, is_accepted=self._options.short_rows)
         return Layout(header, aside.union(totals))
+
+    def _iter_data_rows(self, rows: Iterator[TableRow], header: Header) -> Iterator[TableRow]:
+        """Return the rows below the header, with empty cells in place of the user's marks for missing values."""
+        below, marks = dropwhile(lambda row: row.line <= header.line, rows), self._options.missing
+
+        def clear_marks(row: TableRow) -> TableRow:
+            return row._replace(cells=["" if cell_text(cell).strip() in marks else cell for cell in row.cells])
+
+        return map(clear_marks, below) if marks else below
 
     def _id_decimal_marks(self, name: str) -> str:
         """Return the possible decimal marks of a column that holds ids, or a field of the ids.
@@ -214,10 +225,8 @@ class TableSurvey:
         table = _DocumentBuilder(names, [self._readers[name] for name in names], self._options)
         id_columns = [column for column, name in enumerate(names) if path_of(name)[0] == ID]
         id_table = _DocumentBuilder([names[column] for column in id_columns], [None] * len(id_columns), TableOptions())
-        for row in rows:
+        for row in self._iter_data_rows(rows, layout.header):
             cells = row.cells
-            if row.line <= layout.header.line:
-                continue
             if all(map(is_blank, cells)) and cells != [""]:
                 # Count an empty line only in a single-column table, where databases write a NULL row that way.
                 self._notes.blank_rows += bool(cells) or len(names) == 1

@@ -82,3 +82,51 @@ def test_comma_among_integers_is_ambiguous_in_a_comma_separated_file(tmp_path: P
     assert read_documents(path, infer=True, decimal=",")[-1]["digits"] == 2.2
     for text in ("a;digits\nA;2\nC;2,2\n", 'a,digits\n"1,5",2\n"0,5","2,2"\n'):
         assert read_documents(write_file(tmp_path, "b.csv", text), infer=True)[-1]["digits"] == 2.2
+
+
+CENSUS = "Country,Code,2024,2025\nPeru,PE,500,600\nChad,TD,501,601\nMali,ML,502,602\n"
+
+
+@pytest.mark.parametrize(
+    "details",
+    [
+        '"Source","Census",\n\n"Updated","2026-01-25",\n\n',
+        "Source,Census,,\n,,,\n",
+        "Population\nUnit,1000,persons\nRows,3\n\n",
+    ],
+)
+def test_details_and_an_empty_line_above_the_header_are_skipped_and_reported(tmp_path: Path, details: str) -> None:
+    path = write_file(tmp_path, "a.csv", details + CENSUS)
+    assert [each["2025"] for each in read_documents(path)] == ["600", "601", "602"]
+    assert "left out above" in read_notes(path).guesses[0]
+
+
+@pytest.mark.parametrize(
+    ("details", "table"),
+    [
+        ("Source,Census\nUpdated,2026-01-25\n", CENSUS),
+        ("Source,Census,,\nOffice,Lima,,\nTopic,People,,\nArea,All,,\nUnit,1000,,\n", CENSUS + CENSUS[23:]),
+        ("Source,Census\n\n", "Country,People\nPeru,500\nChad,501\nMali,502\n"),
+        ("Source,Census,\n\n", "Country,Code,City\nPeru,PE,Lima\nChad,TD,Moundou\nMali,ML,Gao\n"),
+    ],
+)
+def test_import_asks_if_the_rows_above_the_header_may_be_details(tmp_path: Path, details: str, table: str) -> None:
+    path, line = write_file(tmp_path, "a.csv", details + table), details.count("\n") + 1
+    with pytest.raises(BadFile, match=f"--header {line}"):
+        read_documents(path)
+    assert read_documents(path, header=line)[0]["Country"] == "Peru"
+
+
+@pytest.mark.parametrize("mark", ["***", "..", "...", "…", ".", ":", "---", "n.a."])
+def test_mark_for_a_missing_number_is_null_only_among_numbers(tmp_path: Path, mark: str) -> None:
+    path = write_file(tmp_path, "a.csv", f"n,word,marks\n.5,a,{mark}\n{mark},{mark},{mark}\n")
+    assert read_documents(path, infer=True) == [
+        {"n": 0.5, "word": "a", "marks": mark},
+        {"n": None, "word": mark, "marks": mark},
+    ]
+    assert f"{mark!r} as null" in read_notes(path, infer=True).guesses[0]
+
+
+def test_missing_option_empties_cells_below_the_header(tmp_path: Path) -> None:
+    path = write_file(tmp_path, "a.csv", "x,y\n1,-999\n x ,2\n")
+    assert read_documents(path, infer=True, missing=["x", "-999"]) == [{"x": 1, "y": None}, {"x": None, "y": 2}]
