@@ -32,21 +32,19 @@ def has_quorum(voters: Collection[str], is_up: Callable[[str], bool], hears: Cal
     )
 
 
-def partition_side_of(
-    node: str, up: Collection[str], hears: Callable[[str, str], bool], *, has_relays: bool
-) -> frozenset[str]:
+def partition_side_of(node: str, up: Collection[str], hears: Callable[[str, str], bool]) -> frozenset[str]:
     """Return the node's side of a clean partition: a set of nodes connected to each other and to no others.
 
-    With `has_relays`, two nodes also count as connected if both have a link to a third. Return an empty set if the
-    partition is not clean. In a chain, for example, a node may reach a majority and still be cut off from a leader that
-    stays in office.
+    Two nodes also count as connected if a third can relay between them. Return an empty set if the partition is not
+    clean. In a long chain, for example, a node may reach a majority and still be cut off from a leader that stays in
+    office.
     """
 
     def linked_nodes(one: str) -> frozenset[str]:
         return frozenset(other for other in up if one == other or (hears(one, other) and hears(other, one)))
 
     def connected_nodes(one: str) -> frozenset[str]:
-        return frozenset().union(*map(linked_nodes, linked_nodes(one))) if has_relays else linked_nodes(one)
+        return frozenset().union(*map(linked_nodes, linked_nodes(one)))
 
     side = connected_nodes(node)
     return side if node in up and all(connected_nodes(other) == side for other in side) else frozenset()
@@ -74,14 +72,14 @@ class QuorumWatch:
         """The start time of each running node that has not responded since it started."""
         self._pids: dict[str, int | None] = {}
 
-    def serving_side(self, node: str, replica_count: int, has_relays: bool) -> frozenset[str]:
+    def serving_side(self, node: str, replica_count: int) -> frozenset[str]:
         """Return the node's side if the node is required to serve the whole database, or else an empty set.
 
         Only the nodes know where the replicas are, so every node on the side must agree that the side has enough of
         them.
         """
         up = [one for one in self._cluster.founders if self._is_up(one)]
-        side = partition_side_of(node, up, self._links.can_deliver, has_relays=has_relays)
+        side = partition_side_of(node, up, self._links.can_deliver)
         told = self._observer.voters
         is_enough = all(one in told and has_majority_of_all_groups(side, told[one], replica_count) for one in side)
         return side if is_enough else frozenset()

@@ -90,8 +90,7 @@ class _Run:
         self._quorum = QuorumWatch(self._cluster, self._links, self._observer, self._clock)
         self._probes = build_probes(options.parts) if options.nemesis else []
         replica_counts = (options.replicas, *(REPLICA_COUNTS if "placements" in options.nemesis else ()))
-        has_relays = "upgrade" not in options.nemesis
-        side_of = partial(self._quorum.serving_side, replica_count=min(replica_counts), has_relays=has_relays)
+        side_of = partial(self._quorum.serving_side, replica_count=min(replica_counts))
         self._prober = Prober(self._probes, self._probe, side_of, self._cluster.starved_s, self._clock)
         self._workloads: list[Workload] = [WORKLOADS[name]() for name in options.workloads]
         self._clients: list[Client] = []

@@ -37,20 +37,15 @@ def test_quorum_needs_one_node_with_two_way_links_to_a_majority(
         ("bcd", [], ""),
         ("abcd", ["da", "db", "dc"], "abc"),
         ("abcd", ["ab", "ac", "ad"], "a"),
-        ("abcd", ["ad"], ""),
-        ("abcd", ["cd"], ""),
+        ("abcd", ["ad"], "abcd"),
+        ("abcd", ["ab", "cd"], "abcd"),
+        ("abcd", ["ac", "ad", "bd"], ""),
     ],
 )
-def test_partition_side_is_fully_connected_and_isolated_from_other_nodes(up: str, cut: list[str], side: str) -> None:
-    assert partition_side_of("a", list(up), lambda a, b: a + b not in cut, has_relays=False) == set(side)
-
-
-@pytest.mark.parametrize(
-    ("cut", "side"),
-    [(["ad"], "abcd"), (["ab", "cd"], "abcd"), (["da", "db", "dc"], "abc"), (["ac", "ad", "bd"], "")],
-)
-def test_partition_side_includes_the_nodes_that_one_relay_reaches(cut: list[str], side: str) -> None:
-    assert partition_side_of("a", list("abcd"), lambda a, b: a + b not in cut, has_relays=True) == set(side)
+def test_partition_side_is_connected_through_one_relay_and_isolated_from_other_nodes(
+    up: str, cut: list[str], side: str
+) -> None:
+    assert partition_side_of("a", list(up), lambda a, b: a + b not in cut) == set(side)
 
 
 @pytest.mark.parametrize(

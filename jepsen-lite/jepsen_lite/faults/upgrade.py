@@ -15,8 +15,8 @@ from jepsen_lite.cluster import Cluster
 from jepsen_lite.faults.fault import FaultContext, FaultDefaults
 
 ROOT: Final = Path(__file__).resolve().parents[3]
-PREVIOUS_RELEASE_COMMIT: Final = "d8249929"
-"""The commit of 0.5.0, the release before this one."""
+PREVIOUS_RELEASE_COMMIT: Final = "567b324d"
+"""The commit of 0.6.0, the release before this one."""
 ROLLBACK_PROBABILITY: Final = 0.2
 """The probability of rolling a node back to the older release, while that is still possible."""
 

@@ -67,7 +67,7 @@ class ListAppendWorkload:
                 checks.append({"collection": LISTS_COLLECTION, "id": key, **found})
             writes = [build_append(self.collection, key, value) for f, key, value in steps if f == "append"]
             body = {"checks": checks, "writes": writes}
-            # After a conflict, the next transaction of any client takes over the turn. Older nodes ignore the header.
+            # After a conflict, the next transaction of any client takes over the turn.
             prefer = {"Prefer": f"turn={self._turns.pop()}" if self._turns else "turn"}
             answer = await client.send(Request("POST", f"{DATABASE_PATH}/txn", body, headers | prefer))
             if isinstance(answer.body, dict) and "turn" in answer.body:
