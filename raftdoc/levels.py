@@ -190,14 +190,8 @@ class Feature:
     """A write filter rejects an array that it does not ask for, and a file whose folder is not that of its name."""
     GUARD_TERMS: Final = 6
     """A guarded command can limit the size of documents for the user of an issuer, and carry the time of `$$NOW`."""
-    IMPLICIT_SECRETS: Final = 6
-    """The nodes of a locked cluster without a secret prove a key from the catalog, and reject the empty secret."""
     COLLATED_IDS: Final = 6
     """A collection with a default collation has an index that rejects a new id if it equals another one."""
-    HOLD_TICKETS: Final = 6
-    """A hold on documents recognizes its holder's commands by a ticket, which is forwarded with them."""
-    DRIVER_SNAPSHOTS: Final = 6
-    """A driver's transaction has snapshot isolation by default, from a snapshot that is pinned on its node."""
     STRICTER_INDEXES: Final = 6
     """An index that rejects duplicates satisfies a request for one that allows them. A conflict says what differs."""
     DEFINITION_FEEDS: Final = 6

@@ -91,7 +91,7 @@ class Issuer(NamedTuple):
         )
 
     def to_fields(self) -> tuple[Any, ...]:
-        """Return the fields to encode. If the newer ones have their defaults, they are those of cluster version 5."""
+        """Return the fields to store. If the newer ones have their defaults, they are those of cluster version 5."""
         older = self[:VERSION_5_FIELD_COUNT]
         return older if Issuer(*older) == self else self
 

@@ -6,7 +6,6 @@ import argparse
 
 from raftdoc.cli.commands import Subparsers, add_group, integer_in_range
 from raftdoc.cli.connection import add_admin_command, get_admin_client
-from raftdoc.levels import Feature
 from raftdoc.tools import membership
 from raftdoc.tools.console import format_table, print_error
 from raftdoc.tools.membership import (
@@ -99,14 +98,9 @@ Run this after every node was started with this release. Until then the cluster 
 read, so every node can go back to the older release. Afterwards older releases cannot open the data directories any
 more.
 
-Cluster version 6 changes the default isolation of MongoDB drivers' transactions from serializable to snapshot.
-
 The command is refused, and changes nothing, while a node runs an older release or cannot be reached. It can be
 repeated.
 """
-ISOLATION_NOTICE = """\
-At cluster version 6, MongoDB drivers' transactions get snapshot isolation, which allows write skew as in MongoDB.
-They stay serializable on nodes with mongo_isolation = "serializable", and with the read concern linearizable."""
 WAIT_S = 600
 
 
@@ -257,11 +251,7 @@ def _rebalance(arguments: argparse.Namespace) -> int:
 
 
 def _finish_upgrade(arguments: argparse.Namespace) -> int:
-    client = get_admin_client(arguments)
-    cluster = require_success(send_request(client, "GET", "/v1/cluster"))
-    if cluster.get("upgrade") and cluster["level"] < Feature.DRIVER_SNAPSHOTS <= cluster["upgrade"]["level"]:
-        print(ISOLATION_NOTICE, flush=True)
-    response = send_request(client, "POST", "/v1/cluster/finish-upgrade", {})
+    response = send_request(get_admin_client(arguments), "POST", "/v1/cluster/finish-upgrade", {})
     finished = require_success(response)
     print(
         f"the cluster is at cluster version {finished['level']}" + ("" if finished["raised"] else ", as it was before")

@@ -53,7 +53,7 @@ from raftdoc.query.reads.paging import PageBookmark, Paging
 from raftdoc.query.reads.prepared import PreparedRead, prepare_read
 from raftdoc.query.search_indexes.library import LeftOutCounts
 from raftdoc.query.search_indexes.view import SearchIndexProgress
-from raftdoc.query.sharded.share import ShardParams, ShardResponse, decode_shard_response, encode_shard_response
+from raftdoc.query.sharded.share import ShardParams, ShardResponse, decode_shard_response
 from raftdoc.query.sharded.split import decode_shard_request
 from raftdoc.routing.requests import ConsistentSnapshot, PinnedSnapshotHolder, ShardRoute, SnapshotPin
 from raftdoc.routing.rpc.encoding import (
@@ -200,7 +200,7 @@ SHARD_QUERY: Final[RpcKind[Any]] = RpcKind(
 )
 QUERY_SHARES: Final[RpcKind[Sequence[ShardResponse | None]]] = RpcKind(
     "shares",
-    lambda answers: [None if answer is None else encode_shard_response(answer) for answer in answers],
+    passthrough,
     lambda value: [None if answer is None else decode_shard_response(answer) for answer in value],
     encode_arguments=_encode_shares,
     decode_arguments=_decode_shares,

@@ -119,7 +119,7 @@ class TooLarge(InvalidRequest):
     code = "too_large"
     title = "The request exceeds a limit"
     line: int | None = None
-    """The 1-based line of the body that caused the error, if any. Nodes of older releases do not report it."""
+    """The 1-based line of the body that caused the error, if any."""
 
     def __init__(
         self, what: str, *, limit: int, unit: str = "bytes", came: int | None = None, line: int | None = None

@@ -24,8 +24,8 @@ class GatewaySettings:
     """The replica set name that the nodes report. If it is empty, they present themselves as routers."""
     mongo_shared_port: int | None = None
     """The port that several processes may share. It serves only drivers that expect a load balancer."""
-    mongo_isolation: str | None = None
-    """The isolation of drivers' transactions: `serializable` or `snapshot`. By default, the cluster version decides."""
+    mongo_isolation: str = "snapshot"
+    """The isolation of drivers' transactions: `serializable` or `snapshot`."""
     mongo_advertise: Mapping[NodeId, str] = field(default_factory=dict)
     """The address at which clients reach each replica set member, as host:port."""
     mongo_unenforced_users: bool = False

@@ -24,7 +24,6 @@ from pathlib import Path
 from typing import Final
 
 from raftdoc.errors import InvalidSettings
-from raftdoc.levels import Feature
 from raftdoc.server.config import PREVIOUS_LABEL, cli_user_directory, read_secret, read_secrets
 from raftdoc.server.settings import Settings
 from raftdoc.statemachine.catalog.machine import CatalogMachine
@@ -40,11 +39,11 @@ POLL_INTERVAL_S: Final = 1.0
 
 
 def choose_implicit_secrets(catalog: CatalogMachine | None, account_secret: bytes) -> tuple[bytes, bytes]:
-    """Return the two secrets of the table. Earlier releases have only the empty one, so it stays until the upgrade."""
+    """Return the two secrets of the table."""
     if catalog is None or catalog.cursor_key is None:
         return account_secret, EMPTY_SECRET
-    is_closed = catalog.access.users and catalog.level >= Feature.IMPLICIT_SECRETS
-    return hmac.digest(catalog.cursor_key, b"raftdoc peers", "sha256"), account_secret if is_closed else EMPTY_SECRET
+    catalog_secret = hmac.digest(catalog.cursor_key, b"raftdoc peers", "sha256")
+    return catalog_secret, account_secret if catalog.access.users else EMPTY_SECRET
 
 
 def load_account_secret(node_folder: Path) -> bytes:

@@ -146,12 +146,11 @@ class Settings:
         "name of the replica set that the nodes present to MongoDB clients; without it they present themselves as "
         "routers. The same on every node",
     )
-    mongo_isolation: str | None = declare_setting(
+    mongo_isolation: str = declare_setting(
         values.choice_parser("serializable", "snapshot"),
-        None,
+        "snapshot",
         "serializable|snapshot",
-        "isolation of the transactions of MongoDB clients. Without it: `snapshot` as in MongoDB, but `serializable` "
-        "until an upgrade is finished. The same on every node",
+        "isolation of the transactions of MongoDB clients; MongoDB has `snapshot`. The same on every node",
     )
     mongo_unenforced_users: bool = declare_setting(
         values.parse_bool,

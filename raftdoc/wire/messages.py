@@ -19,7 +19,6 @@ from types import MappingProxyType
 from typing import Any, Final, NamedTuple, NewType, TypeAlias
 
 from raftdoc.ids import BootId, ClusterId, GroupId, Index, NodeId, StoreId, Term
-from raftdoc.levels import Feature
 from raftdoc.raft import Configuration
 from raftdoc.raft import messages as raft
 
@@ -454,11 +453,7 @@ MESSAGE_NUMBERS: Final[Mapping[int, type[tuple[Any, ...]]]] = MappingProxyType(
 )
 """The messages that a MESSAGES frame may contain. A number is never reused for another message."""
 
-MESSAGE_VERSIONS: Final[Mapping[type[tuple[Any, ...]], int]] = MappingProxyType(
-    {
-        HolderForwardRequest: Feature.HOLD_TICKETS,
-    }
-)
+MESSAGE_VERSIONS: Final[Mapping[type[tuple[Any, ...]], int]] = MappingProxyType({})
 """The wire version that introduced each message, for those that are newer than WIRE_VERSION_MIN."""
 
 HANDSHAKE_NUMBERS: Final[Mapping[int, type[tuple[Any, ...]]]] = MappingProxyType(

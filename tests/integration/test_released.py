@@ -143,7 +143,7 @@ async def test_data_that_a_release_wrote_is_intact_after_an_upgrade(tmp_path: Pa
         await asyncio.to_thread(installation.check_upgrade, written)
 
 
-@pytest.mark.parametrize("release", ["0.3.0", "0.4.0", "0.5.0"])
+@pytest.mark.parametrize("release", ["0.3.0", "0.4.0", "0.5.0", "0.6.0"])
 @pytest.mark.extended_cases(1)
 def test_embedded_database_of_an_earlier_release_is_upgraded_when_it_is_opened(tmp_path: Path, release: str) -> None:
     folder = tmp_path / "folder"

@@ -467,12 +467,12 @@ const everyQuery = (isInvalid = () => false) => (init) => {
   return isInvalid(body) ? problem(400, "invalid_request")() : stream({ results })(init);
 };
 
-test("a reopened stream sends the tags of its results, unless the node does not know tags", async (context) => {
+test("a reopened stream sends the tags of its results", async (context) => {
   const second = stream({ results: { 0: [[0, 1]], 1: [B] }, tags: { 0: "t", 1: "u" } });
-  const [stock, requests] = scripted([stream({ results: { 0: [A] }, tags: { 0: "t" } }), second, problem(400, "unknown_option"), everyQuery()]);
+  const [stock, requests] = scripted([stream({ results: { 0: [A] }, tags: { 0: "t" } }), second, everyQuery()]);
   const seen = [];
   for (const limit of [1, 2, 3]) await watch(context, stock, { limit }, seen).caughtUp();
-  assert.deepEqual(requests.map(({ body }) => JSON.parse(body).tags), [undefined, { 0: "t" }, { 0: "t", 1: "u" }, undefined]);
+  assert.deepEqual(requests.map(({ body }) => JSON.parse(body).tags), [undefined, { 0: "t" }, { 0: "t", 1: "u" }]);
   assert.deepEqual(seen, ["a", "é", "a", "a"]);
 });
 

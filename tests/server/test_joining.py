@@ -67,8 +67,8 @@ async def test_node_too_old_for_the_cluster_version_is_rejected_with_the_reason(
 
 
 async def test_node_does_not_join_a_cluster_below_the_versions_that_it_serves(monkeypatch: pytest.MonkeyPatch) -> None:
-    with pytest.raises(JoinRefused, match="the cluster version is 4, but this release needs at least 5"):
-        await join(monkeypatch, FakeClusterMember(4))
+    with pytest.raises(JoinRefused, match="the cluster version is 5, but this release needs at least 6"):
+        await join(monkeypatch, FakeClusterMember(5))
 
 
 async def test_node_with_a_wildcard_peer_address_cannot_join_a_remote_cluster(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -12,7 +12,7 @@ from raftdoc.ids import BootId, GroupId, Index, NodeId, Term
 from raftdoc.raft.messages import AppendEntries, Entry, HeartbeatResponse
 from raftdoc.transport.transport import Lane
 from raftdoc.wire.codec import SUPPORTED_VERSIONS, Versions
-from raftdoc.wire.messages import ForwardRequest, VersionCall
+from raftdoc.wire.messages import WIRE_VERSION_MIN, ForwardRequest, VersionCall
 
 from .conftest import PeerCertificates
 from .worlds import N1, N2, N3, MemoryPeerNetwork, PeerNetwork, TcpPeerNetwork, ping, wait_all_connected, wait_until
@@ -188,10 +188,10 @@ async def test_healthy_and_unknown_peers_have_no_refusal(world: PeerNetwork) -> 
 
 @pytest.mark.parametrize("older", [N1, N2])
 async def test_mixed_version_nodes_use_the_older_wire_version(world: PeerNetwork, older: NodeId) -> None:
-    versions = {N1: SUPPORTED_VERSIONS, N2: SUPPORTED_VERSIONS, older: Versions(5, 5)}
+    versions = {N1: SUPPORTED_VERSIONS, N2: SUPPORTED_VERSIONS, older: Versions(WIRE_VERSION_MIN, WIRE_VERSION_MIN)}
     a, b = await world.start(N1, versions=versions[N1]), await world.start(N2, versions=versions[N2])
     await wait_all_connected([a, b])
-    assert (a.transport.wire_version(N2), b.transport.wire_version(N1)) == (5, 5)
+    assert a.transport.wire_version(N2) == b.transport.wire_version(N1) == WIRE_VERSION_MIN
     a.transport.send(N2, Lane.BULK, [ping(1), ping(2)])
     b.transport.send(N1, Lane.BULK, [ping(3)])
     await wait_until(lambda: a.frames and b.frames)
@@ -199,7 +199,7 @@ async def test_mixed_version_nodes_use_the_older_wire_version(world: PeerNetwork
 
 
 async def test_upgraded_node_uses_the_newer_wire_version_after_its_restart(world: PeerNetwork) -> None:
-    a, b = await world.start(N1, versions=Versions(5, 5)), await world.start(N2)
+    a, b = await world.start(N1, versions=Versions(WIRE_VERSION_MIN, WIRE_VERSION_MIN)), await world.start(N2)
     assert b.transport.wire_version(NodeId("n9")) is None
     await wait_all_connected([a, b])
     await world.stop(N1)

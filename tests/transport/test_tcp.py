@@ -28,7 +28,7 @@ from raftdoc.transport.settings import TcpSettings
 from raftdoc.transport.tcp import TcpTransport
 from raftdoc.transport.transport import Lane, parse_address
 from raftdoc.wire.codec import Item, Versions, decode_messages
-from raftdoc.wire.messages import DatabaseCall, ForwardRequest, ForwardResponse, ResponsePiece
+from raftdoc.wire.messages import WIRE_VERSION_MIN, DatabaseCall, ForwardRequest, ForwardResponse, ResponsePiece
 
 from .conftest import PeerCertificates
 from .strangers import NonReadingPeer, RawPeer, make_local_identity
@@ -680,7 +680,7 @@ async def test_frames_queued_while_dialling_an_older_node_use_its_wire_version()
     world = TcpPeerNetwork()
     try:
         a = await world.start(N1)
-        b = await world.start(N2, versions=Versions(5, 5))
+        b = await world.start(N2, versions=Versions(WIRE_VERSION_MIN, WIRE_VERSION_MIN))
         number = 0
         while not b.frames:
             number += 1

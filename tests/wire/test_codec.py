@@ -26,7 +26,6 @@ from raftdoc.wire.frames import WireError
 from raftdoc.wire.messages import (
     HANDSHAKE_NUMBERS,
     MESSAGE_NUMBERS,
-    MESSAGE_VERSIONS,
     WIRE_VERSION_MAX,
     WIRE_VERSION_MIN,
     ConnectionRefusal,
@@ -34,6 +33,7 @@ from raftdoc.wire.messages import (
     ForwardResponse,
     HeartbeatBatch,
     Ping,
+    VersionCall,
     Welcome,
 )
 
@@ -103,10 +103,9 @@ def test_frame_with_a_different_wire_version_than_its_link_is_rejected() -> None
         decode_messages(body, 2)
 
 
-def test_newer_messages_are_filtered_out_for_an_older_wire_version() -> None:
-    old = [(GroupId(1), Ping(1, 2, ()))]
-    newer = [cls for cls, version in MESSAGE_VERSIONS.items() if version > WIRE_VERSION_MIN]
-    new = [(GroupId(1), cls(*range(len(cls._fields)))) for cls in newer]  # type: ignore[attr-defined]
+def test_newer_messages_are_filtered_out_for_an_older_wire_version(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("raftdoc.wire.codec.MESSAGE_VERSIONS", {VersionCall: WIRE_VERSION_MAX})
+    old, new = [(GroupId(1), Ping(1, 2, ()))], [(GroupId(0), VersionCall(1, 0))]
     assert messages_supported_by(WIRE_VERSION_MAX, old + new) == old + new
     assert messages_supported_by(WIRE_VERSION_MIN, old + new) == old
 

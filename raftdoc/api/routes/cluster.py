@@ -103,9 +103,7 @@ SCHEMAS: Final[dict[str, Schema]] = {
                 },
                 "additionalProperties": False,
             },
-        },
-        # Optional, because during an upgrade the response may come from a node of an earlier release.
-        optional=("derived",),
+        }
     ),
     "FinishUpgradeRequest": object_of({}),
     "FinishedUpgrade": object_of(

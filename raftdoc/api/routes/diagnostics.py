@@ -73,9 +73,7 @@ SCHEMAS: Final[dict[str, Schema]] = {
             "nodes": array_of(ref("NodeVitals")),
             "round_trips": array_of(ref("RoundTrip")),
             "unreachable": _UNREACHABLE_NODES_SCHEMA,
-        },
-        # Optional, because during an upgrade the response may come from a node of an earlier release.
-        optional=("round_trips",),
+        }
     ),
     "RoundTrip": object_of(
         {

@@ -135,7 +135,7 @@ class CommitCommands:
         """
         concern, caller, database = command.body.get("readConcern") or {}, command.request.caller, transaction.database
         has_time = concern.get("atClusterTime") is not None
-        has_snapshots = self._settings.mongo_isolation != "serializable"
+        has_snapshots = self._settings.mongo_isolation == "snapshot"
         if transaction.snapshot is not None:
             # A driver can send `startTransaction` with several commands.
             transaction.before_query = None

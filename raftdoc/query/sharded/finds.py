@@ -98,7 +98,7 @@ class ShardFindReport(NamedTuple):
     epoch: int
     """See `DocumentReader.epoch`."""
     is_long: bool = False
-    """Whether the rows cover all pages. Sent only if true, because version 2 nodes do not accept this field."""
+    """Whether the rows cover all pages."""
 
 
 def make_shard_find_work(
@@ -167,7 +167,7 @@ def make_shard_find_work(
             packer.chunks(),
             ReadStats.from_counters(run.plan, counters),
             is_end,
-            sent if sends_all else sent[:-1],
+            sent,
             more=packer.spilled_rows(),
         )
 

@@ -60,13 +60,6 @@ class ShardResponse(NamedTuple):
     """Distinguishes the collection from others that have had its name."""
 
 
-def encode_shard_response(answer: ShardResponse) -> Sequence[Any]:
-    """Return a response in the form to serialize. `more` and `epoch` are omitted if unset, because version 2 nodes do
-    not accept them.
-    """
-    return answer[:-2] if answer.more is None and not answer.epoch else answer
-
-
 def decode_shard_response(value: Sequence[Any]) -> ShardResponse:
     """Rebuild a ShardResponse from the list that msgpack decoded."""
     chunks, stats, *others = value

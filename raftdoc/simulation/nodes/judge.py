@@ -55,7 +55,7 @@ def check_world(world: World) -> None:
 
 def _check_workloads(world: World, history: list[Operation]) -> list[CheckReport]:
     plan = world.plan
-    allows_write_skew = plan.driver_client_count and not (plan.mongo_isolation or plan.driver_read_concern)
+    allows_write_skew = plan.driver_client_count and plan.mongo_isolation == "snapshot" and not plan.driver_read_concern
     return [
         check_counter([operation for operation in history if operation.key == COUNTER_ID]),
         (check_snapshot_isolation if allows_write_skew else check_list_append)(history),

@@ -110,9 +110,9 @@ class NodeRunPlan:
     """Whether they use the sharded database instead."""
     driver_client_count: int = 0
     """The number of list clients that send a driver's commands, which follow the splits."""
-    mongo_isolation: str | None = None
+    mongo_isolation: str = "snapshot"
     driver_read_concern: str | None = None
-    """Without this and the setting above, their transactions have snapshot isolation."""
+    """`linearizable` makes their transactions serializable, whatever the setting above is."""
     reader_count: int = 0
     """The number of feed readers. If non-zero, the plan also has clients that validate filters, and an operator that
     changes the retention of the change log.
@@ -456,7 +456,9 @@ def random_interactive_plan(random: Random) -> NodeRunPlan:
 
 def random_driver_plan(random: Random) -> NodeRunPlan:
     """Return a plan with splits and drivers' transactions, at either isolation level. They need the extra `mongo`."""
-    setting, concern = random.choice(((None, None), (None, None), ("serializable", None), (None, "linearizable")))
+    setting, concern = random.choice(
+        (("snapshot", None), ("snapshot", None), ("serializable", None), ("snapshot", "linearizable"))
+    )
     plan = replace(random_split_plan(random), mongo_isolation=setting, driver_read_concern=concern)
     return replace(plan, driver_client_count=5 if find_spec("bson") else 0)
 

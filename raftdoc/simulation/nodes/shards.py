@@ -55,7 +55,7 @@ class ShardQueryResult(NamedTuple):
 
 
 class ShardedClientBase(Client):
-    """A client that first creates the sharded database, which is rejected before cluster version 2."""
+    """A client that first creates the sharded database."""
 
     database = SHARDED_DATABASE
     _has_database = False

@@ -34,7 +34,7 @@ class CollectionShare(NamedTuple):
     digest: str
     """In hex, because msgpack has no 128-bit integers."""
     indexes: tuple[tuple[str, str, str], ...]
-    """(name, state, failure) of each index that is not ready and complete. Release 0.3.0 lists all indexes."""
+    """(name, state, failure) of each index that is not ready and complete."""
 
 
 class GroupSurvey(NamedTuple):
@@ -56,8 +56,7 @@ class GroupSurvey(NamedTuple):
         return sum([holding.document_count for holding in self.holdings])
 
     def encode(self) -> tuple[Any, ...]:
-        # Release 0.3.0 cannot read the `scope` field, and never requests a scoped survey.
-        return self.applied_index, self.participation.encode(), *(self[2:-1] if self.scope is None else self[2:])
+        return self.applied_index, self.participation.encode(), *self[2:]
 
     @classmethod
     def decode(cls, fields: Sequence[Any]) -> GroupSurvey:

@@ -1,7 +1,7 @@
 """Applies DECIDE_GROUP, with which release 0.5.0 committed several transactions in one two-phase commit.
 
 No later release proposes it, because its result could differ from a serial run of the members. It is still applied
-from old logs, and from the nodes of 0.5.0 during an upgrade.
+from old logs.
 """
 
 from __future__ import annotations

@@ -108,7 +108,7 @@ def _replay(start: Iterable[StoredCollection], changes: Iterable[DefinitionChang
 def estimate_definitions(
     archive: BackupArchive, moment: RestorePoint
 ) -> tuple[tuple[StoredCollection, ...], dict[str, str]]:
-    """Return the fields of `Definitions`, for a backup that was taken without `Feature.DEFINITION_FEEDS`.
+    """Return the fields of `Definitions`, for a backup that was taken below cluster version 6.
 
     They are known only at its start and at its end. What differs between the two is in doubt at any time in between.
     """

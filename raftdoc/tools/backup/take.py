@@ -21,7 +21,6 @@ from raftdoc.database.changes.scope import DEFINITION_CHANGES
 from raftdoc.document.shard_hash import shard_hash_ranges
 from raftdoc.http.lines import LineSplitter
 from raftdoc.ids import REVISION_ORDINAL_BITS
-from raftdoc.levels import Feature
 from raftdoc.query.collections.options import select_creation_time_options
 from raftdoc.tools.backup.archive import BackupArchive, BackupListing
 from raftdoc.tools.backup.chains import choose_manual_end_ms, compute_base_rank_ms, digests_of, earliest_next_end_ms
@@ -416,8 +415,7 @@ class BackupReader:
         renames: list[Rename] = []
         changes: list[DefinitionChange] = []
         # A base and a backup of shards can be restored only to their end, whose definitions are in the manifest.
-        is_continuous = end is not None and PRIMARY_SHARD not in end.positions
-        self._with_definitions = is_continuous and await self._has_feature(Feature.DEFINITION_FEEDS)
+        self._with_definitions = end is not None and PRIMARY_SHARD not in end.positions
         async for record in self.records_until(end):
             if isinstance(record, EndState):
                 end = record
@@ -595,9 +593,6 @@ class BackupReader:
     async def _get(self, path: str, options: CallOptions) -> Response:
         """Send a read to the database's leader first, because a lagging node would block until the deadline."""
         return await self._client.call("GET", path, options, database=self._database)
-
-    async def _has_feature(self, feature: int) -> bool:
-        return (await self._client.call("GET", "/v1/cluster", self._options)).member("level", int) >= feature
 
     async def _choose_node(self) -> str | None:
         """Return the node to read the feed from: a follower, to keep the load off the leader.

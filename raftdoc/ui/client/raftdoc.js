@@ -1245,7 +1245,7 @@ class WriteQueue {
         return { responses: [], failure: finalError("unreachable", detail, "unknown") };
       }
       if (batch.length === 1 || !first.isInFlight) return { responses: [], failure };
-      // The error of a sequence says nothing about its first write: the node may be older, or a proxy may have a size limit.
+      // The error of a sequence says nothing about its first write: a proxy may have a size limit.
       for (const write of batch) write.wasUnknown ||= failure.outcome !== "not_applied" || failure.code === "cancelled";
       first.isAlone = true;
       return { responses: [], failure: failure.retryable ? failure : undefined };
@@ -1472,11 +1472,10 @@ class LiveStream {
     if (!queries.length) return;
 
     let writeCountAtOpen = 0;
-    let hasTags = false;
     const describe = () => {
       writeCountAtOpen = this.#writeCount;
       const tags = defined(Object.fromEntries(queries.map((query, name) => [name, results.get(query)?.tag])));
-      hasTags = Object.keys(tags).length > 0;
+      const hasTags = Object.keys(tags).length > 0;
       const body = `{"queries":{${queries.map((query, name) => `"${name}":${query}`).join(",")}}${hasTags ? `,"tags":${JSON.stringify(tags)}` : ""}}`;
       return { path: this.#path, body };
     };
@@ -1493,10 +1492,6 @@ class LiveStream {
         // The first state of a stream is linearizable, so it includes the writes that had finished when the stream was opened.
         this.#unseenWrites = this.#unseenWrites.filter(({ number, index }) => number > writeCountAtOpen && !this.#isInState(index));
         if (newQueries.length < allNew.length) this.#reopenSoon();
-      } else if (event.code === "unknown_option" && hasTags) {
-        // A node of release 0.5 does not know tags.
-        for (const known of results.values()) known.tag = undefined;
-        return this.#reopenSoon();
       } else if ([400, 413].includes(event.status) && suspects.length) {
         // The node cannot parse the request. Find the query that causes this by adding the new ones one at a time.
         if (suspects.length === 1) this.#excluded.set(suspects[0], event);

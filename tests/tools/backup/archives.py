@@ -9,10 +9,10 @@ import pytest
 
 from raftdoc.document import check_id, id_key
 from raftdoc.statemachine.collection import document_digest
+from raftdoc.tools.backup import take
 from raftdoc.tools.backup.archive import BackupArchive
 from raftdoc.tools.backup.contents import CollectionTotals
 from raftdoc.tools.backup.manifest import Manifest, StoredCollection
-from raftdoc.tools.backup.take import BackupReader
 from raftdoc.tools.backup.target import Folder, Target
 from raftdoc.tools.backup.writer import BackupWriter
 
@@ -95,10 +95,6 @@ class TimingOutFolder(Folder):
         return super().read(name)
 
 
-def take_backups_as_before(monkeypatch: pytest.MonkeyPatch, feature: int) -> None:
-    """Make backups and copies read their source as if its cluster version were the last one without a feature."""
-
-    async def has_feature(_: BackupReader, wanted: int) -> bool:
-        return wanted < feature
-
-    monkeypatch.setattr(BackupReader, "_has_feature", has_feature)
+def take_backups_without_definitions(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Make backups omit the changes of options and indexes, as they did below cluster version 6."""
+    monkeypatch.setattr(take, "parse_definition_change", lambda _: None)

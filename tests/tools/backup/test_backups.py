@@ -20,7 +20,6 @@ from raftdoc.client.blocking import Client, Database
 from raftdoc.client.client import AsyncClient
 from raftdoc.client.errors import InvalidRequest, OutcomeUnknown
 from raftdoc.client.operations import ReplaceOne
-from raftdoc.levels import Feature
 from raftdoc.limits import DOCUMENT_BYTES_MAX, NAME_LENGTH_MAX
 from raftdoc.testing.cluster import LocalCluster
 from raftdoc.tools.backup.archive import BackupArchive
@@ -35,7 +34,7 @@ from raftdoc.tools.backup.target import Folder
 from raftdoc.tools.progress import Progress
 from tests.cli.dev_process import wait_until
 from tests.query.unindexable import TOO_MANY_VALUES
-from tests.tools.backup.archives import take_backups_as_before
+from tests.tools.backup.archives import take_backups_without_definitions
 
 pytestmark = pytest.mark.one_node
 Run = Callable[..., tuple[int, str, str]]
@@ -139,7 +138,7 @@ def test_restore_to_a_time_before_the_first_backup_is_rejected(run: Run, shop: D
 def is_exact(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> bool:
     """Whether backups record when options and indexes change."""
     if not request.param:
-        take_backups_as_before(monkeypatch, Feature.DEFINITION_FEEDS)
+        take_backups_without_definitions(monkeypatch)
     return bool(request.param)
 
 
