@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import math
 import re
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import contextmanager
@@ -33,9 +32,11 @@ Result: TypeAlias = dict[str, Any]
 """A response as the journal stores it: `status`, and either `body` and `etag`, or `problem`."""
 
 CHUNK_S: Final = 0.1
-"""A backfill grows its transactions until they take this long, plus twice the fastest one, which is mostly round trips.
+"""A backfill grows its transactions until they take this long, plus the time that a smaller one could not save.
 After each, it pauses for as long as it took.
 """
+CHUNK_OVERHEAD_FACTOR: Final = 4
+"""A chunk makes up to three times the round trips of an empty transaction. The rest allows for jitter."""
 CHUNK_DOCUMENTS_FIRST: Final = 16
 CHUNK_DOCUMENTS_MAX: Final = 1000
 _COUNTS: Final = ("matched", "modified", "deleted")
@@ -202,7 +203,7 @@ class StepSender:
 
     async def _backfill(self, step: Step, begun: Any, collection: str, request: Document) -> Result:
         """Update or delete many documents in the order of their ids, in transactions that record the last id."""
-        loop, limit, fastest_s = asyncio.get_running_loop(), CHUNK_DOCUMENTS_FIRST, math.inf
+        loop, limit = asyncio.get_running_loop(), CHUNK_DOCUMENTS_FIRST
         progress: Document = begun or dict.fromkeys(_COUNTS, 0)
 
         async def write_chunk(transaction: AsyncTransaction) -> Record:
@@ -235,9 +236,14 @@ class StepSender:
                 return result
             progress, took_s = record.value, loop.time() - started_s
             self._report(f"{progress['matched'] + progress['deleted']:,} documents of {collection}")
-            fastest_s = min(fastest_s, took_s)
-            limit = min(2 * limit, CHUNK_DOCUMENTS_MAX) if took_s < CHUNK_S + 2 * fastest_s else (3 * limit + 3) // 4
             await asyncio.sleep(took_s)
+            overhead_s = 0.0
+            if took_s >= CHUNK_S:
+                # Latency changes during a long backfill, so measure it now, with a transaction without documents.
+                started_s = loop.time()
+                await self.journal.store(step, record)
+                overhead_s = CHUNK_OVERHEAD_FACTOR * (loop.time() - started_s)
+            limit = min(2 * limit, CHUNK_DOCUMENTS_MAX) if took_s < CHUNK_S + overhead_s else (3 * limit + 3) // 4
 
     async def _find_next_ids(self, collection: str, request: Document, progress: Document, limit: int) -> list[Any]:
         # The order of the ids must be binary, so a filter with its own collation is left to the transaction.
