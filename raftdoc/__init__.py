@@ -43,7 +43,7 @@ if TYPE_CHECKING:
         WrongCluster,
     )
     from raftdoc.client.live import LiveState
-    from raftdoc.client.migrations.runner import list_migrations, migrate, migrate_async
+    from raftdoc.client.migrations.runner import list_migrations, mark_migration, migrate, migrate_async
     from raftdoc.client.opening import open as open  # noqa: A004
     from raftdoc.client.opening import open_async
     from raftdoc.client.operations import DeleteMany, DeleteOne, InsertOne, ReplaceOne, UpdateMany, UpdateOne
@@ -105,6 +105,7 @@ __all__ = [
     "__version__",
     "freeze_support",
     "list_migrations",
+    "mark_migration",
     "migrate",
     "migrate_async",
     "open_async",
@@ -135,7 +136,9 @@ _EXPORT_MODULES: Final = {
     "UpdateMany": _OPERATIONS_MODULE,
     "UpdateOne": _OPERATIONS_MODULE,
     "freeze_support": "raftdoc.platform.child_processes",
-    **dict.fromkeys(("list_migrations", "migrate", "migrate_async"), "raftdoc.client.migrations.runner"),
+    **dict.fromkeys(
+        ("list_migrations", "mark_migration", "migrate", "migrate_async"), "raftdoc.client.migrations.runner"
+    ),
     "open": "raftdoc.client.opening",
     "open_async": "raftdoc.client.opening",
 }

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import argparse
+import sys
+from pathlib import Path
 
 from raftdoc.cli.commands import Subparsers, add_command, parse_database_argument, parse_path_argument
 from raftdoc.cli.connection import add_connection_options, create_client
@@ -24,12 +26,16 @@ def add_parser(commands: Subparsers) -> None:
     only = parser.add_mutually_exclusive_group()
     only.add_argument("--status", action="store_true", help="show the state of each migration, and run none")
     only.add_argument("--dry-run", action="store_true", help="name the migrations that are due, and run none")
+    only.add_argument(
+        "--mark", metavar="NAME=done|due", type=_parse_mark, help="record a migration as run or as not run"
+    )
 
 
 def run(arguments: argparse.Namespace) -> int:
     from raftdoc.client.errors import MigrationFailed
-    from raftdoc.client.migrations.runner import list_due, list_migrations, migrate
+    from raftdoc.client.migrations.runner import list_due, list_migrations, mark_migration, migrate
 
+    _make_project_importable(arguments.folder)
     with create_client(arguments) as client, Progress("") as progress:
         database, folder = client[arguments.database], arguments.folder
         try:
@@ -44,6 +50,10 @@ def run(arguments: argparse.Namespace) -> int:
                     *[each.error for each in statuses if each.error],
                     sep="\n",
                 )
+            elif arguments.mark:
+                name, state = arguments.mark
+                mark_migration(database, folder, name, state)
+                print(f"{name}: marked as {state}")
             elif arguments.dry_run:
                 print("\n".join(list_due(database, folder)) or "no migration is due")
             elif not migrate(database, folder, report=lambda text: _report(progress, text)):
@@ -52,6 +62,19 @@ def run(arguments: argparse.Namespace) -> int:
             clear_line()
             raise CommandFailed(error.detail) from None
     return 0
+
+
+def _parse_mark(text: str) -> tuple[str, str]:
+    name, _, state = text.rpartition("=")
+    if state not in ("done", "due"):
+        raise argparse.ArgumentTypeError(f"it must be like 0002_cents=done or 0002_cents=due, not {text!r}")
+    return name, state
+
+
+def _make_project_importable(folder: Path) -> None:
+    """Put the current folder on the module path, as `python -m` does, and the root of the package around `folder`."""
+    sys.path.insert(0, "")
+    sys.path += [str(each) for each in folder.resolve().parents if not (each / "__init__.py").exists()][:1]
 
 
 def _report(progress: Progress, text: str) -> None:

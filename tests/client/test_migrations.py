@@ -337,6 +337,99 @@ def test_windows_checkout_and_older_program_find_nothing_due(raftdoc_database, t
     assert raftdoc.migrate(raftdoc_database, tmp_path) == []
 
 
+IN_CENTS = "def up(db):\n    db['c'].update_many({}, {'$mul': {'price': 100}})\n    assert not db['c'].exists('bad')\n"
+
+
+@pytest.fixture
+def half_migrated(raftdoc_database, tmp_path):
+    """Return a collection whose prices 0001_cents has converted, before it failed. The cause is removed."""
+    documents = raftdoc_database["c"]
+    documents.insert_many([{"_id": "ink", "price": 4}, {"_id": "bad"}])
+    write(tmp_path, "0001_cents", IN_CENTS)
+    with pytest.raises(MigrationFailed, match="AssertionError"):
+        raftdoc.migrate(raftdoc_database, tmp_path)
+    documents.delete("bad")
+    return documents
+
+
+def test_unfinished_file_is_required_and_resumes_under_another_name(raftdoc_database, half_migrated, tmp_path):
+    (tmp_path / "0001_cents.py").unlink()
+    with pytest.raises(MigrationFailed, match="0001_cents is unfinished"):
+        raftdoc.migrate(raftdoc_database, tmp_path)
+    write(tmp_path, "0002_prices", IN_CENTS)
+    assert raftdoc.migrate(raftdoc_database, tmp_path) == ["0002_prices"]
+    (tmp_path / "0002_prices.py").rename(tmp_path / "0003_prices.py")
+    assert raftdoc.migrate(raftdoc_database, tmp_path) == []
+    assert half_migrated.get("ink")["price"] == 400
+    assert raftdoc_database["_migrations.steps"].count_documents({"text": {"$exists": True}}) == 0
+
+
+@pytest.mark.parametrize("has_file", [True, False])
+@pytest.mark.parametrize(("state", "ran", "price"), [("done", [], 400), ("due", ["0001_cents"], 40_000)])
+def test_marked_file_is_skipped_or_runs_from_its_first_line(
+    raftdoc_database, half_migrated, tmp_path, has_file, state, ran, price
+):
+    (empty := tmp_path / "older release").mkdir()
+    raftdoc.mark_migration(raftdoc_database, tmp_path if has_file else empty, "0001_cents", state)
+    assert raftdoc.migrate(raftdoc_database, empty) == []
+    assert raftdoc.migrate(raftdoc_database, tmp_path) == ran
+    assert half_migrated.get("ink")["price"] == price
+
+
+async def test_older_release_waits_for_the_file_that_a_newer_one_is_running(raftdoc_async_database, tmp_path):
+    database, is_running, is_waiting = raftdoc_async_database, asyncio.Event(), asyncio.Event()
+    (older := tmp_path / "older release").mkdir()
+    source = """
+        async def up(db):
+            await db["c"].put(1, {})
+            await db["c"].update_many({}, {"$set": {"n": 1}})
+            while not await db["c"].exists("go"):
+                pass
+    """
+    write(tmp_path, "0001_a", source)
+
+    def report(text):
+        if "documents" in text:
+            is_running.set()
+
+    async with asyncio.TaskGroup() as tasks:
+        tasks.create_task(raftdoc.migrate_async(database, tmp_path, report=report))
+        await is_running.wait()
+        waiter = tasks.create_task(raftdoc.migrate_async(database, older, report=lambda _: is_waiting.set(), lease_s=2))
+        await is_waiting.wait()
+        await database["c"].put("go", {})
+    assert waiter.result() == []
+
+
+def test_command_marks_new_and_changed_files(raftdoc_cluster, raftdoc_database, tmp_path, capsys):
+    command = ["migrate", raftdoc_database.name, str(tmp_path), "--url", raftdoc_cluster.urls[0]]
+    for source in ("def up(db):\n    1 / 0\n", "def up(db):\n    2 / 0\n"):
+        write(tmp_path, "0001_a", source)
+        assert main([*command, "--mark", "0001_a.py=done"]) == 0
+        assert raftdoc.migrate(raftdoc_database, tmp_path) == []
+    assert main([*command, "--mark", "0002_typo=done"]) == 1
+    assert main([*command, "--mark", "0001_a=due"]) == 0
+    assert main(command) == 1
+    capsys.readouterr()
+    assert main([*command, "--status"]) == 0
+    assert "line 2: ZeroDivisionError" in capsys.readouterr().out
+
+
+@pytest.mark.parametrize(("package", "folder"), [("storefront", "db/steps"), ("src/backend", "src/backend/steps")])
+def test_command_imports_the_package_of_the_project(
+    raftdoc_cluster, raftdoc_database, tmp_path, monkeypatch, package, folder
+):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(sys, "path", [each for each in sys.path if each])
+    for path in (package, folder):
+        (tmp_path / path).mkdir(parents=True)
+    write(tmp_path / package, "__init__", "CURRENCY = 'EUR'")
+    source = f"from {package.split('/')[-1]} import CURRENCY\ndef up(db):\n    db['c'].put(CURRENCY, {{}})\n"
+    write(tmp_path / folder, "0001_a", source)
+    assert main(["migrate", raftdoc_database.name, folder, "--url", raftdoc_cluster.urls[0]]) == 0
+    assert raftdoc_database["c"].exists("EUR")
+
+
 def test_command_shows_what_is_due_without_running_it(raftdoc_cluster, raftdoc_database, tmp_path, capsys):
     write(tmp_path, "0001_a", "def up(db):\n    db['c'].put(1, {})\n")
     outputs = []

@@ -5,8 +5,8 @@ database. A write commits in one transaction with its record. After a crash `up`
 the recorded steps only return their results. So the function takes the same path, and no write is applied twice.
 Idempotency keys could not promise that, because they expire.
 
-    files    finds and loads the files, and decides which of them are due
-    runner   `migrate`, `migrate_async` and `list_migrations`
+    files    finds and loads the files, matches them with their records, and decides which of them are due
+    runner   `migrate`, `migrate_async`, `list_migrations` and `mark_migration`
     lease    chooses one of several runners, and fences the others
     journal  the recorded steps of one migration
     steps    the handle that `up` gets: turns its requests into steps

@@ -9,10 +9,14 @@ from dataclasses import dataclass
 from hashlib import sha256
 from importlib.util import decode_source
 from pathlib import Path
+from string import digits
 from types import ModuleType
-from typing import Any, Final, Literal, NamedTuple
+from typing import Any, Final, Literal, NamedTuple, TypeAlias
 
 from raftdoc.client.errors import InvalidUse, MigrationFailed
+
+Records: TypeAlias = Mapping[str, Mapping[str, Any]]
+"""The documents of `_migrations`, by id."""
 
 _FILE_NAME: Final = re.compile(r"([0-9]+)_[^/]+\.py")
 
@@ -78,37 +82,101 @@ def read_folder(folder: Path) -> list[MigrationFile]:
     return [files[number] for number in sorted(files)]
 
 
-def compare(files: Sequence[MigrationFile], records: Mapping[str, Mapping[str, Any]]) -> list[MigrationStatus]:
-    """Return the state of each migration that has a file or a record, in order."""
+def match_records(files: Sequence[MigrationFile], records: Records) -> dict[str, str]:
+    """Map the name of each file that has a record to the record's id, which is the name under which it first ran.
+
+    A file may have been renamed since, edited, or both. Each record belongs to at most one file, and the best evidence
+    is used first: a second file with the same content is a migration of its own.
+
+    Raises:
+        MigrationFailed: a new file has the name under which another one has run.
+    """
+    matches: dict[str, str] = {}
+    unmatched = {id: _list_keys(id, records[id].get("checksum")) for id in sorted(records, key=_parse_number)}
+    for keys in zip(*[_list_keys(file.name, file.checksum) for file in files], strict=True):
+        for file, key in zip(files, keys, strict=True):
+            if file.name not in matches and (ids := [id for id, others in unmatched.items() if key in others]):
+                matches[file.name] = ids[0]
+                del unmatched[ids[0]]
+    for file in files:
+        if file.name in records and file.name not in matches:
+            detail = f"{file.path} has the name under which another file has run: give it another name"
+            raise MigrationFailed(detail, file=file.path)
+    return matches
+
+
+def compare(files: Sequence[MigrationFile], records: Records) -> list[MigrationStatus]:
+    """Return the state of each migration that has a file or a record, in order and under the name of its file."""
+    matches = match_records(files, records)
     statuses = {file.name: MigrationStatus(file.name, "due") for file in files}
-    checksums = {file.name: file.checksum for file in files}
-    for name, record in records.items():
+    files_by_id = {matches[file.name]: file for file in files if file.name in matches}
+    for id, record in records.items():
+        file = files_by_id.get(id)
+        name = id if file is None else file.name
         if "finished_ms" not in record:
             statuses[name] = MigrationStatus(name, "started", error=record.get("error"))
         else:
-            is_same = checksums.get(name, record["checksum"]) == record["checksum"]
+            is_same = file is None or file.checksum == record["checksum"]
             statuses[name] = MigrationStatus(name, "done" if is_same else "changed", record["finished_ms"])
-    return sorted(statuses.values(), key=lambda status: int(status.name.partition("_")[0]))
+    return sorted(statuses.values(), key=lambda status: _parse_number(status.name))
 
 
-def select_due(files: Sequence[MigrationFile], records: Mapping[str, Mapping[str, Any]]) -> list[MigrationFile]:
-    """Return the files to run. A record without a file is no error, because a newer version may have migrated.
+def select_due(folder: Path, files: Sequence[MigrationFile], records: Records) -> list[MigrationFile]:
+    """Return the files to run. A finished record without a file is no error, because a newer version may have migrated.
 
     Raises:
-        MigrationFailed: a file that has run was changed, or one that is due cannot run in its order.
+        MigrationFailed: a file that has run was changed, an unfinished one is missing, or one that is due is a copy or
+            cannot run in its order.
     """
     states = {status.name: status.state for status in compare(files, records)}
+    for name, state in states.items():
+        path = folder / f"{name}.py"
+        if state == "changed":
+            raise MigrationFailed(
+                f"{path} was changed after it had run as {match_records(files, records)[name]}: restore it, and give "
+                f"new work a file with another name. If the change does not affect the data, use --mark {name}=done",
+                file=path,
+            )
+        if state == "started" and all(name != file.name for file in files):
+            raise MigrationFailed(
+                f"{name} is unfinished, and {folder} lacks its file, so the data may be half converted. Put the file "
+                f"back to resume it, or undo its writes and use --mark {name}=due",
+                file=path,
+            )
     due = [file for file in files if states[file.name] in ("due", "started")]
-    for file in files:
-        if states[file.name] == "changed":
-            detail = f"{file.path} was changed after it had run: restore it, and put the change into a new migration"
-            raise MigrationFailed(detail, file=file.path)
     for file in due:
-        for name, record in records.items():
-            if name != file.name and record["number"] >= file.number:
-                detail = f"{file.path} is not recorded as done, but {name} has already run: give it a higher number"
-                raise MigrationFailed(detail, file=file.path)
-            if states[name] == "started" and all(name != each.name for each in due):
-                detail = f"{file.path} cannot run, because {name} is unfinished, and the folder lacks its file"
-                raise MigrationFailed(detail, file=file.path)
+        _check_may_run(file, files, states)
     return due
+
+
+def _check_may_run(file: MigrationFile, files: Sequence[MigrationFile], states: Mapping[str, str]) -> None:
+    for other in files:
+        if (
+            other.number < file.number
+            and other.source == file.source
+            and _parse_title(other.name) == _parse_title(file.name)
+        ):
+            detail = f"{file.path} is a copy of {other.path.name}: delete one, or change its name to run both"
+            raise MigrationFailed(detail, file=file.path)
+    for name, state in states.items():
+        if name != file.name and state != "due" and _parse_number(name) >= file.number:
+            raise MigrationFailed(
+                f"{file.path} is not recorded as done, but {name} has already run: give it a higher number. If it has "
+                f"run under another name, use --mark {file.name}=done",
+                file=file.path,
+            )
+
+
+def _list_keys(name: str, checksum: str | None) -> list[tuple[str | None, str | None]]:
+    """Return what a file and its record may have in common, with the best evidence first."""
+    title = _parse_title(name)
+    return [(name, checksum), (title, checksum), (None, checksum), (name, ""), (title, "")]
+
+
+def _parse_title(name: str) -> str:
+    """Return the name without its number. The underscore stays, so that a title never equals a name."""
+    return name.lstrip(digits)
+
+
+def _parse_number(name: str) -> int:
+    return int(name.partition("_")[0])

@@ -62,12 +62,14 @@ class Journal:
         writes = select_steps(self._migration) | {"state": {"$ne": "read"}}
         last = await self._steps.find_one(writes, {"number": 1}, sort={"_id": -1})
         self._recorded_count = 0 if last is None else last["number"] + 1
+        await self.discard_steps(self._recorded_count)
 
+    async def discard_steps(self, start: int = 0) -> None:
         async def discard_some(transaction: AsyncTransaction) -> None:
             for piece in pieces:
                 await transaction[STEPS_COLLECTION].delete(piece["_id"])
 
-        later = select_steps(self._migration, self._recorded_count)
+        later = select_steps(self._migration, start)
         while pieces := await self._steps.find(later, {"_id": 1}, limit=PIECES_PER_TRANSACTION).to_list():
             await self.lease.commit(discard_some)
 

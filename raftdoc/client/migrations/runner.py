@@ -10,13 +10,20 @@ from collections.abc import Callable
 from inspect import isawaitable, iscoroutinefunction, isgenerator
 from os import PathLike
 from pathlib import Path
-from typing import Final, TypeAlias
+from typing import Final, Literal, TypeAlias
 from uuid import uuid4
 
 from raftdoc.client.blocking import Database, Portal
 from raftdoc.client.database import AsyncDatabase
 from raftdoc.client.errors import InvalidUse, MigrationFailed, RaftdocError, missing_is_answer
-from raftdoc.client.migrations.files import MigrationFile, MigrationStatus, compare, read_folder, select_due
+from raftdoc.client.migrations.files import (
+    MigrationFile,
+    MigrationStatus,
+    compare,
+    match_records,
+    read_folder,
+    select_due,
+)
 from raftdoc.client.migrations.journal import Journal, select_steps
 from raftdoc.client.migrations.lease import RECORDS_COLLECTION, STEPS_COLLECTION, Lease, LeaseLost
 from raftdoc.client.migrations.steps import MigrationDatabase, RepeatableKeys, StepSender
@@ -51,24 +58,29 @@ async def migrate_async(
     Raises:
         MigrationFailed: a migration has raised an exception, or the files do not fit what has run.
     """
-    files, internal, finished = read_folder(Path(folder)), _with_plain_json(database), list[str]()
+    folder = Path(folder)
+    files, internal, finished = read_folder(folder), _with_plain_json(database), list[str]()
     patience_s = lease_s
-    while select_due(files, records := await _read_records(internal)):
+    while True:
+        records = await _read_records(internal)
+        # Only the lease shows whether an unfinished migration has failed, or is being run by a newer version.
+        if all("finished_ms" in each for each in records.values()) and not select_due(folder, files, records):
+            break
         lease = Lease(internal, lease_s)
         try:
             async with lease.hold(report, patience_s):
-                for file in select_due(files, await _read_records(internal)):
-                    await _run_file(file, database, lease, report)
+                ids = match_records(files, records := await _read_records(internal))
+                for file in select_due(folder, files, records):
+                    await _run_file(file, id := ids.get(file.name, file.name), database, lease, report)
                     finished.append(file.name)
-                    await _delete_steps(internal, file.name)
+                    await _delete_steps(internal, id)
         except LeaseLost as error:
             report(error.detail)
             # An `async def up` that blocks its event loop stops the heartbeat of every runner that tries it.
             patience_s *= 2
     # The records of reads have copies of documents, which a crash after the last step must not leave behind.
-    for name, record in records.items():
-        if "finished_ms" in record and name not in finished:
-            await _delete_steps(internal, name)
+    for id in sorted(records.keys() - finished):
+        await _delete_steps(internal, id)
     return finished
 
 
@@ -80,7 +92,37 @@ def list_migrations(database: Database, folder: Folder) -> list[MigrationStatus]
 def list_due(database: Database, folder: Folder) -> list[str]:
     """Return the names of the migrations that `migrate` would run, or raise what it would raise before the first."""
     records = database._portal.run(_read_records(_with_plain_json(database._inner)))
-    return [file.name for file in select_due(read_folder(Path(folder)), records)]
+    return [file.name for file in select_due(Path(folder), read_folder(Path(folder)), records)]
+
+
+def mark_migration(database: Database, folder: Folder, name: str, state: Literal["done", "due"]) -> None:
+    """Record a migration as run or as not run, without running or undoing it. Wait for a runner that is at work.
+
+    `done` also accepts the current content of a changed file. After `due`, the file runs from its first line.
+
+    Raises:
+        MigrationFailed: neither the folder nor the database has a migration of that name.
+    """
+    if state not in ("done", "due"):
+        raise InvalidUse(f"a migration can be marked as done or due, not as {state!r}")
+    database._portal.run(_mark(_with_plain_json(database._inner), Path(folder), name.removesuffix(".py"), state))
+
+
+async def _mark(database: AsyncDatabase, folder: Path, name: str, state: str) -> None:
+    files, lease = read_folder(folder), Lease(database, LEASE_S)
+    file = next((each for each in files if each.name == name), None)
+    async with lease.hold(log.info, LEASE_S):
+        records = await _read_records(database)
+        if name not in [each.name for each in compare(files, records)]:
+            raise MigrationFailed(f"there is no migration {name}: --status lists them", file=folder / f"{name}.py")
+        id = match_records(files, records).get(name, name)
+        if state == "done":
+            record = _prepare_record(records.get(id), file)
+            await _store_record(lease, {"finished_ms": _now_ms(), "checksum": "", **record, "marked_ms": _now_ms()})
+        # The steps go before the record: otherwise, after a crash here, the next run would replay them.
+        await Journal(lease, id).discard_steps()
+        if state == "due" and id in records:
+            await lease.commit(lambda transaction: transaction[RECORDS_COLLECTION].delete(id))
 
 
 def _with_plain_json(database: AsyncDatabase) -> AsyncDatabase:
@@ -99,13 +141,11 @@ async def _delete_steps(database: AsyncDatabase, migration: str) -> None:
         await steps.delete_many(select_steps(migration))
 
 
-async def _run_file(file: MigrationFile, database: AsyncDatabase, lease: Lease, report: Report) -> None:
-    async def start(transaction: AsyncTransaction) -> Document:
-        return await transaction[RECORDS_COLLECTION].get(file.name) or _create_record(file)
-
+async def _run_file(file: MigrationFile, id: str, database: AsyncDatabase, lease: Lease, report: Report) -> None:
+    """Run or resume a file. `id` names its record and its steps, and differs from its name if it was renamed."""
     report(f"{file.name}: running")
-    record, journal = await lease.commit(start), Journal(lease, file.name)
-    record = {field: value for field, value in record.items() if field not in ("error", "failed_ms")}
+    stored = await lease.commit(lambda transaction: transaction[RECORDS_COLLECTION].get(id))
+    record, journal = _prepare_record(stored, file), Journal(lease, id)
     await _store_record(lease, record)
     await journal.open()
     keys = RepeatableKeys(record["started_ms"], record["seed"])
@@ -122,12 +162,17 @@ async def _run_file(file: MigrationFile, database: AsyncDatabase, lease: Lease, 
         failure = _build_failure(file, error)
         await _record_failure(lease, record, failure)
         raise failure from error
-    await _store_record(lease, record | {"finished_ms": _now_ms(), "checksum": file.checksum})
+    await _store_record(lease, record | {"finished_ms": _now_ms()})
     report(f"{file.name}: done")
 
 
-def _create_record(file: MigrationFile) -> Document:
-    return {"_id": file.name, "number": file.number, "started_ms": _now_ms(), "seed": uuid4().hex}
+def _prepare_record(stored: Document | None, file: MigrationFile | None) -> Document:
+    """Return a new record, or the stored one without its error. It gets the checksum of the file, if there is one."""
+    record = {field: value for field, value in (stored or {}).items() if field not in ("error", "failed_ms")}
+    if file is None:
+        return record
+    new = {"_id": file.name, "number": file.number, "started_ms": _now_ms(), "seed": uuid4().hex}
+    return new | record | {"checksum": file.checksum}
 
 
 async def _store_record(lease: Lease, record: Document) -> None:
