@@ -140,6 +140,9 @@ def _add_restore_options(restore: argparse.ArgumentParser) -> None:
     restore.add_argument("--files", metavar="PREFIX", help="put back the files whose names begin like this")
     restore.add_argument("--dry-run", action="store_true", help="only count what --filter and --files would write")
     restore.add_argument("--replace", action="store_true", help="let --collection overwrite existing collections")
+    restore.add_argument(
+        "--ignore-migrations", action="store_true", help="write into a live database that has run other migrations"
+    )
     expiry = restore.add_mutually_exclusive_group()
     for choice, text in (("suspend", "keep documents that have expired"), ("allow", "let TTL settings delete them")):
         expiry.add_argument(
@@ -287,7 +290,12 @@ def _restore(arguments: argparse.Namespace) -> int:
         arguments.parts,
         arguments.placement,
         CollectionChoice(
-            arguments.collection or (), arguments.replace, arguments.expiry, arguments.filter, arguments.files
+            arguments.collection or (),
+            arguments.replace,
+            arguments.expiry,
+            arguments.filter,
+            arguments.files,
+            checks_migrations=not arguments.ignore_migrations,
         ),
         is_dry=arguments.dry_run,
     )

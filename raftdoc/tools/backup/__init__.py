@@ -29,6 +29,7 @@ Reading from and writing to a cluster:
                     restores chosen collections into a live database
     restore_selection
                     restores the documents that match a filter, and files, into a live database
+    migrations      stops a restore into a live database that has run other migrations than the backup
     restore_users   restores users, roles, tokens and schedules
 
 The subcommands of `raftdoc backup`:

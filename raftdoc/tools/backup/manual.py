@@ -18,6 +18,7 @@ from raftdoc.tools.backup.chains import RestorePoint, describe_writer_conflicts
 from raftdoc.tools.backup.copy_database import fetch_backup_destination
 from raftdoc.tools.backup.maintenance import suggest_restore_workarounds
 from raftdoc.tools.backup.manifest import Manifest, format_time
+from raftdoc.tools.backup.migrations import MigrationGuard
 from raftdoc.tools.backup.new_database import NewDatabase, fail_if_different
 from raftdoc.tools.backup.restore import (
     Restored,
@@ -102,7 +103,9 @@ def restore_backup(
 
     try:
         if only:
-            return _restore_documents(connect, archive, at_ms, only)
+            return _restore_documents(
+                connect, archive, at_ms, only, MigrationGuard(is_enabled=choice.checks_migrations)
+            )
         if choice.filter is not None or choice.file_prefix is not None:
             return asyncio.run(_restore_selection(connect, archive, name, at_ms, choice, is_dry=is_dry))
         with Progress("records") as progress:
@@ -168,11 +171,13 @@ async def _restore_selection(
     return 0
 
 
-def _restore_documents(connect: ClientFactory, archive: BackupArchive, at_ms: int | None, only: Sequence[str]) -> int:
+def _restore_documents(
+    connect: ClientFactory, archive: BackupArchive, at_ms: int | None, only: Sequence[str], migrations: MigrationGuard
+) -> int:
     """Restore individual documents into the live database."""
     moment = _find_point_to_overwrite_from(archive, at_ms)
     with Progress("records") as progress:
-        found = asyncio.run(find_named_documents(archive, moment, progress, only))
+        found = asyncio.run(find_named_documents(archive, moment, progress, only, migrations))
     missing = [name for name, record in found.items() if record is None]
     if missing:
         raise CommandFailed(
@@ -183,6 +188,7 @@ def _restore_documents(connect: ClientFactory, archive: BackupArchive, at_ms: in
 
     async def write() -> None:
         async with connect() as client:
+            await migrations.check(client.database(archive.database))
             await check_restorable(client, archive, moment, [*filter(None, found.values())])
             for name, record in found.items():
                 assert record is not None, name

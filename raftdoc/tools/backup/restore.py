@@ -28,6 +28,7 @@ from raftdoc.tools.backup.definitions import find_definitions
 from raftdoc.tools.backup.expiry import DocumentsExpired, ExpiryChoice, ExpiryGuard, suspend_expiry
 from raftdoc.tools.backup.latest import LatestVersionFilter
 from raftdoc.tools.backup.manifest import ArchiveError, StoredCollection, format_time
+from raftdoc.tools.backup.migrations import MigrationGuard
 from raftdoc.tools.backup.new_database import WRITE_TIMEOUT_S, NewDatabase, encode_bulk_line, explain_too_large
 from raftdoc.tools.backup.records import Record, in_batches
 from raftdoc.tools.backup.take import BackupReader
@@ -307,7 +308,7 @@ async def read_undamaged(
 
 
 async def find_named_documents(
-    archive: BackupArchive, moment: RestorePoint, progress: Progress, names: Sequence[str]
+    archive: BackupArchive, moment: RestorePoint, progress: Progress, names: Sequence[str], migrations: MigrationGuard
 ) -> dict[str, Record | None]:
     """Return the record of each document in `names` (`COLLECTION/ID`), or None if it does not exist.
 
@@ -324,7 +325,8 @@ async def find_named_documents(
                 addresses[name].append((collection, id_key(check_id(orjson.loads(id)))))
     found: dict[tuple[str, bytes], Record | None] = {each: None for listed in addresses.values() for each in listed}
 
-    def add(record: Record, _: bytes) -> None:
+    def add(record: Record, body: bytes) -> None:
+        migrations.add(record, body)
         if (address := (record.collection, id_key(record.id))) in found:
             found[address] = record
 

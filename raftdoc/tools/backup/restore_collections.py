@@ -31,6 +31,7 @@ from raftdoc.tools.backup.contents import open_temporary_store, translate_sqlite
 from raftdoc.tools.backup.definitions import find_definitions
 from raftdoc.tools.backup.expiry import ExpiryChoice, ExpiryGuard, suspend_expiry
 from raftdoc.tools.backup.manifest import ArchiveError, StoredCollection, format_time
+from raftdoc.tools.backup.migrations import MigrationGuard
 from raftdoc.tools.backup.new_database import INSERT_BATCH_SIZE, WRITE_TIMEOUT_S, name_with, wait_for_indexes
 from raftdoc.tools.backup.records import Record
 from raftdoc.tools.backup.restore import (
@@ -58,6 +59,7 @@ class CollectionChoice(NamedTuple):
     filter: dict[str, Any] | None = None
     file_prefix: str | None = None
     """With either of these, only the documents and files that they select come back: see `restore_selection`."""
+    checks_migrations: bool = True
 
 
 async def restore_collections(
@@ -92,11 +94,13 @@ async def restore_collections(
         )
     with translate_sqlite_errors(), closing(open_temporary_store(DOCUMENTS_TABLE)) as store:
         guard = ExpiryGuard(collections if choice.expiry == "fail" else ())
-        counts, damage = await _read_documents(archive, moment, {*sources.values()}, store, progress, guard)
+        migrations = MigrationGuard(is_enabled=choice.checks_migrations)
+        counts, damage = await _read_documents(archive, moment, {*sources.values()}, store, progress, guard, migrations)
         if missing := sorted(name for name, count in counts.items() if not count and name not in known):
             raise ArchiveError(
                 f"{archive.database} had no collection {', '.join(missing)} at {format_time(moment.time_ms)}"
             )
+        await migrations.check(client.database(database), is_copy=is_copy(sources, existing))
         doubts |= describe_unknown_collections(counts.keys() - known.keys())
         differences = [*filter(None, [damage, *describe_writer_conflicts(listing.chains), *map(doubts.get, counts)])]
         wanted = []
@@ -115,6 +119,9 @@ async def restore_collections(
                 raise ArchiveError(
                     *differences, "Nothing was overwritten: restore under another name to get what is left"
                 )
+            if not is_copy(sources, existing):
+                # A migration may have started while the collections were staged.
+                await migrations.check(client.database(database))
             for each in wanted:
                 await live.publish(each, existing.get(each.name), replaces=choice.replaces)
                 print_best_effort(
@@ -141,6 +148,11 @@ def parse_names(texts: Sequence[str], known: Collection[str]) -> dict[str, str]:
     return sources
 
 
+def is_copy(sources: Mapping[str, str], existing: Collection[str]) -> bool:
+    """Return whether all collections get new names, so that the application does not use what is restored."""
+    return all(name != source and name not in existing for name, source in sources.items())
+
+
 async def _read_documents(
     archive: BackupArchive,
     moment: RestorePoint,
@@ -148,11 +160,13 @@ async def _read_documents(
     store: sqlite3.Connection,
     progress: Progress,
     guard: ExpiryGuard,
+    migrations: MigrationGuard,
 ) -> tuple[dict[str, int], str | None]:
     """Copy the named collections from the backup to `store`. Return their document counts, and any digest mismatch."""
     counts = dict.fromkeys(names, 0)
 
     def add(record: Record, body: bytes) -> None:
+        migrations.add(record, body)
         if record.collection in counts:
             guard.check(record.collection, body)
             counts[record.collection] += 1

@@ -23,6 +23,7 @@ from raftdoc.access.staging import is_temporary_staging
 from raftdoc.client.call import NDJSON, build_path, encode_path_segment
 from raftdoc.client.client import AsyncClient
 from raftdoc.client.errors import DeadlineExceeded, InvalidRequest, InvalidUse
+from raftdoc.client.migrations.lease import RECORDS_COLLECTION, STEPS_COLLECTION
 from raftdoc.client.options import CallOptions
 from raftdoc.database.files.layout import CHUNKS, FILES, parse_file_document, read_chunk
 from raftdoc.document import id_key
@@ -37,17 +38,26 @@ from raftdoc.tools.backup.contents import open_temporary_store, translate_sqlite
 from raftdoc.tools.backup.definitions import find_definitions
 from raftdoc.tools.backup.expiry import ExpiryGuard
 from raftdoc.tools.backup.manifest import ArchiveError, StoredCollection
+from raftdoc.tools.backup.migrations import MigrationGuard
 from raftdoc.tools.backup.new_database import WRITE_TIMEOUT_S
 from raftdoc.tools.backup.records import Record, split_document
 from raftdoc.tools.backup.restore import is_file_document, read_undamaged, reject_bare_collection
-from raftdoc.tools.backup.restore_collections import DOCUMENTS_TABLE, CollectionChoice, iter_batches, parse_names
+from raftdoc.tools.backup.restore_collections import (
+    DOCUMENTS_TABLE,
+    CollectionChoice,
+    is_copy,
+    iter_batches,
+    parse_names,
+)
 from raftdoc.tools.backup.take import BackupReader
-from raftdoc.tools.console import print_error
+from raftdoc.tools.console import CommandFailed, print_error
 from raftdoc.tools.progress import Progress
 
 OUTCOMES: Final = ("inserted", "replaced", "unchanged", "failed", "others")
 """What is counted for each collection. `others` are live documents that match, but that the backup does not select."""
 OPTIONS: Final = CallOptions(timeout_s=WRITE_TIMEOUT_S, exact=True)
+INTERNAL_COLLECTIONS: Final = frozenset({*FILE_COLLECTIONS, RECORDS_COLLECTION, STEPS_COLLECTION})
+"""A filter applies to these only if they are named."""
 
 
 class SelectionRestore:
@@ -59,6 +69,7 @@ class SelectionRestore:
         self._choice = choice
         self._progress = progress
         self._is_dry = is_dry
+        self._migrations = MigrationGuard(is_enabled=choice.checks_migrations and choice.filter is not None)
         self.counts = defaultdict[str, Counter[str]](Counter)
         """The `OUTCOMES` so far, by live collection."""
         self._matched = Counter[str]()
@@ -81,6 +92,7 @@ class SelectionRestore:
             filters = await self._read(archive, moment, known, {*sources.values()}, store)
             selected = [name for (name,) in store.execute("SELECT DISTINCT collection FROM documents")]
             sources = sources or {name: name for name in selected}
+            await self._migrations.check(self._database, is_copy=is_copy(sources, live))
             remedy = "Nothing was written. Choose other collections with --collection, or add --allow-expiry"
             guard = ExpiryGuard(filter(None, live.values()) if choice.expiry == "fail" else (), remedy)
             for name, source in sources.items():
@@ -99,6 +111,8 @@ class SelectionRestore:
                     await self._count_others(name)
             for (body,) in store.execute("SELECT body FROM files ORDER BY name"):
                 await self._restore_file(body, store)
+        if not is_copy(sources, live) and (started := await self._migrations.find_differences(self._database)):
+            raise CommandFailed(*started, "That changed during the restore: check whether its documents were converted")
 
     async def _read(
         self,
@@ -114,10 +128,11 @@ class SelectionRestore:
         store.execute("CREATE TABLE chunks (file, n, body, PRIMARY KEY (file, n))")
 
         def add(record: Record, body: bytes) -> None:
+            self._migrations.add(record, body)
             name = record.collection
             if name == FILES and prefix is not None:
                 _add_file(store, prefix, body)
-            is_chosen = name in names if names else name not in FILE_COLLECTIONS and not is_temporary_staging(name)
+            is_chosen = name in names if names else name not in INTERNAL_COLLECTIONS and not is_temporary_staging(name)
             if spec is None or not is_chosen:
                 return
             if name not in filters:
