@@ -186,7 +186,8 @@ async def _record_failure(lease: Lease, record: Document, failure: MigrationFail
     """Store the error for `--status` and the admin page. Give up early, because the cause may be a lost cluster."""
     error = failure.detail.encode(errors="backslashreplace").decode()[:ERROR_CHARACTERS_MAX]
     try:
-        await asyncio.wait_for(_store_record(lease, record | {"error": error, "failed_ms": _now_ms()}), LEASE_S)
+        async with asyncio.timeout(LEASE_S):
+            await _store_record(lease, record | {"error": error, "failed_ms": _now_ms()})
     except (RaftdocError, TimeoutError) as cause:
         log.warning("the failure of %s was not recorded: %r", record["_id"], cause)
 
