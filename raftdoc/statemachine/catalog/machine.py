@@ -122,11 +122,6 @@ class CatalogMachine:
         return state_format(self._progress.feature_level)
 
     @property
-    def first_level(self) -> int:
-        """The cluster version at which the cluster was founded, or the lowest one if that is unknown."""
-        return CLUSTER_VERSION_MIN if self._cluster is None else self._cluster.first_level
-
-    @property
     def cluster_id(self) -> ClusterId | None:
         """None until the catalog is initialised."""
         return None if self._cluster is None else self._cluster.id

@@ -38,8 +38,8 @@ class RecordedCall(NamedTuple):
 class SplitHarness:
     """Acts as the node, the directory, the router and the dispatcher. Group 1 is the primary shard of `shop`."""
 
-    def __init__(self, level: int = CLUSTER_VERSION_MAX) -> None:
-        self.cluster_version, self.is_current, self.is_leader = level, True, True
+    def __init__(self) -> None:
+        self.cluster_version, self.is_current, self.is_leader = CLUSTER_VERSION_MAX, True, True
         self.shop = SplitCatalog()
         self.catalog = self.shop.machine
         self.groups: dict[int, MachineRunner] = defaultdict(lambda: MachineRunner(level=self.cluster_version))

@@ -270,7 +270,7 @@ async def test_an_out_of_sequence_schema_update_is_rejected(shop: ShopFixture, m
     await shop.create(1, 10)
     copies = list[SplitCopier]()
     gate = CoordinatorGate(monkeypatch, "catch_up")
-    spy(monkeypatch, SplitCopier, "begin", lambda _, copy, _level: copies.append(copy))
+    spy(monkeypatch, SplitCopier, "begin", lambda _, copy: copies.append(copy))
     await shop.begin_split(2)
     await gate.reached.wait()
     # A deposed coordinator removes all collections from the new shards.

@@ -30,9 +30,9 @@ DOCUMENTS: dict[str, list[dict[str, Any]]] = {
 
 
 @asynccontextmanager
-async def loaded_shop(shard_count: int, node_count: int = 1, **options: Any) -> AsyncIterator[MeteredDatabase]:
+async def loaded_shop(shard_count: int, node_count: int = 1) -> AsyncIterator[MeteredDatabase]:
     """The same documents in the sharded database `shop`, and in the unsharded database `one`."""
-    async with metered_database(shard_count, COLLECTIONS, node_count, **options) as shop:
+    async with metered_database(shard_count, COLLECTIONS, node_count) as shop:
         for database in ("shop", "one"):
             index = {"key": {"email": 1}, "name": "email", "unique": True}
             await shop.run(database, createIndexes="users", indexes=[index])
