@@ -22,18 +22,21 @@ modules that are listed below it.
     catalog                creates, renames and drops databases
     transaction_snapshots  keeps the reads of an open transaction in one snapshot until its first write
     history                snapshots for repeated reads; maps operation times to log positions
-    shards                 operations that span several shards
+    shards                 queries and lookups that span several shards
     metadata               describes collections, indexes and the change log, combined over all groups
     operations             reports the progress of long-running operations
+    updates                writes the documents that match a filter
+    changes                change feeds
+    bulks                  writes many documents by id
     transactions           atomic checks and writes; two-phase commit across shards
     consistent_snapshots   snapshots of all shards at one point in time
     request_status         looks up the outcome of a request by its idempotency key
-    changes                change feeds
-    updates                writes the documents that match a filter
+    waits                  orders the writers that compete for a document
+    statements             what a write statement does to the documents that it finds
     indexes                creates, builds and drops indexes
     search_indexes         builds the segments of search indexes on this node
     default_collations     applies a collection's default collation to a request
-    writes                 writes documents by id; operations that the primary shard coordinates
+    writes                 writes a document by id; operations that the primary shard coordinates
     reads                  read barriers, consistency levels, queries and cursors
     chunk_access           gives the chunks of a file the rights of that file
     rpcs                   the kinds of RPC, and how each is encoded

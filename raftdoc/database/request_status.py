@@ -24,7 +24,7 @@ from raftdoc.cluster.descriptions import OperationInfo
 from raftdoc.cluster.services import NodeServices
 from raftdoc.database.descriptions import UNFINISHED_OUTCOME_CODE, RequestStatus, RetiredShardStatuses
 from raftdoc.database.reads.documents import DocumentReads
-from raftdoc.database.updates.progress import find_keys_to_reread, find_newest_chunk_record, resume_state_of
+from raftdoc.database.statements.progress import find_keys_to_reread, find_newest_chunk_record, resume_state_of
 from raftdoc.database.writes.bulk import chunk_key, follow_up_key
 from raftdoc.errors import NotFound
 from raftdoc.ids import GroupId

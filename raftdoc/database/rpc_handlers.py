@@ -14,13 +14,8 @@ from raftdoc.database.changes.rpcs import DRAIN, FEED_BASELINE, FOLLOW, FOLLOW_A
 from raftdoc.database.components import DatabaseComponents
 from raftdoc.database.quotas.rpcs import GROUP_SIZE, REPORT_TRAFFIC
 from raftdoc.database.resharding.rpcs import EXPORT, INVENTORY, MOVING_COUNT, RECORDS_PAGE, STORED_BYTES, SURVEY
-from raftdoc.database.updates.rpcs import (
-    CHANGE_BY_FILTER,
-    FIND_CLAIM,
-    RELEASE_DOCUMENTS,
-    RESERVE_DOCUMENTS,
-    SEARCH_SHARD,
-)
+from raftdoc.database.updates.rpcs import CHANGE_BY_FILTER, FIND_CLAIM, SEARCH_SHARD
+from raftdoc.database.waits.rpcs import RELEASE_DOCUMENTS, RESERVE_DOCUMENTS
 from raftdoc.routing.dispatcher import Handler, RpcHandlers
 from raftdoc.routing.requests import Request, ShardRoute
 from raftdoc.routing.rpc.encoding import RpcKind

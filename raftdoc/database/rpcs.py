@@ -17,7 +17,7 @@
     ARE_UNCLAIMED             collection, unique values -> whether this shard, their home, has no claim for any
     TAKE_WRITE_INTENTS        an open transaction, and its documents -> whether no other transaction is writing them
     ARE_OWNERS_WRITING        open transactions -> whether one of them is still open on the node
-    TAKE_TURN ...             a transaction, ... -> see `transactions.turns`
+    TAKE_TURN ...             a transaction, ... -> see `waits.turns`
     WAIT_FOR_UNLOCK           a prepared transaction -> nothing, once the group has finished it
     DOCUMENT_SIZES            collection, id keys, a budget -> the sizes of the documents, until they exceed it
     GROUP_STATE               () -> the last entry of a group: see `history`

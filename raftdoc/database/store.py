@@ -17,6 +17,7 @@ import orjson
 
 from raftdoc.auth.permissions import can_read_all, require_rename
 from raftdoc.database import rpcs
+from raftdoc.database.bulks.kinds import InsertBulk, InsertItems, OperationBulk
 from raftdoc.database.changes.batches import FeedBatch
 from raftdoc.database.changes.feeds import FeedStart, redact_batch
 from raftdoc.database.changes.rpcs import FOLLOW
@@ -28,18 +29,11 @@ from raftdoc.database.indexes.indexes import find_index_by_name
 from raftdoc.database.reads.documents import DocumentPage
 from raftdoc.database.reads.views import SUPPORTED_READ_KINDS as VIEWED_KINDS
 from raftdoc.database.reads.views import ViewReader
-from raftdoc.database.transactions.spec import TransactionCheck, TransactionWrite
-from raftdoc.database.transactions.turns import Turn
-from raftdoc.database.updates.plan import UpdateSpec
-from raftdoc.database.updates.results import FilterUpdateResult
-from raftdoc.database.writes.bulk_writes import (
-    BulkItem,
-    BulkResult,
-    InsertBulk,
-    InsertItems,
-    OperationBulk,
-    restrict_items_to_rights,
-)
+from raftdoc.database.statements.commits import TransactionCheck, TransactionWrite
+from raftdoc.database.statements.items import BulkItem, BulkResult, restrict_items_to_rights
+from raftdoc.database.statements.plan import UpdateSpec
+from raftdoc.database.statements.results import FilterUpdateResult
+from raftdoc.database.waits.turns import Turn
 from raftdoc.document import DocumentId, JsonValue, check_id, format_id
 from raftdoc.document.names import FILE_COLLECTIONS
 from raftdoc.errors import (

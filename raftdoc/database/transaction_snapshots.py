@@ -32,7 +32,7 @@ from raftdoc.database.history import DatabaseHistory
 from raftdoc.database.reads.documents import DocumentReads
 from raftdoc.database.reads.pinned_snapshots import REFRESH_NS_MAX, await_read_barriers
 from raftdoc.database.reads.queries import QueryRunner
-from raftdoc.database.transactions.spec import ON_LOOP_STEPS_MAX, TransactionCheck, TransactionRead
+from raftdoc.database.statements.commits import ON_LOOP_STEPS_MAX, TransactionCheck, TransactionRead
 from raftdoc.database.transactions.transactions import (
     TransactionCommitter,
     encode_transaction,

@@ -71,7 +71,7 @@ class Resharded(Unavailable):
     """The request was routed to shards that a split has since replaced. The node retries the request itself.
 
     `progress` records how far a write by filter got in each of the old groups
-    (`database.resharding.interrupted_updates`).
+    (`database.updates.interrupted`).
     """
 
     code = "resharded"

@@ -12,7 +12,7 @@ from raftdoc.database.changes.batches import EventBatch
 from raftdoc.database.changes.feeds import FeedService
 from raftdoc.database.changes.scope import FeedScope, FeedScopeParameters
 from raftdoc.database.changes.token import FeedPosition, encode_token
-from raftdoc.database.updates.plan import MatchedDocument, UpdateSpec
+from raftdoc.database.statements.plan import MatchedDocument, UpdateSpec
 from raftdoc.database.updates.search import CommandLimits, UpdateTargetSearch
 from raftdoc.errors import NotFound, NotHosted, NotLeader, RaftdocError
 from raftdoc.ids import CATALOG_GROUP, GroupId, Index, NodeId, Term

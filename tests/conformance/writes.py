@@ -6,7 +6,7 @@ from typing import Any
 
 import orjson
 
-from raftdoc.database.updates.plan import MatchedDocument, UpdatePlan, UpdateSpec
+from raftdoc.database.statements.plan import MatchedDocument, UpdatePlan, UpdateSpec
 from raftdoc.document import id_key
 from raftdoc.routing.outcomes import error_from_code
 from raftdoc.statemachine import commands

@@ -10,9 +10,9 @@ from functools import partial
 import pytest
 
 from raftdoc.database.catalog.databases import DatabaseCatalog
-from raftdoc.database.transactions.spec import TransactionWrite
-from raftdoc.database.updates.plan import UpdateSpec
-from raftdoc.database.writes.bulk_writes import BulkItem
+from raftdoc.database.statements.commits import TransactionWrite
+from raftdoc.database.statements.items import BulkItem
+from raftdoc.database.statements.plan import UpdateSpec
 from raftdoc.errors import (
     Conflict,
     DeadlineExceeded,

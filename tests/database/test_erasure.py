@@ -13,7 +13,7 @@ import orjson
 import pytest
 
 from raftdoc.database import erasure
-from raftdoc.database.updates.plan import ReturnDocument, UpdateSpec
+from raftdoc.database.statements.plan import ReturnDocument, UpdateSpec
 from raftdoc.errors import DiskFull
 from raftdoc.ids import NodeId
 from raftdoc.placement import PlacementPolicy

@@ -19,8 +19,8 @@ from raftdoc.database.changes.batches import FeedBatch
 from raftdoc.database.changes.scope import FeedScope, FeedScopeParameters
 from raftdoc.database.changes.token import encode_token
 from raftdoc.database.shards.queries import CHUNK_ON_LOOP_BYTES_MAX
-from raftdoc.database.transactions.spec import TransactionCheck
-from raftdoc.database.updates.plan import UpdateSpec
+from raftdoc.database.statements.commits import TransactionCheck
+from raftdoc.database.statements.plan import UpdateSpec
 from raftdoc.document import id_key
 from raftdoc.errors import TransactionConflict
 from raftdoc.limits import MIB

@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from raftdoc.database.updates.plan import UpdateSpec
+from raftdoc.database.statements.plan import UpdateSpec
 from raftdoc.ids import NodeId
 from tests.database.world import InProcessCluster
 

@@ -10,7 +10,7 @@ from typing import Any
 import orjson
 import pytest
 
-from raftdoc.database.updates.plan import UpdateSpec
+from raftdoc.database.statements.plan import UpdateSpec
 from raftdoc.document import id_key
 from raftdoc.limits import MIB
 from raftdoc.node.prefetching import SHARED_JOB_KEYS_MAX, Prefetcher

@@ -12,10 +12,10 @@ import pytest
 import pytest_asyncio
 
 from raftdoc.database.descriptions import RequestStatus
+from raftdoc.database.statements.items import BulkItem
+from raftdoc.database.statements.plan import UpdateSpec
 from raftdoc.database.store import get_document_or_none
-from raftdoc.database.updates.plan import UpdateSpec
 from raftdoc.database.writes.bulk import CHUNK_DOCUMENTS, CHUNKS_IN_FLIGHT
-from raftdoc.database.writes.bulk_writes import BulkItem
 from raftdoc.document import id_key
 from raftdoc.errors import DuplicateKey, InvalidQuery, KeyExpired, NotFound, RaftdocError, UpdateRefused
 from raftdoc.ids import NodeId

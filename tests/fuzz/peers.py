@@ -15,9 +15,10 @@ from raftdoc.database.changes.batches import EventBatch, FeedBatch
 from raftdoc.database.changes.rpcs import FOLLOW
 from raftdoc.database.changes.scope import FeedScope, FeedScopeParameters
 from raftdoc.database.changes.token import FeedPosition
-from raftdoc.database.updates.plan import UpdateSpec
-from raftdoc.database.updates.results import FilterUpdateResult
-from raftdoc.database.updates.rpcs import ADMIT_HOLDER_COMMAND, CHANGE_BY_FILTER, RELEASE_DOCUMENTS, RESERVE_DOCUMENTS
+from raftdoc.database.statements.plan import UpdateSpec
+from raftdoc.database.statements.results import FilterUpdateResult
+from raftdoc.database.updates.rpcs import ADMIT_HOLDER_COMMAND, CHANGE_BY_FILTER
+from raftdoc.database.waits.rpcs import RELEASE_DOCUMENTS, RESERVE_DOCUMENTS
 from raftdoc.errors import NoLeader, NotFound, RaftdocError
 from raftdoc.ids import BootId, ClusterId, GroupId, Index, NodeId, StoreId
 from raftdoc.query.plans.position_token import CursorPosition

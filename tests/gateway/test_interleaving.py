@@ -17,7 +17,7 @@ from typing import Any
 import pytest
 from pymongo.errors import OperationFailure
 
-from raftdoc.database.transactions import turns
+from raftdoc.database.waits import turns
 from raftdoc.statemachine.changes import filter_index
 from tests.database.world import InProcessCluster
 

@@ -13,8 +13,8 @@ import pytest
 from bson import Binary, Int64
 from pymongo import UpdateOne
 
-from raftdoc.database.updates import statement_batch
-from raftdoc.database.updates.plan import MatchedDocument, UpdatePlan, UpdateSpec
+from raftdoc.database.statements import batch as statement_batch
+from raftdoc.database.statements.plan import MatchedDocument, UpdatePlan, UpdateSpec
 from raftdoc.document import id_key
 from raftdoc.errors import AccessDenied, LoginRequired, NotFound
 from raftdoc.gateway.server import GatewayServer

@@ -13,7 +13,7 @@ import pytest_asyncio
 from pymongo import AsyncMongoClient
 
 from raftdoc.access.grants import parse_grants
-from raftdoc.database.transactions import intents, turns
+from raftdoc.database.waits import intents, turns
 from raftdoc.document import id_key
 from raftdoc.errors import OutcomeUnknown
 from raftdoc.gateway.commands.commits import CommitCommands

@@ -8,9 +8,9 @@ from typing import Any
 import orjson
 import pytest
 
+from raftdoc.database.statements.plan import UpdateSpec
 from raftdoc.database.updates import many_documents
 from raftdoc.database.updates.many_documents import MultiUpdate
-from raftdoc.database.updates.plan import UpdateSpec
 from raftdoc.errors import Cancelled
 from raftdoc.query.reads.answers import make_count_work
 from raftdoc.query.reads.prepared import PreparedRead

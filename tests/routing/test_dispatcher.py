@@ -10,7 +10,7 @@ import orjson
 import pytest
 import pytest_asyncio
 
-from raftdoc.database.updates.plan import UpdateSpec
+from raftdoc.database.statements.plan import UpdateSpec
 from raftdoc.errors import (
     DuplicateKey,
     InvalidQuery,

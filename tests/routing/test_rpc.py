@@ -20,8 +20,8 @@ from raftdoc.database.changes.rpcs import FOLLOW
 from raftdoc.database.changes.scope import FeedScope, FeedScopeParameters
 from raftdoc.database.changes.token import FeedPosition
 from raftdoc.database.rpcs import COLLECTION, COLLECTIONS, GET
-from raftdoc.database.updates.plan import UpdateSpec
-from raftdoc.database.updates.results import FilterUpdateResult, RejectedUpdate
+from raftdoc.database.statements.plan import UpdateSpec
+from raftdoc.database.statements.results import FilterUpdateResult, RejectedUpdate
 from raftdoc.database.updates.rpcs import CHANGE_BY_FILTER
 from raftdoc.errors import (
     ERROR_CLASSES_BY_CODE,
@@ -314,7 +314,7 @@ async def test_response_size_limit_rejects_reads_but_never_writes(monkeypatch: p
     pair = RpcPair(lambda *_: StoredDocument(1, 2, b"x" * 2 * MIB))
     with pytest.raises(OverBudget):
         await pair.call_remote(GET, "c", "a")
-    from raftdoc.database.updates.results import FilterUpdateResult
+    from raftdoc.database.statements.results import FilterUpdateResult
 
     pair = RpcPair(lambda *_: FilterUpdateResult(document=b"x" * 2 * MIB))
     assert len((await pair.call_remote(CHANGE_BY_FILTER, *CHANGES)).document) == 2 * MIB

@@ -47,7 +47,7 @@ from raftdoc.api.routes.openapi_schemas import (
 )
 from raftdoc.api.spans import end_with_status
 from raftdoc.auth.permissions import grant_filter_of
-from raftdoc.database.writes.bulk_writes import BulkItem, BulkResult
+from raftdoc.database.statements.items import BulkItem, BulkResult
 from raftdoc.database.writes.shared_puts import KeyedPut, PutGroup
 from raftdoc.document import DocumentId, check_id, format_id, parse_json
 from raftdoc.errors import (

@@ -15,8 +15,8 @@ from typing import Any, Final, NamedTuple
 from raftdoc.api.protocol.bodies import get_flag, get_required
 from raftdoc.api.protocol.preconditions import revision_to_match
 from raftdoc.api.routes.ndjson import IdAssigner
-from raftdoc.database.updates.plan import UpdatePlan, UpdateSpec
-from raftdoc.database.writes.bulk_writes import BulkItem
+from raftdoc.database.statements.items import BulkItem
+from raftdoc.database.statements.plan import UpdatePlan, UpdateSpec
 from raftdoc.document import DocumentId, check_id, document_from_value, id_key, id_to_json_value, parse_json, with_id
 from raftdoc.errors import (
     InvalidDocument,

@@ -36,7 +36,7 @@ from raftdoc.api.routes.openapi_schemas import (
     Schema,
     optional_object_of,
 )
-from raftdoc.database.writes.bulk_writes import BulkItem
+from raftdoc.database.statements.items import BulkItem
 from raftdoc.document import format_id
 from raftdoc.errors import InvalidRequest
 from raftdoc.routing.cancellation import Cancellation

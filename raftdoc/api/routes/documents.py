@@ -18,7 +18,7 @@ from raftdoc.api.protocol.targets import is_json_segment
 from raftdoc.api.routes.dependencies import RouteDependencies
 from raftdoc.api.routes.openapi_schemas import ENTITY_TAG_SCHEMA, Parameter, Schema, object_of, ref
 from raftdoc.api.routes.read_snapshots import PREFERS_SNAPSHOT, read_and_compare
-from raftdoc.database.transactions.spec import TransactionCheck
+from raftdoc.database.statements.commits import TransactionCheck
 from raftdoc.document import DocumentId, id_key, parse_document, parse_id, with_id
 from raftdoc.document.number_forms import has_longs
 from raftdoc.errors import InvalidId, InvalidName, NotFound

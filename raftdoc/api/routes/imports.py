@@ -42,7 +42,7 @@ from raftdoc.api.routes.openapi_schemas import (
     object_of,
     ref,
 )
-from raftdoc.database.writes.bulk_writes import BulkItem
+from raftdoc.database.statements.items import BulkItem
 from raftdoc.document import JsonValue, check_id, encode_json, id_key, id_to_json_value, parse_document
 from raftdoc.errors import (
     AccessDenied,

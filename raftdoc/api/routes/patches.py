@@ -27,7 +27,7 @@ from raftdoc.api.protocol.responses import format_replay_headers
 from raftdoc.api.routes.dependencies import RouteDependencies
 from raftdoc.api.routes.documents import build_write_response, parse_path_document_id, reject_update_operators
 from raftdoc.api.routes.openapi_schemas import UPDATE_VALUE, Schema
-from raftdoc.database.updates.plan import UpdateSpec
+from raftdoc.database.statements.plan import UpdateSpec
 from raftdoc.document import DocumentId, JsonValue, id_to_json_value, parse_json
 from raftdoc.document.patch import parse_json_patch
 from raftdoc.errors import InvalidPatch, RaftdocError, format_for_message

@@ -75,7 +75,7 @@ from raftdoc.database.outputs.spec import OutputStage, split_output_stage
 from raftdoc.database.read_set import QueryReadSet, find_read_projection
 from raftdoc.database.reads.results import STREAMING_PAGE_SIZE
 from raftdoc.database.reads.views import continue_retained_page
-from raftdoc.database.transactions.spec import TransactionCheck
+from raftdoc.database.statements.commits import TransactionCheck
 from raftdoc.document import DocumentId, encode_json
 from raftdoc.errors import (
     AccessDenied,

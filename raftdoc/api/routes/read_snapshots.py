@@ -12,8 +12,8 @@ from typing import Final, TypeVar
 from raftdoc.api.protocol.exchange import Call
 from raftdoc.api.protocol.request_fields import parse_index_token
 from raftdoc.database.database import Database
+from raftdoc.database.statements.commits import TransactionCheck
 from raftdoc.database.transaction_snapshots import Snapshot
-from raftdoc.database.transactions.spec import TransactionCheck
 from raftdoc.errors import NotFound
 from raftdoc.ids import CATALOG_GROUP
 

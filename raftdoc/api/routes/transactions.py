@@ -42,10 +42,10 @@ from raftdoc.api.routes.openapi_schemas import (
     with_collection_field,
 )
 from raftdoc.api.routes.read_snapshots import format_snapshot, parse_snapshot
-from raftdoc.database.transactions.spec import ON_LOOP_STEPS_MAX, TransactionCheck, TransactionWrite
+from raftdoc.database.statements.commits import ON_LOOP_STEPS_MAX, TransactionCheck, TransactionWrite
+from raftdoc.database.statements.items import BulkResult
 from raftdoc.database.transactions.transactions import encode_transaction
-from raftdoc.database.transactions.turns import Turn
-from raftdoc.database.writes.bulk_writes import BulkResult
+from raftdoc.database.waits.turns import Turn
 from raftdoc.document import DocumentId, check_id, encode_json, id_key, with_id
 from raftdoc.document.document import ParsedDocument
 from raftdoc.errors import (

@@ -39,8 +39,8 @@ from raftdoc.api.routes.openapi_schemas import (
     object_of,
     optional_object_of,
 )
-from raftdoc.database.updates.plan import UpdateSpec
-from raftdoc.database.updates.results import FilterUpdateResult
+from raftdoc.database.statements.plan import UpdateSpec
+from raftdoc.database.statements.results import FilterUpdateResult
 from raftdoc.document import DocumentId
 from raftdoc.errors import InvalidRequest, invalid_field_error
 from raftdoc.routing.cancellation import Cancellation

@@ -1,15 +1,18 @@
 """Change feeds: streams of the changes in a database, which can be read from any node.
 
-    scope       what a feed covers: one collection or all of them, and a filter
-    token       the resume token: the position of a feed, which the client stores
-    head_start  tracks what an initial snapshot had already reported before a shard split
-    batches     reads the next events from the change log and the documents, from one consistent state
-    tail        manages the readers that wait for the next change in a group
-    audience    finds the waiting readers that a change is relevant to
-    feeds       serves feeds from this node's replica
-    joining     merges the feeds of all shards into one
-    settings    reads and sets the retention of the change log
-    rpcs        the RPCs that read a batch from another node
+    scope            what a feed covers: one collection or all of them, and a filter
+    token            the resume token: the position of a feed, which the client stores
+    head_start       tracks what an initial snapshot had already reported before a shard split
+    batches          reads the next events from the change log and the documents, from one consistent state
+    tail             manages the readers that wait for the next change in a group
+    audience         finds the waiting readers that a change is relevant to
+    feeds            serves feeds from this node's replica
+    sharded          reads the feeds of all shards
+    joining          merges those feeds into one
+    keyed            reads only one shard for a feed that names a value of the shard key
+    earlier_layouts  reads the feeds of the groups that a split has retired
+    settings         reads and sets the retention of the change log
+    rpcs             the RPCs that read a batch from another node
 
 Invariants, each covered by a test:
 

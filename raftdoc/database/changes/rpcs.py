@@ -66,5 +66,5 @@ FOLLOW_ALIGNED: Final[RpcKind[FeedBatch | None]] = RpcKind(
     decode_arguments=_decode_feed_arguments,
     is_patient=True,
 )
-"""Like FOLLOW, for a feed that reads only this shard: see `shards.keyed_feeds`."""
+"""Like FOLLOW, for a feed that reads only this shard: see `changes.keyed`."""
 FEED_BASELINE: Final[RpcKind[GroupBaseline]] = RpcKind("feed_baseline", passthrough, passthrough)

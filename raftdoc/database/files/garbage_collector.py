@@ -21,8 +21,8 @@ from raftdoc.access.buckets import bucket_of
 from raftdoc.cluster.services import NodeServices
 from raftdoc.database.files.layout import CHUNKS, FILES, UPKEEP
 from raftdoc.database.files.versions import build_delete, build_deletion_note, find_chunk_ids
+from raftdoc.database.statements.plan import UpdateSpec
 from raftdoc.database.store import DocumentStore, find_first_page, get_document_or_none
-from raftdoc.database.updates.plan import UpdateSpec
 from raftdoc.document import DocumentId, check_id
 from raftdoc.document.tagged import date_ms_of
 from raftdoc.errors import Conflict, InvalidRequest, PreconditionFailed, suppress_missing

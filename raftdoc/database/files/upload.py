@@ -37,9 +37,9 @@ from raftdoc.database.files.versions import (
     build_deletion_note,
     build_insert,
 )
+from raftdoc.database.statements.commits import TransactionWrite
+from raftdoc.database.statements.plan import UpdateSpec
 from raftdoc.database.store import DocumentStore, find_first_page, find_request_status, get_document_or_none
-from raftdoc.database.transactions.spec import TransactionWrite
-from raftdoc.database.updates.plan import UpdateSpec
 from raftdoc.document import DocumentId, id_to_json_value
 from raftdoc.errors import (
     AccessDenied,

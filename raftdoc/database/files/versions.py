@@ -30,6 +30,8 @@ from raftdoc.database.files.layout import (
     parse_file_document,
 )
 from raftdoc.database.request_status import INTERNAL_RESULT_PREFIX, attempt_key
+from raftdoc.database.statements.commits import TransactionWrite
+from raftdoc.database.statements.items import BulkItem
 from raftdoc.database.store import (
     DocumentStore,
     find_first_page,
@@ -37,8 +39,6 @@ from raftdoc.database.store import (
     find_request_status,
     get_document_or_none,
 )
-from raftdoc.database.transactions.spec import TransactionWrite
-from raftdoc.database.writes.bulk_writes import BulkItem
 from raftdoc.document import DocumentId, encode_json, id_key
 from raftdoc.errors import (
     AccessDenied,

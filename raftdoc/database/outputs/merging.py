@@ -11,10 +11,10 @@ from raftdoc.access.grants import Verb
 from raftdoc.auth.permissions import grant_filter_of
 from raftdoc.database.outputs.spec import OutputStage, WhenMatchedPipeline
 from raftdoc.database.reads.queries import TRIAL_WRITE_MARKER
+from raftdoc.database.statements.commits import TransactionWrite
+from raftdoc.database.statements.items import BulkItem
 from raftdoc.database.store import DocumentStore, find_first_page, get_document_or_none
-from raftdoc.database.transactions.spec import TransactionWrite
 from raftdoc.database.transactions.transactions import encode_transaction
-from raftdoc.database.writes.bulk_writes import BulkItem
 from raftdoc.document import DocumentId, JsonValue, check_id, document_from_value, encode_json, id_key
 from raftdoc.document.path import MISSING, Path, is_array_index, values_at
 from raftdoc.document.pieces import decode_json

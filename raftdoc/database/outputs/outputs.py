@@ -14,8 +14,8 @@ from raftdoc.database.outputs.progress import COMPLETED_SORT_KEY, OutputProgress
 from raftdoc.database.outputs.replacing import OutStageExecutor
 from raftdoc.database.outputs.results import SORT_KEY_ROUND_SLICE, OutputDocuments
 from raftdoc.database.outputs.spec import OutputStage
+from raftdoc.database.statements.commits import TransactionWrite
 from raftdoc.database.store import DocumentStore, ensure_collection
-from raftdoc.database.transactions.spec import TransactionWrite
 from raftdoc.document import DocumentId
 from raftdoc.errors import (
     DuplicateKey,

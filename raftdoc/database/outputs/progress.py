@@ -13,8 +13,8 @@ import orjson
 from raftdoc.database.descriptions import UNFINISHED_OUTCOME_CODE, RequestStatus
 from raftdoc.database.outputs.lease import OutputLease
 from raftdoc.database.outputs.spec import OutputStage
+from raftdoc.database.statements.commits import TransactionCheck, TransactionWrite
 from raftdoc.database.store import DocumentStore, find_request_status
-from raftdoc.database.transactions.spec import TransactionCheck, TransactionWrite
 from raftdoc.document import encode_json
 from raftdoc.errors import Conflict, KeyReused, KeysFull, NotFound, OutcomeUnknown, RaftdocError
 from raftdoc.limits import NS_PER_S

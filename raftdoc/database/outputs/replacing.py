@@ -15,10 +15,10 @@ from raftdoc.database.outputs.spec import OutputStage
 from raftdoc.database.outputs.staging import StagingCollection
 from raftdoc.database.outputs.switching import CollectionSwitch, Watch
 from raftdoc.database.outputs.target import OutTarget, build_delete
+from raftdoc.database.statements.commits import TransactionCheck, TransactionWrite
+from raftdoc.database.statements.items import BulkItem
 from raftdoc.database.store import DocumentStore, ensure_collection
-from raftdoc.database.transactions.spec import TransactionCheck, TransactionWrite
-from raftdoc.database.updates.reservation import DocumentReservation
-from raftdoc.database.writes.bulk_writes import BulkItem
+from raftdoc.database.waits.reservation import DocumentReservation
 from raftdoc.document import DocumentId, id_key
 from raftdoc.errors import (
     AccessDenied,

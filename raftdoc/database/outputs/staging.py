@@ -15,8 +15,8 @@ from raftdoc.access.staging import UNRESTRICTED_SCOPE, StagingName, parse_stagin
 from raftdoc.auth.permissions import replaceable_filter_of, write_filter_digest
 from raftdoc.database.outputs.progress import OutputProgress
 from raftdoc.database.outputs.spec import OutputStage
+from raftdoc.database.statements.items import BulkItem
 from raftdoc.database.store import DocumentStore
-from raftdoc.database.writes.bulk_writes import BulkItem
 from raftdoc.document import format_id
 from raftdoc.errors import InvalidName, RaftdocError, UnfinishedOutput, suppress_missing
 from raftdoc.limits import COLLECTION_NAME_BYTES_MAX, NS_PER_S

@@ -24,8 +24,8 @@ from raftdoc.database.outputs.spec import OutputStage
 from raftdoc.database.outputs.staging import StagingCollection
 from raftdoc.database.outputs.target import OutTarget
 from raftdoc.database.shards.capping import build_insert_item
+from raftdoc.database.statements.items import BulkItem
 from raftdoc.database.store import DocumentStore
-from raftdoc.database.writes.bulk_writes import BulkItem
 from raftdoc.errors import TRANSIENT_ERRORS, AccessDenied, NotFound, RaftdocError, TransactionConflict
 from raftdoc.ids import GroupId, Index
 from raftdoc.routing.fan_out import fan_out

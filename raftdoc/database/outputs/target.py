@@ -13,8 +13,8 @@ from raftdoc.access.grants import Verb
 from raftdoc.auth.permissions import may_read_own_writes, replaceable_filter_of
 from raftdoc.database.outputs.progress import OutputProgress
 from raftdoc.database.outputs.spec import OutputStage
+from raftdoc.database.statements.items import BulkItem
 from raftdoc.database.store import DocumentStore
-from raftdoc.database.writes.bulk_writes import BulkItem
 from raftdoc.document import DocumentId, id_key
 from raftdoc.document.value import id_from_stored_value
 from raftdoc.errors import AccessDenied, InvalidQuery, IsView, suppress_missing

@@ -13,8 +13,6 @@ one, and leaves the bindings of deleted documents behind.
     rpcs                  the RPCs for those reads
     retired_shards        archives the idempotency records of retired shards, and later removes these shards
     layouts               describes the state at the end of each earlier layout (set of shards)
-    interrupted_bulks     continues a bulk that the switch to the new shards has interrupted
-    interrupted_updates   continues a change by filter that the switch has interrupted
 
 How the commands are applied is in `statemachine.resharding` and `statemachine.catalog.splits`. The steps of a split:
 
@@ -32,7 +30,7 @@ How the commands are applied is in `statemachine.resharding` and `statemachine.c
    (`writes.predecessors`), so writes no longer need these shards.
 
 Retired shards remain until their change logs have expired, because feeds read them to their end
-(`shards.earlier_feeds`).
+(`changes.earlier_layouts`).
 
 Where to find the logic for:
 

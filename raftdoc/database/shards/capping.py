@@ -15,9 +15,10 @@ import orjson
 
 from raftdoc.cluster.services import NodeServices
 from raftdoc.database import rpcs
+from raftdoc.database.bulks.kinds import OperationBulk
+from raftdoc.database.bulks.sharded import ShardedBulks
 from raftdoc.database.indexes.collations import IndexCollations
-from raftdoc.database.shards.bulks import ShardedBulks
-from raftdoc.database.writes.bulk_writes import BulkItem, OperationBulk
+from raftdoc.database.statements.items import BulkItem
 from raftdoc.database.writes.primary_shard import CAPPING_COPY_PREFIX, CAPPING_COPY_RANDOM_BYTES, PrimaryShard
 from raftdoc.database.writes.writes import CommandWriter
 from raftdoc.document.document import id_json

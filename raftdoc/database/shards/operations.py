@@ -20,15 +20,15 @@ from raftdoc.database.descriptions import (
     has_succeeded,
 )
 from raftdoc.database.request_status import combine_shard_statuses, combine_split_statuses, progress_of_change
-from raftdoc.database.updates.keyed import find_filter_place, find_id_use, is_keyed_change
-from raftdoc.database.updates.plan import UpdateSpec
-from raftdoc.database.updates.progress import ResumeState, decode_progress, encode_progress, operation_id
-from raftdoc.database.updates.results import (
+from raftdoc.database.statements.plan import UpdateSpec
+from raftdoc.database.statements.progress import ResumeState, decode_progress, encode_progress, operation_id
+from raftdoc.database.statements.results import (
     ERRORS_REPORTED_MAX,
     FilterUpdateResult,
     add_changed_count,
     build_all_rejected_error,
 )
+from raftdoc.database.updates.keyed import find_filter_place, find_id_use, is_keyed_change
 from raftdoc.database.updates.rpcs import CHANGE_BY_FILTER
 from raftdoc.database.writes.bulk import choose_reported_error
 from raftdoc.database.writes.locator import run_routed

@@ -4,7 +4,6 @@ A transaction within one group is a single entry of that group's log. A transact
 and the primary shard records the decision. How the commands are applied is in `statemachine.transactions`: `prepare`,
 `decide`, `locks`.
 
-    spec              the checks and writes of a request
     transactions      commits in one group, or delegates to `cross_shard`
     cross_shard       finds the shard of each check and write
     coordinator       two-phase commit: prepares in each shard, then has the primary shard decide
@@ -13,16 +12,9 @@ and the primary shard records the decision. How the commands are applied is in `
     intent_resolver   finishes the transactions that a failed coordinator has left behind
     janitor           runs the intent resolver in the background, and for reads that encounter a lock
     reading           how reads handle prepared transactions
-    single_updates    updates one document that a filter finds in any shard
-    bulks             atomic and ordered bulks across shards
-    intents           tracks which open driver transaction is writing a document
-    turns             queues the transactions that have lost a conflict, oldest first
     precommit_checks  detects early what the commit would reject
 
 Where to find the logic for:
 
 - whether a transaction is one entry or a two-phase commit: `transactions.TransactionCommitter.commit`
-- whether a write in a driver's transaction fails with a conflict: `intents`
-- which transaction gets a contended document next: `turns.TransactionTurns.take_here`
-- where an ordered bulk across shards stops: `bulks.CrossShardBulks._write_chunk`
 """

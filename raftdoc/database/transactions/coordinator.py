@@ -16,9 +16,9 @@ from functools import partial
 from random import Random
 from typing import Any, Final, NamedTuple, TypeAlias
 
+from raftdoc.database.statements.commits import ON_LOOP_STEPS_MAX
 from raftdoc.database.transactions.permits import find_vote_problem, obtain_missing_permits, strip_key_changes
-from raftdoc.database.transactions.spec import ON_LOOP_STEPS_MAX
-from raftdoc.database.transactions.turns import TURN_DOCUMENTS_MAX
+from raftdoc.database.waits.turns import TURN_DOCUMENTS_MAX
 from raftdoc.errors import DeadlineExceeded, KeyAhead, KeyExpired, KeyReused, KeysFull, QuotaExceeded, RaftdocError
 from raftdoc.ids import GroupId
 from raftdoc.limits import KIB, NS_PER_MS, NS_PER_S, TRANSACTION_MS

@@ -33,6 +33,8 @@ from raftdoc.cluster.services import NodeServices
 from raftdoc.database.chunk_access import ChunkAccess, limits_writes
 from raftdoc.database.descriptions import has_succeeded
 from raftdoc.database.reads.queries import QueryRunner
+from raftdoc.database.statements.commits import ON_LOOP_STEPS_MAX, TransactionCheck, TransactionWrite
+from raftdoc.database.statements.items import encode_items
 from raftdoc.database.transactions.coordinator import (
     CommandSender,
     DistributedTransaction,
@@ -42,9 +44,7 @@ from raftdoc.database.transactions.coordinator import (
 )
 from raftdoc.database.transactions.janitor import TransactionJanitor
 from raftdoc.database.transactions.permits import keys_to_claim_in_advance
-from raftdoc.database.transactions.spec import ON_LOOP_STEPS_MAX, TransactionCheck, TransactionWrite
-from raftdoc.database.transactions.turns import TransactionTurns, Turn, list_changed_documents
-from raftdoc.database.writes.bulk_writes import encode_items
+from raftdoc.database.waits.turns import TransactionTurns, Turn, list_changed_documents
 from raftdoc.database.writes.locator import LocatedIds, expose_inserted_fields
 from raftdoc.database.writes.primary_shard import PrimaryShard
 from raftdoc.document import DocumentId

@@ -16,7 +16,7 @@ from raftdoc.cluster.services import NodeServices
 from raftdoc.database.reads.documents import DocumentReads
 from raftdoc.database.reads.queries import QueryRunner
 from raftdoc.database.rpcs import ARE_READS_OUTDATED, ARE_UNCLAIMED, UNIQUE_KEY_HOLDERS
-from raftdoc.database.transactions.spec import TransactionCheck, TransactionRead
+from raftdoc.database.statements.commits import TransactionCheck, TransactionRead
 from raftdoc.database.transactions.transactions import restrict_check_to_rights
 from raftdoc.database.writes.locator import DocumentLocator
 from raftdoc.document import DocumentId, check_id, encode_json

@@ -23,10 +23,10 @@ from raftdoc.auth.permissions import (
 from raftdoc.cluster.services import NodeServices
 from raftdoc.database.reads.documents import DocumentReads
 from raftdoc.database.reads.queries import QueryRunner
+from raftdoc.database.statements.commits import ON_LOOP_STEPS_MAX, TransactionCheck, TransactionWrite
+from raftdoc.database.statements.items import BulkItem, BulkResult, encode_items, restrict_items_to_rights
 from raftdoc.database.transactions.cross_shard import CrossShardTransactions
-from raftdoc.database.transactions.spec import ON_LOOP_STEPS_MAX, TransactionCheck, TransactionWrite
-from raftdoc.database.transactions.turns import Turn
-from raftdoc.database.writes.bulk_writes import BulkItem, BulkResult, encode_items, restrict_items_to_rights
+from raftdoc.database.waits.turns import Turn
 from raftdoc.database.writes.predecessors import PreSplitAttempt, PreSplitKeyLookup
 from raftdoc.database.writes.writes import CommandWriter, ErrorBuilder
 from raftdoc.document import encode_json, format_id, id_to_json_value, with_id

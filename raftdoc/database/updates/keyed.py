@@ -6,7 +6,7 @@ count, because the caller's grants can change between two attempts.
 
 from __future__ import annotations
 
-from raftdoc.database.updates.plan import UpdateSpec
+from raftdoc.database.statements.plan import UpdateSpec
 from raftdoc.document.shard_hash import place_of
 from raftdoc.document.shard_keys import encode_shard_value
 from raftdoc.document.value import JsonValue

@@ -16,8 +16,8 @@ from typing import Final, NamedTuple
 
 from raftdoc.database.reads.documents import DocumentReads
 from raftdoc.database.reads.queries import QueryRunner
-from raftdoc.database.updates.contention import ContentionQueues
-from raftdoc.database.updates.plan import UpdatePlan
+from raftdoc.database.statements.plan import UpdatePlan
+from raftdoc.database.waits.contention import ContentionQueues
 from raftdoc.database.writes.writes import CommandWriter
 from raftdoc.document import DocumentId, check_id, decode_key
 from raftdoc.document.pieces import SINGLE_DECODE_BYTES_MAX

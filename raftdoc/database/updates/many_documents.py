@@ -7,16 +7,16 @@ from contextlib import AsyncExitStack
 from typing import Any, Final
 
 from raftdoc.auth.permissions import redact_reason
-from raftdoc.database.updates.contention import ContentionQueues
-from raftdoc.database.updates.plan import MatchedDocument
-from raftdoc.database.updates.progress import (
+from raftdoc.database.bulks.earlier_chunks import RECORDS_PER_YIELD
+from raftdoc.database.statements.plan import MatchedDocument
+from raftdoc.database.statements.progress import (
     ResumeState,
     encode_progress,
     find_keys_to_reread,
     operation_id,
     resume_state_of,
 )
-from raftdoc.database.updates.results import (
+from raftdoc.database.statements.results import (
     ERRORS_REPORTED_MAX,
     FilterUpdateResult,
     RejectedUpdate,
@@ -25,8 +25,8 @@ from raftdoc.database.updates.results import (
 )
 from raftdoc.database.updates.search import CollectionReplaced, CommandLimits, FirstMatchChanged
 from raftdoc.database.updates.task import IMPOSSIBLE_REVISION, UpdateTask, step_or_raise
+from raftdoc.database.waits.contention import ContentionQueues
 from raftdoc.database.writes.bulk import chunk_key
-from raftdoc.database.writes.earlier_chunks import RECORDS_PER_YIELD
 from raftdoc.document import DocumentId, check_id, decode_key, id_key
 from raftdoc.document.json_writer import encode_json
 from raftdoc.errors import DuplicateKey, InvalidRequest, NotFound, PreconditionFailed, RaftdocError, Resharded, TooLarge

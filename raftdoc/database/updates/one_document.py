@@ -6,12 +6,12 @@ from collections.abc import Awaitable, Callable
 from typing import Any
 
 from raftdoc.database.reads.queries import QueryRunner
-from raftdoc.database.updates.contention import ContentionQueues, TurnHolder
+from raftdoc.database.statements.plan import MatchedDocument
+from raftdoc.database.statements.results import FilterUpdateResult, build_single_result
 from raftdoc.database.updates.long_changes import DocumentModification, ExpensiveUpdates
-from raftdoc.database.updates.plan import MatchedDocument
-from raftdoc.database.updates.results import FilterUpdateResult, build_single_result
 from raftdoc.database.updates.search import FirstMatchChanged
 from raftdoc.database.updates.task import IMPOSSIBLE_REVISION, UpdateTask, is_collection_not_found, step_or_raise
+from raftdoc.database.waits.contention import ContentionQueues, TurnHolder
 from raftdoc.document import DocumentId, id_key
 from raftdoc.errors import DuplicateKey, InvalidRequest, NotFound, PreconditionFailed, RaftdocError
 from raftdoc.limits import COMMAND_BYTES_MAX

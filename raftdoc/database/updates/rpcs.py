@@ -1,4 +1,4 @@
-"""The RPCs that update or delete documents by filter, search a shard for one, and reserve contended documents."""
+"""The RPCs that update or delete documents by filter, and search a shard for one."""
 
 from __future__ import annotations
 
@@ -6,10 +6,9 @@ from collections.abc import Sequence
 from dataclasses import fields
 from typing import Any, Final, NamedTuple
 
-from raftdoc.database.updates.holds import HoldId
-from raftdoc.database.updates.plan import UpdateSpec
-from raftdoc.database.updates.progress import ProcessedRange
-from raftdoc.database.updates.results import FilterUpdateResult, RejectedUpdate
+from raftdoc.database.statements.plan import UpdateSpec
+from raftdoc.database.statements.progress import ProcessedRange
+from raftdoc.database.statements.results import FilterUpdateResult, RejectedUpdate
 from raftdoc.document.value import NULL_ID, id_from_stored_value, id_to_json_value
 from raftdoc.routing.rpc.encoding import (
     MsgpackValue,
@@ -107,6 +106,3 @@ SEARCH_SHARD: Final[RpcKind[ShardMatch]] = RpcKind(
 FIND_CLAIM: Final[RpcKind[ValueClaim | None]] = RpcKind(
     "find_claim", passthrough, lambda fields: fields and ValueClaim(*fields)
 )
-
-RESERVE_DOCUMENTS: Final[RpcKind[HoldId | None]] = RpcKind("reserve", passthrough, passthrough)
-RELEASE_DOCUMENTS: Final[RpcKind[None]] = RpcKind("release", passthrough, passthrough)

@@ -15,8 +15,8 @@ from typing import Final, NamedTuple, TypeAlias
 
 from raftdoc.database.reads.documents import DocumentReads
 from raftdoc.database.reads.queries import QueryRunner
-from raftdoc.database.updates.first_match import FirstMatch, find_first_match
-from raftdoc.database.updates.plan import STEP_EFFORT_MAX, MatchedDocument, UpdatePlan
+from raftdoc.database.statements.first_match import FirstMatch, find_first_match
+from raftdoc.database.statements.plan import STEP_EFFORT_MAX, MatchedDocument, UpdatePlan
 from raftdoc.document import DocumentId
 from raftdoc.document.bulky_fields import WIDE_DOCUMENT_BYTES
 from raftdoc.document.pieces import decode_json

@@ -21,8 +21,8 @@ from raftdoc.cluster.services import NodeServices
 from raftdoc.database import rpcs
 from raftdoc.database.reads.documents import DocumentReads
 from raftdoc.database.reads.queries import QueryRunner
-from raftdoc.database.updates.first_match import FirstMatch, find_first_match
-from raftdoc.database.updates.plan import MatchedDocument, UpdatePlan, UpdateSpec
+from raftdoc.database.statements.first_match import FirstMatch, find_first_match
+from raftdoc.database.statements.plan import MatchedDocument, UpdatePlan, UpdateSpec
 from raftdoc.database.updates.rpcs import FIND_CLAIM, SEARCH_SHARD, ShardMatch
 from raftdoc.database.updates.updates import UpdateService
 from raftdoc.document import JsonValue, encode_json

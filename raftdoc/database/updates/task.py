@@ -10,10 +10,10 @@ from collections.abc import Awaitable
 from dataclasses import dataclass
 from typing import Final
 
-from raftdoc.database.updates.first_match import FirstMatch
-from raftdoc.database.updates.plan import MatchedDocument, UpdatePlan
-from raftdoc.database.updates.reservation import DocumentReservation
+from raftdoc.database.statements.first_match import FirstMatch
+from raftdoc.database.statements.plan import MatchedDocument, UpdatePlan
 from raftdoc.database.updates.search import CollectionReplaced, UpdateTargetSearch
+from raftdoc.database.waits.reservation import DocumentReservation
 from raftdoc.database.writes.bulk import chunk_key
 from raftdoc.database.writes.writes import CommandWriter
 from raftdoc.document import DocumentId, format_id, id_key

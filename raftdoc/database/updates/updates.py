@@ -24,17 +24,17 @@ from raftdoc.cluster.services import NodeServices
 from raftdoc.database.chunk_access import READ_AND_WRITE, limits_writes
 from raftdoc.database.reads.documents import DocumentReads
 from raftdoc.database.reads.queries import QueryRunner
-from raftdoc.database.updates import statement_batch
-from raftdoc.database.updates.contention import SHARD_CHANGE_TIMEOUT_MESSAGE, ContentionQueues, add_contention_cause
+from raftdoc.database.statements import batch as statement_batch
+from raftdoc.database.statements.plan import UpdatePlan, UpdateSpec
+from raftdoc.database.statements.results import FilterUpdateResult, build_single_result
 from raftdoc.database.updates.long_changes import DocumentModification, ExpensiveUpdates
 from raftdoc.database.updates.many_documents import CHUNK_BYTES, MultiUpdate
 from raftdoc.database.updates.one_document import FirstMatchUpdate
-from raftdoc.database.updates.plan import UpdatePlan, UpdateSpec
-from raftdoc.database.updates.reservation import DocumentHoldClient, DocumentReservation
-from raftdoc.database.updates.results import FilterUpdateResult, build_single_result
 from raftdoc.database.updates.rpcs import CHANGE_BY_FILTER
 from raftdoc.database.updates.search import UpdateTargetSearch
 from raftdoc.database.updates.task import UpdateTask
+from raftdoc.database.waits.contention import SHARD_CHANGE_TIMEOUT_MESSAGE, ContentionQueues, add_contention_cause
+from raftdoc.database.waits.reservation import DocumentHoldClient, DocumentReservation
 from raftdoc.database.writes.writes import CommandWriter
 from raftdoc.document import DocumentId, JsonValue, id_key
 from raftdoc.errors import Cancelled, DeadlineExceeded, NotFound, PreconditionFailed, RaftdocError, Unavailable

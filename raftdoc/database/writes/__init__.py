@@ -1,4 +1,4 @@
-"""Writes whose commands can be encoded without a read: one or many documents by id, and whole collections.
+"""Writes whose commands can be encoded without a read: a document by id, and whole collections.
 
     writes           sends one command to its group, and converts the outcome to a result or an error
     open_documents   makes a plain write wait for the open transaction that has written its document
@@ -7,16 +7,11 @@
     locator          finds the shard of an id in a collection with a shard key
     predecessors     looks up an idempotency key in the groups from before a split
     bulk             the sizes and idempotency keys of the chunks of a bulk
-    bulk_writes      the two kinds of bulk: inserts, and mixed operations
-    group_bulks      sends a bulk to one group
-    chunks_ahead     sends chunks early, if writes cross regions
-    earlier_chunks   finds the chunks that an earlier attempt has applied
     shared_puts      combines independent puts of one batch in one command
 
 Where to find the logic for:
 
 - which group receives a command: `writes.CommandWriter.write`
-- which chunks a retry does not send again: `earlier_chunks`
 - the result of a retry after a sharded collection was dropped or replaced: `primary_shard.PrimaryShard.write`,
   `register_key_for_shares`, `prepare_bulk`, `prepare_transaction`
 """

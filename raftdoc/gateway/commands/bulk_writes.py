@@ -9,7 +9,7 @@ from typing import Any, Final, NamedTuple
 
 from raftdoc.access.grants import Verb
 from raftdoc.database.database import Database
-from raftdoc.database.updates.results import FilterUpdateResult
+from raftdoc.database.statements.results import FilterUpdateResult
 from raftdoc.document import id_to_json_value
 from raftdoc.errors import OverBudget, RaftdocError
 from raftdoc.errors.mongo_codes import BAD_VALUE, TYPE_MISMATCH

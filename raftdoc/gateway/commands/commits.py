@@ -9,8 +9,8 @@ from typing import Final
 
 from raftdoc.access.grants import Verb
 from raftdoc.database.database import Database
-from raftdoc.database.transactions.spec import TransactionCheck, TransactionWrite
-from raftdoc.database.transactions.turns import TURN_DOCUMENTS_MAX
+from raftdoc.database.statements.commits import TransactionCheck, TransactionWrite
+from raftdoc.database.waits.turns import TURN_DOCUMENTS_MAX
 from raftdoc.errors import (
     Conflict,
     DeadlineExceeded,

@@ -8,10 +8,10 @@ from dataclasses import replace
 from functools import cache
 from typing import Any, Final, NamedTuple
 
-from raftdoc.database.updates.plan import UpdatePlan, UpdateSpec
-from raftdoc.database.updates.results import FilterUpdateResult
-from raftdoc.database.updates.statement_batch import can_match_in_memory, find_candidates
-from raftdoc.database.writes.bulk_writes import BulkItem
+from raftdoc.database.statements.batch import can_match_in_memory, find_candidates
+from raftdoc.database.statements.items import BulkItem
+from raftdoc.database.statements.plan import UpdatePlan, UpdateSpec
+from raftdoc.database.statements.results import FilterUpdateResult
 from raftdoc.document import id_key, with_id
 from raftdoc.document.pieces import decode_json
 from raftdoc.document.tagged import timestamp_from_ms

@@ -12,9 +12,9 @@ from typing import Final
 
 from raftdoc.database.database import Database
 from raftdoc.database.reads.pinned_snapshots import try_get_plain_state
+from raftdoc.database.statements.commits import TransactionCheck
 from raftdoc.database.store import get_document_or_none
 from raftdoc.database.transaction_snapshots import Snapshot
-from raftdoc.database.transactions.spec import TransactionCheck
 from raftdoc.document import check_id
 from raftdoc.document.key import decode_key
 from raftdoc.errors import Conflict, Moved, NotFound, Resharded

@@ -18,12 +18,12 @@ from orjson import dumps
 from raftdoc.database.chunk_access import READ_AND_WRITE
 from raftdoc.database.database import Database
 from raftdoc.database.reads.queries import rejected_write_position
+from raftdoc.database.statements.commits import TransactionWrite
+from raftdoc.database.statements.items import BulkItem
+from raftdoc.database.statements.plan import UpdatePlan, UpdateSpec
+from raftdoc.database.statements.results import FilterUpdateResult
 from raftdoc.database.transaction_snapshots import Snapshot
-from raftdoc.database.transactions.spec import TransactionWrite
-from raftdoc.database.updates.plan import UpdatePlan, UpdateSpec
-from raftdoc.database.updates.results import FilterUpdateResult
 from raftdoc.database.updates.updates import restrict_spec_to_rights
-from raftdoc.database.writes.bulk_writes import BulkItem
 from raftdoc.document import encode_json
 from raftdoc.document.path import MISSING, is_object
 from raftdoc.document.pieces import decode_json

@@ -22,11 +22,11 @@ from typing import Any, Final, TypeAlias
 
 from raftdoc.access.caller import Caller, has_kept_rights
 from raftdoc.database.reads.queries import rejected_write_position
+from raftdoc.database.statements.commits import TransactionCheck, TransactionRead, TransactionWrite
 from raftdoc.database.transaction_snapshots import ReadPhase, Snapshot
-from raftdoc.database.transactions.spec import TransactionCheck, TransactionRead, TransactionWrite
-from raftdoc.database.transactions.turns import Turn
-from raftdoc.database.updates.holds import HOLD_NS_MAX
 from raftdoc.database.wait_queues import Age
+from raftdoc.database.waits.holds import HOLD_NS_MAX
+from raftdoc.database.waits.turns import Turn
 from raftdoc.document import DocumentId, JsonValue, encode_json
 from raftdoc.errors import Compacted, Conflict, NotFound, OverBudget, RaftdocError, TooLarge
 from raftdoc.gateway.protocol.failures import (

@@ -17,9 +17,9 @@ from raftdoc.auth.permissions import grant_filter_of
 from raftdoc.database.database import Database
 from raftdoc.database.read_set import QueryReadSet, find_read_projection
 from raftdoc.database.reads.pinned_snapshots import UncertainRead
-from raftdoc.database.transactions.spec import TransactionRead, TransactionWrite
+from raftdoc.database.statements.commits import TransactionRead, TransactionWrite
+from raftdoc.database.statements.plan import ID_PATH
 from raftdoc.database.transactions.transactions import encode_transaction
-from raftdoc.database.updates.plan import ID_PATH
 from raftdoc.document import DocumentId, JsonValue, can_be_id, id_key
 from raftdoc.document.path import MISSING
 from raftdoc.document.pieces import decode_json

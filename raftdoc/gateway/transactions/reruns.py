@@ -1,4 +1,4 @@
-"""Queues the rerun of a driver's transaction after a conflict (`database.transactions.turns`).
+"""Queues the rerun of a driver's transaction after a conflict (`database.waits.turns`).
 
 The protocol does not mark a rerun. So a session's next transaction is taken for one if it begins soon after a conflict.
 It keeps the age of the first run, and its first command waits for the documents that the lost run competed for. A wrong
@@ -12,8 +12,8 @@ from functools import partial
 from typing import Final
 
 from raftdoc.database.database import Database
-from raftdoc.database.transactions.spec import TransactionRead, TransactionWrite
-from raftdoc.database.transactions.turns import TURN_DOCUMENTS_MAX, Turn, extend_turn, select_documents
+from raftdoc.database.statements.commits import TransactionRead, TransactionWrite
+from raftdoc.database.waits.turns import TURN_DOCUMENTS_MAX, Turn, extend_turn, select_documents
 from raftdoc.errors import RaftdocError
 from raftdoc.gateway.protocol.failures import SNAPSHOT_TOO_OLD, WRITE_CONFLICT, is_transient, mongo_code_of
 from raftdoc.gateway.request.command import MongoCommand

@@ -10,7 +10,7 @@ from collections.abc import Callable
 from typing import Final
 
 from raftdoc.database.database import Database
-from raftdoc.database.transactions.turns import TURN_DOCUMENTS_MAX
+from raftdoc.database.waits.turns import TURN_DOCUMENTS_MAX
 from raftdoc.errors import Conflict, NotFound
 from raftdoc.gateway.request.command import ConnectionSession, MongoCommand
 from raftdoc.gateway.settings import GatewaySettings

@@ -14,8 +14,8 @@ from collections.abc import Collection, Generator, Iterable, Iterator, Mapping, 
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
-from raftdoc.database.transactions.spec import TransactionWrite
-from raftdoc.database.writes.bulk_writes import BulkItem
+from raftdoc.database.statements.commits import TransactionWrite
+from raftdoc.database.statements.items import BulkItem
 from raftdoc.document import DocumentId
 from raftdoc.document.pieces import decode_json
 from raftdoc.gateway.transactions.unique_values import UniqueIndexSet, UniqueValueDelta

@@ -9,7 +9,7 @@ from typing import Any, Final, NamedTuple
 
 from raftdoc.database.database import Database
 from raftdoc.database.files.layout import CHUNKS
-from raftdoc.database.writes.bulk_writes import BulkItem
+from raftdoc.database.statements.items import BulkItem
 from raftdoc.document import DocumentId, encode_json, format_id
 from raftdoc.errors import DuplicateKey, NotFound, RaftdocError
 from raftdoc.errors.mongo_codes import TYPE_MISMATCH

@@ -18,8 +18,8 @@ import orjson
 
 from raftdoc.database.database import Database
 from raftdoc.database.files.layout import CHUNKS, GRIDFS_INDEXES
+from raftdoc.database.statements.items import BulkItem
 from raftdoc.database.store import find_first_page, find_request_status
-from raftdoc.database.writes.bulk_writes import BulkItem
 from raftdoc.document import encode_json
 from raftdoc.document.document import can_be_id
 from raftdoc.errors import DuplicateKey, NotFound, RaftdocError

@@ -2,7 +2,7 @@
 
 A command may have thousands of statements. Those with an id in the filter need no search, so the state machine can
 evaluate them itself, and they go through the log as one bulk write. The other single-document statements are offered to
-the database in batches (`database.updates.statement_batch`).
+the database in batches (`database.statements.batch`).
 """
 
 from __future__ import annotations
@@ -14,9 +14,9 @@ from itertools import groupby
 from typing import Any, Final, NamedTuple, TypeAlias, TypeVar
 
 from raftdoc.database.database import Database
-from raftdoc.database.updates.plan import UpdatePlan, UpdateSpec
-from raftdoc.database.updates.results import FilterUpdateResult
-from raftdoc.database.writes.bulk_writes import BulkItem
+from raftdoc.database.statements.items import BulkItem
+from raftdoc.database.statements.plan import UpdatePlan, UpdateSpec
+from raftdoc.database.statements.results import FilterUpdateResult
 from raftdoc.document import JsonValue, encode_json, format_id
 from raftdoc.errors import AccessDenied, DuplicateKey, LoginRequired, NotFound, RaftdocError
 from raftdoc.errors.mongo_codes import BAD_VALUE, TYPE_MISMATCH

@@ -19,11 +19,11 @@ from typing import Any, Final, NamedTuple
 import orjson
 
 from raftdoc.database.database import Database
+from raftdoc.database.statements.commits import TransactionCheck, TransactionWrite
+from raftdoc.database.statements.items import BulkItem
+from raftdoc.database.statements.plan import UpdateSpec
 from raftdoc.database.store import get_document_or_none
-from raftdoc.database.transactions.spec import TransactionCheck, TransactionWrite
-from raftdoc.database.transactions.turns import Turn
-from raftdoc.database.updates.plan import UpdateSpec
-from raftdoc.database.writes.bulk_writes import BulkItem
+from raftdoc.database.waits.turns import Turn
 from raftdoc.document import DocumentId, JsonValue, id_key
 from raftdoc.errors import NotFound, RaftdocError
 from raftdoc.ids import UUID_PAYLOAD_BITS, GroupId, Index, NodeId, Term, make_time_based_uuid

@@ -12,7 +12,7 @@ from typing import Final
 
 import orjson
 
-from raftdoc.database.transactions.spec import TransactionCheck
+from raftdoc.database.statements.commits import TransactionCheck
 from raftdoc.document import JsonValue
 from raftdoc.errors import suppress_missing
 from raftdoc.ids import GroupId, Index

@@ -8,7 +8,7 @@ from typing import Any, Final
 
 import orjson
 
-from raftdoc.database.updates.plan import UpdateSpec
+from raftdoc.database.statements.plan import UpdateSpec
 from raftdoc.simulation.checkers.filtered_writes import INDEXES, FilteredWrite, draw_write
 from raftdoc.simulation.nodes.actors import ActorWorld
 from raftdoc.simulation.nodes.clients import DATABASE, error_code_of

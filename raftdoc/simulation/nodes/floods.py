@@ -10,7 +10,7 @@ import asyncio
 from functools import partial
 from typing import Final
 
-from raftdoc.database.writes.bulk_writes import BulkItem
+from raftdoc.database.statements.items import BulkItem
 from raftdoc.document import id_key
 from raftdoc.limits import KIB, MIB, NS_PER_MS, NS_PER_S
 from raftdoc.node.tenants import WRITE_COST_NS

@@ -14,9 +14,9 @@ import orjson
 
 from raftdoc.database.database import Database
 from raftdoc.database.read_set import find_read_projection
+from raftdoc.database.statements.commits import TransactionCheck, TransactionRead
 from raftdoc.database.store import get_document_or_none
 from raftdoc.database.transaction_snapshots import ReadPhase
-from raftdoc.database.transactions.spec import TransactionCheck, TransactionRead
 from raftdoc.document import id_key
 from raftdoc.errors import Conflict, suppress_missing
 from raftdoc.limits import MIB, NS_PER_S

@@ -7,8 +7,8 @@ from typing import Any, Final
 
 import orjson
 
+from raftdoc.database.statements.commits import TransactionCheck, TransactionWrite
 from raftdoc.database.store import get_document_or_none
-from raftdoc.database.transactions.spec import TransactionCheck, TransactionWrite
 from raftdoc.document import id_key
 from raftdoc.limits import MIB
 from raftdoc.simulation.nodes.clients import Client, build_update

@@ -5,7 +5,7 @@ from __future__ import annotations
 from functools import partial
 from typing import Any, Final
 
-from raftdoc.database.updates.plan import UpdateSpec
+from raftdoc.database.statements.plan import UpdateSpec
 from raftdoc.simulation.checkers.merges import MARKS, MERGE, PUSH
 from raftdoc.simulation.nodes.outputs import ID_COUNT, REPORT_COLLECTION, OutStageClient
 from raftdoc.simulation.nodes.process import SimulatedProcess

@@ -6,7 +6,7 @@ from collections.abc import Generator
 from functools import partial
 from typing import Final, cast
 
-from raftdoc.database.writes.bulk_writes import BulkItem
+from raftdoc.database.statements.items import BulkItem
 from raftdoc.document import id_key
 from raftdoc.limits import MIB
 from raftdoc.query.context import EvaluationContext

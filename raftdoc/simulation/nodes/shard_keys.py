@@ -10,10 +10,10 @@ from typing import Any, Final
 import orjson
 
 from raftdoc.database.database import Database
+from raftdoc.database.statements.commits import TransactionWrite
+from raftdoc.database.statements.items import BulkItem
+from raftdoc.database.statements.plan import UpdateSpec
 from raftdoc.database.store import get_document_or_none
-from raftdoc.database.transactions.spec import TransactionWrite
-from raftdoc.database.updates.plan import UpdateSpec
-from raftdoc.database.writes.bulk_writes import BulkItem
 from raftdoc.document import id_key
 from raftdoc.errors import OutcomeUnknown
 from raftdoc.limits import MIB

@@ -14,9 +14,9 @@ import orjson
 from raftdoc.database import store
 from raftdoc.database.database import Database
 from raftdoc.database.outputs.spec import split_output_stage
-from raftdoc.database.transactions.spec import TransactionWrite
-from raftdoc.database.updates.plan import UpdateSpec
-from raftdoc.database.writes.bulk_writes import BulkItem
+from raftdoc.database.statements.commits import TransactionWrite
+from raftdoc.database.statements.items import BulkItem
+from raftdoc.database.statements.plan import UpdateSpec
 from raftdoc.document import id_key
 from raftdoc.errors import ERROR_CLASSES_BY_CODE, OutcomeUnknown
 from raftdoc.ids import NodeId

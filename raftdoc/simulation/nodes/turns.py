@@ -7,9 +7,9 @@ from typing import Final
 
 import orjson
 
+from raftdoc.database.statements.commits import TransactionCheck
 from raftdoc.database.store import get_document_or_none
-from raftdoc.database.transactions.spec import TransactionCheck
-from raftdoc.database.transactions.turns import Turn
+from raftdoc.database.waits.turns import Turn
 from raftdoc.document import id_key
 from raftdoc.errors import TransactionConflict
 from raftdoc.limits import MIB

@@ -10,9 +10,9 @@ from typing import Any, Final
 import orjson
 
 from raftdoc.database.database import Database
+from raftdoc.database.statements.commits import TransactionWrite
+from raftdoc.database.statements.items import BulkItem
 from raftdoc.database.store import find_first_page
-from raftdoc.database.transactions.spec import TransactionWrite
-from raftdoc.database.writes.bulk_writes import BulkItem
 from raftdoc.document import id_key
 from raftdoc.limits import MIB
 from raftdoc.routing.requests import Request

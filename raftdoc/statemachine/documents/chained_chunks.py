@@ -1,6 +1,6 @@
 """FOLLOWING: applies a chunk of a bulk only if the previous chunk is complete.
 
-This lets a node send the chunks of one bulk without waiting for each outcome: see `database.writes.chunks_ahead`. The
+This lets a node send the chunks of one bulk without waiting for each outcome: see `database.bulks.chunks_ahead`. The
 condition is read from the previous chunk's idempotency record, so it needs no state of its own, and holds however the
 commands were delayed, reordered or repeated.
 """

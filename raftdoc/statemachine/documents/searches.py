@@ -10,7 +10,7 @@ document because no other match precedes it. The search is still valid if:
 
 Both tests read only the current state, so they need no change log. The second one has a fixed budget. If the ranges
 exceed it, only the digest can pass, and the proposer has to keep other writes out for a moment
-(`database.updates.reservation`).
+(`database.waits.reservation`).
 """
 
 from __future__ import annotations

@@ -5,7 +5,7 @@ page and in stored form. From then on the primary shard serves retries on the re
 longer depend on that shard. A split never replaces the primary shard, so each record is copied only once.
 
 The records of each retired shard are kept separate. A bulk write leaves a different record under the same key in every
-shard, and its retry must find all of them (`database.resharding.interrupted_bulks`).
+shard, and its retry must find all of them (`database.bulks.interrupted`).
 
     key      ARCHIVE | layout | kind and rest of the original key | 0xff | retired shard
     META     archive/<layout>: the `ArchiveHeader`

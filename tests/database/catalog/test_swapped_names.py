@@ -22,13 +22,13 @@ from raftdoc.database.outputs.results import OutputDocuments
 from raftdoc.database.outputs.spec import split_output_stage
 from raftdoc.database.outputs.staging import StagingCollection
 from raftdoc.database.outputs.target import OutTarget
+from raftdoc.database.statements.plan import UpdateSpec
+from raftdoc.database.statements.results import FilterUpdateResult
 from raftdoc.database.store import find_first_page, find_first_page_raw, get_document_or_none
 from raftdoc.database.transactions import intent_resolver
 from raftdoc.database.transactions.coordinator import TwoPhaseCoordinator
-from raftdoc.database.transactions.single_updates import ShardedSingleUpdates
 from raftdoc.database.updates import many_documents
-from raftdoc.database.updates.plan import UpdateSpec
-from raftdoc.database.updates.results import FilterUpdateResult
+from raftdoc.database.updates.cross_shard import ShardedSingleUpdates
 from raftdoc.database.updates.search import UpdateTargetSearch
 from raftdoc.database.writes.primary_shard import PrimaryShard
 from raftdoc.errors import DeadlineExceeded, NoLeader, NotFound, PreconditionFailed, RaftdocError

@@ -15,8 +15,8 @@ from raftdoc.database import rpcs
 from raftdoc.database.consistent_snapshots import holds
 from raftdoc.database.consistent_snapshots.coordinator import SnapshotCoordinator
 from raftdoc.database.consistent_snapshots.holds import WriteHolds
-from raftdoc.database.transactions.spec import TransactionWrite
-from raftdoc.database.writes.bulk_writes import BulkItem
+from raftdoc.database.statements.commits import TransactionWrite
+from raftdoc.database.statements.items import BulkItem
 from raftdoc.database.writes.primary_shard import PrimaryShard
 from raftdoc.document import id_key
 from raftdoc.document.shard_hash import hash_of, shard_of

@@ -14,8 +14,8 @@ from raftdoc.access.grants import parse_grants
 from raftdoc.auth.accounts import UserChange
 from raftdoc.database.database import Database
 from raftdoc.database.files.layout import CHUNKS, FILES, UPKEEP, chunk_id
+from raftdoc.database.statements.commits import TransactionCheck
 from raftdoc.database.store import find_first_page
-from raftdoc.database.transactions.spec import TransactionCheck
 from raftdoc.document import encode_json, id_key
 from raftdoc.errors import AccessDenied, TransactionConflict
 from raftdoc.routing.requests import Request

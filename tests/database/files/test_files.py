@@ -33,10 +33,10 @@ from raftdoc.database.files.layout import (
 from raftdoc.database.files.upload import CHUNKS_IN_FLIGHT_MAX
 from raftdoc.database.files.versions import FileVersions, FileWriteResult
 from raftdoc.database.metadata import MetadataReads
+from raftdoc.database.statements.commits import TransactionWrite
+from raftdoc.database.statements.items import BulkResult
+from raftdoc.database.statements.plan import UpdateSpec
 from raftdoc.database.store import find_first_page
-from raftdoc.database.transactions.spec import TransactionWrite
-from raftdoc.database.updates.plan import UpdateSpec
-from raftdoc.database.writes.bulk_writes import BulkResult
 from raftdoc.document import encode_json, parse_document
 from raftdoc.errors import (
     AccessDenied,

@@ -13,10 +13,10 @@ import pytest
 import pytest_asyncio
 
 from raftdoc.database.database import Database
+from raftdoc.database.statements.commits import TransactionWrite
+from raftdoc.database.statements.items import BulkItem
+from raftdoc.database.statements.plan import UpdateSpec
 from raftdoc.database.store import find_first_page
-from raftdoc.database.transactions.spec import TransactionWrite
-from raftdoc.database.updates.plan import UpdateSpec
-from raftdoc.database.writes.bulk_writes import BulkItem
 from raftdoc.document import id_key
 from raftdoc.errors import DuplicateKey, InvalidQuery, LimitReached, NotFound, NotIndexable
 from raftdoc.limits import INDEXES_MAX, MIB

@@ -10,7 +10,7 @@ import orjson
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from raftdoc.database.updates.plan import UpdateSpec
+from raftdoc.database.statements.plan import UpdateSpec
 from raftdoc.errors import NotFound, RaftdocError
 from raftdoc.routing.directory import database_machine
 from raftdoc.statemachine.documents.update_steps import ReturnDocument

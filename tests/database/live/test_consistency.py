@@ -17,8 +17,8 @@ import pytest
 from raftdoc.access.grants import Grant, Verb
 from raftdoc.database.changes.audience import SubscriptionIndex
 from raftdoc.database.live import runs
-from raftdoc.database.transactions.spec import TransactionWrite
-from raftdoc.database.writes.bulk_writes import BulkItem
+from raftdoc.database.statements.commits import TransactionWrite
+from raftdoc.database.statements.items import BulkItem
 from raftdoc.document import id_key
 from raftdoc.errors import TRANSIENT_ERRORS
 from raftdoc.routing.requests import Request

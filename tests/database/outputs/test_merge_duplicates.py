@@ -12,8 +12,8 @@ import pytest
 import pytest_asyncio
 
 from raftdoc.database.outputs.progress import OutputProgress
+from raftdoc.database.statements.plan import UpdateSpec
 from raftdoc.database.store import find_first_page
-from raftdoc.database.updates.plan import UpdateSpec
 from raftdoc.errors import DuplicateKey, InvalidQuery
 from tests.database.world import InProcessCluster
 from tests.database.writing_outputs import write

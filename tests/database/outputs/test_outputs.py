@@ -17,8 +17,8 @@ from raftdoc.database.outputs.merging import MergeExecutor
 from raftdoc.database.outputs.outputs import PipelineOutputWriter
 from raftdoc.database.outputs.progress import find_unfinished_status
 from raftdoc.database.outputs.spec import split_output_stage
+from raftdoc.database.statements.plan import UpdateSpec
 from raftdoc.database.store import find_first_page, get_document_or_none
-from raftdoc.database.updates.plan import UpdateSpec
 from raftdoc.errors import (
     Cancelled,
     DeadlineExceeded,

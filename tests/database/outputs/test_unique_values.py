@@ -13,8 +13,8 @@ import pytest_asyncio
 from raftdoc.access.caller import Caller, Identity
 from raftdoc.access.grants import Grant, Verb
 from raftdoc.access.rights import Rights
+from raftdoc.database.statements.plan import UpdateSpec
 from raftdoc.database.store import find_first_page
-from raftdoc.database.updates.plan import UpdateSpec
 from raftdoc.errors import DeadlineExceeded, DuplicateKey, NotIndexable, RaftdocError, SchemaViolation
 from raftdoc.query.reads.requests import parse_find
 from raftdoc.statemachine.indexes.work import IndexWorkReads

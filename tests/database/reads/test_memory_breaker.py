@@ -17,7 +17,7 @@ from raftdoc.database.reads.memory_breaker import (
     SAMPLE_INTERVAL_NS,
     MemoryCircuitBreaker,
 )
-from raftdoc.database.updates.plan import UpdateSpec
+from raftdoc.database.statements.plan import UpdateSpec
 from raftdoc.errors import QueryOverBudget
 from raftdoc.limits import MIB
 from raftdoc.query.context import QueryBudget

@@ -11,7 +11,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from raftdoc.database.updates.plan import UpdateSpec
+from raftdoc.database.statements.plan import UpdateSpec
 from raftdoc.document import bulky_fields, member_search
 from raftdoc.query.filters import shapes
 from raftdoc.query.plans import index_order

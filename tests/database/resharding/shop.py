@@ -12,8 +12,8 @@ import orjson
 from raftdoc.database.database import Database
 from raftdoc.database.resharding.copying import SplitCopier
 from raftdoc.database.resharding.obstacles import SplitMetrics
+from raftdoc.database.statements.items import BulkItem
 from raftdoc.database.store import find_first_page, get_document_or_none
-from raftdoc.database.writes.bulk_writes import BulkItem
 from raftdoc.document import id_key
 from raftdoc.routing.requests import Request
 from raftdoc.statemachine.catalog.records import DatabaseRecord

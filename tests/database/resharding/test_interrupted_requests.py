@@ -9,12 +9,13 @@ from typing import Any
 
 import pytest
 
-from raftdoc.database.resharding.interrupted_bulks import SplitAwareBulks
-from raftdoc.database.resharding.interrupted_updates import SplitAwareUpdates
-from raftdoc.database.updates.plan import UpdateSpec
-from raftdoc.database.updates.progress import ProcessedRange, ResumeState, encode_progress, operation_id
-from raftdoc.database.updates.results import FilterUpdateResult, RejectedUpdate
-from raftdoc.database.writes.bulk_writes import Bulk, BulkResult, OperationBulk
+from raftdoc.database.bulks.interrupted import SplitAwareBulks
+from raftdoc.database.bulks.kinds import Bulk, OperationBulk
+from raftdoc.database.statements.items import BulkResult
+from raftdoc.database.statements.plan import UpdateSpec
+from raftdoc.database.statements.progress import ProcessedRange, ResumeState, encode_progress, operation_id
+from raftdoc.database.statements.results import FilterUpdateResult, RejectedUpdate
+from raftdoc.database.updates.interrupted import SplitAwareUpdates
 from raftdoc.database.writes.predecessors import PreSplitAttempt, remainder_key
 from raftdoc.document import id_key
 from raftdoc.document.shard_hash import hash_of, shard_hash_ranges, shard_of

@@ -11,7 +11,7 @@ import pytest
 
 from raftdoc.database.resharding import coordinator
 from raftdoc.database.resharding.copying import SplitCopier
-from raftdoc.database.transactions.spec import TransactionWrite
+from raftdoc.database.statements.commits import TransactionWrite
 from raftdoc.ids import NodeId
 from raftdoc.limits import DOCUMENT_BYTES_MAX, KIB, MIB
 from raftdoc.statemachine.commands import Op

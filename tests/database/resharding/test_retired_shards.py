@@ -11,7 +11,7 @@ import pytest
 
 from raftdoc.database.resharding import retired_shards
 from raftdoc.database.resharding.retired_shards import RetiredShardCleaner
-from raftdoc.database.updates.plan import UpdateSpec
+from raftdoc.database.statements.plan import UpdateSpec
 from raftdoc.database.writes.shared_puts import KeyedPut
 from raftdoc.errors import KeyExpired, KeyReused
 from raftdoc.ids import CATALOG_GROUP, GroupId, NodeId, make_time_based_uuid

@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 
 from raftdoc.database.request_status import attempt_key
-from raftdoc.database.transactions.spec import TransactionWrite
-from raftdoc.database.updates.plan import UpdateSpec
+from raftdoc.database.statements.commits import TransactionWrite
+from raftdoc.database.statements.plan import UpdateSpec
 from raftdoc.errors import KeyExpired, KeyReused, RaftdocError
 from raftdoc.ids import GroupId, make_time_based_uuid
 from raftdoc.limits import MIB

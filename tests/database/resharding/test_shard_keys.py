@@ -10,8 +10,8 @@ import pytest
 
 from raftdoc.database.changes import batches
 from raftdoc.database.resharding.copying import SplitCopier
+from raftdoc.database.statements.plan import UpdateSpec
 from raftdoc.database.transactions.cross_shard import CrossShardTransactions
-from raftdoc.database.updates.plan import UpdateSpec
 from raftdoc.errors import Compacted, DuplicateKey
 from raftdoc.statemachine.documents.update_steps import BulkMode
 from tests.database.resharding.shop import NAME, ShopFixture, encode_document, increment_item

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from raftdoc.database.updates.plan import UpdateSpec
+from raftdoc.database.statements.plan import UpdateSpec
 from tests.database.resharding.shop import NAME, ShopFixture
 
 pytestmark = [pytest.mark.asyncio, pytest.mark.extended]

@@ -9,8 +9,8 @@ from types import SimpleNamespace
 import orjson
 import pytest
 
+from raftdoc.database.statements.plan import UpdateSpec
 from raftdoc.database.updates.many_documents import CHUNK_LIMITS
-from raftdoc.database.updates.plan import UpdateSpec
 from raftdoc.errors import InvalidQuery, LibraryMissing, Unavailable
 from raftdoc.ids import NodeId
 from raftdoc.query.reads.prepared import READ_KINDS, PreparedRead

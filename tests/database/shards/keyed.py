@@ -9,11 +9,11 @@ from typing import Any
 
 import orjson
 
+from raftdoc.database.statements.commits import TransactionCheck, TransactionWrite
+from raftdoc.database.statements.items import BulkItem
+from raftdoc.database.statements.plan import UpdateSpec
+from raftdoc.database.statements.results import FilterUpdateResult
 from raftdoc.database.store import find_first_page, get_document_or_none
-from raftdoc.database.transactions.spec import TransactionCheck, TransactionWrite
-from raftdoc.database.updates.plan import UpdateSpec
-from raftdoc.database.updates.results import FilterUpdateResult
-from raftdoc.database.writes.bulk_writes import BulkItem
 from raftdoc.document import id_key
 from raftdoc.errors import Moved
 from raftdoc.ids import CATALOG_GROUP

@@ -13,8 +13,9 @@ from typing import Any, NamedTuple
 import orjson
 import pytest
 
+from raftdoc.database.bulks.kinds import OUTCOME_UNKNOWN_CODE
+from raftdoc.database.statements.items import BulkItem
 from raftdoc.database.store import find_first_page
-from raftdoc.database.writes.bulk_writes import OUTCOME_UNKNOWN_CODE, BulkItem
 from raftdoc.document import id_key
 from raftdoc.document.shard_hash import hash_of, shard_of
 from raftdoc.errors import DuplicateKey, OutcomeUnknown

@@ -14,15 +14,15 @@ import pytest_asyncio
 
 from raftdoc.cluster.members import replica_scheduler
 from raftdoc.database.changes import feeds
+from raftdoc.database.changes import sharded as sharded_feeds
 from raftdoc.database.changes.batches import ChangeFeedEvent, FeedBatch
 from raftdoc.database.changes.feeds import FeedStart
 from raftdoc.database.changes.rpcs import FOLLOW
 from raftdoc.database.changes.scope import FeedScope, FeedScopeParameters
 from raftdoc.database.changes.token import encode_token
-from raftdoc.database.shards import feeds as sharded_feeds
-from raftdoc.database.transactions.spec import TransactionWrite
-from raftdoc.database.updates.plan import UpdateSpec
-from raftdoc.database.writes.bulk_writes import BulkItem
+from raftdoc.database.statements.commits import TransactionWrite
+from raftdoc.database.statements.items import BulkItem
+from raftdoc.database.statements.plan import UpdateSpec
 from raftdoc.document import id_key
 from raftdoc.document.shard_hash import hash_of, shard_of
 from raftdoc.errors import Compacted, DatabaseReplaced, DiskFull, InvalidRequest, NoLeader

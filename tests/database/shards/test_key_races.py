@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 import pytest_asyncio
 
-from raftdoc.database.transactions.spec import TransactionCheck
+from raftdoc.database.statements.commits import TransactionCheck
 from raftdoc.database.writes.locator import DocumentLocator
 from raftdoc.errors import DuplicateKey, TransactionConflict
 from raftdoc.statemachine.transactions.checks import unchanged_check

@@ -15,11 +15,11 @@ import pytest
 import pytest_asyncio
 
 from raftdoc.access.grants import parse_grants
+from raftdoc.database.changes.keyed import BASELINE_AGE_NS_MAX
 from raftdoc.database.changes.scope import FeedScopeParameters
 from raftdoc.database.changes.token import decode_layout_token
-from raftdoc.database.shards.keyed_feeds import BASELINE_AGE_NS_MAX
+from raftdoc.database.statements.plan import UpdateSpec
 from raftdoc.database.store import find_first_page
-from raftdoc.database.updates.plan import UpdateSpec
 from raftdoc.errors import NoLeader, NotFound
 from raftdoc.ids import GroupId
 from raftdoc.limits import NS_PER_S

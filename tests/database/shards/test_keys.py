@@ -17,7 +17,7 @@ import pytest_asyncio
 from raftdoc.access.caller import Caller, Identity
 from raftdoc.access.grants import Grant, Verb
 from raftdoc.access.rights import Rights
-from raftdoc.database.transactions.spec import TransactionCheck
+from raftdoc.database.statements.commits import TransactionCheck
 from raftdoc.errors import DuplicateKey, InvalidRequest, KeyExpired, NotFound, TransactionConflict, UpdateRefused
 from raftdoc.routing.directory import database_machine
 from raftdoc.statemachine.digest import recompute_digest

@@ -10,14 +10,15 @@ import orjson
 import pytest
 import pytest_asyncio
 
+from raftdoc.database.bulks import cross_shard as bulks
+from raftdoc.database.statements.items import BulkItem
+from raftdoc.database.statements.plan import UpdateSpec
+from raftdoc.database.statements.results import FilterUpdateResult
 from raftdoc.database.store import find_first_page
-from raftdoc.database.transactions import bulks
 from raftdoc.database.transactions.coordinator import DistributedTransaction, TwoPhaseCoordinator
-from raftdoc.database.updates import contention, updates
+from raftdoc.database.updates import updates
 from raftdoc.database.updates.many_documents import MultiUpdate
-from raftdoc.database.updates.plan import UpdateSpec
-from raftdoc.database.updates.results import FilterUpdateResult
-from raftdoc.database.writes.bulk_writes import BulkItem
+from raftdoc.database.waits import contention
 from raftdoc.document import id_key
 from raftdoc.errors import DeadlineExceeded, OutcomeUnknown
 from raftdoc.ids import CATALOG_GROUP
@@ -113,7 +114,7 @@ async def test_a_node_without_shards_requests_document_sizes_but_works_without_t
         # The sizes come from a stale read, so let the followers catch up.
         await let_pass(1)
         if not is_answered:
-            monkeypatch.setattr("raftdoc.database.shards.sizes.WAIT_NS_MAX", 0)
+            monkeypatch.setattr("raftdoc.database.bulks.sizes.WAIT_NS_MAX", 0)
         counts = record_transactions(monkeypatch)
         assert await write_bulk(world, increments(IDS), on="n4") == ["ok"] * 16
         assert counts == ([5, 5, 5, 1] if is_answered else [16])

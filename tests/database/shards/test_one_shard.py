@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 from bson import Int64
 
-from raftdoc.database.transactions.spec import TransactionCheck
+from raftdoc.database.statements.commits import TransactionCheck
 from raftdoc.errors import TransactionConflict
 from raftdoc.query.reads.answers import make_find_work
 from raftdoc.query.reads.prepared import PreparedRead

@@ -10,9 +10,9 @@ from typing import Any
 import orjson
 import pytest
 
-from raftdoc.database.transactions.bulks import CrossShardBulks
-from raftdoc.database.writes.bulk_writes import BulkItem, BulkResult
-from raftdoc.database.writes.earlier_chunks import RecordedChunks
+from raftdoc.database.bulks.cross_shard import CrossShardBulks
+from raftdoc.database.bulks.earlier_chunks import RecordedChunks
+from raftdoc.database.statements.items import BulkItem, BulkResult
 from raftdoc.document import id_key
 from raftdoc.errors import KeyExpired
 from raftdoc.statemachine.documents.update_steps import STEPS_MAX, BulkMode, ChangeKind, insert_step, update_step

@@ -17,10 +17,10 @@ import pytest
 
 from raftdoc.database.database import Database
 from raftdoc.database.outputs import outputs
+from raftdoc.database.statements.items import BulkItem
+from raftdoc.database.statements.plan import UpdateSpec
 from raftdoc.database.store import find_first_page
-from raftdoc.database.updates.plan import UpdateSpec
 from raftdoc.database.writes import bulk
-from raftdoc.database.writes.bulk_writes import BulkItem
 from raftdoc.database.writes.primary_shard import PrimaryShard
 from raftdoc.document import id_key
 from raftdoc.document.shard_hash import hash_of, shard_of

@@ -13,12 +13,12 @@ import orjson
 import pytest
 import pytest_asyncio
 
+from raftdoc.database.statements.commits import TransactionWrite
+from raftdoc.database.statements.items import BulkItem
+from raftdoc.database.statements.plan import UpdateSpec
 from raftdoc.database.store import find_first_page
-from raftdoc.database.transactions.spec import TransactionWrite
 from raftdoc.database.updates import many_documents
-from raftdoc.database.updates.plan import UpdateSpec
 from raftdoc.database.updates.rpcs import CHANGE_BY_FILTER
-from raftdoc.database.writes.bulk_writes import BulkItem
 from raftdoc.database.writes.primary_shard import PrimaryShard
 from raftdoc.errors import Conflict, DeadlineExceeded, DuplicateKey, KeyExpired, NotFound, PreconditionFailed
 from raftdoc.limits import MIB

@@ -19,10 +19,10 @@ from raftdoc.auth.accounts import UserChange
 from raftdoc.database import rpcs
 from raftdoc.database.catalog import janitor
 from raftdoc.database.database import Database
+from raftdoc.database.statements.commits import TransactionCheck, TransactionWrite
+from raftdoc.database.statements.items import BulkItem, BulkResult
+from raftdoc.database.statements.plan import UpdateSpec
 from raftdoc.database.transactions.cross_shard import CrossShardTransactions
-from raftdoc.database.transactions.spec import TransactionCheck, TransactionWrite
-from raftdoc.database.updates.plan import UpdateSpec
-from raftdoc.database.writes.bulk_writes import BulkItem, BulkResult
 from raftdoc.database.writes.primary_shard import PrimaryShard
 from raftdoc.document import JsonValue, id_key
 from raftdoc.document.shard_hash import hash_of, shard_of

@@ -14,11 +14,11 @@ import pytest_asyncio
 from raftdoc.access.caller import Caller, Identity
 from raftdoc.access.grants import Grant, Verb
 from raftdoc.access.rights import Rights
-from raftdoc.database.transactions.single_updates import ShardedSingleUpdates
-from raftdoc.database.updates import contention
-from raftdoc.database.updates.plan import UpdateSpec
-from raftdoc.database.updates.results import FilterUpdateResult
+from raftdoc.database.statements.plan import UpdateSpec
+from raftdoc.database.statements.results import FilterUpdateResult
+from raftdoc.database.updates.cross_shard import ShardedSingleUpdates
 from raftdoc.database.updates.shard_search import ShardedSearch
+from raftdoc.database.waits import contention
 from raftdoc.errors import AccessDenied, AnswerForgotten, DeadlineExceeded, DuplicateKey, NotFound, UpdateRefused
 from raftdoc.limits import TRANSACTION_ANSWER_BYTES_MAX
 from raftdoc.statemachine.documents.update_steps import ReturnDocument

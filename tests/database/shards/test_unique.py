@@ -15,10 +15,10 @@ import pytest_asyncio
 
 from raftdoc.database.descriptions import IndexStatus
 from raftdoc.database.indexes import claims as keeper
+from raftdoc.database.statements.commits import TransactionWrite
+from raftdoc.database.statements.items import BulkItem
+from raftdoc.database.statements.plan import UpdateSpec
 from raftdoc.database.transactions import coordinator
-from raftdoc.database.transactions.spec import TransactionWrite
-from raftdoc.database.updates.plan import UpdateSpec
-from raftdoc.database.writes.bulk_writes import BulkItem
 from raftdoc.document import id_key
 from raftdoc.document.shard_hash import hash_of, shard_of
 from raftdoc.errors import DuplicateKey, NotFound, RaftdocError

@@ -11,9 +11,9 @@ import pytest
 import pytest_asyncio
 
 from raftdoc.database.descriptions import UNFINISHED_OUTCOME_CODE
-from raftdoc.database.transactions.single_updates import ShardedSingleUpdates
+from raftdoc.database.statements.plan import UpdateSpec
+from raftdoc.database.updates.cross_shard import ShardedSingleUpdates
 from raftdoc.database.updates.many_documents import MultiUpdate
-from raftdoc.database.updates.plan import UpdateSpec
 from raftdoc.errors import KeyReused, NoLeader, NotFound, OnePartOnly, RaftdocError, UpdateRefused
 from raftdoc.query.reads.answers import make_find_work
 from raftdoc.query.reads.prepared import PreparedRead

@@ -11,6 +11,7 @@ from typing import Any, NamedTuple
 import msgpack
 import pytest
 
+from raftdoc.database.statements.commits import ON_LOOP_STEPS_MAX
 from raftdoc.database.transactions.coordinator import (
     BACKOFF_S_MAX,
     BACKOFF_S_MIN,
@@ -22,7 +23,6 @@ from raftdoc.database.transactions.coordinator import (
     TwoPhaseCoordinator,
     TwoPhaseDecision,
 )
-from raftdoc.database.transactions.spec import ON_LOOP_STEPS_MAX
 from raftdoc.document import id_key
 from raftdoc.errors import AccessDenied, DeadlineExceeded, NoLeader
 from raftdoc.ids import GroupId

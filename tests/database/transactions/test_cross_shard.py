@@ -17,11 +17,12 @@ import pytest_asyncio
 from raftdoc.access.caller import Caller, Identity
 from raftdoc.access.grants import Grant, Verb
 from raftdoc.access.rights import Rights
+from raftdoc.database.bulks.cross_shard import CrossShardBulks
+from raftdoc.database.bulks.kinds import OperationBulk
+from raftdoc.database.statements.commits import TransactionCheck, TransactionWrite
+from raftdoc.database.statements.items import BulkItem, BulkResult
 from raftdoc.database.transactions import coordinator, janitor
-from raftdoc.database.transactions.bulks import CrossShardBulks
 from raftdoc.database.transactions.cross_shard import CrossShardTransactions
-from raftdoc.database.transactions.spec import TransactionCheck, TransactionWrite
-from raftdoc.database.writes.bulk_writes import BulkItem, BulkResult, OperationBulk
 from raftdoc.document import JsonValue, id_key, with_id
 from raftdoc.document.shard_hash import hash_of, shard_of
 from raftdoc.errors import (

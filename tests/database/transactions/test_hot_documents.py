@@ -15,9 +15,9 @@ import pytest_asyncio
 from raftdoc.access.caller import Caller, Identity
 from raftdoc.access.grants import Grant, Verb
 from raftdoc.access.rights import Rights
-from raftdoc.database.transactions.spec import TransactionWrite
-from raftdoc.database.transactions.turns import Turn
-from raftdoc.database.writes.bulk_writes import BulkItem
+from raftdoc.database.statements.commits import TransactionWrite
+from raftdoc.database.statements.items import BulkItem
+from raftdoc.database.waits.turns import Turn
 from raftdoc.document import id_key
 from raftdoc.errors import AccessDenied, KeyReused
 from raftdoc.limits import MIB

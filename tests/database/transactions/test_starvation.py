@@ -12,7 +12,7 @@ import pytest
 import pytest_asyncio
 
 from raftdoc.database.transactions.cross_shard import CrossShardTransactions
-from raftdoc.database.transactions.turns import Turn
+from raftdoc.database.waits.turns import Turn
 from raftdoc.limits import MIB
 from raftdoc.statemachine.commands import Op, op_of
 from tests.database.virtual_time import let_pass

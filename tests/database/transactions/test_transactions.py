@@ -13,9 +13,9 @@ import pytest_asyncio
 from raftdoc.access.caller import Caller, Identity
 from raftdoc.access.grants import Grant, Verb
 from raftdoc.access.rights import Rights
-from raftdoc.database.transactions.spec import TransactionCheck, TransactionWrite
+from raftdoc.database.statements.commits import TransactionCheck, TransactionWrite
+from raftdoc.database.statements.items import BulkItem, BulkResult
 from raftdoc.database.transactions.transactions import encode_transaction
-from raftdoc.database.writes.bulk_writes import BulkItem, BulkResult
 from raftdoc.document import id_key
 from raftdoc.errors import DuplicateKey, InvalidRequest, NotFound, TransactionConflict
 from raftdoc.limits import MIB

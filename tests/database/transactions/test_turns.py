@@ -22,8 +22,8 @@ from raftdoc.api.server import HttpServer
 from raftdoc.api.settings import HttpSettings
 from raftdoc.cluster.diagnostics import contention
 from raftdoc.database import wait_queues
-from raftdoc.database.transactions import turns
-from raftdoc.database.updates.holds import HOLD_NS_MAX
+from raftdoc.database.waits import turns
+from raftdoc.database.waits.holds import HOLD_NS_MAX
 from raftdoc.document import id_key
 from raftdoc.gateway.server import GatewayServer
 from raftdoc.gateway.settings import GatewaySettings

@@ -10,11 +10,11 @@ import orjson
 import pytest
 import pytest_asyncio
 
+from raftdoc.database.statements.commits import TransactionWrite
+from raftdoc.database.statements.items import BulkItem
+from raftdoc.database.statements.plan import UpdateSpec
+from raftdoc.database.statements.results import FilterUpdateResult
 from raftdoc.database.store import find_first_page
-from raftdoc.database.transactions.spec import TransactionWrite
-from raftdoc.database.updates.plan import UpdateSpec
-from raftdoc.database.updates.results import FilterUpdateResult
-from raftdoc.database.writes.bulk_writes import BulkItem
 from raftdoc.document import id_key
 from raftdoc.limits import MIB
 from raftdoc.statemachine.documents.update_steps import (

@@ -14,14 +14,14 @@ import pytest_asyncio
 
 from raftdoc.database.outputs.merging import MergeExecutor
 from raftdoc.database.outputs.progress import OutputProgress
+from raftdoc.database.statements.items import BulkItem
+from raftdoc.database.statements.plan import UpdateSpec
+from raftdoc.database.statements.results import FilterUpdateResult
 from raftdoc.database.store import find_first_page
 from raftdoc.database.transactions.cross_shard import CrossShardTransactions
 from raftdoc.database.updates.one_document import FirstMatchUpdate
-from raftdoc.database.updates.plan import UpdateSpec
-from raftdoc.database.updates.results import FilterUpdateResult
 from raftdoc.database.updates.search import UpdateTargetSearch
 from raftdoc.database.updates.task import UpdateTask
-from raftdoc.database.writes.bulk_writes import BulkItem
 from raftdoc.document import id_key
 from raftdoc.errors import DeadlineExceeded, DuplicateKey
 from raftdoc.ids import NodeId

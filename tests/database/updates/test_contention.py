@@ -6,8 +6,8 @@ import asyncio
 
 import pytest
 
-from raftdoc.database.updates import contention
-from raftdoc.database.updates.contention import ContentionQueues
+from raftdoc.database.waits import contention
+from raftdoc.database.waits.contention import ContentionQueues
 from raftdoc.errors import DeadlineExceeded
 from raftdoc.limits import NS_PER_S
 

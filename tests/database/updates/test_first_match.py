@@ -9,9 +9,9 @@ from typing import Any
 import orjson
 import pytest
 
-from raftdoc.database.updates import first_match
-from raftdoc.database.updates.first_match import FirstMatch, find_first_match
-from raftdoc.database.updates.plan import UpdatePlan, UpdateSpec
+from raftdoc.database.statements import first_match
+from raftdoc.database.statements.first_match import FirstMatch, find_first_match
+from raftdoc.database.statements.plan import UpdatePlan, UpdateSpec
 from raftdoc.document import id_key
 from raftdoc.query.context import EvaluationContext
 from raftdoc.query.indexes.kinds import parse_index_definition

@@ -11,9 +11,9 @@ import orjson
 import pytest
 import pytest_asyncio
 
+from raftdoc.database.statements.plan import MatchedDocument, UpdatePlan, UpdateSpec
+from raftdoc.database.statements.results import FilterUpdateResult
 from raftdoc.database.updates.many_documents import CHUNK_RESULT_BYTES
-from raftdoc.database.updates.plan import MatchedDocument, UpdatePlan, UpdateSpec
-from raftdoc.database.updates.results import FilterUpdateResult
 from raftdoc.database.updates.search import UpdateTargetSearch
 from raftdoc.errors import TooLarge
 from raftdoc.limits import MIB

@@ -10,8 +10,8 @@ import orjson
 import pytest
 import pytest_asyncio
 
-from raftdoc.database.updates.plan import UpdateSpec
-from raftdoc.database.updates.results import FilterUpdateResult
+from raftdoc.database.statements.plan import UpdateSpec
+from raftdoc.database.statements.results import FilterUpdateResult
 from raftdoc.document import pieces
 from raftdoc.errors import QueryOverBudget
 from raftdoc.limits import FILTER_TESTS_MAX, MIB, NS_PER_S

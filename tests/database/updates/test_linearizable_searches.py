@@ -13,13 +13,14 @@ import orjson
 import pytest
 import pytest_asyncio
 
+from raftdoc.database.statements import first_match
+from raftdoc.database.statements.plan import UpdatePlan, UpdateSpec
 from raftdoc.database.store import find_first_page
 from raftdoc.database.transactions.cross_shard import CrossShardTransactions
-from raftdoc.database.updates import first_match, shard_search
+from raftdoc.database.updates import shard_search
 from raftdoc.database.updates.one_document import FirstMatchUpdate
-from raftdoc.database.updates.plan import UpdatePlan, UpdateSpec
-from raftdoc.database.updates.reservation import DocumentReservation
 from raftdoc.database.updates.shard_search import ShardedSearch
+from raftdoc.database.waits.reservation import DocumentReservation
 from raftdoc.database.writes.writes import CommandWriter
 from raftdoc.errors import InvalidRequest
 from raftdoc.limits import FILTER_DEPTH_MAX

@@ -12,8 +12,8 @@ import pytest_asyncio
 
 from raftdoc.database.changes.scope import FeedScope, FeedScopeParameters
 from raftdoc.database.changes.token import encode_token
-from raftdoc.database.updates.plan import UpdateSpec
-from raftdoc.database.updates.results import FilterUpdateResult
+from raftdoc.database.statements.plan import UpdateSpec
+from raftdoc.database.statements.results import FilterUpdateResult
 from raftdoc.document import id_key
 from raftdoc.errors import NotFound, PreconditionFailed, UpdateRefused
 from raftdoc.ids import REVISION_ORDINAL_BITS

@@ -6,8 +6,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raftdoc.database.updates import plan
-from raftdoc.database.updates.plan import UpdatePlan, UpdateSpec
+from raftdoc.database.statements import plan
+from raftdoc.database.statements.plan import UpdatePlan, UpdateSpec
 from raftdoc.errors import RaftdocError
 
 SCALARS = (

@@ -9,9 +9,9 @@ import orjson
 import pytest
 import pytest_asyncio
 
+from raftdoc.database.statements.plan import UpdateSpec
 from raftdoc.database.store import find_first_page
 from raftdoc.database.updates.many_documents import MultiUpdate
-from raftdoc.database.updates.plan import UpdateSpec
 from raftdoc.errors import DeadlineExceeded, InvalidQuery, NotFound
 from raftdoc.statemachine.documents.update_steps import STEPS_MAX, ReturnDocument
 from tests.database.world import InProcessCluster

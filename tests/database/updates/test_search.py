@@ -7,9 +7,9 @@ from typing import Any
 import orjson
 import pytest
 
+from raftdoc.database.statements.plan import UpdatePlan, UpdateSpec
 from raftdoc.database.updates import search
 from raftdoc.database.updates.many_documents import CHUNK_BYTES, CHUNK_LIMITS
-from raftdoc.database.updates.plan import UpdatePlan, UpdateSpec
 from raftdoc.database.updates.search import CommandLimits, UpdateTargetSearch
 from raftdoc.document import id_key
 from raftdoc.limits import MIB

@@ -10,11 +10,11 @@ import orjson
 import pytest
 import pytest_asyncio
 
+from raftdoc.database.statements.plan import UpdateSpec
+from raftdoc.database.statements.results import FilterUpdateResult
 from raftdoc.database.store import find_first_page
 from raftdoc.database.transactions.cross_shard import CrossShardTransactions
 from raftdoc.database.updates import shard_search
-from raftdoc.database.updates.plan import UpdateSpec
-from raftdoc.database.updates.results import FilterUpdateResult
 from raftdoc.database.updates.shard_search import ShardedSearch
 from raftdoc.statemachine.claims.view import ClaimsView
 from raftdoc.statemachine.documents.update_steps import ReturnDocument

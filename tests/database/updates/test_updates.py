@@ -11,13 +11,13 @@ import orjson
 import pytest
 import pytest_asyncio
 
+from raftdoc.database.statements.items import BulkItem
+from raftdoc.database.statements.plan import UpdatePlan, UpdateSpec
+from raftdoc.database.statements.results import FilterUpdateResult
 from raftdoc.database.updates.many_documents import CHUNK_LIMITS
 from raftdoc.database.updates.one_document import FirstMatchUpdate
-from raftdoc.database.updates.plan import UpdatePlan, UpdateSpec
-from raftdoc.database.updates.results import FilterUpdateResult
 from raftdoc.database.updates.search import CommandLimits, UpdateTargetSearch
 from raftdoc.database.updates.updates import UpdateService
-from raftdoc.database.writes.bulk_writes import BulkItem
 from raftdoc.document import id_key
 from raftdoc.errors import (
     DuplicateKey,

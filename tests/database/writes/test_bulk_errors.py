@@ -8,10 +8,11 @@ from typing import Any
 import msgpack
 import pytest
 
-from raftdoc.database.transactions.bulks import CrossShardBulks
+from raftdoc.database.bulks.cross_shard import CrossShardBulks
+from raftdoc.database.bulks.kinds import InsertBulk, OperationBulk
+from raftdoc.database.bulks.one_group import GroupBulks
+from raftdoc.database.statements.items import BulkItem
 from raftdoc.database.writes.bulk import BYTES_IN_FLIGHT, CHUNK_BYTES, CHUNK_DOCUMENTS
-from raftdoc.database.writes.bulk_writes import BulkItem, InsertBulk, OperationBulk
-from raftdoc.database.writes.group_bulks import GroupBulks
 from raftdoc.errors import (
     Moved,
     NoLeader,

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 import pytest_asyncio
 
-from raftdoc.database.writes.bulk_writes import BulkItem, BulkResult
+from raftdoc.database.statements.items import BulkItem, BulkResult
 from raftdoc.errors import DeadlineExceeded
 from raftdoc.limits import MIB
 from raftdoc.routing.requests import Request

@@ -11,8 +11,8 @@ from typing import Any
 
 import pytest
 
+from raftdoc.database.statements.items import BulkItem
 from raftdoc.database.writes import bulk
-from raftdoc.database.writes.bulk_writes import BulkItem
 from raftdoc.database.writes.writes import CommandWriter
 from raftdoc.document import id_key
 from raftdoc.errors import KeyReused, OutcomeUnknown, OverBudget, RaftdocError

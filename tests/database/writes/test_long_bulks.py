@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 
+from raftdoc.database.statements.items import BulkItem
 from raftdoc.database.writes import bulk
-from raftdoc.database.writes.bulk_writes import BulkItem
 from raftdoc.errors import Moved
 from raftdoc.routing import pacing, placement
 from raftdoc.statemachine import commands

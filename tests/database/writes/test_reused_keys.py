@@ -13,9 +13,9 @@ import pytest
 import pytest_asyncio
 
 from raftdoc.database.outputs import outputs
+from raftdoc.database.statements.items import BulkItem
+from raftdoc.database.statements.plan import UpdateSpec
 from raftdoc.database.store import find_first_page
-from raftdoc.database.updates.plan import UpdateSpec
-from raftdoc.database.writes.bulk_writes import BulkItem
 from raftdoc.document import id_key
 from raftdoc.errors import NoLeader, RaftdocError
 from raftdoc.limits import MIB

@@ -9,8 +9,8 @@ import orjson
 import pytest
 import pytest_asyncio
 
-from raftdoc.database.updates.plan import UpdateSpec
-from raftdoc.database.writes.bulk_writes import BulkItem
+from raftdoc.database.statements.items import BulkItem
+from raftdoc.database.statements.plan import UpdateSpec
 from raftdoc.errors import InvalidRequest, NotFound, SchemaViolation
 from raftdoc.limits import MIB
 from raftdoc.query.reads import answers, requests

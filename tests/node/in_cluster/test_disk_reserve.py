@@ -8,9 +8,9 @@ from itertools import count
 import pytest
 
 from raftdoc.database.files.layout import CHUNKS, FILES
-from raftdoc.database.transactions.spec import TransactionWrite
-from raftdoc.database.updates.plan import UpdateSpec
-from raftdoc.database.writes.bulk_writes import BulkItem
+from raftdoc.database.statements.commits import TransactionWrite
+from raftdoc.database.statements.items import BulkItem
+from raftdoc.database.statements.plan import UpdateSpec
 from raftdoc.document import id_key
 from raftdoc.errors import TRANSIENT_ERRORS, DiskFull
 from raftdoc.limits import MIB

@@ -10,7 +10,7 @@ from raftdoc.access.caller import Identity
 from raftdoc.auth.accounts import UserChange
 from raftdoc.database.changes.scope import FeedScope, FeedScopeParameters
 from raftdoc.database.changes.token import encode_token
-from raftdoc.database.updates.plan import UpdateSpec
+from raftdoc.database.statements.plan import UpdateSpec
 from raftdoc.errors import DiskFull, QuorumAtRisk, Unavailable
 from raftdoc.ids import CATALOG_GROUP, NodeId
 from raftdoc.routing.callers import CallerResolver

@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from raftdoc.database.updates.plan import UpdatePlan, UpdateSpec
+from raftdoc.database.statements.plan import UpdatePlan, UpdateSpec
 from raftdoc.document import id_key
 from raftdoc.errors import InvalidQuery, TooLarge
 from raftdoc.levels import CLUSTER_VERSION_MAX

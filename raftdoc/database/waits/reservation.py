@@ -19,8 +19,8 @@ from contextlib import suppress
 from typing import Final, NamedTuple
 
 from raftdoc.cluster.services import NodeServices
-from raftdoc.database.updates.holds import HELD_DOCUMENTS_MAX, HOLD_NS_MAX, HoldId
-from raftdoc.database.updates.rpcs import RELEASE_DOCUMENTS, RESERVE_DOCUMENTS
+from raftdoc.database.waits.holds import HELD_DOCUMENTS_MAX, HOLD_NS_MAX, HoldId
+from raftdoc.database.waits.rpcs import RELEASE_DOCUMENTS, RESERVE_DOCUMENTS
 from raftdoc.errors import RaftdocError
 from raftdoc.ids import GroupId
 from raftdoc.routing.fan_out import fan_out

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final, NamedTuple
 
-from raftdoc.database.writes.bulk_writes import BulkItem
+from raftdoc.database.statements.items import BulkItem
 from raftdoc.document import DocumentId
 from raftdoc.ids import GroupId, Index
 from raftdoc.statemachine.transactions.checks import Check

@@ -3,7 +3,7 @@
 There is one queue for each contended document. Drivers' transactions queue on the nodes that have the write intents,
 and all others on the leader of the primary shard. The oldest transaction goes first, and a rerun keeps its age. While a
 transaction has its turn, younger driver transactions cannot take write intents on its documents (`intents`), and the
-shards' leaders can hold back other writes to them (`updates.holds`).
+shards' leaders can hold back other writes to them (`waits.holds`).
 
     await turns.take(turn, ...)    wait in line, then run the transaction again
     turns.admit(turn, request)     then send its commit
@@ -28,11 +28,11 @@ from raftdoc.cluster.diagnostics.contention import ContentionStatistics
 from raftdoc.cluster.services import NodeServices
 from raftdoc.database.reads.documents import DocumentReads
 from raftdoc.database.rpcs import RELEASE_TURN, TAKE_TURN
-from raftdoc.database.transactions.intents import WriteIntents, digest_document
-from raftdoc.database.transactions.spec import TransactionCheck, TransactionWrite
-from raftdoc.database.updates.holds import HOLD_NS_MAX
-from raftdoc.database.updates.reservation import DocumentHoldClient, HoldHandle
+from raftdoc.database.statements.commits import TransactionCheck, TransactionWrite
 from raftdoc.database.wait_queues import Age, QueuePlace, wait_for_event
+from raftdoc.database.waits.holds import HOLD_NS_MAX
+from raftdoc.database.waits.intents import WriteIntents, digest_document
+from raftdoc.database.waits.reservation import DocumentHoldClient, HoldHandle
 from raftdoc.database.writes.primary_shard import PrimaryShard
 from raftdoc.document import encode_json
 from raftdoc.document.key import decode_key

@@ -13,7 +13,7 @@ from collections.abc import Generator, Iterator, Sequence
 from itertools import islice
 from typing import NamedTuple
 
-from raftdoc.database.updates.plan import MatchedDocument, UpdatePlan
+from raftdoc.database.statements.plan import MatchedDocument, UpdatePlan
 from raftdoc.document.pieces import decode_json
 from raftdoc.query.context import EvaluationContext
 from raftdoc.query.indexes.searches import KeyRange

@@ -8,6 +8,10 @@ from dataclasses import replace
 from functools import partial
 from typing import Any, NamedTuple
 
+from raftdoc.database.bulks.chunks_ahead import ChunksAhead
+from raftdoc.database.bulks.earlier_chunks import RecordedChunks, ReplayLookup
+from raftdoc.database.bulks.kinds import Bulk
+from raftdoc.database.statements.items import BulkItem, BulkResult, R
 from raftdoc.database.writes.bulk import (
     CHUNKS_IN_FLIGHT,
     build_bulk_summary,
@@ -19,9 +23,6 @@ from raftdoc.database.writes.bulk import (
     follow_up_key,
     split_into_chunks,
 )
-from raftdoc.database.writes.bulk_writes import Bulk, BulkItem, BulkResult, R
-from raftdoc.database.writes.chunks_ahead import ChunksAhead
-from raftdoc.database.writes.earlier_chunks import RecordedChunks, ReplayLookup
 from raftdoc.database.writes.writes import CommandWriter
 from raftdoc.errors import KeyExpired, Moved, RaftdocError, Resharded, Unavailable
 from raftdoc.routing.outcomes import KEY_REUSED_MESSAGE

@@ -9,8 +9,8 @@ from typing import Final, NamedTuple
 import orjson
 
 from raftdoc.database.reads.queries import QueryRunner
-from raftdoc.database.updates.plan import UpdatePlan
-from raftdoc.database.updates.progress import resume_state_of
+from raftdoc.database.statements.plan import UpdatePlan
+from raftdoc.database.statements.progress import resume_state_of
 from raftdoc.document import DocumentId
 from raftdoc.document.json_writer import encode_json
 from raftdoc.document.pieces import decode_json
@@ -79,7 +79,7 @@ async def build_single_result(queries: QueryRunner, outcome: Outcome, plan: Upda
     """Return the result of a single-document change from its outcome, which may be from an earlier attempt.
 
     In a sharded database, a node that does not know yet that a collection is in a single group changes the document
-    with a transaction (`transactions.single_updates`), while a node that knows uses this package. So this function
+    with a transaction (`updates.cross_shard`), while a node that knows uses this package. So this function
     reads the records of both.
 
     Raises:

@@ -15,8 +15,11 @@ from functools import partial
 from typing import Final
 
 from raftdoc.auth.permissions import redact_outcome
+from raftdoc.database.bulks.earlier_chunks import RecordedChunks, ReplayLookup
+from raftdoc.database.bulks.kinds import OperationBulk
+from raftdoc.database.statements.commits import TransactionWrite
+from raftdoc.database.statements.items import BulkItem, BulkResult
 from raftdoc.database.transactions.cross_shard import CrossShardTransactions
-from raftdoc.database.transactions.spec import TransactionWrite
 from raftdoc.database.writes.bulk import (
     build_bulk_summary,
     check_fits_atomic_command,
@@ -25,8 +28,6 @@ from raftdoc.database.writes.bulk import (
     follow_up_key,
     split_into_chunks,
 )
-from raftdoc.database.writes.bulk_writes import BulkItem, BulkResult, OperationBulk
-from raftdoc.database.writes.earlier_chunks import RecordedChunks, ReplayLookup
 from raftdoc.document import DocumentId
 from raftdoc.errors import ERROR_CLASSES_BY_CODE, KeyExpired, Moved, PreconditionFailed, RaftdocError
 from raftdoc.limits import MIB

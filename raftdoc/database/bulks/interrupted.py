@@ -13,10 +13,11 @@ from functools import partial
 from typing import Any, Final
 
 from raftdoc.cluster.services import NodeServices
-from raftdoc.database.shards.bulks import ShardedBulks, list_bulk_id_uses
-from raftdoc.database.transactions.bulks import CrossShardBulks
-from raftdoc.database.writes.bulk_writes import Bulk, BulkResult, OperationBulk, R
-from raftdoc.database.writes.group_bulks import GroupBulks
+from raftdoc.database.bulks.cross_shard import CrossShardBulks
+from raftdoc.database.bulks.kinds import Bulk, OperationBulk
+from raftdoc.database.bulks.one_group import GroupBulks
+from raftdoc.database.bulks.sharded import ShardedBulks, list_bulk_id_uses
+from raftdoc.database.statements.items import BulkResult, R
 from raftdoc.database.writes.predecessors import PreSplitAttempt, PreSplitKeyLookup, remainder_key
 from raftdoc.database.writes.primary_shard import PrimaryShard
 from raftdoc.document import id_key

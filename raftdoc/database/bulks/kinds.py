@@ -1,7 +1,7 @@
 """The two kinds of bulk, `InsertBulk` and `OperationBulk`, and their results.
 
-Both kinds go through one pipeline: `resharding.interrupted_bulks` continues a bulk across a split, `shards.bulks`
-divides it among the shards, and `writes.group_bulks` sends it to one group in chunks. A kind only decides how a chunk
+Both kinds go through one pipeline: `bulks.interrupted` continues a bulk across a split, `bulks.sharded`
+divides it among the shards, and `bulks.one_group` sends it to one group in chunks. A kind only decides how a chunk
 is encoded, and how the outcome is decoded.
 """
 
@@ -11,9 +11,10 @@ from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import Any, ClassVar, Final, Generic, NamedTuple, Self, TypeAlias, TypeVar
+from typing import Any, ClassVar, Final, Generic, Self, TypeAlias, TypeVar
 
-from raftdoc.auth.permissions import add_row_filter_if_conditional, may_read_own_writes, redact_outcome
+from raftdoc.auth.permissions import redact_outcome
+from raftdoc.database.statements.items import BulkItem, BulkResult, R, encode_items
 from raftdoc.database.writes.writes import CommandWriter
 from raftdoc.document import DocumentId, format_id
 from raftdoc.errors import DuplicateKey, KeyExpired, NotIndexable, QuotaExceeded, RaftdocError
@@ -28,7 +29,6 @@ from raftdoc.routing.requests import Request
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.documents.update_steps import (
     BulkMode,
-    EncodedChange,
     StepKind,
     StepResult,
     WriteStep,
@@ -40,32 +40,12 @@ from raftdoc.statemachine.documents.update_steps import (
 from raftdoc.statemachine.outcome import OK, Idempotency, Outcome
 
 ItemT = TypeVar("ItemT", bound=tuple[Any, ...])
-R = TypeVar("R", Outcome, StepResult)
 InsertItems: TypeAlias = Sequence[tuple[DocumentId, bytes]]
 OperationsWriter: TypeAlias = Callable[[Request, "OperationBulk"], Awaitable["BulkResult[StepResult]"]]
 
 OUTCOME_UNKNOWN_CODE: Final = "outcome_unknown"
 INDEX_ERROR_CODES: Final = frozenset({DuplicateKey.code, NotIndexable.code})
 """The codes for a document that an index rejects. CREATE_MANY reports the name of the index instead of a reason."""
-
-
-class BulkItem(NamedTuple):
-    id: DocumentId
-    step: WriteStep
-    """If the step refers to a change, the position of that change is 0."""
-    change: EncodedChange | None
-    byte_count: int
-
-
-class BulkResult(NamedTuple, Generic[R]):
-    results: list[R]
-    """The result of each item. An ordered bulk has no results for the items after the one at which it stopped."""
-    replayed: bool = False
-    time_ms: int = 0
-
-    @property
-    def is_ok(self) -> bool:
-        return all(result.code == OK for result in self.results)
 
 
 @dataclass(frozen=True)
@@ -233,37 +213,3 @@ def _result_code_of(error: RaftdocError) -> str:
 
 def _build_reason(code: str, detail: str | None = None) -> dict[str, str] | None:
     return None if detail is None else {"index" if code in INDEX_ERROR_CODES else "detail": detail}
-
-
-def restrict_items_to_rights(
-    request: Request, database: str, collection: str, items: Sequence[BulkItem]
-) -> Sequence[BulkItem]:
-    """Return the operations restricted to the rights of the request's caller.
-
-    Raises:
-        AccessDenied: an operation has conditions on a document's contents, and the caller may not read any documents.
-    """
-    # The state machine already hides what the caller may not write. Copying that filter into each operation would only
-    # add parsing work.
-    if may_read_own_writes(request, database, collection):
-        return items
-    return [
-        item
-        if item.change is None
-        else item._replace(change=add_row_filter_if_conditional(request, database, collection, item.change))
-        for item in items
-    ]
-
-
-def encode_items(chunk: Sequence[BulkItem]) -> tuple[list[WriteStep], list[EncodedChange]]:
-    """Return the steps and changes of a command. Each step refers to the position of its own change."""
-    steps: list[WriteStep] = []
-    changes: list[EncodedChange] = []
-    for item in chunk:
-        step = item.step
-        if item.change is not None:
-            assert step[0] in (StepKind.UPDATE, StepKind.DELETE), step
-            step = (*step[:3], len(changes), *step[4:])
-            changes.append(item.change)
-        steps.append(step)
-    return steps, changes

@@ -18,9 +18,9 @@ from contextlib import suppress
 from itertools import count
 from typing import Final, NamedTuple
 
-from raftdoc.database.updates.first_match import describe_read_set
-from raftdoc.database.updates.plan import MatchedDocument, UpdatePlan
-from raftdoc.database.updates.progress import ResumeState
+from raftdoc.database.statements.first_match import describe_read_set
+from raftdoc.database.statements.plan import MatchedDocument, UpdatePlan
+from raftdoc.database.statements.progress import ResumeState
 from raftdoc.document import encode_json
 from raftdoc.document.path import Path
 from raftdoc.errors import AccessDenied, InvalidRequest

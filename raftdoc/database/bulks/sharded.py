@@ -22,10 +22,11 @@ from graphlib import CycleError, TopologicalSorter
 from typing import Any, TypeVar
 
 from raftdoc.cluster.services import NodeServices
-from raftdoc.database.transactions.bulks import CrossShardBulks
+from raftdoc.database.bulks.cross_shard import CrossShardBulks
+from raftdoc.database.bulks.kinds import Bulk
+from raftdoc.database.bulks.one_group import GroupBulks
+from raftdoc.database.statements.items import BulkResult, R
 from raftdoc.database.writes.bulk import choose_reported_error
-from raftdoc.database.writes.bulk_writes import Bulk, BulkResult, R
-from raftdoc.database.writes.group_bulks import GroupBulks
 from raftdoc.database.writes.predecessors import remainder_key
 from raftdoc.database.writes.primary_shard import PrimaryShard
 from raftdoc.document import DocumentId, id_key

@@ -17,7 +17,7 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from typing import Any, Final, NamedTuple, TypeAlias
 
-from raftdoc.database.updates.plan import MatchedDocument
+from raftdoc.database.statements.plan import MatchedDocument
 from raftdoc.database.wait_queues import WaitQueues, wait_for_event
 from raftdoc.document import JsonValue
 from raftdoc.errors import DeadlineExceeded

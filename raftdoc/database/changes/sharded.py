@@ -13,9 +13,11 @@ from typing import Final
 from raftdoc.cluster.services import NodeServices
 from raftdoc.database import rpcs
 from raftdoc.database.changes.batches import ChangeFeedEvent, EventBatch, FeedBatch
+from raftdoc.database.changes.earlier_layouts import RetiredLayoutFeeds, combine_positions, start_position_of
 from raftdoc.database.changes.feeds import FeedStart, has_ended
 from raftdoc.database.changes.head_start import RangeWatermarks
 from raftdoc.database.changes.joining import find_deferred_groups, merge_batches
+from raftdoc.database.changes.keyed import KeyedFeeds
 from raftdoc.database.changes.rpcs import FOLLOW
 from raftdoc.database.changes.scope import FeedScope
 from raftdoc.database.changes.token import (
@@ -31,8 +33,6 @@ from raftdoc.database.changes.token import (
     sharded_epoch_of,
 )
 from raftdoc.database.consistent_snapshots.coordinator import SnapshotCoordinator
-from raftdoc.database.shards.earlier_feeds import RetiredLayoutFeeds, combine_positions, start_position_of
-from raftdoc.database.shards.keyed_feeds import KeyedFeeds
 from raftdoc.database.writes.primary_shard import PrimaryShard
 from raftdoc.errors import DatabaseReplaced, InvalidRequest, OverBudget, RaftdocError, Resharded
 from raftdoc.ids import GroupId, Index

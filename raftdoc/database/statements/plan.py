@@ -20,7 +20,7 @@ from typing import Any
 
 import orjson
 
-from raftdoc.database.updates.progress import ProcessedRange
+from raftdoc.database.statements.progress import ProcessedRange
 from raftdoc.document import DocumentId, JsonValue, can_be_id, check_id, document_from_value, id_key, id_to_json_value
 from raftdoc.document.document import id_json, json_bytes_max
 from raftdoc.document.json_writer import encode_json

@@ -15,8 +15,8 @@ from functools import partial
 from raftdoc.auth.permissions import redact_outcome, redact_reason
 from raftdoc.cluster.services import NodeServices
 from raftdoc.database.reads.queries import QueryRunner
-from raftdoc.database.updates.plan import UpdateSpec
-from raftdoc.database.updates.progress import (
+from raftdoc.database.statements.plan import UpdateSpec
+from raftdoc.database.statements.progress import (
     ProcessedRange,
     ResumeState,
     decode_progress,
@@ -24,7 +24,7 @@ from raftdoc.database.updates.progress import (
     operation_id,
     resume_state_of,
 )
-from raftdoc.database.updates.results import (
+from raftdoc.database.statements.results import (
     FilterUpdateResult,
     RejectedUpdate,
     add_changed_count,

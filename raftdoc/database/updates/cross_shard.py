@@ -25,24 +25,24 @@ from raftdoc.database.descriptions import RequestStatus
 from raftdoc.database.reads.documents import DocumentReads
 from raftdoc.database.reads.queries import QueryRunner
 from raftdoc.database.request_status import INTERNAL_RESULT_PREFIX
-from raftdoc.database.transactions.cross_shard import CrossShardTransactions
-from raftdoc.database.transactions.spec import TransactionCheck, TransactionWrite
-from raftdoc.database.updates.contention import ContentionQueues, add_contention_cause
-from raftdoc.database.updates.keyed import is_keyed_change
-from raftdoc.database.updates.plan import MatchedDocument, UpdatePlan, UpdateSpec
-from raftdoc.database.updates.reservation import DocumentReservation
-from raftdoc.database.updates.results import (
+from raftdoc.database.statements.commits import TransactionCheck, TransactionWrite
+from raftdoc.database.statements.items import BulkItem
+from raftdoc.database.statements.plan import MatchedDocument, UpdatePlan, UpdateSpec
+from raftdoc.database.statements.results import (
     DOCUMENT_EVICTED_FIELD,
     FilterUpdateResult,
     build_single_result,
     encode_target,
     find_target_id,
 )
+from raftdoc.database.transactions.cross_shard import CrossShardTransactions
+from raftdoc.database.updates.keyed import is_keyed_change
 from raftdoc.database.updates.shard_search import ShardedMatch, ShardedSearch
-from raftdoc.database.updates.shared_searches import SharedSearch, SharedSearches
 from raftdoc.database.updates.targets import TARGETS_MAX, step_key
 from raftdoc.database.updates.updates import UpdateService
-from raftdoc.database.writes.bulk_writes import BulkItem
+from raftdoc.database.waits.contention import ContentionQueues, add_contention_cause
+from raftdoc.database.waits.reservation import DocumentReservation
+from raftdoc.database.waits.shared_searches import SharedSearch, SharedSearches
 from raftdoc.database.writes.open_documents import OpenDocuments
 from raftdoc.database.writes.primary_shard import PrimaryShard
 from raftdoc.document import DocumentId, JsonValue, encode_json, format_id, id_to_json_value

@@ -1,0 +1,72 @@
+"""Writes that name their document by id: the items of a bulk or of a transaction, and their results."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Generic, NamedTuple, TypeVar
+
+from raftdoc.auth.permissions import add_row_filter_if_conditional, may_read_own_writes
+from raftdoc.document import DocumentId
+from raftdoc.routing.requests import Request
+from raftdoc.statemachine.documents.update_steps import (
+    EncodedChange,
+    StepKind,
+    StepResult,
+    WriteStep,
+)
+from raftdoc.statemachine.outcome import OK, Outcome
+
+R = TypeVar("R", Outcome, StepResult)
+
+
+class BulkItem(NamedTuple):
+    id: DocumentId
+    step: WriteStep
+    """If the step refers to a change, the position of that change is 0."""
+    change: EncodedChange | None
+    byte_count: int
+
+
+class BulkResult(NamedTuple, Generic[R]):
+    results: list[R]
+    """The result of each item. An ordered bulk has no results for the items after the one at which it stopped."""
+    replayed: bool = False
+    time_ms: int = 0
+
+    @property
+    def is_ok(self) -> bool:
+        return all(result.code == OK for result in self.results)
+
+
+def restrict_items_to_rights(
+    request: Request, database: str, collection: str, items: Sequence[BulkItem]
+) -> Sequence[BulkItem]:
+    """Return the operations restricted to the rights of the request's caller.
+
+    Raises:
+        AccessDenied: an operation has conditions on a document's contents, and the caller may not read any documents.
+    """
+    # The state machine already hides what the caller may not write. Copying that filter into each operation would only
+    # add parsing work.
+    if may_read_own_writes(request, database, collection):
+        return items
+    return [
+        item
+        if item.change is None
+        else item._replace(change=add_row_filter_if_conditional(request, database, collection, item.change))
+        for item in items
+    ]
+
+
+def encode_items(chunk: Sequence[BulkItem]) -> tuple[list[WriteStep], list[EncodedChange]]:
+    """Return the steps and changes of a command. Each step refers to the position of its own change."""
+    steps: list[WriteStep] = []
+    changes: list[EncodedChange] = []
+    for item in chunk:
+        step = item.step
+        if item.change is not None:
+            assert step[0] in (StepKind.UPDATE, StepKind.DELETE), step
+            step = (*step[:3], len(changes), *step[4:])
+            changes.append(item.change)
+        steps.append(step)
+    return steps, changes
