@@ -66,6 +66,7 @@ from raftdoc.database.transactions.transactions import TransactionCommitter
 from raftdoc.database.updates.cross_shard import ShardedSingleUpdates
 from raftdoc.database.updates.interrupted import SplitAwareUpdates
 from raftdoc.database.updates.shard_search import ShardedSearch
+from raftdoc.database.updates.sharded import ShardedUpdates
 from raftdoc.database.updates.updates import UpdateService
 from raftdoc.database.waits.holds import DocumentHolds
 from raftdoc.database.waits.intents import WriteIntents
@@ -260,7 +261,7 @@ class DatabaseComponents:
             reads,
             queries,
             self.open_documents,
-            self.sharded.change,
+            ShardedUpdates(services, primary),
             self.sharded.get_request_status,
         )
         self.metadata = MetadataReads(services, primary, snapshots, reads, queries)

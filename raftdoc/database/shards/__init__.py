@@ -1,6 +1,6 @@
 """Operations that span several groups of a sharded database. The option `parts` is the number of shards.
 
-    operations      chooses the groups that execute an operation, and combines their results
+    operations      looks up a document, or the status of a request, in the groups that may have it
     queries         scatter and gather: each shard runs its share of a query, and the results are merged
     pending         divides a read's uncommitted writes among the shards
     capping         converts a sharded collection to a capped one

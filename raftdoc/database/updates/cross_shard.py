@@ -15,7 +15,7 @@ from collections.abc import Awaitable, Callable, Iterator
 from contextlib import AsyncExitStack, contextmanager
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import Final, TypeAlias
+from typing import Final
 
 from raftdoc.access.grants import Verb
 from raftdoc.auth.permissions import grant_filter_of, redact_outcome
@@ -38,6 +38,7 @@ from raftdoc.database.statements.results import (
 from raftdoc.database.transactions.cross_shard import CrossShardTransactions
 from raftdoc.database.updates.keyed import is_keyed_change
 from raftdoc.database.updates.shard_search import ShardedMatch, ShardedSearch
+from raftdoc.database.updates.sharded import ShardedUpdates
 from raftdoc.database.updates.targets import TARGETS_MAX, step_key
 from raftdoc.database.updates.updates import UpdateService
 from raftdoc.database.waits.contention import ContentionQueues, add_contention_cause
@@ -77,8 +78,6 @@ from raftdoc.statemachine.transactions.checks import search_check
 from raftdoc.statemachine.transactions.handlers import CONFLICT
 from raftdoc.statemachine.transactions.locks import BUSY
 
-UpdateRunner: TypeAlias = Callable[[Request, str, str, UpdateSpec], Awaitable[FilterUpdateResult]]
-
 JSON_NULL: Final = b"null"
 REJECTION_ERRORS: Final = (InvalidRequest, DuplicateKey, NotFound)
 """The errors with which a found or upserted document rejects the change, and the error for a missing collection."""
@@ -115,10 +114,10 @@ class ShardedSingleUpdates:
         reads: DocumentReads,
         queries: QueryRunner,
         open_documents: OpenDocuments,
-        change_elsewhere: UpdateRunner,
+        sharded: ShardedUpdates,
         status_elsewhere: Callable[[Request, str, str], Awaitable[RequestStatus]],
     ) -> None:
-        """`change_elsewhere` handles all other kinds of change. `status_elsewhere` looks up the status of one key."""
+        """`sharded` handles all other kinds of change. `status_elsewhere` looks up the status of one key."""
         self._dispatcher = services.dispatcher
         self._directory = services.directory
         self._router = services.router
@@ -131,7 +130,7 @@ class ShardedSingleUpdates:
         self._reads = reads
         self._queries = queries
         self._open_documents = open_documents
-        self._change_elsewhere = change_elsewhere
+        self._sharded = sharded
         self._status_elsewhere = status_elsewhere
         self._contention = ContentionQueues(reads.now_ns)
 
@@ -149,7 +148,7 @@ class ShardedSingleUpdates:
             if spec.covered and (inserted := await self._find_earlier_insert(request, database, collection, spec)):
                 return inserted
         if spec.multi or spec.single_target_id is not None:
-            return await self._change_elsewhere(request, database, collection, spec)
+            return await self._sharded.change(request, database, collection, spec)
         may_target = request.lost_targets < TARGETS_MAX
         return await self._change_first(request, database, collection, spec, may_target=may_target)
 
@@ -159,7 +158,7 @@ class ShardedSingleUpdates:
         while True:
             if not self._spans_shards(database, collection, spec):
                 try:
-                    return await self._change_elsewhere(request, database, collection, spec)
+                    return await self._sharded.change(request, database, collection, spec)
                 except OnePartOnly:
                     # The collection may have been recreated, and this node has just learned its new distribution.
                     if not self._spans_shards(database, collection, spec):
@@ -230,7 +229,7 @@ class ShardedSingleUpdates:
     ) -> FilterUpdateResult:
         """Change all matching documents. If none matches, upsert a single document under a derived key."""
         try:
-            changed = await self._change_elsewhere(request, database, collection, spec)
+            changed = await self._sharded.change(request, database, collection, spec)
         except NotFound as error:
             if error.what != "collection":
                 raise

@@ -1,0 +1,311 @@
+"""Sends an update of a sharded database to the shards that have its documents, and combines their results."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Sequence
+from contextlib import suppress
+from dataclasses import replace
+from functools import partial
+
+from raftdoc.cluster.services import NodeServices
+from raftdoc.database.statements.plan import UpdateSpec
+from raftdoc.database.statements.progress import ResumeState, decode_progress, encode_progress, operation_id
+from raftdoc.database.statements.results import (
+    ERRORS_REPORTED_MAX,
+    FilterUpdateResult,
+    add_changed_count,
+    build_all_rejected_error,
+)
+from raftdoc.database.updates.keyed import find_filter_place, find_id_use, is_keyed_change
+from raftdoc.database.updates.rpcs import CHANGE_BY_FILTER
+from raftdoc.database.writes.bulk import choose_reported_error
+from raftdoc.database.writes.primary_shard import PrimaryShard
+from raftdoc.document import id_key
+from raftdoc.errors import (
+    Conflict,
+    InvalidQuery,
+    InvalidRequest,
+    KeyExpired,
+    Moved,
+    NotFound,
+    OnePartOnly,
+    RaftdocError,
+    Resharded,
+)
+from raftdoc.ids import GroupId
+from raftdoc.query.filters.filter import parse_filter
+from raftdoc.query.plans.inline_cost import can_run_inline
+from raftdoc.query.sharded.targets import target_shards
+from raftdoc.routing.placement import to_query_shards
+from raftdoc.routing.requests import Request
+from raftdoc.statemachine.commands.bindings import Route
+from raftdoc.statemachine.documents.shard_keys import SHARD_KEY_NOT_FOUND, UPSERT_WITHOUT_VALUE_DETAIL
+from raftdoc.statemachine.documents.update_steps import error_to_reason
+from raftdoc.statemachine.outcome import (
+    Idempotency,
+    MultiCommandRequest,
+)
+from raftdoc.statemachine.shards.service import Distribution
+
+
+class ShardedUpdates:
+    def __init__(self, services: NodeServices, primary: PrimaryShard) -> None:
+        self._placements = services.placements
+        self._dispatcher = services.dispatcher
+        self._primary = primary
+        self._wall_ms = services.node.time_ms
+
+    async def change(self, request: Request, database: str, collection: str, spec: UpdateSpec) -> FilterUpdateResult:
+        """Change one document in the group that has it, or many documents in all groups that may have some.
+
+        Raises:
+            OnePartOnly: the change is atomic, or is for one document without an id, and the collection spans several
+                groups.
+        """
+
+        def send(group: GroupId) -> Awaitable[FilterUpdateResult]:
+            return self._dispatcher.dispatch_to_group(group, CHANGE_BY_FILTER, request, database, collection, spec)
+
+        id = spec.single_target_id
+        send_keyed = partial(self._change_keyed, request, database, collection, spec)
+        if id is not None:
+            return await self._primary.write(request, database, collection, [id], send, send_keyed)
+        if self._is_keyed_change(database, collection, spec):
+            try:
+                return await self._primary.write(request, database, collection, (), send, send_keyed)
+            except OnePartOnly:
+                # The collection has been recreated with another distribution.
+                if not spec.multi or self._is_keyed_change(database, collection, spec):
+                    raise
+        if spec.multi and not spec.atomic:
+            return await self._primary.run_following_redirects(
+                request,
+                database,
+                collection,
+                lambda: self._change_many(request, database, collection, spec),
+            )
+        return await self._change_on_primary(request, database, collection, spec)
+
+    def _is_keyed_change(self, database: str, collection: str, spec: UpdateSpec) -> bool:
+        return is_keyed_change(spec, self._placements.shard_key(database, collection))
+
+    async def _change_keyed(
+        self, request: Request, database: str, collection: str, spec: UpdateSpec, shard_key: str
+    ) -> FilterUpdateResult:
+        """Run a change in the shard of its value or else of its id, as if that were an unsharded database."""
+        # The following statements may be for other shards.
+        alone = replace(spec, following=()) if spec.following else spec
+        id, locator = spec.single_target_id, self._primary.locator
+
+        def send(group: GroupId, step: Request) -> Awaitable[FilterUpdateResult]:
+            return self._dispatcher.dispatch_to_group(group, CHANGE_BY_FILTER, step, database, collection, alone)
+
+        if (place := find_filter_place(spec, shard_key)) is not None:
+            if spec.multi and id is None and request.is_key_fresh:
+                # Safety: register even a fresh key. In a recreated collection, a retry might go to all shards.
+                await self._primary.register_key(replace(request, is_key_fresh=False), database, collection)
+            return await locator.run_by_value(request, database, Route(collection, shard_key, {}, place=place), send)
+        if id is not None and (use := find_id_use(spec, shard_key)) is not None:
+            return await locator.run_by_id(request, database, collection, shard_key, id, use, send)
+        if not spec.upsert:
+            raise OnePartOnly(f"the filter does not name one value of the shard key {shard_key}")
+        await self._primary.refresh_collection(request, database, collection, creates=False)
+        if (actual := self._placements.distribution(database, collection)).shard_key != shard_key:
+            raise actual.to_moved()
+        error = InvalidRequest(UPSERT_WITHOUT_VALUE_DETAIL.format(shard_key), pointer="/filter")
+        error.mongo_code = SHARD_KEY_NOT_FOUND
+        raise error
+
+    async def _change_many(
+        self, request: Request, database: str, collection: str, spec: UpdateSpec
+    ) -> FilterUpdateResult:
+        """Make every shard change its own documents. With an idempotency key, each shard records its progress.
+
+        With several shards, the insert of an upsert is left to the caller. The key's registration records that one
+        document is expected.
+
+        Raises:
+            Conflict: the request has a key, and its collection was replaced before any document was changed.
+        """
+        if self._is_keyed_change(database, collection, spec):
+            return await self.change(request, database, collection, spec)
+        deadline_ns = request.deadline_ns
+        groups = self._groups_of(database, collection)
+        if len(groups) == 1:
+            try:
+                return await self._dispatcher.dispatch_to_group(
+                    groups[0], CHANGE_BY_FILTER, request, database, collection, spec
+                )
+            except KeyExpired:
+                # The collection may in fact be sharded. The primary shard does not report `moved` if it has registered
+                # the key for the shards.
+                await self._primary.refresh_collection(request, database, collection, creates=False)
+                groups = self._groups_of(database, collection)
+                if len(groups) == 1:
+                    raise
+        distribution = self._placements.distribution(database, collection)
+        asked = self._find_named_shards(groups, distribution, spec)
+        request.record_scatter(collection, len(asked), len(groups), distribution)
+        key_record = await self._primary.register_key_for_shares(
+            request,
+            database,
+            collection,
+            MultiCommandRequest(len(asked), int(spec.upsert), is_ordered=False),
+            distribution,
+            must_exist=True,
+        )
+        # Safety: look the record up before the change. Afterwards the name may be gone, and that error would wrongly
+        # report that nothing was applied.
+        record = await self._placements.fetch_record(database, deadline_ns=deadline_ns)
+        if key_record is not None:
+            request.idempotency = key_record.key_for_shares
+        # Safety: all shards and attempts must work on one collection, or its successor is changed in some shards.
+        collection_id = spec.collection_id or (
+            await self._fetch_collection_id(request, database, collection)
+            if key_record is None
+            else key_record.collection_id
+        )
+        if key_record is None and self._placements.distribution(database, collection) != distribution:
+            return await self._change_many(request, database, collection, spec)
+        share = replace(spec, is_share=True, upsert=False, collection_id=collection_id)
+        request.now_ms = request.now_ms or self._wall_ms()
+        request.routes = () if distribution.shard_key is None else (Route(collection, distribution.shard_key, {}),)
+
+        async def change_in_group(group: GroupId) -> FilterUpdateResult:
+            act = partial(
+                self._dispatcher.dispatch_to_group, group, CHANGE_BY_FILTER, request, database, collection, share
+            )
+            try:
+                return await act()
+            except (Moved, NotFound) as refusal:
+                if refusal.changed_before:
+                    raise
+                info = await self._primary.refresh_collection(request, database, collection, creates=False)
+                if info is None or groups != self._groups_of(database, collection):
+                    raise
+            # This shard has not yet caught up with the primary shard's version of the collection. Retry only here,
+            # because the other shards may have done their share.
+            await self._primary.propagate_to_shards(record, deadline_ns)
+            return await act()
+
+        answers = dict(
+            zip(asked, await asyncio.gather(*map(change_in_group, asked), return_exceptions=True), strict=True)
+        )
+        request.routes = ()
+        try:
+            changed = combine_update_results(
+                [*map(answers.get, groups)], request.idempotency, is_rest=bool(spec.covered)
+            )
+        except NotFound as error:
+            if error.what != "collection" or error.outcome != "not_applied" or collection_id == spec.collection_id:
+                raise
+            if await self._fetch_collection_id(request, database, collection) in (0, collection_id):
+                raise
+            if request.idempotency is not None:
+                # Some shards may have recorded under the key that they have finished.
+                raise Conflict(f"{collection} was replaced, and nothing was changed: use a new key") from error
+            return await self._change_many(request, database, collection, spec)
+        if request.idempotency is not None:
+            changed.operation = operation_id(record.group, request.idempotency.key)
+        return changed
+
+    def _find_named_shards(self, groups: list[GroupId], distribution: Distribution, spec: UpdateSpec) -> list[GroupId]:
+        """Return the shards that can have the documents of a change.
+
+        Safety: the caller has to confirm the distribution for the collection id that its shares are bound to. A row
+        filter chooses no shards, because it can change between two attempts.
+        """
+        filter = spec.filter if spec.own_filter is None else spec.own_filter
+        if not spec.collection_id and spec.collation is None and can_run_inline(filter):
+            # Let the shards report an invalid filter.
+            with suppress(InvalidQuery):
+                return [
+                    groups[each] for each in target_shards(parse_filter(filter), to_query_shards(groups, distribution))
+                ]
+        return groups
+
+    async def _fetch_collection_id(self, request: Request, database: str, collection: str) -> int:
+        """Return the id of the collection that has a name now, or 0 if there is none."""
+        info = await self._primary.refresh_collection(request, database, collection, creates=False)
+        return 0 if info is None else info.id
+
+    def _groups_of(self, database: str, collection: str) -> list[GroupId]:
+        return [*self._placements.shard_groups(database, collection)]
+
+    async def _change_on_primary(
+        self, request: Request, database: str, collection: str, spec: UpdateSpec
+    ) -> FilterUpdateResult:
+        """Change documents in a collection that must be stored entirely in the primary shard."""
+        primary = (await self._placements.fetch_record(database, deadline_ns=request.deadline_ns)).group
+        try:
+            return await self._dispatcher.dispatch_to_group(
+                primary, CHANGE_BY_FILTER, request, database, collection, spec
+            )
+        except Moved as moved:
+            self._placements.update_distribution(database, collection, moved)
+            if spec.multi and self._is_keyed_change(database, collection, spec):
+                return await self.change(request, database, collection, spec)
+            advice = "leave out atomic, use a transaction, or " if spec.atomic else ""
+            raise OnePartOnly(
+                f"the documents of {collection} are in several groups, and this does not work over several yet: "
+                f"{advice}name one document by its _id"
+            ) from None
+
+
+def _progress_of(answer: FilterUpdateResult | BaseException | None) -> ResumeState:
+    """Return the progress of a shard that has finished its share, or was retired by a split before it finished."""
+    if answer is None:
+        return ResumeState(is_last=True)
+    if isinstance(answer, Resharded):
+        return decode_progress(answer.progress)[0] if answer.progress else ResumeState()
+    assert isinstance(answer, FilterUpdateResult), answer
+    refusal = next(((id_key(each.id), each.error.code, error_to_reason(each.error)) for each in answer.errors), None)
+    return ResumeState(
+        is_last=True, modified=answer.modified, matched=answer.matched, refused=answer.refused, refusal=refusal
+    )
+
+
+def combine_update_results(
+    answers: Sequence[FilterUpdateResult | BaseException | None], key: Idempotency | None, *, is_rest: bool = False
+) -> FilterUpdateResult:
+    """Combine the results of all shards. `key` is the request's key. `is_rest` means that retired shards did a part.
+
+    None stands for a shard that was not asked.
+
+    Raises:
+        RaftdocError: the change was rejected for all documents, or a shard failed to do its share. If another shard has
+            changed documents, the outcome is unknown.
+    """
+    done: list[FilterUpdateResult] = []
+    errors: list[RaftdocError] = []
+    for answer in answers:
+        if isinstance(answer, FilterUpdateResult):
+            done.append(answer)
+        elif isinstance(answer, RaftdocError):
+            errors.append(answer)
+        elif answer is not None:
+            raise answer
+    modified = sum(changed.modified for changed in done)
+    if errors:
+        # Any other error takes precedence: the request continues in the new shards only if the split alone stopped it.
+        others = [each for each in errors if not isinstance(each, Resharded)]
+        error = choose_reported_error(others) if others else Resharded(encode_progress(map(_progress_of, answers)))
+        error.changed_before = modified + sum(each.changed_before for each in errors)
+        add_changed_count(error, key)
+        raise error
+    # Each shard's first errors include the overall first ones. Sort them into the order in which a single group would
+    # find them.
+    refused = sorted([each for changed in done for each in changed.errors], key=lambda each: id_key(each.id))
+    whole = FilterUpdateResult(
+        matched=sum(changed.matched for changed in done),
+        modified=modified,
+        revision=max(changed.revision for changed in done),
+        refused=sum(changed.refused for changed in done),
+        errors=refused[:ERRORS_REPORTED_MAX],
+        replayed=all(changed.replayed for changed in done),
+        time_ms=min(changed.time_ms for changed in done),
+    )
+    if refused and not modified and not is_rest:
+        raise build_all_rejected_error(whole, key)
+    return whole
