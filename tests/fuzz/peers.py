@@ -17,7 +17,7 @@ from raftdoc.database.changes.scope import FeedScope, FeedScopeParameters
 from raftdoc.database.changes.token import FeedPosition
 from raftdoc.database.statements.plan import UpdateSpec
 from raftdoc.database.statements.results import FilterUpdateResult
-from raftdoc.database.updates.rpcs import ADMIT_HOLDER_COMMAND, CHANGE_BY_FILTER
+from raftdoc.database.updates.rpcs import CHANGE_BY_FILTER
 from raftdoc.database.waits.rpcs import RELEASE_DOCUMENTS, RESERVE_DOCUMENTS
 from raftdoc.errors import NoLeader, NotFound, RaftdocError
 from raftdoc.ids import BootId, ClusterId, GroupId, Index, NodeId, StoreId
@@ -42,7 +42,7 @@ from raftdoc.wire.messages import HANDSHAKE_NUMBERS, MESSAGE_NUMBERS
 from .inputs import MSGPACK_WORDS, split_pseudorandomly
 
 KINDS = [kind for kind in vars(rpcs).values() if isinstance(kind, RpcKind)]
-KINDS += [CHANGE_BY_FILTER, RESERVE_DOCUMENTS, ADMIT_HOLDER_COMMAND, RELEASE_DOCUMENTS, FOLLOW, DIAGNOSE]
+KINDS += [CHANGE_BY_FILTER, RESERVE_DOCUMENTS, RELEASE_DOCUMENTS, FOLLOW, DIAGNOSE]
 BY_NAME = {kind.name: kind for kind in KINDS}
 WORDS = [*MSGPACK_WORDS, b"[::1]:1", b"9" * 30, *(bytes([0xA0 + len(name)]) + name.encode() for name in BY_NAME)]
 FRAMES, MESSAGES, HANDSHAKE, CALL, ANSWER, PIECE = range(6)
