@@ -136,7 +136,8 @@ def _guess_row(rows: Sequence[TableRow], notes: Notes) -> int:
     columns = "--columns", ",".join(f"column_{number}" for number in range(1, _width(head) + 1))
     as_comments = ("--header", str(head.line - 1), *columns) if is_data else ("--header", str(head.line))
     above = rows[offset - 1]
-    is_below_groups = offset > 0 and _filled_count(above) > 1 and not is_comment(above) and _has_ambiguous_names(head)
+    is_attached = offset > 0 and not _is_set_apart(rows, offset)
+    is_below_groups = is_attached and _filled_count(above) > 1 and not is_comment(above) and _has_ambiguous_names(head)
     if rival := _find_header_in_comments(rows[:comment_count], head):
         text = f"line {rival.line} may be a comment, or have the names of the columns: {_text_of(rival)!r}"
         notes.add_question(f"{text}. Use {other} if it is a comment", ("--header", str(rival.line)), as_comments)

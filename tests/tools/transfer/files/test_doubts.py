@@ -96,7 +96,7 @@ CENSUS = "Country,Code,2024,2025\nPeru,PE,500,600\nChad,TD,501,601\nMali,ML,502,
     ],
 )
 def test_details_and_an_empty_line_above_the_header_are_skipped_and_reported(tmp_path: Path, details: str) -> None:
-    path = write_file(tmp_path, "a.csv", details + CENSUS)
+    path = write_file(tmp_path, "a.csv", details + CENSUS.replace("\n", ",\n"))
     assert [each["2025"] for each in read_documents(path)] == ["600", "601", "602"]
     assert "left out above" in read_notes(path).guesses[0]
 
