@@ -209,3 +209,9 @@ class Feature:
     """Grants can have the verbs `define` and `alter`, and there are the built-in roles `readWrite` and `dbAdmin`."""
     USER_DATABASES: Final = 7
     """A user records the database in which a driver has created it."""
+    POSITIONAL_INDEXES: Final = 7
+    """A new index on a path such as `a.0.b` has no null entry for the objects in `a` that lack a field named `0`."""
+    COLLATED_VALIDATORS: Final = 7
+    """A validator compares strings under the default collation of its collection."""
+    SORTED_META: Final = 7
+    """A time series can store the fields of its meta field in the order of their names, and a new one does."""

@@ -15,6 +15,7 @@ from typing import Any, Final, TypeAlias, TypeVar
 
 import orjson
 
+from raftdoc.access import staging
 from raftdoc.auth.permissions import can_read_all, require_rename
 from raftdoc.database import rpcs
 from raftdoc.database.bulks.kinds import InsertBulk, InsertItems, OperationBulk
@@ -51,6 +52,7 @@ from raftdoc.errors import (
     suppress_missing,
 )
 from raftdoc.ids import CATALOG_GROUP, GroupId, Index, NodeId
+from raftdoc.levels import Feature
 from raftdoc.limits import LIST_BYTES_MAX, NS_PER_MS, NS_PER_S
 from raftdoc.query.collections.options import (
     OPTIONS_WITHOUT_KEY,
@@ -383,10 +385,27 @@ class DocumentStore:
     ) -> tuple[Outcome, CollectionInfo]:
         check_options(options)
         _check_can_have_key(name, options)
-        initial = build_initial_options(options)
+        initial = build_initial_options(await self._resolve_sorted_meta(request, database, name, options))
         tables = await self.components.index_collations.get_id_tables(request, database, name, initial)
         command = commands.create_collection(name, initial, tables=tables, idempotency=request.idempotency)
         return await self.components.collection_writes.write(request, database, name, command)
+
+    async def _resolve_sorted_meta(
+        self, request: Request, database: str, name: str, options: dict[str, Any]
+    ) -> dict[str, Any]:
+        """Add the default for `sorted_meta` to the options of a time series.
+
+        An existing or restored one does not get it, because its new documents would no longer group with the old ones.
+        """
+        is_supported = self.level >= Feature.SORTED_META
+        if request.attempt is not None or staging.RESTORING_SUFFIX.search(name):
+            return options if is_supported else options | {"sorted_meta": None}
+        if not is_supported or "sorted_meta" in options or "meta_field" not in (options.get("time_series") or ()):
+            return options
+        with suppress_missing("collection"):
+            known = await self.collection_info(self.build_internal_request(request), database, name)
+            return options | {"sorted_meta": known.options.get("sorted_meta")}
+        return options | {"sorted_meta": True}
 
     async def set_collection_options(
         self, request: Request, database: str, name: str, changes: dict[str, object]

@@ -20,10 +20,9 @@ from raftdoc.ids import GroupId, Incarnation
 from raftdoc.query.collections.options import keeps_insertion_order
 from raftdoc.query.indexes.definition import ID_INDEX_NAME
 from raftdoc.query.search_indexes.columns import ColumnChangeTracker
-from raftdoc.query.validation.rules import CollectionRules
+from raftdoc.query.validation.rules import CollectionRules, validation_rules_of
 from raftdoc.statemachine.capped.order import ORDER_INDEX_ID, ORDER_TOTALS, OrderIndex
 from raftdoc.statemachine.claims.table import CLAIMS_BIT
-from raftdoc.statemachine.documents.validation import validation_rules_of
 from raftdoc.statemachine.indexes.records import FIRST_INDEX_ID, CollectionIndex, decode_index, load_totals
 from raftdoc.statemachine.indexes.search_changes import SearchIndexTracker
 from raftdoc.statemachine.outcome import CollectionInfo, StoredDocument
@@ -119,6 +118,12 @@ class Collection:
         if not self.has_collation or self.is_view or self.find_index(ID_INDEX_NAME) is not None:
             return False
         return "time_series" not in orjson.loads(self.options)
+
+    @property
+    def has_collation_tables(self) -> bool:
+        """Whether the index of the ids names a version of ICU, without which no node can hold a replica."""
+        index = self.find_index(ID_INDEX_NAME)
+        return index is not None and index.definition.tables is not None and index.definition.state != "failed"
 
     def copy(self) -> Collection:
         copy = Collection(*_COLLECTION_FIELDS(self))

@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 import pytest_asyncio
+from bson import Timestamp
 from pymongo import AsyncMongoClient, CursorType
 from pymongo.errors import OperationFailure
 
@@ -216,6 +217,56 @@ async def test_a_time_series_requires_its_time_field_and_expires_by_it(world: In
     shards = [each for each in machines if isinstance(each, DatabaseMachine)]
     await world.wait_until("one expires", lambda: sum([c.document_count for m in shards for c in m.collections()]) == 1)
     assert await collect_ids(series.find()) == [2]
+
+
+async def test_every_write_to_a_time_series_sorts_the_fields_of_its_meta_field(shop: Any) -> None:
+    for _ in range(2):
+        series = await shop.create_collection(
+            "series", timeseries={"timeField": "at", "metaField": "of"}, check_exists=False
+        )
+    fixed = {"mark": Timestamp(5, 1)}
+    sent, stored = {"z": [{"y": 1, "x": 2}], **fixed}, {**fixed, "z": [{"x": 2, "y": 1}]}
+    reading = {"at": datetime(2200, 1, 1), "of": sent, "other": sent}
+    await series.insert_one({"_id": 1, **reading})
+    await series.insert_many([{"_id": id, **reading} for id in (2, 3, 4)])
+    assert (await series.replace_one({"_id": 2}, reading)).modified_count == 0
+    await series.update_one({"_id": 3}, [{"$set": {"of": {"$literal": sent}}}])
+    for id in (4, 5):
+        returned = await series.find_one_and_update({"_id": id}, {"$set": reading}, upsert=True, return_document=True)
+        assert repr(returned["of"]) == repr(stored)
+    async with shop.client.start_session() as session, await session.start_transaction():
+        await series.insert_many([{"_id": id, **reading} for id in range(6, 10)], session=session)
+        assert len(await series.distinct("of", session=session)) == 1
+    assert await series.count_documents({"of": stored, "other": sent}) == 9
+
+
+async def test_a_time_series_without_sorted_meta_keeps_its_order_when_it_is_created_again(
+    world: InProcessCluster, shop: Any
+) -> None:
+    await shop.orders.insert_one({})
+    options: dict[str, object] = {"time_series": {"time_field": "at", "meta_field": "of"}}
+    for given in (options | {"sorted_meta": False}, options):
+        await world.database("n1").create_collection(world.request(), "shop", "series", given)
+    await shop.series.insert_one({"at": datetime(2200, 1, 1), "of": {"b": 1, "a": 1}})
+    assert [*(await shop.series.find_one())["of"]] == ["b", "a"]
+
+
+async def test_a_meta_field_that_is_the_shard_key_must_be_written_in_order(world: InProcessCluster, shop: Any) -> None:
+    await shop.orders.insert_one({})
+    options: dict[str, object] = {"time_series": {"time_field": "at", "meta_field": "of"}, "shard_key": "of"}
+    await world.database("n1").create_collection(world.request(), "shop", "series", options)
+    await shop.series.insert_one({"at": datetime(2200, 1, 1), "of": {"a": 1, "b": 1}})
+    with pytest.raises(OperationFailure, match="order of their names"):
+        await shop.series.insert_one({"at": datetime(2200, 1, 1), "of": {"b": 1, "a": 1}})
+
+
+async def test_a_validator_follows_the_default_collation_in_every_shard(shop: Any) -> None:
+    collation = {"locale": "en", "strength": 2}
+    users = await shop.create_collection("users", collation=collation, validator={"role": "user"})
+    await users.insert_many([{"_id": id, "role": "User"} for id in IDS])
+    assert await expect_error_code(users.insert_one({"role": "admin"})) == 121
+    await users.aggregate([{"$set": {"role": "USER"}}, {"$out": "users"}])
+    assert await users.distinct("role") == ["USER"]
 
 
 async def test_out_creates_a_time_series_and_does_not_replace_other_collection_kinds(shop: Any) -> None:

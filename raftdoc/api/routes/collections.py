@@ -55,6 +55,7 @@ _COLLECTION_OPTIONS: Final[Schema] = {
     "view_on": STRING_SCHEMA | {"description": "A view: the collection or the view that it reads."},
     "pipeline": {"type": ["array", "null"], "items": {"type": "object"}, "description": "A view: its stages."},
     "time_series": {"type": "object", "description": "`time_field`, `meta_field`, `granularity`, `bucket_s`."},
+    "sorted_meta": {"type": "boolean", "description": "A time series stores its meta field's fields sorted by name."},
     "clustered": {"type": "object", "description": "A collection whose documents can expire by a date in `_id`."},
     "expire_after_s": {"type": ["integer", "null"], "minimum": 0, "description": "For a time series, or `clustered`."},
     "collation": {"type": "object", "description": "The collation of queries and indexes that name none."},

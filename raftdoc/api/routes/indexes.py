@@ -89,6 +89,7 @@ _INDEX_OPTIONS: Final[Schema] = {
     "hidden": {"type": "boolean", "description": "Whether queries go without the index."},
     "prepare_unique": {"type": "boolean", "description": "Whether it rejects new duplicates, and keeps old ones."},
     "driver_options": {"type": "object", "description": "Options without an effect, as a MongoDB driver gave them."},
+    "positional": {"type": "boolean", "description": "Reported only: in `a.0.b`, the number is just a position."},
     "collation": COLLATION,
     "tables": {
         "type": ["string", "null"],

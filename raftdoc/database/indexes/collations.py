@@ -14,8 +14,10 @@ from raftdoc.database.default_collations import DefaultCollations
 from raftdoc.database.indexes.segmentation import IndexSegmentation
 from raftdoc.database.rpcs import INDEXES
 from raftdoc.errors import CollationTablesDiffer, NotFound
+from raftdoc.levels import Feature
 from raftdoc.query.indexes.definition import IndexDefinition
 from raftdoc.query.indexes.kinds import parse_index_definition
+from raftdoc.query.indexes.ordered import has_array_position
 from raftdoc.routing.requests import Request
 
 
@@ -65,11 +67,13 @@ class IndexCollations:
             CollationTablesDiffer: the index has a collation, and the nodes would compute different keys.
             LibraryMissing: the index needs a library that a node lacks.
         """
-        # A restore or a copy sends the source's `get_tables_version`. Ignore them: the entries are rebuilt with this
-        # cluster's tables.
-        asked = {name: value for name, value in specification.items() if name != "tables"}
+        # A restore or a copy may send the format of the source's entries. Ignore it: this cluster rebuilds them.
+        asked = {name: value for name, value in specification.items() if name not in ("tables", "positional")}
         asked = await self._segmentation.resolve(request, database, collection, asked, pointer)
         definition = parse_index_definition(asked, pointer)
+        if has_array_position(definition) and self._directory.cluster_version >= Feature.POSITIONAL_INDEXES:
+            asked["positional"] = True
+            definition = parse_index_definition(asked, pointer)
         if (library := definition.kind.library) is not None:
             await check_library(self._nodes, request, library)
         if definition.is_atlas_search:

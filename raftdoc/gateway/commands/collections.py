@@ -208,7 +208,7 @@ def _add_default_order(command: MongoCommand, collection: str, options: dict[str
 
 def _has_options(found: CollectionInfo, wanted: Mapping[str, Any], *, is_order_given: bool) -> bool:
     """Return whether a collection has the options that a driver asks for."""
-    ignored = SHARDING_OPTIONS if is_order_given else (*SHARDING_OPTIONS, "insertion_order")
+    ignored = (*SHARDING_OPTIONS, "sorted_meta", *(() if is_order_given else ("insertion_order",)))
     # Compare encodings: as dicts, a schema containing 1 would equal one containing true.
     has, wants = (
         encode_collection_options({name: value for name, value in options.items() if name not in ignored})

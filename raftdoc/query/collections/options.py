@@ -188,6 +188,7 @@ OPTIONS: Final[Mapping[str, CollectionOptionSpec]] = MappingProxyType(
             lambda value, name: check_view_pipeline(value, f"/{name}"), needs=("view_on",), keeps_order=True
         ),
         "time_series": CollectionOptionSpec(_check_time_series, needs=("time_series",)),
+        "sorted_meta": CollectionOptionSpec(partial(_check_type, bool, "true or false"), is_fixed=True),
         "clustered": CollectionOptionSpec(partial(_check_object_fields, {"name": _check_string}), is_fixed=True),
         "expire_after_s": CollectionOptionSpec(
             partial(_check_int_range, 0, TTL_S_MAX), needs=("time_series", "clustered")
@@ -247,6 +248,8 @@ def build_initial_options(options: Mapping[str, Any]) -> dict[str, Any]:
         raise InvalidRequest(f"a collection cannot have both {kinds[0]} and {kinds[1]}", pointer=f"/{kinds[1]}")
     if "insertion_order" in given and kinds and kinds[0] in ("view_on", "clustered"):
         raise InvalidRequest(f"a collection cannot have both {kinds[0]} and insertion_order", pointer=f"/{kinds[0]}")
+    if "sorted_meta" in given and "meta_field" not in given.get("time_series", ()):
+        raise InvalidRequest("sorted_meta needs a time series with a meta_field", pointer="/sorted_meta")
     first = select_creation_time_options(given)
     if "collation" in first and (collation := parse_collation(first.pop("collation"), "/collation")) is not None:
         first["collation"] = collation.specification()

@@ -130,6 +130,12 @@ class IndexDefinition(NamedTuple):
     """Whether a segmented search index also finds other spellings: see `raftdoc.search.normalized`. Like `segmented`,
     it is not part of the index's identity.
     """
+    positional: bool = False
+    """Whether a number in a path is only an array position, unless an element has a field with that name.
+
+    Older indexes also have a null entry for the elements that lack the field. The cluster version at creation decides
+    this, so it is not part of the index's identity.
+    """
     driver_options: dict[str, JsonValue] | None = None
     """Options without an effect, as a MongoDB driver gave them. Object mappers rebuild an index that is listed with
     other options than they sent. They are not part of the index's identity.
@@ -153,6 +159,11 @@ class IndexDefinition(NamedTuple):
     @property
     def is_multikey(self) -> bool:
         return any(self.multikey_paths)
+
+    @property
+    def may_lack_nulls(self) -> bool:
+        """Whether a document with an array can match a condition on null, and yet have no null entry."""
+        return self.sparse or self.positional
 
     @property
     def is_locally_built(self) -> bool:
@@ -192,7 +203,7 @@ class IndexDefinition(NamedTuple):
     def to_specification(self) -> dict[str, Any]:
         """Return the definition as a caller would write it. Options with their default value are left out."""
         shown: dict[str, Any] = {"name": self.name, "fields": dict(self.fields), **self.options}
-        for member in ("unique", "sparse", *ANALYSIS_OPTIONS, *TOGGLE_OPTIONS):
+        for member in ("unique", "sparse", "positional", *ANALYSIS_OPTIONS, *TOGGLE_OPTIONS):
             if getattr(self, member):
                 shown[member] = True
         for member in ("partial", "expire_after_s", "driver_options"):

@@ -92,6 +92,7 @@ def parse_index_definition(specification: Mapping[str, Any], pointer: str = "") 
         prepare_unique=_parse_flag(specification, "prepare_unique", pointer),
         segmented=_parse_flag(specification, "segmented", pointer),
         normalized=_parse_flag(specification, "normalized", pointer),
+        positional=_parse_flag(specification, "positional", pointer),
         driver_options=_parse_driver_options(specification.get("driver_options"), f"{pointer}/driver_options"),
     )
     if specification.get("collation") is not None:

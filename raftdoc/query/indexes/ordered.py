@@ -40,6 +40,7 @@ from raftdoc.query.indexes.work import (
     SHORT_KEY_BYTES,
     SMALL_ENTRIES_MAX,
     SMALL_VALUES_MAX,
+    TESTS_PER_STEP,
     IndexingBudget,
     not_indexable_error,
 )
@@ -53,7 +54,7 @@ _Path = tuple[str, ...]
 class OrderedIndexKind:
     """The `IndexKind` of the usual index, which serves equalities, ranges and sorts."""
 
-    option_names = frozenset({"unique", "prepare_unique", "sparse", "partial", "expire_after_s"})
+    option_names = frozenset({"unique", "prepare_unique", "sparse", "partial", "expire_after_s", "positional"})
     keys_are_values = True
     library = None
 
@@ -89,6 +90,7 @@ class OrderedKeyMaker:
         "_array",
         "_descending",
         "_filter",
+        "_is_positional",
         "_none",
         "_parent",
         "_paths",
@@ -104,12 +106,12 @@ class OrderedKeyMaker:
         self._parent = _common_parent(self._paths)
         self._descending = tuple([direction == -1 for _, direction in definition.fields])
         self._sparse = definition.sparse
+        self._is_positional = definition.positional
         self._filter = PartialIndexFilter.for_index(definition)
         self._plain = (False,) * len(definition.fields)
         self._array = (True,)
         self._none = IndexEntries({}, self._plain)
-        has_position = any(_parse_array_index(name) is not None for path in self._paths for name in path[1:])
-        is_simple = self._filter is None and not has_position
+        is_simple = self._filter is None and not has_array_position(definition)
         self.source_fields = frozenset([path[0] for path in self._paths]) if is_simple else None
         """The top-level fields that determine the entries: see `KeyMaker.source_fields`.
 
@@ -227,7 +229,7 @@ class OrderedKeyMaker:
             work.begin_index()
         found, multikey = self._try_expand_shared_array(document, work), [True] * len(self._paths)
         if found is None:
-            expansion = _ArrayExpansion(self._paths, self.name, work)
+            expansion = _ArrayExpansion(self._paths, self.name, work, is_positional=self._is_positional)
             expansion.add([document] * len(self._paths), [0] * len(self._paths))
             found, multikey = expansion.found, expansion.multikey
         entries: dict[bytes, bytes] = {}
@@ -303,9 +305,10 @@ class OrderedKeyMaker:
 class _ArrayExpansion:
     """Expands the arrays on the indexed paths of a document. The values of each entry are collected in `found`."""
 
-    __slots__ = ("_name", "_paths", "_step_count", "_work", "found", "multikey")
+    __slots__ = ("_is_positional", "_name", "_paths", "_step_count", "_work", "found", "multikey")
 
-    def __init__(self, paths: tuple[_Path, ...], name: str, work: IndexingBudget) -> None:
+    def __init__(self, paths: tuple[_Path, ...], name: str, work: IndexingBudget, *, is_positional: bool) -> None:
+        self._is_positional = is_positional
         self._paths = paths
         self._name = name
         self._work = work
@@ -333,16 +336,18 @@ class _ArrayExpansion:
             self.found.append(values)
             return
         array_paths = {self._paths[field][: depths[field]] for field in arrays}
+        if len(array_paths) > 1 and self._is_positional:
+            # The array `a.0.b` is inside the array `a`, not parallel to it. A later step expands it.
+            outer = min(array_paths, key=len)
+            if all(path[: len(outer)] == outer for path in array_paths):
+                array_paths, arrays = {outer}, [field for field in arrays if depths[field] == len(outer)]
         if len(array_paths) > 1:
             detail = f"arrays in parallel, at {' and '.join(sorted(map('.'.join, array_paths)))}"
             raise not_indexable_error(self._name, detail, PARALLEL_ARRAYS)
         self._expand_elements(values, depths, arrays)
 
     def _descend(self, value: Any, field: int, depth: int) -> tuple[Any, int]:
-        """Follow a path through objects, and through arrays where a numeric component can only be an array index.
-
-        If an array contains objects, the number may also be a field name in each of them.
-        """
+        """Follow a path through objects, and through arrays where a numeric component can only be an array index."""
         path = self._paths[field]
         while depth < len(path):
             name = path[depth]
@@ -350,7 +355,7 @@ class _ArrayExpansion:
                 value = value.get(name, MISSING)
             elif type(value) is list:
                 position = _parse_array_index(name)
-                if position is None or self._work.has_object(value, self._name):
+                if position is None or self._may_name_field(name, value):
                     return value, depth
                 self.multikey[field] = True
                 value = value[position] if position < len(value) else MISSING
@@ -358,6 +363,13 @@ class _ArrayExpansion:
                 return MISSING, len(path) + 1
             depth += 1
         return value, depth
+
+    def _may_name_field(self, number: str, array: list[JsonValue]) -> bool:
+        """Return whether a numeric component must also be tried as a field name in each element of an array."""
+        if not self._is_positional:
+            return self._work.has_object(array, self._name)
+        self._work.spend(len(array) // TESTS_PER_STEP, self._name)
+        return any(type(element) is dict and number in element for element in array)
 
     def _expand_elements(self, values: list[Any], depths: list[int], arrays: list[int]) -> None:
         """Add the entries for each element of the array that the fields `arrays` have reached."""
@@ -405,6 +417,12 @@ class _ArrayExpansion:
         if position is None or position >= len(elements):
             return MISSING, len(path) + 1
         return elements[position], depth + 1
+
+
+def has_array_position(index: IndexDefinition) -> bool:
+    """Return whether an index is ordered, and has a path with a component that may be an array index."""
+    names = [name for path, _ in index.fields for name in path.split(".")[1:]]
+    return index.kind is ORDERED_KIND and any(_parse_array_index(name) is not None for name in names)
 
 
 def _common_parent(paths: tuple[_Path, ...]) -> _Path | None:

@@ -5,7 +5,7 @@ Rules that a plan must follow to be correct:
    may match the next condition. For the same reason, two fields below the same array are never bounded together,
    unless one `$elemMatch` binds both to one element.
 2. A sparse or partial index is used only if the filter implies that the index contains all matching documents. A sparse
-   index may still lack the entry of an element without the field, so null gives no bounds below an array.
+   or positional index may lack the entry of an element without the field, so null gives no bounds below an array.
 3. The key of a field with arrays never substitutes for the document: it neither filters entries nor covers a query. The
    same holds for a kind with computed keys.
 4. An index bounds and sorts strings only under its own collation. Collation keys cannot cover a query or supply values.
@@ -183,7 +183,7 @@ class AccessPaths:
             return []
         if not self._has_all_needed_documents(index):
             return []
-        bounds = self._leading_field_bounds(fields, is_sparse=index.sparse)
+        bounds = self._leading_field_bounds(fields, may_lack_nulls=index.may_lack_nulls)
         decided = [condition for each in bounds for condition in each.decided]
         undecided = self._remaining_conjuncts(decided)
         key_filter, needs_predicate = (
@@ -262,7 +262,7 @@ class AccessPaths:
 
     # Ranges ---------------------------------------------------------------------------------------
 
-    def _leading_field_bounds(self, fields: tuple[IndexField, ...], *, is_sparse: bool) -> list[_FieldBounds]:
+    def _leading_field_bounds(self, fields: tuple[IndexField, ...], *, may_lack_nulls: bool) -> list[_FieldBounds]:
         """Return the bounds of the leading fields that form the ranges: equality fields, then
         at most one range field.
         """
@@ -273,7 +273,7 @@ class AccessPaths:
             element = arrays.get(field.path[0]) if field.is_multikey and self._requirements.uses_branches else None
             if field.is_multikey and field.path[0] in arrays and element is None:
                 break
-            bounds = self._field_bounds(field, element, is_sparse=is_sparse)
+            bounds = self._field_bounds(field, element, may_lack_nulls=may_lack_nulls)
             if bounds is None:
                 break
             length = len(bounds.intervals)
@@ -288,14 +288,14 @@ class AccessPaths:
         return found
 
     def _field_bounds(
-        self, field: IndexField, element: ElemMatch | None = None, *, is_sparse: bool = False
+        self, field: IndexField, element: ElemMatch | None = None, *, may_lack_nulls: bool = False
     ) -> _FieldBounds | None:
         """Return the bounds of a field, optionally only from one `$elemMatch`. Return None
         if the field is unbounded.
         """
         if field.path not in self._by_path:
             return None
-        lacks_nulls = is_sparse and field.is_multikey and len(field.path) > 1
+        lacks_nulls = may_lack_nulls and field.is_multikey and len(field.path) > 1
         key = field.path, field.is_multikey, lacks_nulls, id(element)
         if key not in self._known_bounds:
             conditions = self._by_path[field.path]

@@ -441,4 +441,4 @@ def is_usable_for_any_values(index: IndexDefinition) -> bool:
     """Return whether the flags of the conditions alone decide how an index can be used: see the rules of `access`."""
     if index.partial_root is not None or index.collation is not None or not index.kind.keys_are_values:
         return False
-    return not (index.sparse and index.is_multikey)
+    return not (index.may_lack_nulls and index.is_multikey)

@@ -18,10 +18,13 @@ from raftdoc.levels import CLUSTER_VERSION_MAX, Feature
 from raftdoc.limits import RULE_STEPS_MAX, RULE_STEPS_PER_BYTE_MAX
 from raftdoc.primitives.type_tags import DATE_TAG
 from raftdoc.query.context import EvaluationContext
+from raftdoc.query.expressions.scope import SpecParseState
+from raftdoc.query.filters.collated import apply_collation
 from raftdoc.query.filters.filter import Filter, parse_filter
 from raftdoc.query.spec_size import SHORT_QUERY_LIMITS
 from raftdoc.query.validation.fault import SchemaViolation, ValidationBudgetExceeded, ValidationMeter
 from raftdoc.query.validation.schema import Schema, compile_schema
+from raftdoc.query.values.collation import parse_collation
 
 ACTION_REJECT: Final = "refuse"
 ACTION_WARN: Final = "warn"
@@ -35,13 +38,14 @@ class _CompiledRules(NamedTuple):
     schema: Schema | None
     names_id: bool
     validator: Filter | None
+    is_collated: bool
     level: int
 
 
 class CollectionRules:
     """Checks documents. The schema is compiled when it is first needed: a node may have thousands of unused ones."""
 
-    __slots__ = ("_compiled", "_options", "is_warning", "time_field", "validation")
+    __slots__ = ("_compiled", "_options", "is_warning", "sorted_field", "time_field", "validation")
 
     def __init__(self, options: bytes) -> None:
         """`options` are the checked options of a collection, as JSON."""
@@ -54,6 +58,8 @@ class CollectionRules:
             "validation", VALIDATION_STRICT if "on_violation" in parsed else VALIDATION_OFF
         )
         self.time_field: str | None = parsed.get("time_series", {}).get("time_field")
+        self.sorted_field: str | None = parsed["time_series"].get("meta_field") if "sorted_meta" in parsed else None
+        """The meta field of a time series, if the objects in it are stored with their fields sorted by name."""
 
     @property
     def compile_time_us(self) -> int:
@@ -70,6 +76,10 @@ class CollectionRules:
         time = decode_json(body).get(self.time_field)
         return not isinstance(time, dict) or tag_of(time) != DATE_TAG
 
+    def needs_collation_tables(self, level: int) -> bool:
+        """Return whether the validator compares strings under a collation, so that its result depends on ICU."""
+        return self._compile(level).is_collated
+
     def find_violation(
         self,
         body: bytes,
@@ -83,14 +93,11 @@ class CollectionRules:
         of `$$NOW`. `report` receives step counts: see `ValidationMeter`. Apply passes the cluster version of its group
         as `level`.
         """
-        compiled = self._compiled
-        if compiled is None or compiled.level != level:
-            compiled = self._compile(level)
-        schema, names_id, validator, _ = compiled
+        schema, names_id, validator, is_collated, _ = self._compile(level)
         document = decode_json(body)
         if validator is not None:
             if report is not None:
-                report(_estimate_steps(validator, body))
+                report(_estimate_steps(validator, body, is_collated=is_collated))
             if not _matches(validator, document, now_ms):
                 return SchemaViolation("does not match the validator of the collection", "")
         if schema is None:
@@ -104,15 +111,41 @@ class CollectionRules:
             return SchemaViolation(f"takes more than {steps_max} steps to judge, or schemas too deep in each other", "")
 
     def _compile(self, level: int) -> _CompiledRules:
+        # Safety: read the attribute once. A reader's thread may replace it with the rules of another version.
+        compiled = self._compiled
+        if compiled is not None and compiled.level == level:
+            return compiled
         options = orjson.loads(self._options)
         spec, validator = options.get("schema"), options.get("validator")
-        self._compiled = _CompiledRules(
+        parsed = parse_filter(validator, limits=SHORT_QUERY_LIMITS) if validator else None
+        is_collated = False
+        # A time series has no index of its ids, which is what ensures that all replicas have the same ICU tables.
+        if (
+            parsed is not None
+            and "collation" in options
+            and self.time_field is None
+            and level >= Feature.COLLATED_VALIDATORS
+        ):
+            collation = parse_collation(options["collation"], "/collation", is_stored=True)
+            is_collated = apply_collation(parsed.root, collation) != parsed.root
+            parsed = parse_filter(validator, reading=SpecParseState(collation), limits=SHORT_QUERY_LIMITS)
+        compiled = self._compiled = _CompiledRules(
             None if spec is None else _compile_stored_schema(level, spec),
             any(text == "_id" for text in _iter_strings(spec)),
-            parse_filter(validator, limits=SHORT_QUERY_LIMITS) if validator else None,
+            parsed,
+            is_collated,
             level,
         )
-        return self._compiled
+        return compiled
+
+
+def validation_rules_of(options: bytes) -> CollectionRules | None:
+    """Return the validation rules in a collection's options, or None if there are none."""
+    if b'"on_violation":' not in options and b'"time_series":' not in options:
+        return None
+    return (
+        None if orjson.loads(options).keys().isdisjoint(("on_violation", "time_series")) else CollectionRules(options)
+    )
 
 
 def _compile_stored_schema(level: int, spec: JsonValue) -> Schema:
@@ -126,9 +159,10 @@ def _compile_stored_schema(level: int, spec: JsonValue) -> Schema:
     return compile_schema(orjson.loads(neutralize_extended_tags(encode_json(spec))), "")
 
 
-def _estimate_steps(validator: Filter, body: bytes) -> int:
+def _estimate_steps(validator: Filter, body: bytes, *, is_collated: bool) -> int:
     """Estimate the steps that a validator needs. Only arrays and long strings increase them."""
-    size = 1 + len(body) // 64 + (body.count(b",") if b"[" in body else 0)
+    # Computing the collation key of a string takes far longer than comparing the string.
+    size = 1 + len(body) // (4 if is_collated else 64) + (body.count(b",") if b"[" in body else 0)
     # An expression can go over an array for each element of another one.
     return validator.condition_count * size * (size if validator.uses_expressions else 1)
 

@@ -2,7 +2,8 @@
 
 Apply evaluates it, so it may contain only what every replica evaluates identically: no randomness, no time zones, no
 Unicode tables, no platform-dependent rounding, and only the regular expressions that a schema may use. The behavior of
-the operators listed here must not change without a new cluster version.
+the operators listed here must not change without a new cluster version. A default collation does apply, because the
+index of the collection's ids ensures that all replicas have the same tables for it.
 """
 
 from __future__ import annotations

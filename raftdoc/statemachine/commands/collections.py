@@ -6,6 +6,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from raftdoc.document.json_writer import encode_json
+from raftdoc.levels import SERVED_VERSION_MIN, Feature
 from raftdoc.query.collections.options import OPTIONS
 from raftdoc.query.indexes.definition import IndexDefinition
 from raftdoc.statemachine.commands.envelope import encode, encode_options, optional_field, sort_keys_deeply
@@ -23,13 +24,19 @@ def create_collection(
     """Create a collection. Outcome: ok, created or not, data = its id; conflict (other options); limit_reached;
     invalid_query with the reason (a view would read itself)."""
     fields = name, encode_collection_options(options or {})
-    return encode(Op.CREATE_COLLECTION, idempotency, *fields, *optional_field(tables))
+    return encode(
+        Op.CREATE_COLLECTION, idempotency, *fields, *optional_field(tables), needs=_version_for(options or {})
+    )
 
 
 def set_collection(name: str, changes: dict[str, Any], *, idempotency: Idempotency | None = None) -> bytes:
     """Change options of a collection; null removes one. Outcome: ok, data = its id; collection_not_found;
     invalid_request with the reason (the resulting options contradict each other)."""
-    return encode(Op.SET_COLLECTION, idempotency, name, encode_collection_options(changes))
+    return encode(Op.SET_COLLECTION, idempotency, name, encode_collection_options(changes), needs=_version_for(changes))
+
+
+def _version_for(options: Mapping[str, Any]) -> int:
+    return Feature.SORTED_META if "sorted_meta" in options else SERVED_VERSION_MIN
 
 
 def encode_collection_options(options: Mapping[str, Any]) -> bytes:
@@ -108,7 +115,7 @@ def create_index(collection: str, definition: IndexDefinition, *, idempotency: I
     If shards build the index, the data of ok is the `last_request` for `drop_failed_index`.
     """
     specification = encode_json(definition.to_specification())
-    return encode(Op.CREATE_INDEX, idempotency, collection, specification)
+    return encode(Op.CREATE_INDEX, idempotency, collection, specification, needs=_version_for_indexes([definition]))
 
 
 def create_indexes(
@@ -126,7 +133,13 @@ def create_indexes(
     limit_reached.
     """
     specifications = [encode_json(definition.to_specification()) for definition in definitions]
-    return encode(Op.CREATE_INDEXES, idempotency, collection, specifications, failed)
+    return encode(
+        Op.CREATE_INDEXES, idempotency, collection, specifications, failed, needs=_version_for_indexes(definitions)
+    )
+
+
+def _version_for_indexes(definitions: Sequence[IndexDefinition]) -> int:
+    return Feature.POSITIONAL_INDEXES if any(each.positional for each in definitions) else SERVED_VERSION_MIN
 
 
 def set_index(collection: str, name: str, changes: dict[str, Any], *, idempotency: Idempotency | None = None) -> bytes:

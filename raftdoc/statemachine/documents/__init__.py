@@ -10,6 +10,7 @@
     writes           stores or removes a document, with its indexes, revision and logged change
     batches          fast paths that insert, update or delete many documents together
     validation       checks documents against a collection's schema
+    time_series      sorts the fields of a meta field
     shard_keys       checks the value of a shard key
     guards           the sender's row filters
     atomic_limit     how much an atomic command may change

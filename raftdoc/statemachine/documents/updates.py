@@ -24,6 +24,7 @@ from raftdoc.statemachine.documents.atomic_limit import (
 )
 from raftdoc.statemachine.documents.batches import try_apply_batch
 from raftdoc.statemachine.documents.searches import is_search_valid
+from raftdoc.statemachine.documents.time_series import sort_meta_fields
 from raftdoc.statemachine.documents.update_changes import ParsedChange
 from raftdoc.statemachine.documents.update_steps import (
     DEFERRED,
@@ -184,7 +185,7 @@ class StepApplier:
             if guards.is_hidden(self._name, old):
                 return NOT_FOUND, None
         if kind == StepKind.INSERT:
-            return (DUPLICATE_ID if old is not None else self._write(id_key, step[2], None)), None
+            return (DUPLICATE_ID if old is not None else self._write(id_key, self._to_stored(step[2]), None)), None
         expected, argument = step[2:4]
         if expected is not None and expected != revision_of(old):
             return STALE, None
@@ -209,6 +210,7 @@ class StepApplier:
     ) -> tuple[StepResult, bytes | None]:
         if old is None and not upsert:
             return NOT_FOUND, None
+        document = self._to_stored(document)
         if old is not None and len(old) == DOCUMENT_HEADER.size + len(document) and old.endswith(document):
             return self._leave_unchanged(old, answer)
         shown = self._build_returned_document(answer, old, document)
@@ -227,8 +229,11 @@ class StepApplier:
             return (NOT_FOUND if base is None else DUPLICATE_ID), None
         if after is body:
             return self._leave_unchanged(old, answer)
-        shown = self._build_returned_document(answer, old, after)
-        return self._write(id_key, after, old, change.operation_for(after)), shown
+        stored = self._to_stored(after)
+        if stored is not after and stored == body:
+            return self._leave_unchanged(old, answer)
+        shown = self._build_returned_document(answer, old, stored)
+        return self._write(id_key, stored, old, change.operation_for(stored)), shown
 
     def _leave_unchanged(self, old: bytes, answer: ReturnDocument) -> tuple[StepResult, bytes | None]:
         guards = self._target.guards
@@ -240,7 +245,7 @@ class StepApplier:
     def _insert(
         self, id_key: bytes, change: ParsedChange, base: bytes, answer: ReturnDocument
     ) -> tuple[StepResult, bytes | None]:
-        after = change.apply_to(orjson.loads(base), is_insert=True) or base
+        after = self._to_stored(change.apply_to(orjson.loads(base), is_insert=True) or base)
         shown = self._build_returned_document(answer, None, after)
         return self._write(id_key, after, None), shown
 
@@ -256,6 +261,10 @@ class StepApplier:
         if self.written is not None:
             self.written.append(DocumentWrite(revision, DELETE, self._name, id_key, None))
         return StepResult(OK, StepFlag.MODIFIED), shown
+
+    def _to_stored(self, document: bytes) -> bytes:
+        """Return the document as `write_document` will store it, for the response and for a prepared transaction."""
+        return sort_meta_fields(self._target, self._target.collection(self._name), document)
 
     def _write(self, id_key: bytes, document: bytes, old: bytes | None, operation: Operation = REPLACE) -> StepResult:
         target = self._target

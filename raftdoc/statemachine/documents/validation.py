@@ -6,10 +6,9 @@ from collections.abc import Sequence
 from functools import partial
 from typing import Final
 
-import orjson
-
 from raftdoc.errors import InvalidDocument, IsView
-from raftdoc.query.validation.rules import VALIDATION_MODERATE, VALIDATION_OFF, CollectionRules
+from raftdoc.query.validation.rules import VALIDATION_MODERATE, VALIDATION_OFF
+from raftdoc.statemachine.collection import Collection
 from raftdoc.statemachine.effort import UPDATE_BYTES_PER_US, VALIDATE_VALUE_EFFORT, VALIDATION_EFFORT
 from raftdoc.statemachine.outcome import Outcome
 from raftdoc.statemachine.refusal import CommandRejected
@@ -19,15 +18,6 @@ VIOLATION_TEXT_MAX: Final = 200
 """The maximum length of a violation's description, which is stored with the outcome."""
 
 
-def validation_rules_of(options: bytes) -> CollectionRules | None:
-    """Return the validation rules in a collection's options, or None if there are none."""
-    if b'"on_violation":' not in options and b'"time_series":' not in options:
-        return None
-    return (
-        None if orjson.loads(options).keys().isdisjoint(("on_violation", "time_series")) else CollectionRules(options)
-    )
-
-
 def build_view_write_error(staged: StagedWrites, name: str) -> CommandRejected:
     """Return the error for a command that would add documents or indexes to a view."""
     return CommandRejected(Outcome(IsView.code, data={"detail": IsView.for_name(name).detail}, time_ms=staged.time_ms))
@@ -35,7 +25,7 @@ def build_view_write_error(staged: StagedWrites, name: str) -> CommandRejected:
 
 def check_document(
     staged: StagedWrites,
-    rules: CollectionRules,
+    collection: Collection,
     document: bytes,
     old: bytes | None = None,
     *,
@@ -49,17 +39,22 @@ def check_document(
     Raises:
         CommandRejected: the document violates the schema. Nothing was changed.
     """
+    rules, level = collection.rules, staged.progress.feature_level
+    assert rules is not None, collection.name
     staged.charge_effort(VALIDATION_EFFORT + len(document) // UPDATE_BYTES_PER_US + rules.compile_time_us)
     if rules.is_time_field_missing(document):
         detail = f"a document of a time series must have a date in {rules.time_field}"[:VIOLATION_TEXT_MAX]
         raise CommandRejected(Outcome(InvalidDocument.code, data={"detail": detail}, time_ms=staged.time_ms))
     if rules.validation == VALIDATION_OFF or not validates:
         return
+    if rules.needs_collation_tables(level) and not collection.has_collation_tables:
+        detail = "the validator needs the collation, which is suspended until `raftdoc cluster rebuild-collations`"
+        raise CommandRejected(Outcome(InvalidDocument.code, data={"detail": detail}, time_ms=staged.time_ms))
     fault_of = partial(
         rules.find_violation,
         now_ms=staged.time_ms,
         report=lambda steps: staged.charge_effort(steps * VALIDATE_VALUE_EFFORT),
-        level=staged.progress.feature_level,
+        level=level,
     )
     fault = fault_of(document)
     if fault is not None and any(fault_of(document, now_ms=now_ms) is None for now_ms in earlier_times_ms):

@@ -16,6 +16,7 @@ from raftdoc.statemachine.collection import DOCUMENT_FORMAT, DOCUMENT_HEADER, Co
 from raftdoc.statemachine.database_slice import DatabaseSlice
 from raftdoc.statemachine.documents.results import ItemResult
 from raftdoc.statemachine.documents.shard_keys import check_shard_key
+from raftdoc.statemachine.documents.time_series import sort_meta_fields
 from raftdoc.statemachine.documents.validation import build_view_write_error, check_document
 from raftdoc.statemachine.effort import DOCUMENT_EFFORT
 from raftdoc.statemachine.indexes.maintenance import update_indexes
@@ -64,6 +65,8 @@ def write_document(
     staged, key = target.staged, collection.prefix + id_key
     staged.charge_effort(DOCUMENT_EFFORT)
     staged.work_keys += 1
+    if collection.rules is not None and not decided:
+        document = sort_meta_fields(target, collection, document)
     if target.guards is not None:
         target.guards.check_write(collection.name, old, document, _list_earlier_times(target))
     if collection.shard_key is not None and not decided:
@@ -72,7 +75,7 @@ def write_document(
     if collection.rules is not None and not decided:
         validates = target.guards is None or target.guards.validates
         body, times_ms = old and old[DOCUMENT_HEADER.size :], _list_earlier_times(target)
-        check_document(staged, collection.rules, document, body, validates=validates, earlier_times_ms=times_ms)
+        check_document(staged, collection, document, body, validates=validates, earlier_times_ms=times_ms)
     elif collection.is_view:
         raise build_view_write_error(staged, collection.name)
     if collection.indexes:

@@ -14,7 +14,7 @@ from raftdoc.query.indexes.definition import ANALYSIS_OPTIONS, IndexDefinition
 from raftdoc.query.indexes.text import are_both_text_indexes
 from raftdoc.statemachine.commands.ops import Command
 
-_IGNORED_OPTIONS: Final = frozenset({"tables", "driver_options", *ANALYSIS_OPTIONS})
+_IGNORED_OPTIONS: Final = frozenset({"tables", "positional", "driver_options", *ANALYSIS_OPTIONS})
 """The parts of a specification that never cause a conflict."""
 
 

@@ -160,6 +160,8 @@ def redefine_index(
     if old.expire_after_s != wanted.expire_after_s:
         # Safety: reset the creation time, because a restore assumes that the expiry time has been unchanged since then.
         index.created_ms = target.staged.time_ms
-    index.definition = wanted._replace(id=old.id, state=old.state, multikey_paths=old.multikey_paths)
+    index.definition = wanted._replace(
+        id=old.id, state=old.state, multikey_paths=old.multikey_paths, positional=old.positional
+    )
     index.maker = index.definition.create_key_maker()
     collection.is_described_anew = True

@@ -535,7 +535,7 @@ def _align_indexes(
         elif definition.analysis > index.definition.analysis and index.definition.next_analysis_option:
             # Keep the index's id, so that the nodes switch to the segments that they have built in advance.
             redefine_index(target, collection, index, definition)
-        elif definition.analysis != index.definition.analysis:
+        elif definition.analysis != index.definition.analysis or definition.positional != index.definition.positional:
             remove_index(target, collection, index)
     for index in list(collection.indexes):
         # Safety: rebuild only on request. The build may succeed this time, and a TTL index would then delete documents

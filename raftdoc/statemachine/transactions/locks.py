@@ -364,7 +364,7 @@ def _find_affected_transaction(
     try:
         for _, lock in locks:
             if lock.document is not None:
-                check_document(target.staged, collection.rules, lock.document)
+                check_document(target.staged, collection, lock.document)
     except CommandRejected:
         return lock.holders[0]
     finally:

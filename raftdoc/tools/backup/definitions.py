@@ -33,7 +33,7 @@ class Definitions(NamedTuple):
 def definition_of(index: dict[str, Any]) -> dict[str, Any]:
     """Extract an index's definition from the cluster's description, by removing the status fields."""
     told = ("state", "multikey", "entry_count", "created_ms", "operation", "failure", "derived", "tables")
-    return {name: value for name, value in index.items() if name not in told}
+    return {name: value for name, value in index.items() if name not in (*told, "positional")}
 
 
 def to_listed_form(specification: dict[str, Any]) -> dict[str, Any]:

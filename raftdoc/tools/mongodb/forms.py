@@ -107,7 +107,7 @@ def _translate_options(given: Mapping[str, Any], now_ms: int) -> dict[str, Any]:
         raise InvalidRequest(f"raftdoc has no option {unknown[0]}")
     options = parse_create_options(dict(given), now_ms)
     check_options(options)
-    return build_initial_options(options)
+    return build_initial_options(options | {"sorted_meta": "metaField" in given.get("timeseries", ())})
 
 
 def _translate_index(given: Mapping[str, Any], default: object) -> dict[str, Any] | None:

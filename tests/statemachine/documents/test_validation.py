@@ -11,8 +11,10 @@ from hypothesis import strategies as st
 
 from raftdoc.document import id_key, with_id
 from raftdoc.errors import InvalidCursor
+from raftdoc.levels import CLUSTER_VERSION_MAX, Feature
 from raftdoc.limits import APPLY_EFFORT_US_MAX
-from raftdoc.query.collections.options import merge_options
+from raftdoc.locales.collators import collation_tables_version
+from raftdoc.query.collections.options import build_initial_options, merge_options
 from raftdoc.query.context import EvaluationContext
 from raftdoc.query.indexes.kinds import parse_index_definition
 from raftdoc.query.plans.position_token import CursorPosition
@@ -258,3 +260,43 @@ def test_violations_cursor_does_not_continue_in_a_recreated_collection() -> None
             runner.run_one(commands.drop_collection("c"))
     with pytest.raises(InvalidCursor):
         fetch_violations_page(runner.machine, 1, after)
+
+
+def runner_with_collation(validator: Any, level: int = CLUSTER_VERSION_MAX) -> MachineRunner:
+    runner = MachineRunner(level=level)
+    options = build_initial_options({"collation": {"locale": "en", "strength": 2}, "validator": validator})
+    assert runner.run_one(commands.create_collection("c", options, tables=collation_tables_version())).created
+    return runner
+
+
+@pytest.mark.parametrize(
+    ("validator", "is_accepted_by_version"),
+    [
+        ({"name": {"$nin": ["admin"]}}, [True, False]),
+        ({"$or": [{"name": "admin"}]}, [False, True]),
+        ({"$expr": {"$eq": ["$name", "admin"]}}, [False, True]),
+        ({"name": {"$regex": "^admin"}}, [False, False]),
+        ({"$jsonSchema": {"properties": {"name": {"enum": ["admin"]}}}}, [False, False]),
+    ],
+)
+def test_validator_compares_under_the_default_collation_from_its_version_on(
+    validator: Any, is_accepted_by_version: list[bool]
+) -> None:
+    levels, put = (
+        (Feature.COLLATED_VALIDATORS - 1, CLUSTER_VERSION_MAX),
+        commands.put("c", "a", body("a", name="Admin")),
+    )
+    assert [runner_with_collation(validator, level).run_one(put).is_ok for level in levels] == is_accepted_by_version
+
+
+@pytest.mark.parametrize(
+    ("validator", "code"), [({"name": "ada"}, "invalid_document"), ({"$or": [{"name": {"$type": "string"}}]}, "ok")]
+)
+def test_validator_that_needs_a_suspended_collation_rejects_updates(validator: Any, code: str) -> None:
+    runner = runner_with_collation(validator)
+    put = commands.put("c", "a", body("a", name="Ada"))
+    assert runner.run_one(put).is_ok
+    assert runner.run_one(commands.rebuild_index("c", "_id_", None)).is_ok
+    assert runner.run_one(put).code == code
+    assert runner.run_one(commands.rebuild_index("c", "_id_", collation_tables_version())).is_ok
+    assert runner.run_one(put).is_ok

@@ -149,6 +149,21 @@ def test_every_plan_handles_several_conditions_on_one_array() -> None:
             check_totals(reader, filter, "d.e")
 
 
+def test_every_plan_handles_array_positions_in_both_forms_of_entries() -> None:
+    for seed in range(scale_example_count(8)):
+        drawn = ArrayQueryGenerator(seed)
+        path = drawn.random.choice(["d.0.e", "d.1.e", "d.0", "d.e.0"])
+        shapes = [{path: 1}, {path: -1, "d.f": 1}, {"d.f": 1, path: 1}]
+        indexes = [{"fields": fields, "positional": drawn.random.random() < 0.8} for fields in shapes]
+        named = [{"d": [{"e": 1}, {"0": {"e": drawn.value()}, "1": {}}]}, {"d": {"0": {"e": drawn.value()}}}]
+        reader = make_collection_reader(drawn.documents(20) + named, indexes)
+        for condition in (None, {"$exists": False}, {"$ne": None}, *[drawn.condition() for _ in range(5)]):
+            filter = {path: condition} | drawn.random.choice([{}, {"d.f": drawn.condition()}])
+            print(seed, filter)  # noqa: T201 - shown if the test fails
+            check_order(drawn, reader, FindQuery(filter=parse_filter(filter), limit=9), None, Counter())
+            check_totals(reader, filter, path)
+
+
 @pytest.mark.parametrize(
     ("alias", "value", "is_used"), [("string", "x", True), ("string", 1, False), ("int", 1, False)]
 )
