@@ -50,7 +50,8 @@ sys.dont_write_bytecode = False
 
 def pytest_configure(config: pytest.Config) -> None:
     from hypothesis import settings
-    from hypothesis.internal.conjecture.providers import Constants, HypothesisProvider
+    from hypothesis.internal.conjecture import providers
+    from hypothesis.internal.entropy import deterministic_PRNG
 
     # Examples are the same in every run, so that a bad change fails for its author and not for someone else later.
     # There is no deadline, because a loaded machine can be arbitrarily slow. Speed is measured elsewhere.
@@ -60,9 +61,14 @@ def pytest_configure(config: pytest.Config) -> None:
     settings.register_profile("search", deadline=None, print_blob=True)
     settings.load_profile("raftdoc")
     if config.getoption("--hypothesis-profile") is None:
-        # Hypothesis also draws constants from the loaded modules, which vary between runs with several workers. Turn
-        # that off.
-        HypothesisProvider._local_constants = Constants()
+        # Hypothesis also draws constants from the loaded modules, which vary between runs with several workers, and
+        # take seconds to parse. Turn that off.
+        no_constants = providers.Constants()
+        providers._get_local_constants = lambda: no_constants
+    # On first use, Hypothesis scans the whole heap for the referrers of its PRNG. Trigger that while the heap is small,
+    # and before it is frozen: Python 3.14 omits frozen referrers.
+    with deterministic_PRNG():
+        pass
 
 
 @pytest.hookimpl(wrapper=True, optionalhook=True)
@@ -152,12 +158,6 @@ def pytest_collection_finish() -> None:
 
     Each scan took a third of a second, and in-process nodes start an election after half of that time.
     """
-    from hypothesis.internal.entropy import deterministic_PRNG
-
-    # On first use, Hypothesis asks the collector for the referrers of its PRNG. Python 3.14 omits frozen referrers, so
-    # trigger that before freezing.
-    with deterministic_PRNG():
-        gc.collect()
     gc.freeze()
     # The same threshold as in a node. With Python's default, garbage collection takes 5 % of the test time.
     gc.set_threshold(20_000)
