@@ -132,8 +132,10 @@ def report(tally: Tally, faults: list[str], seconds: float) -> None:
 
 def main() -> int:
     arguments = parse_arguments()
-    # Treat SIGTERM like Ctrl-C, so that the nodes are always stopped with this program.
-    signal.signal(signal.SIGTERM, signal.default_int_handler)
+    # Turn SIGTERM into Ctrl-C, so that the nodes and workers always stop with this program. On SIGINT, asyncio cancels
+    # at an `await`. Raising KeyboardInterrupt directly could interrupt the start of a worker, and leave it running.
+    signal.signal(signal.SIGINT, signal.default_int_handler)
+    signal.signal(signal.SIGTERM, lambda *_: signal.raise_signal(signal.SIGINT))
     with LocalCluster(nodes=3) as cluster, TemporaryDirectory() as mail:
         print("three nodes:", *cluster.urls, flush=True)
         try:

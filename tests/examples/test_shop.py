@@ -203,10 +203,12 @@ async def test_the_facets_of_a_search_count_its_products_and_narrow_it_down(shop
 
 
 @pytest.mark.extended
-def test_a_run_stopped_before_its_audit_does_not_report_success() -> None:
+def test_a_run_stopped_before_its_audit_does_not_report_success_or_leave_a_worker() -> None:
     command = [sys.executable, str(RUN), "--seconds", "100", "--buyers", "1", "--port", "0"]
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as shop:
         assert shop.stdout is not None
         assert any(line.startswith("the page: ") for line in shop.stdout)
         shop.terminate()
+        # The workers share the output, so it ends only if none of them is left running.
+        shop.communicate(timeout=120)
     assert shop.returncode == 130
