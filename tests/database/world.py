@@ -27,7 +27,7 @@ from raftdoc.errors import NodeRemoved
 from raftdoc.ids import CATALOG_GROUP, BootId, ClusterId, GroupId, NodeId, StoreId
 from raftdoc.levels import CLUSTER_VERSION_MAX, CLUSTER_VERSIONS, SERVED_VERSION_MIN
 from raftdoc.limits import COLUMN_DOCUMENTS_MIN, LOG_BYTES_MAX, MIB, NS_PER_MS, QUIESCE_AFTER_MS
-from raftdoc.node.clock import Clock, SystemClock
+from raftdoc.node.clock import Clock
 from raftdoc.node.log_writer import LogWriteTicket
 from raftdoc.node.node import Node
 from raftdoc.query.spill import MemorySpillStore
@@ -44,6 +44,7 @@ from raftdoc.storage.memory import MemoryEngine
 from raftdoc.storage.segments import SegmentStore
 from raftdoc.transport.memory import MemoryHub
 from raftdoc.wire.messages import LinkProbe
+from tests.database.unloaded_clock import UnloadedClock
 from tests.database.virtual_time import SteadyLoop, WorkClock
 
 CLUSTER = ClusterId("test")
@@ -64,7 +65,7 @@ class SteadyClock:
 
     def __init__(self) -> None:
         loop = asyncio.get_running_loop()
-        self._system: Clock = WorkClock(loop) if isinstance(loop, SteadyLoop) else SystemClock()
+        self._system: Clock = WorkClock(loop) if isinstance(loop, SteadyLoop) else UnloadedClock()
         self._seen_ns = self._ns = self._system.now_ns()
         self._wall_ns = self._system.wall_ms() * NS_PER_MS - self._ns
 
