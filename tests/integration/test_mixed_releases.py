@@ -116,7 +116,7 @@ async def test_old_and_new_nodes_return_the_same_results_wherever_the_data_is(
 ) -> None:
     cluster = Cluster.plan(tmp_path, count=2, extra=[*PATIENT, "--replicas", "1"])
     new, old = cluster.nodes
-    old.source = release_or_skip(CLUSTER_VERSIONS[SERVED_VERSION_MIN].release, tmp_path)
+    old.source = release_or_skip(CLUSTER_VERSIONS[SERVED_VERSION_MIN].release)
     ports = {node.id: free_port() for node in cluster.nodes}
     for node in cluster.nodes:
         node.arguments += "--mongo", f"127.0.0.1:{ports[node.id]}"

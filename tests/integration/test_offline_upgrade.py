@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import shutil
 import uuid
 from pathlib import Path
 from typing import Any
@@ -34,7 +35,8 @@ async def _stall(*_, **__):
 
 def plan_old_cluster(place: Path, count: int = 3, version: str = "0.4.0") -> Cluster:
     cluster = Cluster.plan(place, count=count, extra=[*PATIENT, "--log-segment-bytes", "1MiB"])
-    release = release_or_skip(version, place)
+    # A copy, because `stall_at` modifies it.
+    release = shutil.copytree(release_or_skip(version), place / "release")
     for node in cluster.nodes:
         node.source = release
     return cluster

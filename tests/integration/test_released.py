@@ -70,7 +70,7 @@ class Installation:
         """Select the release that runs CLI commands, and that the nodes run after their next start."""
         self._package = package
         for node in self.cluster.nodes:
-            node.source = package
+            node.source = None if package == ROOT else package
 
     def client(self) -> Client:
         return Client([node.url for node in self.cluster.nodes], token=self._token)
@@ -129,7 +129,7 @@ class Installation:
 )
 async def test_data_that_a_release_wrote_is_intact_after_an_upgrade(tmp_path: Path, level: int) -> None:
     installation = Installation(tmp_path, level)
-    installation.use_release(release_or_skip(CLUSTER_VERSIONS[level].release, tmp_path))
+    installation.use_release(release_or_skip(CLUSTER_VERSIONS[level].release))
     async with installation.cluster as cluster:
         await asyncio.to_thread(installation.fill)
         written = await asyncio.to_thread(installation.read)
@@ -148,7 +148,7 @@ async def test_data_that_a_release_wrote_is_intact_after_an_upgrade(tmp_path: Pa
 def test_embedded_database_of_an_earlier_release_is_upgraded_when_it_is_opened(tmp_path: Path, release: str) -> None:
     folder = tmp_path / "folder"
     program = "import raftdoc, sys\nwith raftdoc.open(sys.argv[1]) as c: c.create_database('notes')['notes'].put(1, {})"
-    run_python(release_or_skip(release, tmp_path), "-c", program, folder)
+    run_python(release_or_skip(release), "-c", program, folder)
     with raftdoc.open(folder) as client:
         assert client["notes"]["notes"].get(1) == {"_id": 1}
         assert client.cluster()["level"] == CLUSTER_VERSION_MAX
@@ -170,10 +170,10 @@ def breaking_changes(old: dict[str, Any], new: dict[str, Any]) -> Iterator[str]:
             yield from (f"{name} now requires {each}" for each in now if now[each] and not before.get(each))
 
 
-def test_public_names_flags_routes_and_error_codes_of_every_release_still_exist(tmp_path: Path) -> None:
+def test_public_names_flags_routes_and_error_codes_of_every_release_still_exist() -> None:
     current = read_public_surface(ROOT)
     for release in COMMITS:
-        old = read_public_surface(release_or_skip(release, tmp_path))
+        old = read_public_surface(release_or_skip(release))
         # No manual has shown this method, or its class.
         old["python"].pop("raftdoc.client.cursor.QueryOptions.resolve_id_alias", None)
         assert (old["version"], list(breaking_changes(old, current))) == (release, [])

@@ -192,7 +192,7 @@ async def test_cluster_starts_with_expired_certificates_and_loads_new_ones(tmp_p
 
 
 async def test_node_in_tls_accept_mode_works_with_nodes_of_the_previous_release(tmp_path: Path) -> None:
-    previous_release = release_or_skip(CLUSTER_VERSIONS[SERVED_VERSION_MIN].release, tmp_path)
+    previous_release = release_or_skip(CLUSTER_VERSIONS[SERVED_VERSION_MIN].release)
     cluster = Cluster.plan(tmp_path, extra=FAST)
     files = TlsFiles(tmp_path)
     files.trust(files.issuer)

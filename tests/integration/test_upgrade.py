@@ -20,7 +20,7 @@ pytestmark = [pytest.mark.processes, pytest.mark.timeout(300)]
 async def test_upgrade_rollback_and_upgrade_under_load_lose_and_duplicate_no_write(tmp_path: Path) -> None:
     level = SERVED_VERSION_MIN
     old, new = CLUSTER_VERSIONS[level], CLUSTER_VERSIONS[CLUSTER_VERSION_MAX]
-    release_or_skip(old.release, tmp_path)
+    release_or_skip(old.release)
     async with UpgradeRun(tmp_path, old.release, writers=4, extra=FAST) as run:
         run.load.is_paced = True
         await run.load.wait_for_more_writes(50)

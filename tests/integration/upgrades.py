@@ -128,7 +128,7 @@ class UpgradeRun:
     """A cluster whose nodes switch releases. Entering the context starts three nodes of the older `release`."""
 
     def __init__(self, place: Path, release: str, *, writers: int, extra: list[str] | None = None) -> None:
-        self._old = unpack_release(release, place)
+        self._old = unpack_release(release)
         self.cluster = Cluster.plan(place, extra=extra)
         for node in self.cluster.nodes:
             node.source = self._old

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterable
 from functools import partial
-from pathlib import Path
 from typing import Any
 
 import msgpack
@@ -245,12 +244,12 @@ def record_shards(options: dict[str, Any], documents: Iterable[tuple[DocumentId,
 
 @pytest.mark.extended
 @SEEDS
-def test_random_histories_give_the_state_and_outcomes_of_the_fifth_release(tmp_path: Path, seeds: range) -> None:
+def test_random_histories_give_the_state_and_outcomes_of_the_fifth_release(seeds: range) -> None:
     counts = Counter[tuple[int, str]]()
     histories = [history(seed, counts) for seed in seeds]
     new_ops = Op.DECIDE_GROUP, Op.WATCH_COLLECTION, Op.CREATE_STAGING, Op.SWITCH_COLLECTION, Op.FENCED
     # First compare, because a changed outcome could also be the reason for a low count.
-    compare_with_release(RELEASE, tmp_path, histories)
+    compare_with_release(RELEASE, histories)
     assert find_rare_ops(histories, range(Op.PUT, Op.DECIDE + 1)) == []
     assert [op for op in new_ops if counts[op, "ok"] < 5] == []
     assert counts[Op.DECIDE_GROUP, "ungrouped"]
@@ -258,30 +257,28 @@ def test_random_histories_give_the_state_and_outcomes_of_the_fifth_release(tmp_p
 
 @pytest.mark.extended
 @SEEDS
-def test_random_catalog_histories_give_the_state_and_outcomes_of_the_fifth_release(
-    tmp_path: Path, seeds: range
-) -> None:
+def test_random_catalog_histories_give_the_state_and_outcomes_of_the_fifth_release(seeds: range) -> None:
     histories = [FifthCatalogCommandGenerator(seed, LEVEL).history() for seed in seeds]
     assert find_rare_ops(histories, (Op.SET_ISSUER, Op.SET_ISSUER_KEYS, Op.SET_BACKUP, Op.FORGET_DATABASE)) == []
-    compare_with_release(RELEASE, tmp_path, histories, is_catalog=True)
+    compare_with_release(RELEASE, histories, is_catalog=True)
 
 
 @pytest.mark.extended
-def test_split_gives_the_state_and_outcomes_of_the_fifth_release(tmp_path: Path) -> None:
-    compare_with_release(RELEASE, tmp_path, record_split(partial(RecordingRunner, LEVEL)))
+def test_split_gives_the_state_and_outcomes_of_the_fifth_release() -> None:
+    compare_with_release(RELEASE, record_split(partial(RecordingRunner, LEVEL)))
 
 
 @pytest.mark.extended
-def test_ids_that_differ_in_case_have_the_shards_and_claims_of_the_fifth_release(tmp_path: Path) -> None:
+def test_ids_that_differ_in_case_have_the_shards_and_claims_of_the_fifth_release() -> None:
     documents = [(id, b'{"_id":"%b","email":%d}' % (id.encode(), n)) for n, id in enumerate(IDS_IN_BOTH_CASES)]
     histories = [each for collation in COLLATIONS for each in record_shards({"collation": collation}, documents)]
-    compare_with_release(RELEASE, tmp_path, histories)
+    compare_with_release(RELEASE, histories)
 
 
 @pytest.mark.extended
-def test_every_kind_of_change_gives_the_state_and_outcome_of_the_fifth_release(tmp_path: Path) -> None:
+def test_every_kind_of_change_gives_the_state_and_outcome_of_the_fifth_release() -> None:
     # Short histories, because every idempotency key stays in the state, which is hashed after each entry.
     setup, changes = build_change_entries(LEVEL)
     entries = [(1_000, payload) for _, payload in changes]
     starts = range(0, len(entries), 50)
-    compare_with_release(RELEASE, tmp_path, [[(1_000, setup), *entries[start : start + 50]] for start in starts])
+    compare_with_release(RELEASE, [[(1_000, setup), *entries[start : start + 50]] for start in starts])

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from itertools import product
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -85,8 +84,8 @@ def build_change_entries(level: int) -> tuple[bytes, list[tuple[str, bytes]]]:
 
 
 @pytest.mark.extended
-def test_replicas_of_the_first_and_the_current_release_do_not_diverge(tmp_path: Path) -> None:
-    first_release = release_or_skip("0.1.0", tmp_path)
+def test_replicas_of_the_first_and_the_current_release_do_not_diverge() -> None:
+    first_release = release_or_skip("0.1.0")
     setup, asked = build_change_entries(CLUSTER_VERSION_MIN)
     whats, payloads = zip(("the indexes", setup), *asked, strict=True)
     history = list(enumerate(payloads, start=1_001))

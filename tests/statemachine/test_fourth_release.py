@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Iterable
-from pathlib import Path
 from random import Random
 from typing import Any, get_args
 
@@ -268,32 +267,30 @@ def find_rare_ops(histories: list[History], ops: Iterable[int]) -> list[int]:
 
 @pytest.mark.extended
 @SEEDS
-def test_random_histories_give_the_state_and_outcomes_of_the_fourth_release(tmp_path: Path, seeds: range) -> None:
+def test_random_histories_give_the_state_and_outcomes_of_the_fourth_release(seeds: range) -> None:
     histories = [history(seed) for seed in seeds]
     new_ops = Op.FOLLOWING, Op.SET_SIZE_LIMIT, Op.REGISTER_KEY
     assert find_rare_ops(histories, (*range(Op.PUT, Op.DECIDE + 1), Op.BUILD_INDEX, *new_ops)) == []
-    compare_with_release(RELEASE, tmp_path, histories)
+    compare_with_release(RELEASE, histories)
 
 
 @pytest.mark.extended
 @SEEDS
-def test_random_catalog_histories_give_the_state_and_outcomes_of_the_fourth_release(
-    tmp_path: Path, seeds: range
-) -> None:
+def test_random_catalog_histories_give_the_state_and_outcomes_of_the_fourth_release(seeds: range) -> None:
     histories = [CatalogCommandGenerator(seed).history() for seed in seeds]
     assert find_rare_ops(histories, (Op.CHANGE_POLICY, Op.CHANGE_QUOTA, Op.FOLLOW_CLUSTER, Op.ARCHIVE_LAYOUT)) == []
-    compare_with_release(RELEASE, tmp_path, histories, is_catalog=True)
+    compare_with_release(RELEASE, histories, is_catalog=True)
 
 
 @pytest.mark.extended
-def test_split_gives_the_state_and_outcomes_of_the_fourth_release(tmp_path: Path) -> None:
-    compare_with_release(RELEASE, tmp_path, record_split(RecordingRunner))
+def test_split_gives_the_state_and_outcomes_of_the_fourth_release() -> None:
+    compare_with_release(RELEASE, record_split(RecordingRunner))
 
 
 @pytest.mark.extended
-def test_every_kind_of_change_gives_the_state_and_outcome_of_the_fourth_release(tmp_path: Path) -> None:
+def test_every_kind_of_change_gives_the_state_and_outcome_of_the_fourth_release() -> None:
     # Short histories, because every idempotency key stays in the state, which is hashed after each entry.
     setup, changes = build_change_entries(LEVEL)
     entries = [(1_000, payload) for _, payload in changes]
     starts = range(0, len(entries), 50)
-    compare_with_release(RELEASE, tmp_path, [[(1_000, setup), *entries[start : start + 50]] for start in starts])
+    compare_with_release(RELEASE, [[(1_000, setup), *entries[start : start + 50]] for start in starts])

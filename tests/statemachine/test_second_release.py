@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections import Counter
-from pathlib import Path
 from random import Random
 from typing import Any
 
@@ -222,10 +221,8 @@ def history(seed: int) -> list[tuple[int, bytes]]:
     return [asker.entry(1 if seed % 3 == 0 and number < ENTRY_COUNT / 2 else LEVEL) for number in range(ENTRY_COUNT)]
 
 
-def compare_with_release(
-    version: str, place: Path, histories: list[list[tuple[int, bytes]]], *, is_catalog: bool = False
-) -> None:
-    release = release_or_skip(version, place)
+def compare_with_release(version: str, histories: list[list[tuple[int, bytes]]], *, is_catalog: bool = False) -> None:
+    release = release_or_skip(version)
     payloads = [payload for each in histories for _, payload in each]
     before, after = (
         replay_with_release(release, histories, answers=True, is_catalog=is_catalog),
@@ -237,17 +234,17 @@ def compare_with_release(
 
 @pytest.mark.extended
 @pytest.mark.parametrize("seeds", [range(6), pytest.param(range(6, 200), marks=pytest.mark.long)], ids=["some", "many"])
-def test_random_histories_give_the_state_and_outcomes_of_the_second_release(tmp_path: Path, seeds: range) -> None:
+def test_random_histories_give_the_state_and_outcomes_of_the_second_release(seeds: range) -> None:
     histories = [history(seed) for seed in seeds]
     ops = Counter(command[0] for each in histories for _, payload in each for command in msgpack.unpackb(payload))
     assert [op for op in (*range(Op.PUT, Op.DECIDE + 1), Op.BUILD_INDEX, Op.EXPIRE, Op.FINISH) if ops[op] < 5] == []
-    compare_with_release("0.2.0", tmp_path, histories)
+    compare_with_release("0.2.0", histories)
 
 
-def test_every_kind_of_change_gives_the_state_and_outcome_of_the_second_release(tmp_path: Path) -> None:
+def test_every_kind_of_change_gives_the_state_and_outcome_of_the_second_release() -> None:
     # Short histories, because every idempotency key stays in the state, which is hashed after each entry.
     setup, changes = build_change_entries(LEVEL)
     entries = [(1_000, payload) for _, payload in changes]
     compare_with_release(
-        "0.2.0", tmp_path, [[(1_000, setup), *entries[start : start + 50]] for start in range(0, len(entries), 50)]
+        "0.2.0", [[(1_000, setup), *entries[start : start + 50]] for start in range(0, len(entries), 50)]
     )

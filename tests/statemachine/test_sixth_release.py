@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections import Counter
 from functools import partial
-from pathlib import Path
 from random import Random
 
 import pytest
@@ -154,40 +153,38 @@ def record_keyed_shards(seed: int, codes: Counter[str]) -> list[History]:
 
 @pytest.mark.extended
 @SEEDS
-def test_random_histories_give_the_state_and_outcomes_of_the_sixth_release(tmp_path: Path, seeds: range) -> None:
+def test_random_histories_give_the_state_and_outcomes_of_the_sixth_release(seeds: range) -> None:
     counts = Counter[tuple[int, str]]()
     # First compare, because a changed outcome could also be the reason for a low count.
-    compare_with_release(RELEASE, tmp_path, [history(seed, counts) for seed in seeds])
+    compare_with_release(RELEASE, [history(seed, counts) for seed in seeds])
     assert [code for code in ("ok", "access_denied", "too_large") if counts[Op.GUARDED, code] < 5] == []
     assert [op for op in (Op.TRANSACTION, Op.CREATE_COLLECTION) if counts[op, "ok"] < 5] == []
 
 
 @pytest.mark.extended
 @SEEDS
-def test_random_catalog_histories_give_the_state_and_outcomes_of_the_sixth_release(
-    tmp_path: Path, seeds: range
-) -> None:
+def test_random_catalog_histories_give_the_state_and_outcomes_of_the_sixth_release(seeds: range) -> None:
     histories = [SixthCatalogCommandGenerator(seed, LEVEL).history() for seed in seeds]
     assert find_rare_ops(histories, (Op.SET_ISSUER, Op.SET_BAN, Op.QUEUE_SPLIT, Op.PLACE_GROUP, Op.BEGIN_SPLIT)) == []
-    compare_with_release(RELEASE, tmp_path, histories, is_catalog=True)
+    compare_with_release(RELEASE, histories, is_catalog=True)
 
 
 @pytest.mark.extended
-def test_split_gives_the_state_and_outcomes_of_the_sixth_release(tmp_path: Path) -> None:
-    compare_with_release(RELEASE, tmp_path, record_split(partial(RecordingRunner, LEVEL)))
+def test_split_gives_the_state_and_outcomes_of_the_sixth_release() -> None:
+    compare_with_release(RELEASE, record_split(partial(RecordingRunner, LEVEL)))
 
 
 @pytest.mark.extended
-def test_shard_keys_give_the_bindings_and_outcomes_of_the_sixth_release(tmp_path: Path) -> None:
+def test_shard_keys_give_the_bindings_and_outcomes_of_the_sixth_release() -> None:
     codes = Counter[str]()
-    compare_with_release(RELEASE, tmp_path, [each for seed in range(3) for each in record_keyed_shards(seed, codes)])
+    compare_with_release(RELEASE, [each for seed in range(3) for each in record_keyed_shards(seed, codes)])
     assert codes.keys() >= {"ok", "moved", "unbound"}
 
 
 @pytest.mark.extended
-def test_every_kind_of_change_gives_the_state_and_outcome_of_the_sixth_release(tmp_path: Path) -> None:
+def test_every_kind_of_change_gives_the_state_and_outcome_of_the_sixth_release() -> None:
     # Short histories, because every idempotency key stays in the state, which is hashed after each entry.
     setup, changes = build_change_entries(LEVEL)
     entries = [(1_000, payload) for _, payload in changes]
     starts = range(0, len(entries), 50)
-    compare_with_release(RELEASE, tmp_path, [[(1_000, setup), *entries[start : start + 50]] for start in starts])
+    compare_with_release(RELEASE, [[(1_000, setup), *entries[start : start + 50]] for start in starts])

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections import Counter
-from pathlib import Path
 from typing import Any
 
 import msgpack
@@ -111,17 +110,17 @@ def history(seed: int) -> list[tuple[int, bytes]]:
 
 @pytest.mark.extended
 @pytest.mark.parametrize("seeds", [range(6), pytest.param(range(6, 200), marks=pytest.mark.long)], ids=["some", "many"])
-def test_random_histories_give_the_state_and_outcomes_of_the_third_release(tmp_path: Path, seeds: range) -> None:
+def test_random_histories_give_the_state_and_outcomes_of_the_third_release(seeds: range) -> None:
     histories = [history(seed) for seed in seeds]
     ops = Counter(command[0] for each in histories for _, payload in each for command in msgpack.unpackb(payload))
     assert [op for op in (*range(Op.PUT, Op.DECIDE + 1), Op.BUILD_INDEX, *NEW_OPS) if ops[op] < 5] == []
-    compare_with_release(RELEASE, tmp_path, histories)
+    compare_with_release(RELEASE, histories)
 
 
 @pytest.mark.extended
-def test_every_kind_of_change_gives_the_state_and_outcome_of_the_third_release(tmp_path: Path) -> None:
+def test_every_kind_of_change_gives_the_state_and_outcome_of_the_third_release() -> None:
     # Short histories, because every idempotency key stays in the state, which is hashed after each entry.
     setup, changes = build_change_entries(LEVEL)
     entries = [(1_000, payload) for _, payload in changes]
     starts = range(0, len(entries), 50)
-    compare_with_release(RELEASE, tmp_path, [[(1_000, setup), *entries[start : start + 50]] for start in starts])
+    compare_with_release(RELEASE, [[(1_000, setup), *entries[start : start + 50]] for start in starts])
