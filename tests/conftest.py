@@ -159,18 +159,15 @@ def pytest_collection_finish() -> None:
     Each scan took a third of a second, and in-process nodes start an election after half of that time.
     """
     gc.freeze()
-    # The same threshold as in a node. With Python's default, garbage collection takes 5 % of the test time.
-    gc.set_threshold(20_000)
+    # With this threshold, the nodes of most tests are garbage by the next collection, and so are scanned only once.
+    gc.set_threshold(100_000)
 
 
-def slow_election_cluster(node_count: int) -> LocalCluster:
-    """Return a cluster with a long election timeout.
+def create_cluster(node_count: int) -> LocalCluster:
+    # Import late, after `PlainImports` is installed.
+    from tests.support.forked import ForkedCluster
 
-    A node rejects writes when its disk stalls for half the election timeout, which can happen on a busy machine.
-    """
-    from raftdoc.testing import LocalCluster
-
-    return LocalCluster(node_count, settings={"election-timeout-ms": "3000"})
+    return ForkedCluster(node_count)
 
 
 _running = ExitStack()
@@ -179,7 +176,7 @@ _running = ExitStack()
 @cache
 def shared_cluster() -> LocalCluster:
     _running.callback(shared_cluster.cache_clear)
-    return _running.enter_context(slow_election_cluster(3))
+    return _running.enter_context(create_cluster(3))
 
 
 @pytest.hookimpl(trylast=True)
@@ -203,9 +200,9 @@ def isolate_user_files(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Non
 
 @pytest.fixture(scope="module")
 def raftdoc_cluster(request: pytest.FixtureRequest) -> Iterator[LocalCluster]:
-    """Override the public fixture to use long election timeouts. The mark `one_node` selects a single node."""
+    """Override the public fixture to use a `ForkedCluster`. The mark `one_node` selects a single node."""
     if has_one_node(request.node):
-        with slow_election_cluster(1) as cluster:
+        with create_cluster(1) as cluster:
             yield cluster
     else:
         yield shared_cluster()

@@ -7,7 +7,6 @@ import os
 import re
 import shutil
 import subprocess
-import sys
 from pathlib import Path
 from typing import Any
 
@@ -22,6 +21,7 @@ from raftdoc.storage.log.segments import parse_segment_name
 from raftdoc.storage.rocksdb import RocksEngine
 from raftdoc.tools.recovery.stopped_node import open_stopped
 from tests.cli.dev_process import DevProcess
+from tests.support.forked import run_forked
 
 pytestmark = pytest.mark.processes
 DOCUMENTS = "/v1/dbs/shop/collections/orders/docs"
@@ -52,8 +52,7 @@ def data(written: Path, tmp_path: Path) -> Path:
 
 
 def inspect(data: Path, *arguments: str) -> subprocess.CompletedProcess[str]:
-    command = [sys.executable, "-m", "raftdoc", "inspect", str(data), *arguments]
-    return subprocess.run(command, capture_output=True, text=True, check=False, timeout=60)
+    return run_forked("inspect", str(data), *arguments)
 
 
 def read_files(directory: Path) -> dict[str, bytes]:

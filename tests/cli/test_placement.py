@@ -14,6 +14,7 @@ from raftdoc.testing import LocalCluster
 from raftdoc.tools.backup.archive import BackupArchive
 from raftdoc.tools.backup.manifest import MANIFEST_FILE, format_time
 from raftdoc.tools.backup.target import Folder
+from tests.support.forked import ForkedCluster
 
 pytestmark = [pytest.mark.extended, pytest.mark.processes, pytest.mark.timeout(300)]
 
@@ -22,7 +23,7 @@ Run = Callable[..., int]
 
 @pytest.fixture(scope="module")
 def cluster() -> Iterator[LocalCluster]:
-    with LocalCluster(1, settings={"region": "eu"}) as cluster:
+    with ForkedCluster(1, settings={"region": "eu"}) as cluster:
         yield cluster
 
 

@@ -11,6 +11,7 @@ import pytest
 from raftdoc.client import errors
 from raftdoc.client.blocking import Client
 from raftdoc.testing import LocalCluster
+from tests.support.forked import ForkedCluster
 
 pytestmark = pytest.mark.processes
 PASSWORD = "correct hörse"
@@ -19,7 +20,7 @@ PASSWORD = "correct hörse"
 @pytest.fixture(scope="module")
 def locked() -> Iterator[LocalCluster]:
     """A one-node cluster that requires authentication. Its administrator is ada."""
-    with LocalCluster(nodes=1) as cluster:
+    with ForkedCluster(nodes=1) as cluster:
         with Client(cluster.urls) as client:
             assert client.whoami()["locked"] is False
             client.create_database("shop")

@@ -12,9 +12,9 @@ import pytest
 from raftdoc import AsyncClient, Client, LiveState
 from raftdoc.client import errors
 from raftdoc.client.options import Session
-from raftdoc.testing import LocalCluster
 from tests.benchmarks.measure_live import find_serving_nodes
 from tests.client.scripted import Received, ScriptedServer, run_servers
+from tests.support.forked import QUICK_FAILOVER, ForkedCluster
 
 HEAD = b"HTTP/1.1 200 OK\r\nRaftdoc-Node: n1\r\nContent-Type: text/event-stream\r\nTransfer-Encoding: chunked\r\n\r\n"
 A, B = {"_id": "a"}, {"_id": "b"}
@@ -84,7 +84,7 @@ def test_a_snapshot_includes_a_write_by_its_indexes_also_across_a_split(
 
 @pytest.mark.processes
 async def test_live_queries_continue_after_their_node_is_killed() -> None:
-    with LocalCluster(nodes=3) as cluster:
+    with ForkedCluster(nodes=3, settings=QUICK_FAILOVER) as cluster:
         async with AsyncClient(cluster.urls) as client:
             shop = (await client.create_database("shop")).with_options(session=client.session())
             queries = {"newest": {"collection": "orders", "sort": [("n", -1)], "limit": 1}}

@@ -17,7 +17,7 @@ import raftdoc
 from raftdoc import AsyncDatabase, CallOptions, Client, Long, MigrationFailed
 from raftdoc.cli.main import main
 from raftdoc.client.migrations.runner import ERROR_CHARACTERS_MAX
-from raftdoc.testing import LocalCluster
+from tests.support.forked import QUICK_FAILOVER, ForkedCluster
 from tests.support.long import extended_case
 
 pytestmark = [pytest.mark.one_node, pytest.mark.processes]
@@ -445,7 +445,7 @@ def test_every_document_is_changed_once_under_kills_of_two_runners_and_of_nodes(
     folder.mkdir()
     write(folder, "0001_a", "def up(db):\n    db['c'].update_many({}, {'$inc': {'n': 1}})\n")
     program = "import raftdoc, sys; raftdoc.migrate(raftdoc.Client(sys.argv[2:])['shop'], sys.argv[1], lease_s=1)"
-    with LocalCluster(3) as cluster, Client(cluster.urls, timeout_s=60) as client:
+    with ForkedCluster(3, settings=QUICK_FAILOVER) as cluster, Client(cluster.urls, timeout_s=60) as client:
         documents = client.create_database("shop", {"parts": 2})["c"]
         documents.insert_many({"_id": id, "n": 0} for id in range(count))
         for number, reached in enumerate(sorted(chance.sample(range(count), 6))):

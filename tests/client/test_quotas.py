@@ -15,6 +15,7 @@ import pytest
 import raftdoc
 from raftdoc.cli.main import main
 from raftdoc.testing import LocalCluster
+from tests.support.forked import ForkedCluster
 
 pytestmark = [pytest.mark.processes, pytest.mark.one_node]
 
@@ -67,7 +68,7 @@ def test_a_full_database_is_backed_up_and_restored_with_its_quota(
 def test_the_processes_of_a_node_share_one_rate() -> None:
     """Any slowness only lowers the number of admitted requests, and lengthens the time that bounds it."""
     rate, admitted = 20, 0
-    with LocalCluster(1, settings={"cores": "2"}) as cluster, raftdoc.Client(cluster.urls) as client:
+    with ForkedCluster(1, settings={"cores": "2"}) as cluster, raftdoc.Client(cluster.urls) as client:
         client.create_database("shop", {"quota": {"requests_per_s": rate}})
         addresses = [urlsplit(member["http"]).netloc for member in client.cluster()["members"]]
         assert len(addresses) >= 2

@@ -15,7 +15,7 @@ from urllib.request import urlopen
 import pytest
 import yaml
 
-from raftdoc.testing import LocalCluster
+from tests.support.forked import ForkedCluster
 
 from .deployment import DEPLOY, load_yaml_documents
 
@@ -50,7 +50,7 @@ def panels() -> dict[str, str]:
 @pytest.fixture(scope="module")
 def metrics() -> Iterator[dict[str, set[str]]]:
     """The labels of each metric of a running node."""
-    with LocalCluster(nodes=2) as cluster, urlopen(cluster.url("n1") + "/metrics", timeout=60) as answer:
+    with ForkedCluster(nodes=2) as cluster, urlopen(cluster.url("n1") + "/metrics", timeout=60) as answer:
         found: dict[str, set[str]] = defaultdict(set)
         for line in answer.read().decode().splitlines():
             if line.startswith("# TYPE "):

@@ -15,9 +15,9 @@ from pathlib import Path
 
 import pytest
 
-from raftdoc.testing import LocalCluster
 from raftdoc.testing.cluster import reserve_port
 from tests.deploy.deployment import DEPLOY
+from tests.support.forked import ForkedCluster
 
 NGINX = Path(shutil.which("nginx") or "/usr/sbin/nginx")
 STREAM_MODULE = NGINX.parent.parent / "lib/nginx/modules/ngx_stream_module.so"
@@ -61,9 +61,9 @@ def run_nginx(nodes: Sequence[str], ready_addresses: Sequence[str], folder: Path
                 process.kill()
 
 
-class ClusterWithReadyPorts(LocalCluster):
+class ClusterWithReadyPorts(ForkedCluster):
     def __init__(self, ready_ports: Sequence[int]) -> None:
-        super().__init__(len(ready_ports), settings={"election-timeout-ms": "3000"})
+        super().__init__(len(ready_ports))
         self._ready_ports = dict(zip(self.nodes, ready_ports, strict=True))
 
     def _build_command(self, node: str) -> list[str]:

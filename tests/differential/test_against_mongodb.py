@@ -11,9 +11,9 @@ from pymongo import MongoClient
 from pymongo.errors import OperationFailure
 
 from raftdoc import Client
-from raftdoc.testing import LocalCluster
 from tests.cli.dev_process import reserve_ports
 from tests.support import mongodb_servers
+from tests.support.forked import ForkedCluster
 
 from .comparison import ComparedRead
 from .program import VISIBLE, RandomProgram
@@ -42,7 +42,7 @@ def servers(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ComparedServer
     settings = {"mongo": f"127.0.0.1:{port}", "column-documents-min": "0", "election-timeout-ms": "3000"}
     with (
         mongodb_servers.run_replica_set(tmp_path_factory.mktemp("mongodb")) as deployment,
-        LocalCluster(1, settings=settings) as cluster,
+        ForkedCluster(1, settings=settings) as cluster,
     ):
         with Client(cluster.urls) as anonymous:
             anonymous.create_user("root", PASSWORD, roles=["root"])

@@ -25,6 +25,7 @@ from raftdoc.api.openapi import describe_api
 from raftdoc.testing.cluster import reserve_port
 from tests.api.contract import Contract
 from tests.api.wire import WireResponse
+from tests.support.forked import ForkedCommand
 
 READY_TIMEOUT_S = 120.0
 """The timeout for anything that must eventually happen. It is generous because the machine may be busy."""
@@ -70,7 +71,7 @@ class NodeProcess:
     peer_port: int
     data: Path
     arguments: list[str]
-    process: subprocess.Popen[bytes] | None = None
+    process: subprocess.Popen[bytes] | ForkedCommand | None = None
     source: Path | None = None
     """The folder with the package of another release, or None to run this checkout."""
     scheme: str = "http"
@@ -85,6 +86,10 @@ class NodeProcess:
 
     def start(self) -> None:
         assert self.process is None, f"{self.id} runs"
+        # A benchmark, which runs outside pytest, measures nodes that were started as users start them.
+        if self.source is None and "PYTEST_CURRENT_TEST" in os.environ:
+            self.process = ForkedCommand(["serve", *self.arguments], self.log_path)
+            return
         with self.log_path.open("ab") as output:
             self.process = subprocess.Popen(
                 [sys.executable, "-m", "raftdoc", "serve", *self.arguments],

@@ -11,6 +11,7 @@ from raftdoc.client.blocking import Client
 from raftdoc.testing import LocalCluster
 from raftdoc.tools.bench import exposition
 from raftdoc.tools.bench.neighbours import BASELINE_NAME, NeighboursFailed, run_neighbours
+from tests.support.forked import ForkedCluster
 
 pytestmark = [pytest.mark.extended, pytest.mark.processes, pytest.mark.timeout(300)]
 
@@ -46,7 +47,7 @@ def test_heavy_requests_run_off_the_event_loop_and_cause_no_leader_change() -> N
 
 
 def test_heavy_requests_change_no_collection_of_an_application() -> None:
-    with LocalCluster(1) as cluster, Client(cluster.urls) as client:
+    with ForkedCluster(1) as cluster, Client(cluster.urls) as client:
 
         def run() -> None:
             run_neighbours(cluster.urls, "shop", key_count=1, only=["deletion by range"], on_row=lambda _: None)

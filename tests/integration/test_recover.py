@@ -12,6 +12,7 @@ import pytest
 
 from raftdoc.client.control import call
 from tests.integration.processes import DOCS, FAST, Cluster, NodeProcess
+from tests.support.forked import run_forked
 
 pytestmark = [pytest.mark.extended, pytest.mark.processes, pytest.mark.timeout(300)]
 
@@ -140,10 +141,7 @@ async def test_wholly_lost_database_rejects_requests_until_it_is_restored(tmp_pa
         survivor = next(node for node in cluster.nodes if node.id not in info["replicas"])
 
         def backup(action: str) -> subprocess.CompletedProcess[str]:
-            words = "backup", action, "shop", str(tmp_path / "backups"), "--url", survivor.url
-            return subprocess.run(
-                [sys.executable, "-m", "raftdoc", *words], capture_output=True, text=True, check=False
-            )
+            return run_forked("backup", action, "shop", str(tmp_path / "backups"), "--url", survivor.url)
 
         assert (await asyncio.to_thread(backup, "create")).returncode == 0
         for node in cluster.nodes:

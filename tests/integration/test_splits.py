@@ -16,7 +16,6 @@ from raftdoc.cli.main import main
 from raftdoc.client.client import AsyncClient
 from raftdoc.client.errors import Conflict, DuplicateKey, InvalidRequest
 from raftdoc.database.backups.options import ScheduleSettings
-from raftdoc.testing import LocalCluster
 from raftdoc.testing.cluster import reserve_port
 from raftdoc.tools.backup import copy_database
 from raftdoc.tools.backup.archive import BackupArchive
@@ -29,6 +28,7 @@ from raftdoc.tools.backup.restore import restore
 from raftdoc.tools.backup.take import BackupReader
 from raftdoc.tools.backup.target import Folder
 from raftdoc.tools.progress import Progress
+from tests.support.forked import ForkedCluster
 
 pytestmark = pytest.mark.extended
 
@@ -46,7 +46,7 @@ class RunningNode:
 def served() -> Iterator[RunningNode]:
     with closing(reserve_port()) as held:
         port = held.getsockname()[1]
-        with LocalCluster(1, settings={"mongo": f"127.0.0.1:{port}"}) as cluster:
+        with ForkedCluster(1, settings={"mongo": f"127.0.0.1:{port}"}) as cluster:
             yield RunningNode(cluster.urls[0], port)
 
 

@@ -23,10 +23,10 @@ from pymongo.errors import DuplicateKeyError
 
 import raftdoc
 from raftdoc import AsyncClient, Client
-from raftdoc.testing import LocalCluster
 from tests.cli.dev_process import DevProcess, reserve_ports, wait_for_leader
 from tests.support.application_tracing import global_tracer
 from tests.support.collector import Collector, ReceivedSpan, run_collector
+from tests.support.forked import ForkedCluster
 
 pytestmark = pytest.mark.processes
 ORDERS = "/v1/dbs/shop/collections/orders"
@@ -240,7 +240,7 @@ def test_a_dead_collector_blocks_nothing_and_does_not_flood_the_log(
         monkeypatch.setenv("OTEL_EXPORTER_OTLP_HEADERS", f"authorization {SECRET}")
         monkeypatch.setenv("OTEL_BSP_MAX_QUEUE_SIZE", "16")
         monkeypatch.setenv("OTEL_BSP_MAX_EXPORT_BATCH_SIZE", "4")
-        with LocalCluster(1) as cluster:
+        with ForkedCluster(1) as cluster:
             with Client(cluster.urls) as client:
                 orders = client.create_database("shop")["orders"]
                 for number in range(100):

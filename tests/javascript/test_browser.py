@@ -12,8 +12,8 @@ import orjson
 import pytest
 
 from raftdoc import Client
-from raftdoc.testing import LocalCluster
 from tests.auth.provider import Provider
+from tests.support.forked import ForkedCluster
 from tests.ui.conftest import PATIENCE_MS, browser  # noqa: F401
 
 from .conftest import CLIENT
@@ -64,7 +64,7 @@ def site() -> Iterator[Site]:
     with ThreadingHTTPServer(("127.0.0.1", 0), partial(QuietHandler, directory=str(CLIENT))) as pages:
         Thread(target=pages.serve_forever, daemon=True).start()
         url = f"http://127.0.0.1:{pages.server_port}"
-        with LocalCluster(1, settings={"cors-origins": url}) as cluster:
+        with ForkedCluster(1, settings={"cors-origins": url}) as cluster:
             with Client(cluster.urls) as first:
                 first.create_database("app")
                 first.create_user("root", password="correct horse", roles=["root"])

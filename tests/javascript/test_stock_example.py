@@ -14,7 +14,7 @@ import pytest
 
 from raftdoc import Client
 from raftdoc.client.control import call
-from raftdoc.testing import LocalCluster
+from tests.support.forked import ForkedCluster
 
 from .conftest import REPOSITORY
 
@@ -43,7 +43,7 @@ def test_a_write_with_a_lost_response_applies_once_and_the_feed_survives_node_lo
     example = shutil.copy(REPOSITORY / "examples" / "javascript" / "stock.mjs", project)
     lost: list[int] = []
     with (
-        LocalCluster(1) as cluster,
+        ForkedCluster(1) as cluster,
         Client(cluster.urls) as client,
         response_dropping_proxy(cluster.urls[0], lost) as proxy,
     ):

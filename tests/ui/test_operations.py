@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from raftdoc.testing import LocalCluster
+from tests.support.forked import ForkedCluster
 
 from .conftest import BrowserTab, expect, open_tab
 from .test_slips import press_and_hold
@@ -72,7 +73,7 @@ def test_a_request_in_progress_is_cancelled(
 
 
 def test_the_first_user_locks_the_cluster_and_makes_a_token(browser: Browser) -> None:
-    with LocalCluster(nodes=1) as cluster:
+    with ForkedCluster(nodes=1) as cluster:
         look = open_tab(browser, cluster.urls[0])
         page = look.open_page("operations/users")
         page.get_by_role("button", name="Create the first user").click()

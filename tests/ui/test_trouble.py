@@ -18,6 +18,7 @@ from raftdoc.client.control import call
 from raftdoc.testing import LocalCluster, LocalIssuer
 from tests.cli.dev_process import wait_for_leader, wait_until
 from tests.integration.processes import free_port
+from tests.support.forked import QUICK_FAILOVER, ForkedCluster
 
 from .conftest import PATIENCE_MS, BrowserTab, expect, open_tab
 from .test_data import IMPORT, OF_A_NODE, import_one_document, result_of_import
@@ -30,7 +31,7 @@ pytestmark = [pytest.mark.extended, pytest.mark.processes]
 
 @pytest.fixture(scope="module")
 def cluster() -> Iterator[LocalCluster]:
-    with LocalCluster(nodes=3) as cluster:
+    with ForkedCluster(nodes=3, settings=QUICK_FAILOVER) as cluster:
         yield cluster
 
 
@@ -157,7 +158,7 @@ def test_leadership_can_be_transferred_from_the_members_page(browser: Browser, c
 
 @pytest.fixture(scope="module")
 def locked() -> Iterator[LocalCluster]:
-    with LocalCluster(nodes=1) as cluster:
+    with ForkedCluster(nodes=1) as cluster:
         with Client(cluster.urls) as client:
             client.create_database("shop").collection("orders").put("a", {"n": 1})
             client.create_user("ada", password="correct horse", roles=["root"])

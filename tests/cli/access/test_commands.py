@@ -17,6 +17,7 @@ from raftdoc.client.watch import Change
 from raftdoc.testing import LocalCluster
 from tests.auth.provider import AUDIENCE, Provider
 from tests.cli.access.terminal import Terminal
+from tests.support.forked import ForkedCluster
 
 pytestmark = pytest.mark.processes
 PASSWORD = "correct hörse"
@@ -26,7 +27,7 @@ NEEDS_LOGIN = 77
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
     """A one-node cluster that requires authentication. Its administrator is ada."""
-    with LocalCluster(nodes=1) as cluster:
+    with ForkedCluster(nodes=1) as cluster:
         terminal = Terminal(tmp_path_factory.mktemp("home"), cluster.urls[0])
         assert terminal.run("shell", "-c", "create shop", "-c", 'put orders 1 {"qty": 3}').code == 0
         refused = terminal.run("user", "add", "ada")
@@ -383,7 +384,7 @@ def test_help_documents_exit_code_for_missing_permission(ada: Terminal) -> None:
 def test_copy_uses_separate_login_for_target_cluster(ada: Terminal) -> None:
     token = ada.run("token", "create", "copy").output.strip()
     copy = ("copy", "shop", "shop", "--to")
-    with LocalCluster(nodes=1) as other:
+    with ForkedCluster(nodes=1) as other:
         (there,) = other.urls
         assert ada.run("user", "add", "eve", "--role", "root", "--url", there, typed=(PASSWORD, PASSWORD)).code == 0
         refused = ada.run(*copy, there, token=token)

@@ -9,7 +9,7 @@ import pytest
 
 from raftdoc.cli.main import main
 from raftdoc.client.blocking import Client, Database
-from raftdoc.testing import LocalCluster
+from tests.support.forked import ForkedCluster
 
 pytestmark = [pytest.mark.extended, pytest.mark.processes, pytest.mark.timeout(300)]
 
@@ -19,7 +19,7 @@ def _contents(database: Database) -> dict[str, Any]:
 
 
 def test_restore_preserves_insertion_order_views_and_validators(tmp_path: Path) -> None:
-    with LocalCluster(settings={"backup-folder": str(tmp_path)}) as cluster, Client(cluster.urls) as client:
+    with ForkedCluster(settings={"backup-folder": str(tmp_path)}) as cluster, Client(cluster.urls) as client:
 
         def run(*arguments: str) -> None:
             assert main([*arguments, "--url", cluster.urls[0]]) == 0

@@ -24,6 +24,7 @@ from raftdoc.tools.backup.compaction import merge_backups
 from raftdoc.tools.backup.definitions import definition_of, find_definitions
 from raftdoc.tools.backup.manifest import MANIFEST_FILE, Manifest, format_time, without_internal_index
 from raftdoc.tools.backup.target import Folder
+from tests.support.forked import ForkedCluster
 
 pytestmark = [pytest.mark.extended, pytest.mark.processes, pytest.mark.timeout(60)]
 
@@ -34,7 +35,7 @@ CENTURY_S = 60 * 365 * 86400
 
 @pytest.fixture(scope="module")
 def cluster() -> Iterator[LocalCluster]:
-    with LocalCluster(1) as cluster:
+    with ForkedCluster(1) as cluster:
         yield cluster
 
 

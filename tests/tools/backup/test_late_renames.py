@@ -11,8 +11,8 @@ import pytest
 from raftdoc.cli.main import main
 from raftdoc.client.blocking import Client
 from raftdoc.statemachine.documents.update_steps import ATOMIC_STEPS_MAX
-from raftdoc.testing import LocalCluster
 from raftdoc.tools.backup.take import BackupReader
+from tests.support.forked import ForkedCluster
 
 pytestmark = [pytest.mark.extended, pytest.mark.processes, pytest.mark.timeout(300)]
 
@@ -32,7 +32,7 @@ def test_manual_backup_continues_if_an_unread_collection_is_renamed(
                     yield found[:1]
                     return
 
-    with LocalCluster(nodes=1) as cluster, Client(cluster.urls) as client:
+    with ForkedCluster(nodes=1) as cluster, Client(cluster.urls) as client:
         shop = client.create_database("shop")
         shop["orders"].put("42", {})
         shop["tmp"].put("ink", {})
@@ -48,7 +48,7 @@ def test_manual_backup_continues_if_an_unread_collection_is_renamed(
 @pytest.mark.parametrize("parts", [1, 2])
 def test_incremental_backup_has_the_result_of_a_large_out(tmp_path: Path, parts: int) -> None:
     numbers = [{"$project": {"n": {"$range": [0, ATOMIC_STEPS_MAX + 1]}}}, {"$unwind": "$n"}]
-    with LocalCluster(nodes=1) as cluster, Client(cluster.urls) as client:
+    with ForkedCluster(nodes=1) as cluster, Client(cluster.urls) as client:
         report = client.create_database("shop", {"parts": parts})["report"]
         report.put("old", {"n": 0})
         report.create_index("n", unique=True)

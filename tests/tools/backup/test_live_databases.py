@@ -22,6 +22,7 @@ from raftdoc.tools.backup import copy_database, restore_collections, take
 from raftdoc.tools.backup.new_database import NewDatabase
 from raftdoc.tools.backup.take import BackupReader
 from tests.cli.dev_process import wait_until
+from tests.support.forked import ForkedCluster
 
 pytestmark = [pytest.mark.extended, pytest.mark.processes, pytest.mark.timeout(300)]
 
@@ -32,7 +33,7 @@ Run = Callable[..., int]
 
 @pytest.fixture(scope="module")
 def cluster() -> Iterator[LocalCluster]:
-    with LocalCluster(1) as cluster:
+    with ForkedCluster(1) as cluster:
         yield cluster
 
 

@@ -28,6 +28,7 @@ from raftdoc.tools.backup.restore import Restored, restore
 from raftdoc.tools.backup.take import BackupReader, follower_of
 from raftdoc.tools.backup.target import Folder
 from raftdoc.tools.progress import Progress
+from tests.support.forked import QUICK_FAILOVER, ForkedCluster
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(300)]
 
@@ -42,7 +43,8 @@ class BrokenOff(Exception):
 @pytest.fixture(scope="module")
 def cluster(request: pytest.FixtureRequest) -> Iterator[LocalCluster]:
     """Most of these tests are about the commands, so the cluster has three nodes only with `--long`."""
-    with LocalCluster(getattr(request, "param", 3 if request.config.getoption("--long") else 1)) as cluster:
+    node_count = getattr(request, "param", 3 if request.config.getoption("--long") else 1)
+    with ForkedCluster(node_count, settings=QUICK_FAILOVER if node_count > 1 else None) as cluster:
         yield cluster
 
 

@@ -19,6 +19,7 @@ from raftdoc.tools.backup.archive import BackupArchive
 from raftdoc.tools.backup.contents import verify_chain
 from raftdoc.tools.backup.target import Folder
 from tests.cli.dev_process import wait_for_leader, wait_until
+from tests.support.forked import ForkedCluster
 
 pytestmark = [pytest.mark.extended, pytest.mark.processes, pytest.mark.timeout(300)]
 
@@ -32,7 +33,7 @@ def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
 def cluster(folder: Path) -> Iterator[LocalCluster]:
     # Use a long election timeout so that a busy machine causes no leader change. A new leader starts its backups with a
     # transient fault.
-    with LocalCluster(settings={"backup-folder": str(folder), "election-timeout-ms": "3000"}) as cluster:
+    with ForkedCluster(settings={"backup-folder": str(folder)}) as cluster:
         yield cluster
 
 
@@ -146,7 +147,7 @@ def test_vanished_backups_are_detected_while_the_database_is_idle(client: Client
 def test_the_backups_of_a_locked_cluster_continue_if_a_node_leads_for_a_year(tmp_path: Path) -> None:
     clock = tmp_path / "clock"
     clock.write_text('{"offset_ms": 0, "rate": 1.0}')
-    with LocalCluster(nodes=1, settings={"backup-folder": str(tmp_path), "clock-file": str(clock)}) as cluster:
+    with ForkedCluster(nodes=1, settings={"backup-folder": str(tmp_path), "clock-file": str(clock)}) as cluster:
         with Client(cluster.urls) as client:
             client.create_user("ada", password="correct horse", roles=["root"])
         with Client(cluster.urls, user="ada", password="correct horse") as client:

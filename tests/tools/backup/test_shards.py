@@ -24,6 +24,7 @@ from raftdoc.tools.backup.manifest import Manifest, format_time
 from raftdoc.tools.backup.take import BackupReader
 from raftdoc.tools.backup.target import Folder
 from tests.cli.dev_process import wait_until
+from tests.support.forked import ForkedCluster
 
 pytestmark = [pytest.mark.extended, pytest.mark.processes, pytest.mark.timeout(300)]
 
@@ -37,7 +38,7 @@ def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture(scope="module")
 def cluster(folder: Path) -> Iterator[LocalCluster]:
-    with LocalCluster(settings={"backup-folder": str(folder)}) as cluster:
+    with ForkedCluster(settings={"backup-folder": str(folder)}) as cluster:
         yield cluster
 
 

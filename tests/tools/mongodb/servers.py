@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import signal
 import subprocess
-import sys
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -17,6 +16,7 @@ from pymongo.database import Database
 
 from raftdoc.client.control import call
 from tests.cli.dev_process import READY_TIMEOUT_S, wait_until
+from tests.support.forked import ForkedCommand
 
 RAW = CodecOptions(document_class=RawBSONDocument)
 DEFAULTS = (("validationLevel", "strict"), ("validationAction", "error"))
@@ -35,8 +35,7 @@ class CommandProcess:
 
     def __init__(self, folder: Path, *arguments: str) -> None:
         self._file = folder / f"output-{len([*folder.glob('output-*')])}"
-        with self._file.open("w") as file:
-            self.process = subprocess.Popen([sys.executable, "-m", "raftdoc", *arguments], stdout=file, stderr=file)
+        self.process = ForkedCommand(arguments, self._file)
 
     def __enter__(self) -> CommandProcess:
         return self

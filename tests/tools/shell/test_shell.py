@@ -29,6 +29,7 @@ from raftdoc.tools.shell.prompt import ShellCompleter, expected_word, history, r
 from raftdoc.tools.shell.runner import run_all, run_command
 from raftdoc.tools.shell.session import COMMANDS, COMPLETION_S_MAX, ShellSession, dbs, run_line
 from raftdoc.tools.shell.words import Json, has_open_bracket, split_line
+from tests.support.forked import ForkedCluster
 
 VALUES = st.recursive(
     st.none() | st.booleans() | st.integers() | st.text(max_size=5),
@@ -520,6 +521,6 @@ def test_indexes_command_shows_the_options_of_each_index(raftdoc_cluster: LocalC
 @pytest.mark.extended
 @pytest.mark.processes
 def test_the_replicas_of_a_database_include_those_of_its_shards() -> None:
-    with LocalCluster(nodes=3, settings={"replicas": "1"}) as cluster, Client(cluster.urls) as client:
+    with ForkedCluster(nodes=3, settings={"replicas": "1"}) as cluster, Client(cluster.urls) as client:
         client.create_database("wide", {"parts": 3})
         assert set(dbs(ShellSession(client)).replace(",", "").split()[-3:]) == {"n1", "n2", "n3"}
