@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import sys
 from collections.abc import AsyncIterator
 from contextlib import suppress
 from random import Random
@@ -40,7 +41,11 @@ MANY = 32
 
 
 def patch_transaction_limits(monkeypatch: pytest.MonkeyPatch, **limits: int) -> None:
-    monkeypatch.setattr(transaction_limits, "LARGE_LIMITS", transaction_limits.LARGE_LIMITS._replace(**limits))
+    """Lower the limits in every module that has imported them."""
+    usual = transaction_limits.LARGE_LIMITS
+    for name, module in [*sys.modules.items()]:
+        if name.startswith("raftdoc.") and vars(module).get("LARGE_LIMITS") is usual:
+            monkeypatch.setattr(module, "LARGE_LIMITS", usual._replace(**limits))
 
 
 @pytest_asyncio.fixture
