@@ -99,3 +99,26 @@ async def test_node_that_restarts_without_a_quorum_is_open_only_if_it_was_before
         # The node has the user's entry, but has forgotten that it is committed.
         assert (catalog.cluster_id is not None, len(catalog.access.users)) == (True, 0)
         assert process.database.access.is_open != has_user
+
+
+@pytest.mark.parametrize("is_restarted", [True, False])
+async def test_node_that_missed_the_first_user_is_ready_only_once_it_knows_that_user(is_restarted: bool) -> None:
+    async with InProcessCluster() as cluster:
+        late = next(id for id in cluster.ids if not cluster.node(id).replicas[CATALOG_GROUP].is_leader)
+        others = [id for id in cluster.ids if id != late]
+        if is_restarted:
+            await cluster.stop(late)
+        else:
+            for other in others:
+                cluster.hub.cut(late, other)
+            await cluster.wait_until("it is not ready", cluster.database(late).unready_reasons)
+        ada = UserChange(password="correct horse", roles=("root",))
+        await cluster.database(others[0]).accounts.set_user(cluster.request(), "ada", ada, must_exist=False)
+        if is_restarted:
+            await cluster.start(late)
+        else:
+            cluster.hub.heal()
+        database = cluster.database(late)
+        while database.unready_reasons():  # noqa: ASYNC110  # virtual time
+            await asyncio.sleep(0.0001)
+        assert not database.access.is_open

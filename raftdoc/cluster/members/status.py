@@ -80,6 +80,8 @@ class StatusReporter:
         self._leaders = leaders
         self.cluster_id = cluster_id
         self._releases = releases
+        self._was_catalog_ready = False
+        """The result for the catalog in the last check of readiness."""
         self.unready_processes: Sequence[str] = ()
         """On a node that runs several processes: the processes that its supervisor is still waiting for."""
         defaults = {PUBLIC_LIMIT_NAMES.get(name, name.lower()): int(getattr(limits, name)) for name in REPORTED_LIMITS}
@@ -154,6 +156,7 @@ class StatusReporter:
         # Skip quiescent replicas that have a leader: they have the leader's whole log, and wake if its node is lost.
         groups = chain(self._node.awake_replicas, self._node.quiescent.leaderless)
         lacks = [lack for group in groups if (lack := self._not_ready_reason(self._node.replicas[group]))]
+        self._was_catalog_ready = not self._not_ready_reason(self._node.replicas[CATALOG_GROUP])
         missing += lacks[:NOT_READY_REASONS_MAX]
         if len(lacks) > NOT_READY_REASONS_MAX:
             missing.append(f"{len(lacks) - NOT_READY_REASONS_MAX} more groups are not ready")
@@ -177,7 +180,10 @@ class StatusReporter:
         if reported is None or core.commit_index == 0:
             return f"group {group} has not learned from its leader how far it is"
         lag = max(reported, core.commit_index) - replica.machine.applied_index
-        is_behind = lag > READY_LAG_ENTRIES_MAX or core.is_blocked_by_full_disk(reported)
+        # To become ready, a node needs the whole catalog: one missing entry can make it reject a valid login. It then
+        # stays ready despite a lag, which every change of the catalog causes for a moment.
+        lag_max = READY_LAG_ENTRIES_MAX if group != CATALOG_GROUP or self._was_catalog_ready else 0
+        is_behind = lag > lag_max or core.is_blocked_by_full_disk(reported)
         return f"group {group} has {lag} entries to apply" if is_behind else ""
 
     def unreached_leader_reasons(self) -> list[str]:
