@@ -18,11 +18,18 @@ FROZEN_CHILD_FLAG: Final = "--raftdoc-child"
 CHILD_MODULES: Final = ("raftdoc", "raftdoc.server.embedded")
 """The modules that a frozen program runs when it is started with that flag."""
 
-RUNTIME_VARIABLE_PREFIXES: Final = (
-    *("PYTHON", "__PYVENV", "_PYI", "_MEI", "VIRTUAL_ENV", "CONDA_PREFIX", "HOME", "USERPROFILE", "APPDATA"),
-    *("PATH", "LD_", "DYLD_", "SYSTEMROOT", "LANG", "LC_", "TZ", "TMP", "TEMP", "SQLITE_TMPDIR"),
+RUNTIME_VARIABLES: Final = (
+    *("PYTHONPATH", "PYTHONHOME", "PYTHONUSERBASE", "PYTHONNOUSERSITE", "PYTHONPLATLIBDIR", "PYTHONSAFEPATH"),
+    *("PYTHONPYCACHEPREFIX", "PYTHONDONTWRITEBYTECODE", "PYTHONUTF8", "PYTHONIOENCODING", "PYTHONTZPATH"),
+    *("__PYVENV_LAUNCHER__", "VIRTUAL_ENV", "CONDA_PREFIX", "HOME", "USERPROFILE", "APPDATA", "SYSTEMROOT", "PATH"),
+    *("_PYI_ARCHIVE_FILE", "_PYI_APPLICATION_HOME_DIR", "_PYI_PARENT_PROCESS_LEVEL", "_PYI_SPLASH_IPC", "_MEIPASS2"),
+    *("LD_LIBRARY_PATH", "LD_PRELOAD", "DYLD_LIBRARY_PATH", "DYLD_FALLBACK_LIBRARY_PATH", "DYLD_FRAMEWORK_PATH"),
+    *("LANG", "LC_ALL", "LC_CTYPE", "TZ", "TZDIR", "TMP", "TEMP", "TMPDIR", "SQLITE_TMPDIR"),
 )
-"""Of the variables with which Python finds its packages, and the system its libraries, locale and temporary folder."""
+"""The variables with which Python finds its packages, and the system its libraries, locale and temporary folder.
+
+Safety: these are whole names. A prefix would also match secrets, such as `LANGSMITH_API_KEY` or `LD_SDK_KEY`.
+"""
 
 FORK_LOCK: Final = threading.RLock()
 """Delays a fork by another thread. Hold it while a child's end of a pipe or socket pair is open in this process.
@@ -70,7 +77,7 @@ def independent_environment() -> dict[str, str] | None:
 
 def minimal_environment() -> dict[str, str]:
     """Return the environment for a child that parses untrusted input, and so must not have the node's secrets."""
-    return {name: value for name, value in os.environ.items() if name.startswith(RUNTIME_VARIABLE_PREFIXES)}
+    return {name: value for name, value in os.environ.items() if name in RUNTIME_VARIABLES}
 
 
 def own_command(module: str = "") -> tuple[str, ...]:

@@ -7,7 +7,10 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 import raftdoc
+from raftdoc.platform.child_processes import RUNTIME_VARIABLES, minimal_environment
 
 PACKAGE = Path(raftdoc.__file__).parent
 ASK = """
@@ -47,3 +50,13 @@ def test_uninstalled_checkout_starts_its_own_copy_of_the_package(tmp_path: Path)
     (copy / "__main__.py").write_text("print('the copy')", encoding="utf-8")
     run = subprocess.run([sys.executable, "-c", ASK], cwd=tmp_path, capture_output=True, text=True, check=False)
     assert (run.stdout.strip(), run.stderr) == ("the copy", "")
+
+
+def test_minimal_environment_has_no_variable_that_only_begins_like_a_listed_one(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setenv("LANG", "C.UTF-8")
+    for name in ("LANGSMITH_API_KEY", "LD_SDK_KEY", "PYTHON_TOKEN", *(f"{each}_KEY" for each in RUNTIME_VARIABLES)):
+        monkeypatch.setenv(name, "secret")
+    assert minimal_environment()["LANG"] == "C.UTF-8"
+    assert "secret" not in minimal_environment().values()
