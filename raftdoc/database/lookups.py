@@ -228,8 +228,13 @@ def read_lookup_result(lookup: Lookup, documents: Sequence[bytes], error: Raftdo
     else:
         values = [*map(orjson.loads, documents)]
         for name in lookup.field.split("."):
-            values = [value.get(name) for value in values if isinstance(value, dict)]
-        return b"[%b]" % b",".join(sorted({encode_json(value) for value in values if _is_key(value)}))
+            # As in `distinct`, an array stands for its elements, but an array within an array does not.
+            found = [value.get(name) for value in values if isinstance(value, dict)]
+            values = [element for value in found for element in (value if isinstance(value, list) else [value])]
+        keys = sorted({encode_json(value) for value in values if _is_key(value)})
+        if len(keys) <= LOOKUP_MATCHES_MAX:
+            return b"[%b]" % b",".join(keys)
+        cause = f"it finds over {LOOKUP_MATCHES_MAX} values"
     return f"the lookup of {lookup.field} in {lookup.database}.{lookup.source} grants nothing: {cause}"
 
 

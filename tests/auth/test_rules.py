@@ -15,6 +15,7 @@ from pymongo.errors import OperationFailure
 from raftdoc.access.grants import parse_grants
 from raftdoc.access.lookups import Lookup
 from raftdoc.access.rights import Rights
+from raftdoc.database.lookups import read_lookup_result
 from raftdoc.gateway.accounts.privileges import add_grants, grants_to_privileges, remove_grants
 from raftdoc.gateway.server import GatewayServer
 from raftdoc.gateway.settings import GatewaySettings
@@ -213,9 +214,24 @@ async def list_orders(ask: SendHttpRequest) -> Any:
 
 async def test_only_keys_count_as_values_and_none_is_a_variable(locked: SendHttpRequest) -> None:
     keys = ["$user.name", 1.5, {"$oid": "0" * 24}, {"$numberLong": "7"}]
-    others = [None, True, ["a"], {"a": 1}, {"$regularExpression": {"pattern": "", "options": ""}}]
+    others = [None, True, [None, ["a"]], {"a": 1}, {"$regularExpression": {"pattern": "", "options": ""}}]
     await admit_teams(locked, *keys, *others)
     assert await list_orders(locked) == ["t0", "t1", "t2", "t3"]
+
+
+async def test_a_lookup_grants_the_elements_of_an_array(locked: SendHttpRequest) -> None:
+    await admit_teams(locked, "red", "blue")
+    await locked("DELETE", f"{MEMBERS}/docs/t1", by="ada")
+    for teams, orders in ((["red", "blue"], ["t0", "t1"]), (["blue"], ["t1"]), ([], [])):
+        await locked("PUT", f"{MEMBERS}/docs/t0", {"user": "web:eve", "team": teams}, by="ada")
+        assert await list_orders(locked) == orders
+
+
+def test_the_path_of_a_lookup_crosses_arrays_and_its_values_are_limited() -> None:
+    lookup = Lookup("shop", "profiles", "teams.id", b"")
+    assert read_lookup_result(lookup, [b'{"teams":[{"id":"a"},{"id":["b","a"]},[{"id":"c"}],"d"]}']) == b'["a","b"]'
+    crowded = b'{"teams":{"id":%a}}' % [*range(LOOKUP_MATCHES_MAX + 1)]
+    assert "grants nothing: it finds over 500 values" in str(read_lookup_result(lookup, [crowded]))
 
 
 async def test_a_lookup_that_fails_grants_nothing_and_the_errors_say_why(locked: SendHttpRequest) -> None:
