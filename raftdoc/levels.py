@@ -215,3 +215,5 @@ class Feature:
     """A validator compares strings under the default collation of its collection."""
     SORTED_META: Final = 7
     """A time series can store the fields of its meta field in the order of their names, and a new one does."""
+    TENANT_USERS: Final = 7
+    """If an issuer admits any tenant, the name of a user has its tenant."""

@@ -2,8 +2,9 @@
 
     {"issuer": "https://login.example.com", "audience": "board", "roles": ["member"]}
 
-The users of an issuer are not stored. They are called `ISSUER:SUBJECT`. Neither a local user nor an issuer can have a
-colon in its name, so two different users never have the same name.
+The users of an issuer are not stored. They are called `ISSUER:SUBJECT`, or `ISSUER:TENANT:SUBJECT` if their tenant is
+admitted by `TENANT_PLACEHOLDER`. Neither a local user nor an issuer can have a colon in its name, so two different
+users never have the same name.
 
 The issuer `anonymous` has no provider. Its roles are those of *visitors*: requests without a credential.
 """
@@ -101,13 +102,23 @@ class Issuer(NamedTuple):
 
     def has_url(self, url: str, tenant: object) -> bool:
         """Return whether the claims `iss` and `tid` of a token name this issuer."""
-        if not isinstance(tenant, str):
-            return url in self.urls and TENANT_PLACEHOLDER not in url
-        return any(url == each.replace(TENANT_PLACEHOLDER, tenant) for each in self.urls)
+        return any(_matches_url(each, url, tenant) for each in self.urls)
+
+    def may_sign_for(self, key: PublicKey, url: str, tenant: object) -> bool:
+        """Return whether a key may sign a token with these claims `iss` and `tid`.
+
+        Entra ID has one key set for all tenants, in which a key's `issuer` limits it to some of them. A key that
+        discovery has found for this issuer's first URL is valid for its other URLs too, because they share their keys.
+        """
+        scope = orjson.loads(key.jwk).get("issuer")
+        is_shared = scope == self.url and self.uses_discovery and not self.keys_url
+        return scope is None or is_shared or _matches_url(scope, url, tenant)
 
     def is_banned(self, subject: str) -> bool:
-        banned = self.banned or ()
-        return banned[(position := bisect_left(banned, subject)) : position + 1] == (subject,)
+        """`subject` is a user's name without the issuer. A ban without a tenant applies in all tenants."""
+        banned, has_tenants = self.banned or (), any(TENANT_PLACEHOLDER in url for url in self.urls)
+        names = (subject, subject.partition(":")[2]) if has_tenants else (subject,)
+        return any(banned[(position := bisect_left(banned, name)) : position + 1] == (name,) for name in names)
 
     @property
     def uses_discovery(self) -> bool:
@@ -128,6 +139,13 @@ class Issuer(NamedTuple):
         lifetime = self.signed_url_ms_max and format_duration(self.signed_url_ms_max)
         optional = {"jwks_uri": self.keys_url, "signed_urls_for": lifetime, "banned": [*(self.banned or ())]}
         return fields | {name: value for name, value in optional.items() if value}
+
+
+def _matches_url(pattern: str, url: str, tenant: object) -> bool:
+    if TENANT_PLACEHOLDER not in pattern:
+        return url == pattern
+    # Safety: a colon ends the tenant in a user's name.
+    return isinstance(tenant, str) and ":" not in tenant and url == pattern.replace(TENANT_PLACEHOLDER, tenant)
 
 
 def parse_issuer_name(text: str) -> str:

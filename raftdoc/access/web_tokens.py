@@ -27,6 +27,8 @@ KEY_ALGORITHMS: Final[Mapping[str, tuple[str, ...]]] = MappingProxyType(
     }
 )
 """The accepted algorithms, by the type and curve of the key. There is no `none`, and no HMAC."""
+ALGORITHM_ALIASES: Final[Mapping[str, str]] = MappingProxyType({"Ed25519": "EdDSA"})
+"""RFC 9864 has renamed `EdDSA`. Stored keys have the old name, so a token or a key with the new one is translated."""
 ALGORITHMS: Final = tuple([algorithm for algorithms in KEY_ALGORITHMS.values() for algorithm in algorithms])
 
 CLOCK_LEEWAY_MS: Final = 30_000
@@ -48,7 +50,7 @@ class WebToken(NamedTuple):
     issuer: str
     audiences: frozenset[str]
     authorized_party: object
-    """The claim `azp`: the client to which the token was issued."""
+    """The client to which the token was issued: the claim `azp`, or else `client_id` (RFC 9068)."""
     tenant: object
     """The claim `tid`."""
     subject: str
@@ -83,7 +85,7 @@ def parse_web_token(text: str, now_ms: int) -> WebToken:
     """
     header, claims, claims_json = _decode(text)
     algorithm, key_id, kind = header.get("alg"), header.get("kid"), header.get("typ", "JWT")
-    if algorithm not in ALGORITHMS:
+    if algorithm not in (*ALGORITHMS, *ALGORITHM_ALIASES):
         raise _invalid(f"algorithm {format_for_message(algorithm)} is not one of {', '.join(ALGORITHMS)}")
     if not isinstance(kind, str) or kind.lower().removeprefix("application/") not in _TOKEN_TYPES:
         raise _invalid(f"type {format_for_message(kind)} is not that of an ID token or an access token")
@@ -92,9 +94,12 @@ def parse_web_token(text: str, now_ms: int) -> WebToken:
     # Not every provider gives these tokens their own type. Their events are named by URIs (RFC 8417).
     if isinstance(events := claims.get("events"), dict) and any(":" in name for name in events):
         raise _invalid("claim events shows that it reports a logout or another event, and is not meant for a login")
-    issuer, subject = claims.get("iss"), claims.get("sub")
+    # Clerk issues tokens before the user has finished a required step, such as replacing a leaked password.
+    if claims.get("sts") == "pending":
+        raise _invalid("session is pending (sts): its user has not finished logging in")
+    issuer, subject, party = claims.get("iss"), claims.get("sub"), claims.get("azp", claims.get("client_id"))
     # Clerk's session tokens and Cognito's access tokens name only the client to which they were issued.
-    audience = claims.get("aud", claims.get("azp", claims.get("client_id")))
+    audience = claims.get("aud", party)
     audiences: list[Any] = audience if isinstance(audience, list) else [audience]
     if not isinstance(issuer, str) or not issuer:
         raise _invalid("issuer (iss) is missing, or is not a string")
@@ -111,11 +116,11 @@ def parse_web_token(text: str, now_ms: int) -> WebToken:
         if name in claims and (ahead_ms := _read_time_ms(claims, name) - now_ms) > CLOCK_LEEWAY_MS:
             raise LoginRequired(f"the token is not valid yet: its {name} is {ahead_ms // 1000} s in the future")
     return WebToken(
-        algorithm,
+        ALGORITHM_ALIASES.get(algorithm, algorithm),
         key_id,
         issuer,
         frozenset(audiences),
-        claims.get("azp"),
+        party,
         claims.get("tid"),
         subject,
         expires_ms,

@@ -6,6 +6,8 @@ signature takes up to a millisecond.
 
 from __future__ import annotations
 
+import binascii
+from base64 import urlsafe_b64decode
 from collections.abc import Sequence
 from contextlib import suppress
 from functools import lru_cache
@@ -15,7 +17,7 @@ from typing import TYPE_CHECKING, Final
 import orjson
 
 from raftdoc.access.issuers import PublicKey
-from raftdoc.access.web_tokens import KEY_ALGORITHMS
+from raftdoc.access.web_tokens import ALGORITHM_ALIASES, KEY_ALGORITHMS
 from raftdoc.document import encode_json
 from raftdoc.errors import InvalidRequest
 
@@ -29,7 +31,7 @@ RSA_BITS: Final = range(2048, 8193)
 KEY_REQUIREMENTS: Final = f"it must be for signatures, and {', '.join(KEY_ALGORITHMS)}; RSA needs {RSA_BITS[0]} bits"
 LOADED_KEYS_MAX: Final = 256
 
-_PUBLIC_FIELDS: Final = ("kty", "kid", "alg", "crv", "n", "e", "x", "y")
+_PUBLIC_FIELDS: Final = ("kty", "kid", "alg", "crv", "n", "e", "x", "y", "issuer")
 _FIELD_CHARS_MAX: Final = 1400
 """Enough for the longest modulus."""
 
@@ -43,20 +45,18 @@ def parse_key_set(jwks: object, *, may_be_empty: bool) -> tuple[PublicKey, ...]:
     jwks_keys = jwks.get("keys") if isinstance(jwks, dict) else None
     if not isinstance(jwks_keys, list) or len(jwks_keys) > 4 * KEYS_MAX:
         raise InvalidRequest('a JWK set must be {"keys": [...]} with a few public keys', pointer="/jwks")
-    keys: dict[str, PublicKey] = {}
+    keys: set[PublicKey] = set()
     reasons = []
     for position, jwk in enumerate(jwks_keys):
         try:
-            key = _parse_key(jwk)
+            keys.add(_parse_key(jwk))
         except ValueError as error:
             reasons.append(f"key {position + 1} cannot be used: {error}")
-        else:
-            keys[key.digest] = key
     if not keys and not may_be_empty:
         raise InvalidRequest(f"the JWK set has no signing key; {(reasons or ['it is empty'])[0]}", pointer="/jwks")
     if len(keys) > KEYS_MAX:
         raise InvalidRequest(f"a JWK set can have at most {KEYS_MAX} signing keys, not {len(keys)}", pointer="/jwks")
-    return tuple([keys[digest] for digest in sorted(keys)])
+    return tuple(sorted(keys))
 
 
 def _parse_key(jwk: object) -> PublicKey:
@@ -74,7 +74,8 @@ def _parse_key(jwk: object) -> PublicKey:
     if not all(isinstance(value, str) and len(value) <= _FIELD_CHARS_MAX for value in public.values()):
         raise ValueError("one of its fields is too long, or is not a string")
     kind = "RSA" if public.get("kty") == "RSA" else f"{public.get('kty')} {public.get('crv')}"
-    algorithms = tuple([each for each in KEY_ALGORITHMS.get(kind, ()) if public.get("alg", each) == each])
+    named = ALGORITHM_ALIASES.get(public.get("alg", ""), public.get("alg"))
+    algorithms = tuple([each for each in KEY_ALGORITHMS.get(kind, ()) if named in (None, each)])
     if not algorithms:
         raise ValueError(f"it must be of type {', '.join(KEY_ALGORITHMS)}, with a matching alg")
     encoded = encode_json(public)
@@ -84,17 +85,22 @@ def _parse_key(jwk: object) -> PublicKey:
         raise ValueError(str(error)) from None
     if kind == "RSA" and loaded.key.key_size not in RSA_BITS:
         raise ValueError(f"it has {loaded.key.key_size} bits, but must have {RSA_BITS[0]} to {RSA_BITS[-1]}")
-    return PublicKey(sha256(encoded).hexdigest()[:32], public.get("kid"), algorithms, encoded)
+    # Signed URLs name their key by its digest, which releases up to 0.6.0 computed without the issuer.
+    digest = sha256(encode_json({name: value for name, value in public.items() if name != "issuer"})).hexdigest()
+    return PublicKey(digest[:32], public.get("kid"), algorithms, encoded)
 
 
 def find_signing_key(token: str, algorithm: str, keys: Sequence[PublicKey]) -> PublicKey | None:
-    """Return the key that has signed a token, or None. All keys must be meant for the algorithm."""
-    from jwt import PyJWS, PyJWTError
+    """Return the key that has signed a token, or None. All keys must be meant for the algorithm.
 
+    `parse_web_token` has checked the header, in which PyJWT would reject the names of `ALGORITHM_ALIASES`.
+    """
+    signed, _, signature = token.encode().rpartition(b".")
     for key in keys:
-        with suppress(PyJWTError):
-            PyJWS([algorithm]).decode(token, _load_key(key.jwk, algorithm), [algorithm])
-            return key
+        loaded = _load_key(key.jwk, algorithm)
+        with suppress(binascii.Error):
+            if loaded.Algorithm.verify(signed, loaded.key, urlsafe_b64decode(signature + b"==")):
+                return key
     return None
 
 

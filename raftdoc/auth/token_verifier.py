@@ -15,6 +15,7 @@ from raftdoc.auth.issuer_keys import IssuerKeyFetcher
 from raftdoc.auth.signatures import find_signing_key
 from raftdoc.errors import LoginRequired, NoLeader, OverBudget, Unavailable, format_for_message
 from raftdoc.ids import CATALOG_GROUP
+from raftdoc.levels import Feature
 from raftdoc.node.node import Node
 from raftdoc.primitives.shared_budget import SharedBudget
 from raftdoc.routing.callers import CallerResolver
@@ -72,7 +73,7 @@ class TokenVerifier:
         if records:
             detail = f"the token's audience {', '.join(map(format_for_message, sorted(token.audiences)[:4]))}"
             if len(token.audiences) > 1:
-                detail += f" with the authorized party (azp) {format_for_message(token.authorized_party)}"
+                detail += f" with the authorized party (azp or client_id) {format_for_message(token.authorized_party)}"
             raise LoginRequired(f"{detail} is not accepted")
         raise LoginRequired(f"the token's issuer {format_for_message(token.issuer)} is not trusted")
 
@@ -86,7 +87,11 @@ class TokenVerifier:
                 key = await self._check_signature(text, token, record, address)
         if key is None:
             raise _explain_rejection(token, record)
-        name = f"{record.name}:{token.subject}"
+        # A subject is unique only within its tenant. The URLs that an issuer lists by name share their users.
+        has_tenant = (
+            token.issuer not in record.settings.urls and self._directory.cluster_version >= Feature.TENANT_USERS
+        )
+        name = f"{record.name}:{token.tenant}:{token.subject}" if has_tenant else f"{record.name}:{token.subject}"
         identity = Identity(name, "jwt", record.epoch, key.digest, token.expires_ms, token.claims_json)
         caller = self._verified[token_hash(text)] = self._callers.resolve(identity)
         if len(self._verified) > VERIFIED_TOKENS_MAX:
@@ -98,6 +103,7 @@ class TokenVerifier:
     ) -> PublicKey | None:
         """Return the issuer's key that has signed a token, or None."""
         keys = [key for key in token.select_keys(record.keys) if token.algorithm in key.algorithms]
+        keys = [key for key in keys if record.settings.may_sign_for(key, token.issuer, token.tenant)]
         if not keys:
             return None
         if not self._pending.admits_user(address, len(keys), PENDING_SIGNATURES_MAX):
@@ -117,4 +123,6 @@ def _explain_rejection(token: WebToken, record: IssuerRecord) -> LoginRequired |
         return LoginRequired(f"the token's signature is by the unknown key {format_for_message(token.key_id)}")
     if not any(token.algorithm in key.algorithms for key in keys):
         return LoginRequired(f"the token's algorithm {token.algorithm} is not that of the issuer's key")
+    if not any(record.settings.may_sign_for(key, token.issuer, token.tenant) for key in keys):
+        return LoginRequired(f"the token's key is not valid for the issuer {format_for_message(token.issuer)}")
     return LoginRequired("the token's signature is wrong")

@@ -7,6 +7,7 @@ import time
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import replace
+from functools import partial
 from ipaddress import ip_network
 from pathlib import Path
 from typing import Any
@@ -92,19 +93,53 @@ async def test_claims_filter_reads_and_writes_on_every_node(locked: SendHttpRequ
         ({}, {"aud": None, "azp": AUDIENCE}, {"aud": None, "azp": "other"}),
         ({}, {"aud": None, "client_id": AUDIENCE}, {"aud": None}),
         ({"issuer": ["https://a.invalid", "a.invalid"]}, {"iss": "a.invalid"}, {"iss": "b.invalid"}),
-        (
-            {"issuer": "https://a.invalid/{tenantid}/v2.0"},
-            {"iss": "https://a.invalid/7/v2.0", "tid": "7"},
-            {"iss": "https://a.invalid/7/v2.0", "tid": "8"},
-        ),
+        ({}, {"sts": "active"}, {"sts": "pending"}),
+        ({}, {"aud": [AUDIENCE, "b"], "client_id": AUDIENCE}, {"aud": [AUDIENCE, "b"], "client_id": "b"}),
     ],
-    ids=["200 groups", "Clerk", "Cognito", "Google", "any tenant"],
+    ids=["200 groups", "Clerk", "Cognito", "Google", "pending session", "RFC 9068"],
 )
 async def test_tokens_of_real_providers_are_accepted(locked, provider, settings, accepted, rejected):
     body = provider.settings("member", jwks_uri=f"{provider.url}/keys", **settings)
     assert (await locked("PUT", "/v1/issuers/web", body, by="ada")).json() == {"created": False, "pending": []}
     assert (await locked("GET", "/v1/me", by=provider.token(**accepted))).json()["user"] == "web:alice"
     assert (await locked("GET", "/v1/me", by=provider.token(**rejected))).status == 401
+
+
+async def test_tenants_have_separate_users_and_keys(locked, provider):
+    template, scoped = "https://a.invalid/{tenantid}/v2.0", make_key("scoped")
+    url = partial(template.replace, "{tenantid}")
+    keys = [provider.keys[0].to_jwk() | {"issuer": template}, *(scoped.to_jwk() | {"issuer": url(n)} for n in "12")]
+    body = provider.settings("member", issuer=[template, url("5")], jwks={"keys": keys})
+    await locked("PUT", "/v1/issuers/web", body, by="ada")
+
+    async def list_users(tenants, key=None):
+        tokens = [provider.token("alice", key, iss=url(tenant), tid=tenant) for tenant in tenants]
+        return [(await locked("GET", "/v1/me", by=token)).json().get("user") for token in tokens]
+
+    assert await list_users(["1", "3", "5", "1:a"]) == ["web:1:alice", "web:3:alice", "web:alice", None]
+    assert await list_users("1235", scoped) == ["web:1:alice", "web:2:alice", None, None]
+    assert (await locked("GET", "/v1/me", by=provider.token(iss=url("1"), tid="2"))).status == 401
+    for ban, users in (("1:alice", [None, "web:2:alice"]), ("alice", [None, None])):
+        await locked("PUT", f"/v1/issuers/web/bans/{ban}", by="ada")
+        assert await list_users("12") == users
+
+
+async def test_listed_tenants_share_the_keys_that_discovery_finds_for_the_first(locked, provider, monkeypatch):
+    keys = [provider.keys[0].to_jwk() | {"issuer": provider.url}]
+    monkeypatch.setattr(provider, "jwks", lambda: {"keys": keys})
+    await locked("PUT", "/v1/issuers/web", provider.settings("member", issuer=[provider.url, "b"]), by="ada")
+    assert (await locked("GET", "/v1/me", by=provider.token(iss="b"))).json()["user"] == "web:alice"
+
+
+@pytest.mark.parametrize("of_key", ["EdDSA", "Ed25519"])
+async def test_ed25519_is_another_name_of_eddsa(locked, provider, of_key):
+    key = make_key("curve", "EdDSA")
+    body = provider.settings("member", jwks={"keys": [key.to_jwk() | {"alg": of_key}]})
+    await locked("PUT", "/v1/issuers/web", body, by="ada")
+    forger = make_key("forger", "EdDSA")._replace(id="curve")
+    for name in ("EdDSA", "Ed25519"):
+        for signer, status in ((key, 200), (forger, 401)):
+            assert (await locked("GET", "/v1/me", by=signer.sign(provider.claims(), alg=name))).status == status
 
 
 async def test_removed_tenant_loses_its_verified_tokens(locked, provider):
@@ -181,7 +216,7 @@ async def test_a_bad_token_is_a_401_that_names_the_cause(locked: SendHttpRequest
         provider.token(aud="other"): "audience",
         provider.token(aud=[]): "audience",
         provider.token(aud=[AUDIENCE, "other"]): "azp",
-        provider.token(aud=[AUDIENCE, "other"], azp="other"): "(azp) 'other'",
+        provider.token(aud=[AUDIENCE, "other"], azp="other"): "(azp or client_id) 'other'",
         provider.token(aud=[AUDIENCE, "other"], azp=[AUDIENCE]): "azp",
         provider.token(aud=["one", "other"], azp=AUDIENCE): "audience",
         provider.token(events={"http://schemas.openid.net/event/backchannel-logout": {}}): "logout",
