@@ -15,6 +15,10 @@ bucket's `upkeep` collection reserves the file id for one user:
 
 Callers with the right to all files make no owner records. Their chunks are protected because an id with chunks is not
 unused.
+
+Files of one name are versions of one file. So a caller may not use a name that a file outside its rights has: for those
+who can read both, it would replace that file. This check is not atomic with the write, so two users that concurrently
+store the first files of a name can both succeed.
 """
 
 from __future__ import annotations
@@ -39,7 +43,7 @@ from raftdoc.access.buckets import (
 )
 from raftdoc.access.caller import CLUSTER_USER
 from raftdoc.access.grants import Verb
-from raftdoc.access.rights import AllDocuments, Rights
+from raftdoc.access.rights import ALL_DOCUMENTS, AllDocuments, Rights
 from raftdoc.auth.permissions import authorize_writes, follows_files
 from raftdoc.database import rpcs
 from raftdoc.document import JsonValue, can_be_id, check_id, encode_json, id_key
@@ -180,15 +184,18 @@ class ChunkAccess:
             if name.endswith(DEPENDENT_SUFFIXES):
                 changed = [_id_of(write) for write in own if write.step[0] != StepKind.INSERT]
                 old = _index_ids(await bucket.find_files_of(name, changed))
-                files = await bucket.find_or_own(READ_AND_WRITE, _index_ids(_iter_named_files(own)), old)
+                files = await bucket.find_or_own(READ_AND_WRITE, _index_ids(_iter_stored(own, "files_id")), old)
                 filters[Verb.WRITE, database, name] = build_file_filter(name, [*files.values()])
                 touched.append((bucket, old if deleted else {}))
                 continue
             await bucket.check_chunks_deletable(deleted)
-            if (created or deleted) and await bucket.can_own():
+            may_name = any(map(_may_set_name, own))
+            if (may_name or deleted) and await bucket.can_own():
                 files = await bucket.find_or_own((Verb.WRITE,), created, {})
+                guard = await bucket.build_name_filter(own) if may_name else {}
                 if denied := [id for key, id in created.items() if key not in files]:
-                    filters[Verb.WRITE, database, name] = {"_id": {"$nin": denied}}
+                    guard["_id"] = {"$nin": denied}
+                filters[Verb.WRITE, database, name] = guard or ALL_DOCUMENTS
                 # If the writes include a deletion note, the garbage collector deletes the chunks.
                 if not is_trial and bucket.upkeep not in collections:
                     await _run_for_each(bucket.take_over, await bucket.find_permitted(READ_AND_WRITE, deleted))
@@ -258,6 +265,28 @@ class _Bucket:
         await _run_for_each(self.own_if_unused, missing)
         files |= await self.find_permitted(verbs, missing)
         return files
+
+    async def build_name_filter(self, writes: Sequence[DocumentWrite]) -> dict[str, Any]:
+        """Return a filter for the file documents whose names these writes may use.
+
+        It lists the permitted names instead of the taken ones, so it also rejects a name that an update computes.
+        """
+        names = {name for name in _iter_stored(writes, "filename") if isinstance(name, str)}
+        may_read = _rights_of(self._request).is_allowed(Verb.READ, self._database, self.files)
+        foreign = [self._build_granted_filter(READ_AND_WRITE if may_read else (Verb.WRITE,))]
+        taken = {"filename": {"$in": sorted(names - {""})}, "$nor": foreign}
+        found = await self._find(self.files, taken, "filename", FILTERED_FILES_MAX)
+        if len(found) >= FILTERED_FILES_MAX:
+            names.clear()
+        # An array has been matched by one of its elements.
+        for value in [each["filename"] for each in found]:
+            names.difference_update(map(str, value if isinstance(value, list) else [value]))
+        # A file keeps its name even if another user's file has it too, which an administrator can cause.
+        changed = [_id_of(write) for write in writes if write.step[0] != StepKind.INSERT]
+        stored = await self._find_among(self.files, self._build_granted_filter((Verb.WRITE,)), "filename", changed)
+        names |= {name for each in stored if isinstance(name := each.get("filename"), str)}
+        unnamed = {"filename": {"$not": {"$type": ["string", "array"]}}}
+        return {"$or": [{"filename": {"$in": sorted({"", *names})}}, unnamed]}
 
     async def can_own(self) -> bool:
         """Return whether writing a file document needs an owner record. Without a collection of chunks, it does not."""
@@ -409,15 +438,22 @@ def _id_of(write: DocumentWrite) -> JsonValue:
     return decode_key(write.step[1])[0]
 
 
-def _iter_named_files(writes: Iterable[DocumentWrite]) -> Iterator[JsonValue]:
-    """Yield each `files_id` that the writes store. The guards reject a value that an update computes in another way."""
+def _may_set_name(write: DocumentWrite) -> bool:
+    """Return False for a deletion, and for update operators or a merge patch that do not mention `filename`."""
+    if write.update is None or creates_document(write.step):
+        return bool(write.step[0] != StepKind.DELETE)
+    return not write.update.startswith(b"{") or b"filename" in write.update
+
+
+def _iter_stored(writes: Iterable[DocumentWrite], field: str) -> Iterator[JsonValue]:
+    """Yield each value that the writes store in a field. The guards reject one that an update computes another way."""
     for write in writes:
         for text in (*write.step[2:], write.update):
             if isinstance(text, bytes) and text.startswith(b"{"):
-                fields = decode_named_fields(text, {"files_id", "$set", "$setOnInsert"})
+                fields = decode_named_fields(text, {field, "$set", "$setOnInsert"})
                 for each in (fields, fields.get("$set"), fields.get("$setOnInsert")):
-                    if isinstance(each, dict) and "files_id" in each:
-                        yield each["files_id"]
+                    if isinstance(each, dict) and field in each:
+                        yield each[field]
 
 
 async def _release_all(touched: Iterable[tuple[_Bucket, FileIds]]) -> None:

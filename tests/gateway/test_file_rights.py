@@ -301,3 +301,37 @@ async def test_check_for_any_chunk_looks_beyond_an_empty_file(users: Users) -> N
     assert await bob.chunks.find_one(projection={"_id": 1}) is None
     await bob.chunks.insert_one(chunk("draft", _id=1))
     assert await bob.chunks.find_one(projection={"_id": 1}) == {"_id": 1}
+
+
+async def test_no_write_takes_the_name_of_another_users_file(users: Users) -> None:
+    root, eve, _ = users
+    own = {"metadata": {"owner": "eve"}}
+    await eve.files.update_one({"_id": "eves"}, {"$set": {"wanted": "bobs"}})
+    takers: list[Any] = [
+        InsertOne({"filename": "bobs", **own}),
+        InsertOne({"filename": ["bobs"], **own}),
+        ReplaceOne({"_id": "eves"}, {"filename": "bobs", **own}),
+        UpdateOne({"_id": "eves"}, {"$set": {"filename": "bobs"}}),
+        UpdateOne({"_id": "eves"}, {"$rename": {"wanted": "filename"}}),
+        UpdateOne({"_id": "eves"}, [{"$set": {"filename": "$wanted"}}]),
+        UpdateOne({"_id": "new", "filename": "bobs"}, {"$set": own}, upsert=True),
+    ]
+    for write in takers:
+        with pytest.raises(OperationFailure, match="may not write"):
+            await eve.files.bulk_write([UpdateOne({"_id": "bobs"}, {"$set": {"a": 1}}), write])
+    with pytest.raises(OperationFailure, match="may not write"):
+        async with eve.client.start_session() as session, await session.start_transaction():
+            await eve.files.insert_one({"filename": "bobs", **own}, session=session)
+    assert await root.files.distinct("_id", {"filename": "bobs"}) == ["bobs"]
+
+
+async def test_own_names_free_names_and_files_without_a_name_stay_writable(users: Users) -> None:
+    root, eve, bob = users
+    await eve.driver.upload_from_stream("eves", b"second version", metadata={"owner": "eve"})
+    await eve.driver.rename("eves", "renamed")
+    for user, bucket in (("eve", eve), ("bob", bob)):
+        await bucket.files.insert_many([{**name, "metadata": {"owner": user}} for name in ({}, {"filename": ""})])
+    await root.driver.rename("eves", "bobs")
+    await eve.files.replace_one({"_id": "eves"}, {"filename": "bobs", "metadata": {"owner": "eve"}})
+    await eve.driver.delete("eves")
+    assert await root.files.distinct("filename") == ["", "bobs", "eves"]
