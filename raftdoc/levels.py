@@ -217,3 +217,5 @@ class Feature:
     """A time series can store the fields of its meta field in the order of their names, and a new one does."""
     TENANT_USERS: Final = 7
     """If an issuer admits any tenant, the name of a user has its tenant."""
+    ERASED_FAILURES: Final = 7
+    """A sweep can erase the failure messages of indexes, which quote documents."""

@@ -26,9 +26,13 @@ from raftdoc.database.search_indexes.worker import SearchIndexWorker
 from raftdoc.database.wait_queues import wait_for_event
 from raftdoc.errors import DiskFull
 from raftdoc.ids import GroupId
+from raftdoc.levels import Feature
 from raftdoc.limits import MIB, NS_PER_MS
 from raftdoc.node.incarnations import IncarnationManager
 from raftdoc.node.maintenance import StorageMaintenance
+from raftdoc.routing.pacing import STEP_TIMEOUT_MS
+from raftdoc.statemachine import commands
+from raftdoc.statemachine.database_machine import DatabaseMachine
 from raftdoc.storage.data_directory import ErasureRecord
 from raftdoc.storage.keyspace import group_range
 
@@ -64,6 +68,8 @@ class Eraser:
     ) -> None:
         self._node = services.node
         self._directory = services.directory
+        self._router = services.router
+        self._attempt = services.background_tasks.suppress_failure
         self._platform = platform
         self._interval_ms = settings.erase_interval_ms
         self._maintenance = maintenance
@@ -122,6 +128,7 @@ class Eraser:
         begun_ms, start = self._resume or (self._node.clock.wall_ms(), ALL_KEYS[0])
         self._check_free_space()
         if self._resume is None:
+            await self._erase_index_failures()
             applied = await self._maintenance.flush_applied()
             await asyncio.sleep(min(LAG_MS_MAX, self._interval_ms) / 1000)
             if may_wait and any(each.is_leader and each.core.min_match_index() < applied[each] for each in applied):
@@ -138,6 +145,16 @@ class Eraser:
         await _wait_while(self._search_indexes.has_pending_rewrites)
         self._erased_ms, self._resume = begun_ms, None
         log.info("deleted data is erased deleted_before=%s", datetime.fromtimestamp(begun_ms // 1000, UTC).isoformat())
+
+    async def _erase_index_failures(self) -> None:
+        """Erase the messages of the failed indexes in this node's groups. They may quote deleted documents."""
+        replicas = [*self._node.replicas.values()] if self._node.level >= Feature.ERASED_FAILURES else []
+        for replica in replicas:
+            if isinstance(replica.machine, DatabaseMachine) and replica.machine.index_work.has_unerased_failures():
+                with self._attempt("erasing the failures of indexes", replica.group):
+                    deadline_ns = self._node.clock.now_ns() + STEP_TIMEOUT_MS * NS_PER_MS
+                    await self._router.write(replica.group, commands.erase_index_failures(), deadline_ns, has_key=True)
+            await asyncio.sleep(0)
 
     def _check_free_space(self) -> None:
         state_bytes = self._platform.engine.statistics().get("sst_bytes", 0)

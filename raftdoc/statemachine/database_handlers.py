@@ -119,6 +119,9 @@ def rename_collection(target: DatabaseSlice, command: Command) -> Outcome:
 
 
 def sweep(target: DatabaseSlice, command: Command) -> Outcome:
+    if command.erases_failures:
+        target.erase_index_failures()
+        return Outcome(OK, time_ms=target.staged.time_ms)
     sweep_retired(target)
     has_logged = log_replaced_documents(target, command.keys_max)
     target.sweep(command.keys_max)

@@ -41,7 +41,7 @@ from raftdoc.statemachine.commands.ops import ONE_DOCUMENT_OPS, Command
 from raftdoc.statemachine.dispatch import Handler
 from raftdoc.statemachine.documents.guards import WriteGuards
 from raftdoc.statemachine.idempotency.records import IdempotencyRecords
-from raftdoc.statemachine.indexes.records import CollectionIndex, cohort_of
+from raftdoc.statemachine.indexes.records import ERASED_FAILURE_MESSAGE, CollectionIndex, cohort_of
 from raftdoc.statemachine.outcome import Outcome
 from raftdoc.statemachine.refusal import RetryableConflict
 from raftdoc.statemachine.resharding.state import NOT_IN_SPLIT, RESHARDING_META_NAME, SplitParticipation
@@ -331,6 +331,13 @@ class DatabaseSlice:
         index.built_to, index.failure, index.left_out, index.cohort = None, failure, (), ""
         collection.is_described_anew = True
         self.drop_index_entries(collection, index)
+
+    def erase_index_failures(self) -> None:
+        for name, found in self.collections().items():
+            if any(index.has_unerased_failure for index in found.indexes) and (collection := self.collection(name)):
+                collection.is_described_anew = True
+                for index in collection.indexes:
+                    index.failure = index.failure and ERASED_FAILURE_MESSAGE
 
     def prepare_change_log(self) -> None:
         """Prepare for an entry's commands: trim expired changes, and select the writer for the log's settings.

@@ -22,6 +22,7 @@ from raftdoc.query.context import QueryBudget
 from raftdoc.query.reads.paging import RemainingRows
 from raftdoc.query.spool import Spool
 from raftdoc.routing.requests import Request
+from raftdoc.statemachine.indexes.records import ERASED_FAILURE_MESSAGE
 from raftdoc.storage.data_directory import ErasureRecord
 from raftdoc.storage.log.log import LogRecord, PendingWrite, SharedLog
 from raftdoc.storage.rocksdb import RocksEngine
@@ -294,4 +295,31 @@ async def test_node_that_could_not_save_its_progress_reports_and_erases_its_remo
         await world.start(N1)
         assert world.database(N1).diagnostics.health.list_unerased_groups() == [group]
         await world.wait_until("it is erased", lambda: member.erasure.groups == set(), 60)
+        assert not any(SECRET in content for content in read_files(member.files))
+
+
+@pytest.mark.parametrize("options", [{}, {"parts": 2}])
+async def test_failure_of_an_index_stops_quoting_deleted_documents(
+    monkeypatch: pytest.MonkeyPatch, options: dict[str, object]
+) -> None:
+    for name in ("LAG_MS_MAX", "CLOCK_CHECK_INTERVAL_MS"):
+        monkeypatch.setattr(erasure, name, 100)
+    clock = DayOffsetClock()
+    async with InProcessCluster(1, clock=clock) as world:
+        database, member = world.database(N1), world.members[N1]
+        await database.create_database(world.request(), "shop", options)
+        documents = [(id, orjson.dumps({"_id": id, "v": SECRET.decode()})) for id in ("ada@example.org", "b", "c")]
+        await database.create_documents(world.request(), "shop", "people", documents, atomic=False)
+        await database.create_index(world.request(), "shop", "people", {"fields": {"v": 1}, "unique": True})
+        await let_pass(3)
+        (index,) = await database.list_indexes(world.request(), "shop", "people")
+        assert SECRET.decode() in index.info.failure
+        for id, _ in documents:
+            await database.delete_document(world.request(), "shop", "people", id, if_match=None)
+        before = member.erasure
+        clock.days += 8
+        await world.wait_until("a round", lambda: member.erasure.erased_ms != before.erased_ms)
+        (index,) = await database.list_indexes(world.request(), "shop", "people")
+        assert (index.info.definition.state, index.info.failure) == ("failed", ERASED_FAILURE_MESSAGE)
+        assert not any(SECRET in value for _, value in member.engine.scan(*erasure.ALL_KEYS))
         assert not any(SECRET in content for content in read_files(member.files))

@@ -20,6 +20,7 @@ from raftdoc.query.indexes.hashed import HASHED_ARRAY_ERROR
 from raftdoc.query.indexes.ordered import PARALLEL_ARRAYS
 from raftdoc.query.indexes.wildcard import WILDCARD_INDEX_ARRAY_ERROR
 from raftdoc.statemachine.growth import OVER_QUOTA_WORDS
+from raftdoc.statemachine.indexes.records import ERASED_FAILURE_MESSAGE
 
 INDEX_BUILD_ABORTED: Final = 276
 ERROR_CODES_BY_FAILURE_TEXT: Final = (
@@ -107,7 +108,10 @@ class IndexBuildWaiter:
         failure = min(failures, key=len)
         for name in [each.name for each in self._wanted if each.unique]:
             # If the message is hidden from the caller, a duplicate key is the likely cause.
-            if f" of the unique index {name} " in failure or failure == REDACTED_FAILURE_MESSAGE:
+            if f" of the unique index {name} " in failure or failure in (
+                REDACTED_FAILURE_MESSAGE,
+                ERASED_FAILURE_MESSAGE,
+            ):
                 return DuplicateKey(failure, index=name)
         return CommandRefused(
             failure, next((code for end, code in ERROR_CODES_BY_FAILURE_TEXT if end in failure), CANNOT_CREATE_INDEX)

@@ -95,6 +95,7 @@ from raftdoc.statemachine.commands.collections import (
     drop_index,
     drop_index_with_fields,
     encode_collection_options,
+    erase_index_failures,
     expire,
     rebuild_index,
     rename_collection,

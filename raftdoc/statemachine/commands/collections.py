@@ -108,6 +108,11 @@ def sweep(keys_max: int) -> bytes:
     return encode(Op.SWEEP, None, keys_max)
 
 
+def erase_index_failures() -> bytes:
+    """Replace the failure messages of all indexes, which quote documents that may have been deleted. Outcome: ok."""
+    return encode(Op.SWEEP, None, 0, True, needs=Feature.ERASED_FAILURES)
+
+
 def create_index(collection: str, definition: IndexDefinition, *, idempotency: Idempotency | None = None) -> bytes:
     """Create an index, and its collection if it does not exist. An index whose build failed is built again.
 

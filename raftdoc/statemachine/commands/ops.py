@@ -228,7 +228,7 @@ class Op(IntEnum):
     collation tables for the index of the ids, if the collection has a default collation.
     """
     DROP_COLLECTION = OpSpec(33, "collection", _SCHEMA_CHANGE_TRAITS, collections=_single_collection)
-    SWEEP = OpSpec(34, "keys_max")
+    SWEEP = OpSpec(34, "keys_max erases_failures", defaults=(False,))
     CREATE_INDEX = OpSpec(35, "collection specification", OpTrait.DEFINES)
     DROP_INDEX = OpSpec(36, "collection index_name condition", OpTrait.DEFINES, defaults=(UNCONDITIONAL,))
     """`condition` is the last request or nil (drop only if the build has failed), or [[path, direction]] (drop only if

@@ -41,6 +41,7 @@ from raftdoc.storage.keyspace import GroupKeys
 
 INDEX_TOTALS: Final = Struct(f">IQ{DIGEST_BYTES}s")
 """The stored totals of an index: its id, its entry count, and the digest of its entries."""
+ERASED_FAILURE_MESSAGE: Final = "the reason was erased, because it may quote deleted data: create the index again"
 ENTRY_BYTES_BIT: Final = 1 << 30
 """Marks the id of an additional row of totals, whose count is the index's `entry_bytes`."""
 
@@ -111,6 +112,10 @@ class CollectionIndex:
         copy = CollectionIndex(*_INDEX_FIELDS(self))
         copy.claims = self.claims and self.claims.copy()
         return copy
+
+    @property
+    def has_unerased_failure(self) -> bool:
+        return self.failure not in ("", ERASED_FAILURE_MESSAGE)
 
     @property
     def allows_shared_keys(self) -> bool:

@@ -31,6 +31,10 @@ class IndexWorkReads:
             else list_running_builds([state.collections[name] for name in sorted(state.summary.building)])
         )
 
+    def has_unerased_failures(self) -> bool:
+        collections = () if self._state.is_closed else self._state.collections.values()
+        return any(index.has_unerased_failure for collection in collections for index in collection.indexes)
+
     def list_lacking_id_index(self) -> list[str]:
         """Return the collections that still need the index of their ids. In a shard, the primary shard adds it."""
         state = self._state
