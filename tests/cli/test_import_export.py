@@ -22,7 +22,6 @@ from raftdoc.testing import LocalCluster
 from raftdoc.tools.progress import Progress
 from raftdoc.tools.transfer.export_folder import Selection, export_folder
 from tests.cli.dev_process import READY_TIMEOUT_S, wait_until
-from tests.support.forked import run_forked
 
 pytestmark = [pytest.mark.processes, pytest.mark.one_node]
 DATABASE = "files"
@@ -38,7 +37,8 @@ def client(raftdoc_cluster: LocalCluster) -> Iterator[Client]:
 
 
 def run_raftdoc(cluster: LocalCluster, command: str, *arguments: str) -> subprocess.CompletedProcess[str]:
-    return run_forked(command, "--url", cluster.urls[0], *arguments)
+    line = [sys.executable, "-m", "raftdoc", command, "--url", cluster.urls[0], *arguments]
+    return subprocess.run(line, capture_output=True, text=True, timeout=READY_TIMEOUT_S, check=False)
 
 
 def run_import(cluster: LocalCluster, collection: str, path: Path, *options: str) -> tuple[int, str]:

@@ -2,7 +2,8 @@
 
 Imports are nine tenths of a node's start, and the tests start hundreds of nodes. A forked node is still a process of
 its own, with real files, sockets and signals. But all of them share one seed of `hash()`, have more modules loaded than
-they need, and exit without finalizing the interpreter. So a test of start-up, imports or memory use needs `subprocess`.
+they need, cannot use `multiprocessing`, and exit without finalizing the interpreter. So a test of start-up, imports or
+memory use needs `subprocess`.
 """
 
 from __future__ import annotations
