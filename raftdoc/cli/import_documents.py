@@ -162,11 +162,12 @@ def _add_reading_options(parser: argparse.ArgumentParser) -> None:
 
 
 def run(arguments: argparse.Namespace) -> int:
+    if arguments.for_node:
+        return _parse_upload()
+
     from raftdoc.tools.reporting_client import ReportingClient
     from raftdoc.tools.transfer.import_command import ImportJob, run_import
 
-    if arguments.for_node:
-        return _parse_upload()
     if arguments.file is None:
         return _import_dump(arguments)
     if arguments.skip_misfits:

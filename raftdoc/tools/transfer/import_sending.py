@@ -23,7 +23,6 @@ from raftdoc.document import DocumentId, id_key, is_same_json, with_id
 from raftdoc.document.document import is_within_size_limit
 from raftdoc.errors import DuplicateKey, IsView, KeyReused, TooLarge
 from raftdoc.limits import DOCUMENT_BYTES_CEILING
-from raftdoc.query.collections.options import VALIDATION_OPTIONS
 from raftdoc.tools.batches import BATCH_TIMEOUT_S, retry_until_decided
 from raftdoc.tools.console import print_error
 from raftdoc.tools.failures import first_error
@@ -242,6 +241,9 @@ class Import:
 
     async def _drop(self) -> None:
         """Drop the collection, and recreate it with the same placement options, which cannot be set later."""
+        # Import late: this loads the query engine, which would be a third of the start of every import.
+        from raftdoc.query.collections.options import VALIDATION_OPTIONS
+
         database = self._client.database(self._database)
         options = next((info.options for info in await database.collections() if info.name == self._collection), {})
         if "view_on" in options:
