@@ -33,6 +33,9 @@ Converting method calls to requests, and responses to results:
     collection_schemas  sets or widens a collection's schema before a model's first write
     unknown_fields   lets an object carry the stored fields that its class lacks
     uuids            matches a UUID both as binary data and as a string
+    model_types      what a class stores, from pydantic's core schema or from type hints
+    model_checks     reads a write back through its class before it is sent
+    string_forms     finds durations and UUIDs that are stored as strings
     model_requests   checks filters, updates and documents against a class; `model_fields` finds a path's field
     projections      tells type checkers that a projection returns dicts
     frames           the rows of a DataFrame as documents

@@ -41,7 +41,7 @@ from raftdoc.client.files import AsyncDownload, FileInfo, UploadBody, UploadCont
 from raftdoc.client.frames import is_frame
 from raftdoc.client.iterators import stays_failed
 from raftdoc.client.live import LiveState
-from raftdoc.client.models import is_model
+from raftdoc.client.model_types import is_model
 from raftdoc.client.notebooks import ROWS_MAX, render_html_table
 from raftdoc.client.options import CallOptions, ClientOptions, Session
 from raftdoc.client.projections import Filter, Find, FindAndDelete, FindAndReplace, FindAndUpdate, Search, TypedAs

@@ -47,7 +47,6 @@ from raftdoc.client.exchange import (
     projection_document,
     require_filter,
     revision_of,
-    split_put_arguments,
     to_list_checked,
     violation_of,
 )
@@ -62,22 +61,27 @@ from raftdoc.client.index_build import (
     index_fields,
     wait_until_built,
 )
+from raftdoc.client.model_checks import validate_document, validate_encoded
 from raftdoc.client.model_fields import to_generated_id
 from raftdoc.client.model_requests import (
+    resolve_document,
     resolve_fields,
     resolve_filter,
+    resolve_id,
     resolve_operation,
     resolve_patch,
     resolve_path,
     resolve_projection,
+    resolve_put,
     resolve_replacement,
     resolve_request,
-    validate_document,
-    validate_encoded,
+    resolve_sort,
 )
-from raftdoc.client.models import document_to_model, id_field_name, is_model
+from raftdoc.client.model_types import is_model
+from raftdoc.client.models import document_to_model, id_field_name
 from raftdoc.client.notebooks import wrap_for_notebook
 from raftdoc.client.operations import (
+    InsertOne,
     Operation,
     Update,
     WireOperation,
@@ -98,8 +102,16 @@ from raftdoc.client.projections import (
 )
 from raftdoc.client.pymongo_names import PymongoHintsMixin
 from raftdoc.client.searches import nearest_stages, search_arguments
-from raftdoc.client.typed import is_numpy
-from raftdoc.client.uuids import StoredIds, has_uuid, list_uuid_ids, mark_uuids, widen_operation, widen_request
+from raftdoc.client.typed import is_numpy, is_object_id
+from raftdoc.client.uuids import (
+    StoredIds,
+    has_uuid,
+    list_uuid_ids,
+    mark_uuids,
+    reject_unordered,
+    widen_operation,
+    widen_request,
+)
 from raftdoc.client.values import (
     BulkWriteResult,
     DeleteResult,
@@ -187,6 +199,7 @@ class AsyncCollection(PymongoHintsMixin, Generic[DocumentT]):
 
     async def get_versioned(self, id: DocumentId) -> Versioned[DocumentT] | None:
         """Return a document with its revision, or None if it does not exist."""
+        id = resolve_id(self._kind, id)
         with missing_is_answer("document_not_found", "collection_not_found"):
             line = BatchedCall(self.name, "get", self._encode(id))
             response = await self._call("GET", self._document_path(id), line=line)
@@ -196,6 +209,7 @@ class AsyncCollection(PymongoHintsMixin, Generic[DocumentT]):
 
     async def exists(self, id: DocumentId) -> bool:
         """Return whether a document exists, without reading it."""
+        id = resolve_id(self._kind, id)
         try:
             await self._call("HEAD", self._document_path(id))
         except NotFound:
@@ -219,13 +233,15 @@ class AsyncCollection(PymongoHintsMixin, Generic[DocumentT]):
         if if_revision is not None and create_only:
             raise InvalidUse("if_revision cannot be used with create_only: a new document has no revision")
         conditions = [("If-None-Match", "*")] if create_only else if_match_headers(if_revision)
-        stored_id, members = split_put_arguments(id, document)
+        stored_id, members = resolve_put(self._kind, id, document)
         if type(stored_id) is not str or type(members.get("_id", "")) is not str:
             (named,) = await self._with_stored_ids([{"_id": stored_id, "document": members}])
             stored_id, members = named["_id"], named["document"]
         path, body = (
             self._document_path(stored_id),
-            validate_encoded(self._kind, self._encode_document(members), stored_id),
+            validate_encoded(
+                self._kind, self._encode_document(members), id if document is None else document, stored_id
+            ),
         )
         line = None
         if not conditions:
@@ -242,6 +258,7 @@ class AsyncCollection(PymongoHintsMixin, Generic[DocumentT]):
             PreconditionFailed: the document's revision is not `if_revision`.
         """
         conditions = if_match_headers(if_revision)
+        id = resolve_id(self._kind, id)
         id = await self._find_other_form(id) or id
         with missing_is_answer("document_not_found", "collection_not_found"):
             await self._call("DELETE", self._document_path(id), is_write=True, conditions=conditions)
@@ -261,8 +278,9 @@ class AsyncCollection(PymongoHintsMixin, Generic[DocumentT]):
             DuplicateKey: a document with this id, or with the same key in a unique index, exists.
         """
         key = self._get_or_create_key(self._options)
-        (members,) = await self._with_stored_ids([as_dict(document)])
-        body = validate_encoded(self._kind, self._encode_document(self._with_id(members, DocumentIdGenerator(key), 0)))
+        (members,) = await self._with_stored_ids([as_dict(resolve_document(self._kind, document))])
+        body = self._encode_document(self._with_id(members, DocumentIdGenerator(key), 0))
+        validate_encoded(self._kind, body, document)
         response = await self._post("docs", body, self._options, key=key)
         created = response.json_object()
         if "_id" not in created:
@@ -285,17 +303,19 @@ class AsyncCollection(PymongoHintsMixin, Generic[DocumentT]):
         key = self._get_or_create_key(self._options)
         ids = DocumentIdGenerator(key)
 
-        def encode_lines(each: Iterable[object], kind: type | None = None) -> list[bytes]:
-            named = (self._with_id(one, ids, position) for position, one in enumerate(each))
-            return [validate_encoded(kind, self._encode_document(one)) for one in named]
+        def encode_lines(each: Iterable[object]) -> list[bytes]:
+            return [self._encode_document(self._with_id(one, ids, position)) for position, one in enumerate(each)]
 
         given: Any = documents
         if has_columns := is_frame(given):
             rows = frame_to_documents(given, None if self._kind is None else id_field_name(self._kind))
-            lines = await asyncio.to_thread(encode_lines, rows)
+            lines = await asyncio.to_thread(encode_lines, (resolve_document(self._kind, row) for row in rows))
         else:
-            given = [*map(as_dict, to_list_checked(given, "insert_many takes a list of documents"))]
-            lines = encode_lines(await self._with_stored_ids(given), self._kind)
+            sources = to_list_checked(given, "insert_many takes a list of documents")
+            given = [as_dict(resolve_document(self._kind, each)) for each in sources]
+            lines = encode_lines(await self._with_stored_ids(given))
+            for line, source in zip(lines, sources, strict=True):
+                validate_encoded(self._kind, line, source)
         if not lines:
             raise InvalidUse("insert_many needs at least one document")
         name = "docs" + build_query_string({"atomic": True if atomic else None})
@@ -349,6 +369,7 @@ class AsyncCollection(PymongoHintsMixin, Generic[DocumentT]):
         media, content = patch_content(patch)
         body = self._encode_document(resolve_patch(self._kind, content))
         conditions = if_match_headers(if_revision)
+        id = resolve_id(self._kind, id)
         path = self._document_path(await self._find_other_form(id) or id)
         response = await self._store("PATCH", path, self._options, body=body, media=media, conditions=conditions)
         return parse_write_result(response, id, self._decode_value)
@@ -485,7 +506,7 @@ class AsyncCollection(PymongoHintsMixin, Generic[DocumentT]):
                 first request.
         """
         given = [
-            to_wire_operation(resolve_operation(self._kind, each))
+            resolve_operation(self._kind, each)
             for each in to_list_checked(operations, "bulk_write takes a list of operations")
         ]
         # Safety: all request keys and generated ids are derived from this key, so repeating the call with it is
@@ -493,7 +514,10 @@ class AsyncCollection(PymongoHintsMixin, Generic[DocumentT]):
         call_key = self._get_or_create_key(self._options)
         ids = DocumentIdGenerator(call_key)
         # Copy the operations now, because some are encoded only after earlier requests have completed.
-        requests = [self._copy_with_id(request, ids, position) for position, request in enumerate(given)]
+        requests = [self._copy_with_id(each, ids, position) for position, each in enumerate(given)]
+        for request in requests:
+            if request.kind != "insert":
+                await self._reject_unordered(request.members)
         stored = await self._with_stored_ids([request.members for request in requests])
         requests = [widen_operation(request, members) for request, members in zip(requests, stored, strict=True)]
         if not requests:
@@ -777,6 +801,7 @@ class AsyncCollection(PymongoHintsMixin, Generic[DocumentT]):
         """
         chosen = resolve_filter(self._kind, as_dict(filter or {}))
         body = {"filter": chosen, "tail": True, "cursor": after, "limit": PAGE_DOCUMENTS}
+        await self._reject_unordered(body)
         page = (await self._call("POST", f"{self._path}/query", body=self._encode_request(body))).json_object()
         return read_result(page["documents"], self._options, self._kind, lambda found: (found, page["cursor"]))
 
@@ -821,7 +846,7 @@ class AsyncCollection(PymongoHintsMixin, Generic[DocumentT]):
         query = QueryOptions(
             filter=resolve_filter(self._kind, deep_copy(filter_document(filter))),
             projection=resolve_projection(self._kind, deep_copy(projection_document(projection))),
-            sort=resolve_fields(self._kind, optional_sort(sort)),
+            sort=resolve_sort(self._kind, optional_sort(sort)),
             limit=limit,
             skip=skip,
             collation=deep_copy(collation),
@@ -898,7 +923,8 @@ class AsyncCollection(PymongoHintsMixin, Generic[DocumentT]):
             # Writes normally send no consistency header, but this one stores the results of a read.
             moment = [("Raftdoc-Consistency", "snapshot")] if self._options.consistency == "snapshot" else []
             try:
-                text = self._encode_request(resolve_request(self._kind, body))
+                text = self._encode_request(resolved := resolve_request(self._kind, body))
+                await self._reject_unordered(resolved)
                 response = await self._post("aggregate", text, self._options, key=key, conditions=moment)
             except RaftdocError as error:
                 if error.outcome == "applied" and not self._has_own_key:
@@ -927,7 +953,7 @@ class AsyncCollection(PymongoHintsMixin, Generic[DocumentT]):
     async def get_many(self, ids: Iterable[DocumentId]) -> list[DocumentT]:
         """Return the documents with these ids that exist, in the order of the ids."""
         named = await self._with_stored_ids(
-            [{"_id": id} for id in to_list_checked(ids, "get_many takes a list of ids")]
+            [{"_id": resolve_id(self._kind, id)} for id in to_list_checked(ids, "get_many takes a list of ids")]
         )
         response = await self._query("get-many", {"ids": [each["_id"] for each in named]})
         return wrap_for_notebook(self._decode_documents(response.member("documents", list)), self._options)
@@ -966,6 +992,10 @@ class AsyncCollection(PymongoHintsMixin, Generic[DocumentT]):
 
     def _encode_request(self, body: Mapping[str, Any]) -> bytes:
         return self._encode(widen_request(body))
+
+    async def _reject_unordered(self, body: Mapping[str, Any]) -> None:
+        if self._kind is not None:
+            await reject_unordered(self._caller, self.database, self._path, self._options, body)
 
     async def _with_stored_ids(self, writes: list[Any]) -> list[Any]:
         """Give the UUIDs in the ids of documents, or of the bodies of writes, the form in which they are stored."""
@@ -1042,6 +1072,7 @@ class AsyncCollection(PymongoHintsMixin, Generic[DocumentT]):
         given = {member: value for member, value in members.items() if value is not None and value is not False}
         (named,) = await self._with_stored_ids([resolve_request(self._kind, given)])
         body = self._encode_request(named)
+        await self._reject_unordered(named)
         try:
             return await self._post(name + build_query_string({"atomic": atomic or None}), body, self._options)
         except NotFound as error:
@@ -1086,7 +1117,8 @@ class AsyncCollection(PymongoHintsMixin, Generic[DocumentT]):
 
     async def _query(self, name: str, body: Mapping[str, Any]) -> Response:
         try:
-            path, text = f"{self._path}/{name}", self._encode_request(resolve_request(self._kind, body))
+            path, text = f"{self._path}/{name}", self._encode_request(resolved := resolve_request(self._kind, body))
+            await self._reject_unordered(resolved)
             return await self._caller.call("POST", path, self._options, database=self.database, body=text)
         except NotFound as error:
             return empty_result(error, self._options, body)
@@ -1103,7 +1135,7 @@ class AsyncCollection(PymongoHintsMixin, Generic[DocumentT]):
     def _document_path(self, id: DocumentId) -> str:
         if isinstance(id, str):
             return f"{self._path}/docs/{encode_last_segment(id, 'id_type')}"
-        is_scalar = is_numpy(id) and getattr(id, "ndim", 1) == 0
+        is_scalar = is_object_id(id) or (is_numpy(id) and getattr(id, "ndim", 1) == 0)
         if not is_scalar and not isinstance(id, int | float | dict | date | bytes | Decimal | UUID | None):
             raise InvalidUse(f"an id must be a string, a number, a boolean, None or a dict, not {id!r:.60}")
         return f"{self._path}/docs/{encode_path_segment(self._encode(id).decode())}?id_type=json"
@@ -1115,11 +1147,14 @@ class AsyncCollection(PymongoHintsMixin, Generic[DocumentT]):
             return members
         return {"_id": id, **members}
 
-    def _copy_with_id(self, request: WireOperation, ids: DocumentIdGenerator, position: int) -> WireOperation:
+    def _copy_with_id(self, operation: Operation, ids: DocumentIdGenerator, position: int) -> WireOperation:
         """Copy a bulk operation. If it inserts a document, add a generated id and validate the document."""
+        request = to_wire_operation(operation)
         members = deep_copy(request.members)
-        if request.kind == "insert":
-            members = validate_document(self._kind, self._with_id(members, ids, position))
+        if isinstance(operation, InsertOne):
+            source = operation.document
+            members = resolve_document(self._kind, members) if isinstance(source, Mapping) else members
+            members = validate_document(self._kind, self._with_id(members, ids, position), source)
         return WireOperation(request.kind, members, request.is_line, request.may_miss)
 
 

@@ -9,17 +9,14 @@ A write never tightens a schema, because other programs may still run another ve
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
-from raftdoc.client.call import Response, build_path
+from raftdoc.client.call import build_path
 from raftdoc.client.errors import AccessDenied, Conflict, RaftdocError, missing_is_answer
 from raftdoc.client.model_schemas import Schema, schema_of, widen_schema
 from raftdoc.client.options import CallOptions
+from raftdoc.client.string_forms import SendRequest, check_unique_indexes
 from raftdoc.client.values import encode
-
-SendRequest: TypeAlias = Callable[..., Awaitable[Response]]
-"""The `call` method of a `RequestSender`."""
 
 CHECKED_MAX: Final = 10_000
 """Bounds the cache of a program that keeps creating collections or classes. A miss costs only one read."""
@@ -48,7 +45,7 @@ class CheckedSchemas:
             return
         try:
             own = options.never_stale().changed({"idempotency_key": None})
-            derived = await _install(send, database, collection, schema_of(kind), own)
+            derived = await _install(send, database, collection, kind, own)
             if derived.get("properties", {}).get("_id") in _BINARY_ID_SCHEMAS:
                 self._with_binary_ids.add((database, collection))
         except AccessDenied:
@@ -73,9 +70,9 @@ def explicit_schema_of(kind: type) -> Schema:
     return {**schema_of(kind), "$comment": f"Set from the Python class {kind.__name__}"}
 
 
-async def _install(send: SendRequest, database: str, collection: str, schema: Schema, options: CallOptions) -> Schema:
+async def _install(send: SendRequest, database: str, collection: str, kind: type, options: CallOptions) -> Schema:
     """Set or widen the schema. Return it, or an empty one if it does not come from a write with this class."""
-    path = build_path("dbs", database, "collections", collection)
+    path, schema = build_path("dbs", database, "collections", collection), schema_of(kind)
 
     async def describe() -> dict[str, Any] | None:
         with missing_is_answer("collection_not_found"):
@@ -96,6 +93,8 @@ async def _install(send: SendRequest, database: str, collection: str, schema: Sc
     if found is None or found.get("options", {}).keys() & _SCHEMALESS_OPTIONS:
         return {}
     current = found.get("options", {}).get("schema")
+    if current != schema and found.get("document_count"):
+        await check_unique_indexes(send, database, path, options, kind)
     if current is None and not found.get("document_count"):
         return await store("PATCH", schema)
     if isinstance(current, dict) and current.get("$comment") == schema["$comment"]:

@@ -7,8 +7,8 @@ from copy import copy, deepcopy
 from dataclasses import fields
 from typing import Any, TypeVar
 
-from raftdoc.client import models
 from raftdoc.client.errors import InvalidUse
+from raftdoc.client.model_types import is_model
 from raftdoc.client.operations import Operation
 from raftdoc.client.typed import SCALAR_TYPES, is_numpy, require_single_values
 
@@ -43,7 +43,7 @@ def _copy_value(value: Any) -> Any:
         for field in fields(value):
             object.__setattr__(operation, field.name, _copy_value(getattr(value, field.name)))
         return operation
-    if models.is_model(type(value)):
+    if is_model(type(value)):
         return deepcopy(value)
     if is_numpy(value):
         return deepcopy(value)

@@ -15,12 +15,12 @@ from raftdoc.client.caller import RequestSender
 from raftdoc.client.empty_results import empty_result
 from raftdoc.client.errors import DocumentMismatch, InvalidUse, NotFound
 from raftdoc.client.iterators import stays_failed
-from raftdoc.client.model_requests import resolve_fields
+from raftdoc.client.model_requests import resolve_sort
 from raftdoc.client.notebooks import wrap_for_notebook
 from raftdoc.client.options import CallOptions
 from raftdoc.client.pymongo_names import PymongoHintsMixin
 from raftdoc.client.tables import AsyncTables
-from raftdoc.client.uuids import encode_request
+from raftdoc.client.uuids import encode_request, reject_unordered
 from raftdoc.client.values import Document, DocumentT, encode, read_documents, read_result, to_model_or_error
 from raftdoc.primitives.type_tags import BINARY_TAG, DATE_TAG, DECIMAL_TAG, DOUBLE_TAG, LONG_TAG, OBJECT_ID_TAG
 
@@ -149,7 +149,7 @@ class AsyncCursor(PymongoHintsMixin, AsyncTables, Generic[DocumentT]):
 
     def sort(self, field: Sort, direction: int = 1) -> AsyncCursor[DocumentT]:
         """Return a cursor with this sort order."""
-        return self._copy_with(sort=resolve_fields(self._kind, sort_document(field, direction)))
+        return self._copy_with(sort=resolve_sort(self._kind, sort_document(field, direction)))
 
     def limit(self, count: int) -> AsyncCursor[DocumentT]:
         """Return a cursor that ends after this many documents; 0 means no limit."""
@@ -190,7 +190,7 @@ class AsyncCursor(PymongoHintsMixin, AsyncTables, Generic[DocumentT]):
         check_count("size", size)
         if not 1 <= size <= PAGE_DOCUMENTS_MAX or self._query.limit:
             raise InvalidUse(f"page needs a size from 1 to {PAGE_DOCUMENTS_MAX}, and a cursor without a limit")
-        query, skip = encode_request(self._query.body(), self._options), 0 if after else self._query.skip
+        query, skip = await self._encode_query(), 0 if after else self._query.skip
         documents, token = await self._fetch_page(self._begin_read(), query, size, skip, after or None, size)
         kind = self._kind if self._query.projection is None else None
         return read_result(documents, self._options, kind, lambda found: Page(found, token))
@@ -260,7 +260,7 @@ class AsyncCursor(PymongoHintsMixin, AsyncTables, Generic[DocumentT]):
             raise InvalidUse("a cursor can be read only once: call find again")
         self._is_started = True
         caller = self._begin_read()
-        query = encode_request(self._query.body(), self._options)
+        query = await self._encode_query()
         left = self._query.limit or None
         skip = self._query.skip
         cursor: str | None = None
@@ -280,6 +280,11 @@ class AsyncCursor(PymongoHintsMixin, AsyncTables, Generic[DocumentT]):
             skip = 0
             if cursor is None:
                 return
+
+    async def _encode_query(self) -> bytes:
+        query = encode_request(body := self._query.body(), self._options)
+        await reject_unordered(self._caller, self._database, self._path, self._options, body)
+        return query
 
     def _begin_read(self) -> RequestSender:
         return self._caller if self._new_caller is None else self._new_caller()
@@ -362,6 +367,7 @@ class AsyncPipelineCursor(AsyncTables):
 
     async def _json_pages(self) -> AsyncIterator[list[Any]]:
         asked = encode_request({"limit": PAGE_DOCUMENTS_MAX, **self._body}, self._options)
+        await reject_unordered(self._caller, self._database, self._path, self._options, self._body)
         cursor: str | None = None
         while True:
             sent = asked if cursor is None else b'%b,"cursor":%b}' % (asked[:-1], encode(cursor))

@@ -6,81 +6,220 @@ A path is a tuple of stored names. Where a class does not say what it stores, as
 from __future__ import annotations
 
 import datetime
+import hashlib
 import re
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from decimal import Decimal
 from enum import Enum
-from functools import lru_cache
-from importlib import import_module
-from typing import Annotated, Any, Final, Literal, NamedTuple, TypeAlias, get_args, get_origin
+from functools import cached_property, lru_cache, partial
+from itertools import pairwise
+from types import NoneType
+from typing import Any, Final, TypeAlias
 from uuid import UUID
+
+import orjson
 
 from raftdoc.client import models
 from raftdoc.client.errors import InvalidUse
-from raftdoc.client.typed import is_numpy, require_single_values, to_binary_uuid
-from raftdoc.client.unknown_fields import CLASS_CACHE_SIZE
+from raftdoc.client.model_types import CORE_SCALARS, ELEMENT, StoredType, build_partial, is_model, is_pydantic, type_of
+from raftdoc.client.typed import (
+    EPOCH,
+    decode_typed,
+    is_numpy,
+    is_object_id,
+    require_single_values,
+    to_binary_uuid,
+)
+from raftdoc.client.values import encode
 from raftdoc.errors.suggestions import did_you_mean
+from raftdoc.primitives.type_tags import OBJECT_ID_TAG
 
 FieldPath: TypeAlias = tuple[str, ...]
-ELEMENT: Final = "$"
-"""In a path, any element of an array."""
 PATH_CACHE_SIZE: Final = 8192
 """Enough for the paths in a large program's source. Paths that contain the keys of a dict can be unbounded."""
+WITHOUT_CLASS: Final = "use the collection without the class"
+
+_ANY: Final = StoredType(Any)
+_ORDERED_KINDS: Final = frozenset({Any, dict, *CORE_SCALARS.values()} - {bytes})
+"""The cluster compares these as Python does. It compares binary data by length first."""
+_NUMBERS: Final = (-10, -2, 0, 2, 9, 10, 100, 256)
+_ORDER_SAMPLES: Final[dict[Any, list[Any]]] = {
+    **{kind: [*map(kind, _NUMBERS)] for kind in (int, float, Decimal, datetime.timedelta)},
+    bool: [False, True],
+    str: ["", "0", "Z", "a", "aa", "az", "b", "ba", "z"],
+    UUID: [UUID(int=1 << bits) for bits in range(0, 128, 9)],
+    datetime.date: [datetime.date(2000, 1, 1) + datetime.timedelta(days) for days in _NUMBERS],
+    datetime.datetime: [
+        (EPOCH + datetime.timedelta(hours=hours)).astimezone(datetime.timezone(datetime.timedelta(hours=-hours % 12)))
+        for hours in _NUMBERS
+    ],
+}
+"""Ascending values whose order is lost by the usual mistakes: digits as strings, local times, encodings and ciphers."""
 
 
-class _Serialized(NamedTuple):
-    """The hint of a value that a custom pydantic serializer converts, to a form that the class does not declare."""
+@dataclass(frozen=True, eq=False)
+class Field:
+    """What a class declares for one path."""
 
-    hint: Any
-    model: Any
-    name: str
-    """The field of `model` that has the serializer."""
+    model: type
+    path: FieldPath
+    declared: list[StoredType]
+    """There are several types if the path leads through a union."""
+    is_in_pydantic: bool
 
-    def accepts(self, value: Any) -> bool:
-        return any(isinstance(value, each) for each in map(_origin, _flatten([self.hint])) if _is_class(each))
+    def __str__(self) -> str:
+        return ".".join([self.model.__name__, *self.path])
 
-    def serialize_once(self, value: Any) -> Any:
-        """Return the stored form of an attribute's value, or of a value from `model_dump` that has the same type.
+    @cached_property
+    def types(self) -> list[StoredType]:
+        return [each for declared in self.declared for each in declared.alternatives]
+
+    @cached_property
+    def compared(self) -> list[StoredType]:
+        """The types of the field and of its elements, because a filter compares a value with both."""
+        is_array = any(map(_is_array, self.types))
+        elements = [part for each in self.types for part in _parts_of(each, ELEMENT)] if is_array else []
+        return [*self.types, *[each for element in elements for each in element.alternatives]]
+
+    @cached_property
+    def kinds(self) -> set[Any]:
+        """The classes of the compared values that are stored without a serializer."""
+        return {each.kind for each in self.compared if not each.serialize}
+
+    @cached_property
+    def serialized(self) -> list[StoredType]:
+        return [each for each in self.compared if each.serialize]
+
+    @cached_property
+    def is_ordered(self) -> bool:
+        """Whether the stored values have the order of the attributes."""
+        return all(self._keeps_order(each) for each in self.compared if not _is_array(each))
+
+    def require_order(self) -> None:
+        if not self.is_ordered:
+            raise InvalidUse(
+                f"{self} is not stored in the order of its values, so it supports no range or sort. "
+                f"To compare the stored values, {WITHOUT_CLASS}"
+            )
+
+    def _keeps_order(self, declared: StoredType) -> bool:
+        if declared.serialize is None:
+            kind = declared.kind
+            is_scalar = any(each in _ORDERED_KINDS for each in getattr(kind, "__mro__", ())) or is_object_id(kind)
+            return is_scalar or is_model(kind) or issubclass(kind, Enum)
+        # A serializer is arbitrary code, so samples are the only evidence.
+        verdicts = []
+        for kind in {each.kind for each in _unserialized(declared)} - {NoneType}:
+            is_enum = issubclass(kind, Enum)
+            # The serializer can reject a type that only a constructor takes.
+            with suppress(InvalidUse, TypeError):
+                samples = sorted(kind, key=lambda each: each.value) if is_enum else _ORDER_SAMPLES.get(kind, ())
+                stored = [self.store_plain(self._dump(declared, each)) for each in samples]
+                verdicts.append(bool(stored) and all(a < b for a, b in pairwise(stored)))
+        return bool(verdicts) and all(verdicts)
+
+    def store(self, value: Any) -> Any:
+        """Return a value in the form in which this field stores it. The names in a dict are checked too."""
+        for declared in self.serialized:
+            if declared.accepts(value):
+                return self.store_plain(self._serialize_once(declared, value))
+        if self.serialized and value is not None and not any(each.accepts(value) for each in self.compared):
+            return self.store_plain(self._serialize_input(value))
+        if isinstance(value, Mapping):
+            members = {models.to_stored_key(name): each for name, each in require_single_values(value).items()}
+            return {name: self.part(str(name)).store(each) for name, each in members.items()}
+        if isinstance(value, list | tuple | set | frozenset):
+            elements = [*map(self.part(ELEMENT).store, value)]
+            return elements if isinstance(value, list | tuple) else sorted(elements, key=repr)
+        return store_constant(value, is_in_pydantic=self.is_in_pydantic)
+
+    def store_for_comparison(self, value: Any) -> Any:
+        """Like `store`, for the operand of a condition."""
+        stored = self.store(value)
+        if (self.serialized or isinstance(stored, dict | list)) and repr(stored) != repr(self.store(value)):
+            raise InvalidUse(f"the serializer of {self} gives a different result each time, so no filter can match it")
+        return stored
+
+    def part(self, name: str) -> Field:
+        return find_field(self.model, (*self.path, name))
+
+    def store_plain(self, value: Any) -> Any:
+        """Convert a value without the serializers of the field."""
+        return store_constant(value, is_in_pydantic=self.is_in_pydantic)
+
+    def _dump(self, declared: StoredType, value: Any) -> Any:
+        assert declared.serialize is not None
+        try:
+            dumped = declared.serialize(value)
+        except Exception as error:  # a serializer can raise anything
+            detail = f"the serializer of {self} cannot convert this value on its own ({error!s:.200})"
+            raise InvalidUse(f"{detail}: pass the enclosing value, or {WITHOUT_CLASS}") from error
+        models.add_unknown_fields(value, dumped, self.path[-1])
+        return dumped
+
+    def read(self, stored: Any, default: Any) -> Any:
+        """Return the attribute for a stored value, or `default` if a validator needs the other fields to decide.
+
+        Raises:
+            TypeError, ValueError: the value is invalid.
+        """
+        text, errors = encode(stored, typed=True, is_document=True), []
+        for declared in self.declared:
+            value = decode_typed(orjson.loads(text))
+            try:
+                if declared.validate is None:
+                    return models.from_stored_value(declared.hint, value)
+                return declared.validate(models.prepare_value([declared], value))
+            except (AttributeError, LookupError, TypeError, ValueError) as error:
+                if declared.validate and not isinstance(error, ValueError):
+                    return default
+                errors.append(error)
+        raise errors[0]
+
+    def _read_if_valid(self, declared: StoredType, value: Any) -> Any:
+        """Take a value for a stored one, and return its attribute. Return the value itself if that fails."""
+        with suppress(TypeError, ValueError):
+            return (self if declared in self.types else self.part(ELEMENT)).read(self.store_plain(value), value)
+        return value
+
+    def _serialize_input(self, value: Any) -> Any:
+        """Convert a value of another type than the field's. It is a stored value, or one that a constructor takes."""
+        for declared in self.serialized:
+            if declared.accepts(attribute := self._read_if_valid(declared, value)):
+                return self._dump(declared, attribute)
+        return value
+
+    def _serialize_once(self, declared: StoredType, value: Any) -> Any:
+        """Serialize an attribute's value, or a value from `model_dump` that has the same type.
 
         Raises:
             InvalidUse: the two would be stored differently, and the class cannot tell which this is.
         """
-        # A failed serializer raises a ValueError. Then it does not take the stored form, which is unambiguous.
-        dumped = value
+        dump, read = partial(self._dump, declared), partial(self._read_if_valid, declared)
         try:
-            dumped = self._dump(value)
-            if not self.accepts(dumped) or self._dump(dumped) == dumped:
-                return dumped
-        except ValueError:
-            if dumped is not value:
-                return dumped
-        detail = f"{self.model.__name__}.{self.name} cannot tell whether this value is already serialized"
-        remedy = "pass its value in model_dump() to the collection without the class"
+            dumped = dump(value)
+        except InvalidUse:
+            return dump(read(value))
         try:
+            # No value is serialized twice if the serializer rejects its own result, or leaves it as it is.
+            if not declared.accepts(dumped) or dump(dumped) == dumped:
+                return dumped
+        except InvalidUse:
+            return dumped
+        attribute = read(value)
+        if attribute == value or value != dump(attribute) == dump(attribute):
+            # The serializer cannot have produced this value.
+            if read(dumped) == value:
+                return dumped
+        elif read(attribute) == attribute:
             # A validator that accepts both forms, as one that decrypts must for the constructor, settles it.
-            attribute = self._validate(value)
-            if self._validate(attribute) == attribute == self._validate(dumped := self._dump(attribute)):
-                return dumped
-        except Exception as error:  # a validator can raise anything
-            raise InvalidUse(f"{detail} ({error!s:.200}): {remedy}") from error
-        raise InvalidUse(f"{detail}: {remedy}")
-
-    def _dump(self, value: Any) -> Any:
-        model = self.model.model_construct(**{self.name: value})
-        (dumped,) = model.model_dump(include={self.name}, by_alias=True, round_trip=True, warnings=False).values()
-        return dumped
-
-    def _validate(self, value: Any) -> Any:
-        model = self.model.model_construct()
-        self.model.__pydantic_validator__.validate_assignment(model, self.name, value, strict=False)
-        return getattr(model, self.name)
-
-
-class Field(NamedTuple):
-    hints: tuple[Any, ...]
-    """The alternatives of the field's type."""
-    is_in_pydantic: bool
-    serializers: tuple[_Serialized, ...] = ()
-    """The serializers of the field and of its elements, because a filter compares a value with both."""
+            return dump(attribute)
+        raise InvalidUse(
+            f"{self} cannot tell whether this value is already serialized: "
+            "pass its value in model_dump() to the collection without the class"
+        )
 
 
 @lru_cache(PATH_CACHE_SIZE)
@@ -91,37 +230,62 @@ def find_field(kind: type, path: FieldPath) -> Field:
         InvalidUse: the class has no such field.
     """
     if not path:
-        return Field((*_flatten([kind]),), models.is_pydantic(kind))
+        return Field(kind, path, [type_of(kind)], is_pydantic(kind))
     parent, name = find_field(kind, path[:-1]), path[-1]
-    if path == ("_id",):
-        hints = [_stored_fields(kind).get(models.id_field_name(kind) or name, Any)]
-    else:
-        hints = [child for hint in parent.hints for child in _children(hint, name)]
-    if not hints and not name.startswith("$"):
-        suggestion = _suggest(parent, name, is_top=len(path) == 1) or "."
+    stored_name = models.id_field_name(kind) or name if path == ("_id",) else name
+    found = [*dict.fromkeys(part for each in parent.types for part in _parts_of(each, stored_name))]
+    if not found and not name.startswith("$") and path != ("_id",):
         raise InvalidUse(
-            f"{kind.__name__} has no field {'.'.join(path)!r:.100}{suggestion} "
-            "For a field that the class lacks, use the collection without the class"
+            f"{kind.__name__} has no field {'.'.join(path)!r:.100}{_suggest(parent, name) or '.'} "
+            f"For a field that the class lacks, {WITHOUT_CLASS}"
         )
-    found = (*_flatten(hints or [Any]),)
-    serializers = [each for each in (*found, *_elements(found)) if isinstance(each, _Serialized)]
-    is_in_pydantic = parent.is_in_pydantic or any(map(models.is_pydantic, found))
-    return Field(found, is_in_pydantic, (*serializers,))
+    return Field(kind, path, found or [_ANY], parent.is_in_pydantic or any(each.validate for each in found))
 
 
-def store_value(kind: type, path: FieldPath, value: Any) -> Any:
-    """Return a value in the form in which the field at `path` stores it. The names in a dict are checked too."""
-    field = find_field(kind, path)
-    for serialized in field.serializers:
-        # A value of another type is already in the stored form.
-        if serialized.accepts(value):
-            return store_constant(serialized.serialize_once(value), is_in_pydantic=True)
-    if isinstance(value, Mapping):
-        members = {models.to_stored_key(name): each for name, each in require_single_values(value).items()}
-        return {name: store_value(kind, (*path, str(name)), each) for name, each in members.items()}
-    if isinstance(value, list | tuple | set | frozenset):
-        return [store_value(kind, (*path, ELEMENT), each) for each in value]
-    return store_constant(value, is_in_pydantic=field.is_in_pydantic)
+def _unserialized(declared: StoredType) -> list[StoredType]:
+    return replace(declared, serialize=None).alternatives if declared.serialize else [declared]
+
+
+def _is_array(declared: StoredType) -> bool:
+    return any(each.kind is list for each in _unserialized(declared))
+
+
+def _parts_of(parent: StoredType, name: str) -> list[StoredType]:
+    """Return the types of what `name` can select in a value."""
+    is_position = name.isdigit() or name.startswith("$")
+    if not is_position and _is_array(parent):
+        elements = [each for element in _parts_of(parent, ELEMENT) for each in element.alternatives]
+        # As in the cluster, a name does not reach into an array within an array.
+        return [part for each in elements if not _is_array(each) for part in _parts_of(each, name)]
+    if parent.serialize:
+        inner = [(each, part) for each in _unserialized(parent) for part in _parts_of(each, name)]
+        return [_through_serializer(parent, each, name, part) for each, part in inner] or [_ANY]
+    if part := parent.parts.get(name) or parent.parts.get(ELEMENT):
+        return [part]
+    kind = parent.kind
+    is_closed = kind in CORE_SCALARS.values() or is_model(kind) or issubclass(kind, Enum)
+    return [] if is_closed else [_ANY]
+
+
+def _through_serializer(parent: StoredType, container: StoredType, name: str, part: StoredType) -> StoredType:
+    """Return the type of a part of a value that has a serializer. The part is converted within a value of its own."""
+    key = 0 if container.kind is list else name
+
+    def convert(whole: Any, value: Any) -> Any:
+        if is_model(container.kind):
+            converted = whole(build_partial(container.kind, container.attributes.get(name, name), value))
+        else:
+            converted = whole([value] if key == 0 else {name: value})
+        if not (
+            isinstance(converted, list | tuple) and len(converted) == 1 if key == 0 else isinstance(converted, dict)
+        ):
+            raise TypeError(f"it converts the enclosing value to {type(converted).__name__}")
+        return converted.get(key) if value is None and key != 0 else converted[key]
+
+    if is_model(container.kind) and name not in container.attributes:
+        return part
+    validate = part.validate if container.attributes else partial(convert, parent.validate)
+    return replace(part, serialize=partial(convert, parent.serialize), validate=validate)
 
 
 def store_constant(value: Any, *, is_in_pydantic: bool) -> Any:
@@ -131,20 +295,24 @@ def store_constant(value: Any, *, is_in_pydantic: bool) -> Any:
     )
 
 
-def to_generated_id(kind: type | None, id: str | None) -> str | UUID | None:
+def to_generated_id(kind: type | None, id: str | None) -> Any:
     """Return a generated id in the type that the class has for it. None means that the cluster generates a string.
 
     Raises:
-        InvalidUse: the class needs a UUID, and `id` is None.
+        InvalidUse: the class needs a UUID or an ObjectId, and `id` is None.
     """
-    hints = () if kind is None else find_field(kind, ("_id",)).hints
-    if UUID not in hints or str in hints:
+    kinds = () if kind is None else find_field(kind, ("_id",)).kinds
+    if str in kinds or not (UUID in kinds or any(map(is_object_id, kinds))):
         return id
     if id is None:
         raise InvalidUse(
             "under an idempotency key that is not a UUIDv7, generated ids are strings: set the object's id"
         )
-    return to_binary_uuid(UUID(id))
+    if UUID in kinds:
+        return to_binary_uuid(UUID(id))
+    # An ObjectId begins with the Unix time in seconds, and a UUIDv7 with that time in milliseconds.
+    seconds = (UUID(id).int >> 80) // 1000 % 2**32
+    return {OBJECT_ID_TAG: f"{seconds:08x}{hashlib.blake2b(id.encode(), digest_size=8).hexdigest()}"}
 
 
 def _serialize_unless_encodable(value: Any) -> Any:
@@ -153,86 +321,7 @@ def _serialize_unless_encodable(value: Any) -> Any:
     return value if is_encodable else models.serialize_like_pydantic(value)
 
 
-def _origin(hint: Any) -> Any:
-    return get_origin(hint) or hint
-
-
-def _is_class(hint: Any) -> bool:
-    """Return whether `isinstance` accepts a hint."""
-    return isinstance(hint, type) and hint is not Any and not hasattr(hint, "__total__")
-
-
-def _flatten(hints: Iterable[Any]) -> Iterator[Any]:
-    """Yield the alternatives of hints, without their unions, annotations, aliases and root models."""
-    for hint in hints:
-        origin, arguments = get_origin(hint), get_args(hint)
-        if origin is Annotated and any(hasattr(each, "when_used") for each in arguments[1:]):
-            yield _Serialized(arguments[0], _wrapper_model(hint), "value")
-        elif origin is Annotated or origin in models.UNION_TYPES:
-            yield from _flatten(arguments[:1] if origin is Annotated else arguments)
-        elif hasattr(hint, "__supertype__"):
-            yield from _flatten([hint.__supertype__])
-        elif models.is_pydantic(hint) and hint.__pydantic_root_model__:
-            yield from _flatten(_stored_fields(hint).values())
-        else:
-            yield hint
-
-
-def _elements(hints: Iterable[Any]) -> Iterator[Any]:
-    for hint in hints:
-        if _origin(hint) in models.SEQUENCE_TYPES:
-            yield from _flatten([each for each in get_args(hint) if each is not ...] or [Any])
-
-
-def _children(hint: Any, name: str) -> list[Any]:
-    """Return the hints of what `name` can select in a value of this type."""
-    origin = Any if isinstance(hint, _Serialized) else _origin(hint)
-    if origin in models.SEQUENCE_TYPES:
-        is_position = name.isdigit() or name.startswith("$")
-        return [child for each in _elements([hint]) for child in ([each] if is_position else _children(each, name))]
-    if origin in models.MAPPING_TYPES:
-        return [*get_args(hint)[1:]] or [Any]
-    if models.is_model(origin):
-        fields = _stored_fields(origin)
-        return [fields[name]] if name in fields else [Any] if _is_open(origin) else []
-    is_scalar = origin in (*models.SCALAR_HINTS, Literal, datetime.date)
-    return [] if is_scalar or (isinstance(origin, type) and issubclass(origin, Enum)) else [Any]
-
-
-def _is_open(kind: Any) -> bool:
-    return models.is_pydantic(kind) and bool(
-        kind.model_config.get("extra") == "allow" or kind.__pydantic_decorators__.model_serializers
-    )
-
-
-@lru_cache(CLASS_CACHE_SIZE)
-def _stored_fields(kind: Any) -> dict[str, Any]:
-    """Return the hints of the fields of a class, by their stored names."""
-    if not models.is_pydantic(kind):
-        return models.field_types_of(kind)
-    serialized = {name for each in kind.__pydantic_decorators__.field_serializers.values() for name in each.info.fields}
-    fields: dict[str, Any] = {}
-    for name, field in kind.model_fields.items():
-        hint = field.rebuild_annotation()
-        if serialized & {name, "*"}:
-            hint = _Serialized(field.annotation, kind, name)
-        # No document has the name of an attribute that has an alias, even if the class would accept it.
-        earlier = [
-            each for each in getattr(field.validation_alias, "choices", ()) if type(each) is str and each != name
-        ]
-        fields |= dict.fromkeys([field.serialization_alias or name, *earlier], hint)
-    return fields
-
-
-def _wrapper_model(hint: Any) -> Any:
-    config = {"arbitrary_types_allowed": True}
-    return import_module("pydantic").create_model("Wrapper", __config__=config, value=(hint, ...))
-
-
-def _suggest(parent: Field, name: str, *, is_top: bool) -> str:
-    kinds = [each for each in map(_origin, (*parent.hints, *_elements(parent.hints))) if models.is_model(each)]
-    attributes = [kind.model_fields.get(name) for kind in kinds if models.is_pydantic(kind)]
-    meant = next((each.serialization_alias for each in attributes if each and each.serialization_alias), name)
-    return did_you_mean(
-        meant, {each for kind in kinds for each in _stored_fields(kind)} | ({"_id"} if is_top else set())
-    )
+def _suggest(parent: Field, name: str) -> str:
+    attributes = {key: attribute for each in parent.compared for key, attribute in each.attributes.items()}
+    meant = next((key for key, attribute in attributes.items() if attribute == name), name)
+    return did_you_mean(meant, {*attributes, *([] if parent.path else ["_id"])})

@@ -9,30 +9,34 @@ wrong type are also returned unchanged, so that the usual validation reports the
 
 from __future__ import annotations
 
+import datetime
+import re
 from collections.abc import Callable, Mapping, Sequence
 from copy import copy
+from decimal import Decimal
+from fractions import Fraction
 from functools import lru_cache, partial
-from types import NoneType
 from typing import Any, Final, TypeAlias
 
-import orjson
-
 from raftdoc.client.copies import deep_copy
-from raftdoc.client.errors import DocumentMismatch, InvalidUse
-from raftdoc.client.model_fields import ELEMENT, FieldPath, find_field, store_constant, store_value
-from raftdoc.client.models import document_to_model, id_field_name, is_pydantic
+from raftdoc.client.errors import InvalidUse
+from raftdoc.client.exchange import split_put_arguments
+from raftdoc.client.model_checks import store_checked, validate_document
+from raftdoc.client.model_fields import WITHOUT_CLASS, Field, FieldPath, find_field, store_constant
+from raftdoc.client.model_types import ELEMENT, is_pydantic, type_of
+from raftdoc.client.models import id_field_name, to_stored_key
 from raftdoc.client.operations import Operation, ReplaceOne, is_operator_condition, validate_replacement
-from raftdoc.client.typed import decode_typed
+from raftdoc.client.string_forms import mark_ordered
+from raftdoc.client.typed import Seconds, require_single_values
 from raftdoc.client.unknown_fields import CLASS_CACHE_SIZE
-from raftdoc.client.values import Document, encode
+from raftdoc.client.values import Document
 
 Locate: TypeAlias = Callable[[str], FieldPath]
 """Returns the path in the document for a name in a filter, which may be relative to an array element."""
 
-_COMPARISONS: Final = frozenset({"$eq", "$ne", "$gt", "$gte", "$lt", "$lte"})
+_RANGE_OPERATORS: Final = frozenset({"$gt", "$gte", "$lt", "$lte"})
+_COMPARISONS: Final = _RANGE_OPERATORS | {"$eq", "$ne", "$cmp", "$in"}
 _LIST_OPERATORS: Final = frozenset({"$in", "$nin", "$all"})
-_STORING_OPERATORS: Final = frozenset({"$set", "$setOnInsert", "$min", "$max", "$pullAll"})
-_SAMPLE_ID: Final = "00000000-0000-7000-8000-000000000000"
 _LOGICAL_OPERATORS: Final = frozenset({"$and", "$or", "$nor"})
 _SELECTING_STAGES: Final = frozenset({"$match", "$sort", "$limit", "$skip", "$sample"})
 """After these stages, the documents of a pipeline still have the fields of the model."""
@@ -42,11 +46,11 @@ _SELECTING_STAGES: Final = frozenset({"$match", "$sort", "$limit", "$skip", "$sa
 def _has_alias(kind: Any) -> bool:
     if kind is None:
         return False
-    if not is_pydantic(kind) or id_field_name(kind) != "_id":
+    if id_field_name(kind) != "_id":
         return id_field_name(kind) == "id"
-    stored_names = {name: field.serialization_alias or name for name, field in kind.model_fields.items()}
+    attributes = type_of(kind).alternatives[0].attributes
     # Safety: if another field is stored as `id`, the name must keep selecting that field.
-    return stored_names.get("id") == "_id" and "id" not in stored_names.values()
+    return attributes.get("_id") == "id" and "id" not in attributes
 
 
 def _rename_id(kind: type | None, path: Any) -> Any:
@@ -57,42 +61,47 @@ def _split(parent: FieldPath, path: str) -> FieldPath:
     return (*parent, *str.split(path, ".")) if isinstance(path, str) else (*parent, ELEMENT)
 
 
-def validate_document(kind: type | None, document: Document) -> Document:
-    """Return a document that is about to be written, after `validate_encoded`."""
-    if kind is not None:
-        validate_encoded(kind, encode(document, typed=True, is_document=True))
-    return document
+@lru_cache(CLASS_CACHE_SIZE)
+def _converted_names(kind: type) -> set[str]:
+    """Return the stored names of the fields that the encoder alone would not store as the class does."""
+    names = {name for each in type_of(kind).alternatives for name in each.attributes}
+    return {
+        "_id" if name == id_field_name(kind) else name
+        for name in names
+        for declared in find_field(kind, (name,)).declared
+        if any(each.serialize or each.kind is datetime.timedelta for each in declared.iter_nested())
+    }
 
 
-def validate_encoded(kind: type | None, text: bytes, id: Any = None) -> bytes:
-    """Return the JSON of a document, after checking that the class could read it back. `id` is its id, if known.
+def resolve_document(kind: type | None, document: Any) -> Any:
+    """Convert the fields of a document that is given as a dict. It may have fields that the class lacks."""
+    if kind is None or not (names := _converted_names(kind)) or not isinstance(document, Mapping):
+        return document
+    members = require_single_values(document).items()
+    return {name: find_field(kind, (name,)).store(each) if name in names else each for name, each in members}
 
-    Raises:
-        InvalidUse: it does not fit the class.
-    """
-    if kind is None:
-        return text
-    stored = decode_typed(orjson.loads(text))
-    if "_id" not in stored and id is not None:
-        stored["_id"] = decode_typed(orjson.loads(encode(id, typed=True)))
-    elif "_id" not in stored:
-        # The document will keep its id, or get a generated one.
-        hints = find_field(kind, ("_id",)).hints
-        stored["_id"] = None if NoneType in hints else 1 if int in hints else _SAMPLE_ID
-    try:
-        document_to_model(kind, stored, is_check=True)
-    except DocumentMismatch as error:
-        raise InvalidUse(f"this is not a valid {kind.__name__}, so it was not written: {error.__cause__}") from None
-    return text
+
+def resolve_id(kind: type | None, id: Any) -> Any:
+    """Apply the serializer of the class's id, if it has one."""
+    if kind is None or not (field := find_field(kind, ("_id",))).serialized:
+        return id
+    return field.store_for_comparison(id)
+
+
+def resolve_put(kind: type | None, id: Any, document: object) -> tuple[Any, Document]:
+    """Resolve the arguments of `put`, and return them as `split_put_arguments` does."""
+    if document is None:
+        return split_put_arguments(resolve_document(kind, id), None)
+    return split_put_arguments(resolve_id(kind, id), resolve_document(kind, document))
 
 
 def resolve_replacement(kind: type | None, filter: Any, replacement: object, instead: str) -> Document:
     """Return a replacement as a valid document. `instead` is as in `validate_replacement`."""
-    document = validate_replacement(replacement, instead)
+    document = validate_replacement(resolve_document(kind, replacement), instead)
     if kind is not None:
         selected = resolve_filter(kind, filter) if isinstance(filter, Mapping) else {}
         has_id = "_id" in selected and not is_operator_condition(selected["_id"])
-        validate_document(kind, {"_id": selected["_id"], **document} if has_id else document)
+        validate_document(kind, {"_id": selected["_id"], **document} if has_id else document, replacement)
     return document
 
 
@@ -104,10 +113,41 @@ def resolve_path(kind: type | None, path: Any) -> Any:
 
 
 def resolve_fields(kind: type | None, fields: Any) -> Any:
-    """Resolve a sort, or the fields of an index. The name of a `$meta` score is not a field."""
+    """Resolve the fields of an index or a sort. The name of a `$meta` score is not a field."""
     if kind is None or not isinstance(fields, Mapping):
         return fields
     return {path if isinstance(way, Mapping) else resolve_path(kind, path): way for path, way in fields.items()}
+
+
+def resolve_sort(kind: type | None, sort: Any) -> Any:
+    """Resolve a sort.
+
+    Raises:
+        InvalidUse: a field is not stored in the order of its values.
+    """
+    if kind is None or not isinstance(sort, Mapping):
+        return sort
+    resolved = resolve_fields(kind, sort)
+    return {
+        path: way if isinstance(way, Mapping) else _resolve_direction(find_field(kind, _split((), path)), way)
+        for path, way in resolved.items()
+    }
+
+
+def _resolve_direction(field: Field, direction: Any) -> Any:
+    field.require_order()
+    is_marked = datetime.timedelta in field.kinds and isinstance(direction, int)
+    return mark_ordered(direction, field) if is_marked else direction
+
+
+def _resolve_bound(field: Field, stored: Any) -> Any:
+    """Check that the stored form of a value can be compared with the field for order."""
+    field.require_order()
+    is_duration = datetime.timedelta in field.kinds
+    if is_duration and isinstance(stored, str) and str not in field.kinds:
+        raise InvalidUse(f"{field} is a duration: compare it with a timedelta, not with a string")
+    is_marked = isinstance(stored, Seconds) or (is_duration and isinstance(stored, int | float | Decimal))
+    return mark_ordered(Decimal(str(stored)), field) if is_marked else stored
 
 
 def resolve_projection(kind: type | None, fields: Any) -> Any:
@@ -128,7 +168,7 @@ def resolve_filter(kind: type | None, filter: Any, locate: Locate | None = None)
         if name in _LOGICAL_OPERATORS and isinstance(value, list | tuple):
             condition = [resolve_filter(kind, each, locate) for each in value]
         elif name == "$expr":
-            condition = _resolve_expression(_store_constant(kind, value), partial(resolve_path, kind))
+            condition = _resolve_comparisons(kind, _resolve_expression(value, partial(resolve_path, kind)))
         else:
             condition = _resolve_condition(kind, locate(path) if locate else _split((), path), value)
         if path != name and path in filter:
@@ -140,19 +180,86 @@ def resolve_filter(kind: type | None, filter: Any, locate: Locate | None = None)
 
 
 def _resolve_condition(kind: type, path: FieldPath, condition: Any) -> Any:
+    field = find_field(kind, path)
     if not isinstance(condition, Mapping) or not is_operator_condition(condition):
-        return store_value(kind, path, condition)
-    find_field(kind, path)
-    resolved = {}
+        return _resolve_equality(field, condition)
+    resolved: dict[str, Any] = {}
     for operator, operand in condition.items():
-        if operator in _COMPARISONS or operator == "$not":
+        if operator in _RANGE_OPERATORS:
+            resolved[operator] = _resolve_bound(field, field.store(operand))
+        elif operator in ("$eq", "$ne") and _is_whole_set(field, operand) and len(condition) == 1:
+            equality = _resolve_equality(field, operand)
+            return equality if operator == "$eq" else {"$not": equality}
+        elif operator in ("$eq", "$ne"):
+            resolved[operator] = _resolve_value(field, operand)
+        elif operator == "$not":
             resolved[operator] = _resolve_condition(kind, path, operand)
         elif operator in _LIST_OPERATORS and isinstance(operand, list | tuple | set | frozenset):
-            resolved[operator] = [_resolve_condition(kind, path, each) for each in operand]
+            resolved[operator] = [
+                _resolve_condition(kind, path, each) if isinstance(each, Mapping) else _resolve_value(field, each)
+                for each in operand
+            ]
         elif operator == "$elemMatch":
             resolved[operator] = _resolve_element_condition(kind, path, operand)
         else:
+            if operator in ("$regex", "$mod") and field.serialized and not field.is_ordered:
+                _reject_serialized(field, operator)
             resolved[operator] = _store_constant(kind, operand)
+    return resolved
+
+
+def _is_whole_set(field: Field, value: Any) -> bool:
+    # `$all` does not look into an array that is selected by its position.
+    is_plain = not field.path[-1].isdigit() and not any(each.serialize for each in field.types)
+    return is_plain and isinstance(value, set | frozenset) and len(value) > 1
+
+
+def _resolve_equality(field: Field, value: Any) -> Any:
+    stored = _resolve_value(field, value)
+    # Updates and earlier releases store the elements of a set in any order.
+    return {"$all": stored, "$size": len(stored)} if _is_whole_set(field, value) else stored
+
+
+def _resolve_value(field: Field, value: Any) -> Any:
+    if not isinstance(value, re.Pattern):
+        return field.store_for_comparison(value)
+    if field.serialized and not field.is_ordered:
+        _reject_serialized(field, "a pattern")
+    return value
+
+
+def _reject_serialized(field: Field, operation: str) -> None:
+    raise InvalidUse(f"{operation} would bypass the serializer of {field}: pass the value itself, or {WITHOUT_CLASS}")
+
+
+def _is_constant(expression: Any) -> bool:
+    if isinstance(expression, Mapping):
+        return all(_is_constant(name) and _is_constant(each) for name, each in expression.items())
+    if isinstance(expression, list | tuple):
+        return all(map(_is_constant, expression))
+    return not (isinstance(expression, str) and expression.startswith("$"))
+
+
+def _resolve_comparisons(kind: type, expression: Any) -> Any:
+    """Convert the constants in an expression. One that is compared with a field is converted as for that field."""
+    if isinstance(expression, list | tuple):
+        return [_resolve_comparisons(kind, each) for each in expression]
+    if not isinstance(expression, Mapping) or "$literal" in expression:
+        return _store_constant(kind, expression)
+    resolved = {to_stored_key(name): _resolve_comparisons(kind, each) for name, each in expression.items()}
+    for name in expression.keys() & _COMPARISONS:
+        operands, stored = expression[name], resolved[name]
+        for position, path in enumerate(operands if isinstance(operands, list) and len(operands) == 2 else ()):
+            if not isinstance(path, str) or not path.startswith("$") or path.startswith("$$"):
+                continue
+            field, other = find_field(kind, _split((), path[1:])), operands[1 - position]
+            if name not in ("$eq", "$ne", "$in"):
+                field.require_order()
+            if datetime.timedelta in field.kinds:
+                stored[position] = mark_ordered(path, field)
+            if field.serialized and _is_constant(other):
+                store, is_list = field.store_for_comparison, (name, position) == ("$in", 0) and isinstance(other, list)
+                stored[1 - position] = {"$literal": [*map(store, other)] if is_list else store(other)}
     return resolved
 
 
@@ -185,27 +292,74 @@ def resolve_update(kind: type | None, update: Any) -> Any:
 
 
 def _resolve_operand(kind: type, operator: str, path: FieldPath, operand: Any) -> Any:
-    if operator in _STORING_OPERATORS:
-        return store_value(kind, path, operand)
-    if operator in ("$push", "$addToSet"):
-        if isinstance(operand, Mapping) and "$each" in operand:
-            return {**operand, "$each": store_value(kind, path, operand["$each"])}
-        return store_value(kind, (*path, ELEMENT), operand)
-    if operator == "$pull":
-        return _resolve_element_condition(kind, path, operand)
-    return resolve_path(kind, operand) if operator == "$rename" else _store_constant(kind, operand)
+    field = find_field(kind, path)
+    match operator, operand:
+        case "$set" | "$setOnInsert", _:
+            return store_checked(field, operand)
+        case "$min" | "$max", _:
+            return _resolve_bound(field, store_checked(field, operand))
+        case "$push" | "$addToSet", {"$each": list() | tuple() | set() | frozenset() as values}:
+            element = field.part(ELEMENT)
+            resolved = {**operand, "$each": [store_checked(element, each) for each in values]}
+            if isinstance(order := operand.get("$sort"), Mapping):
+                find = partial(_split, element.path)
+                resolved["$sort"] = {n: _resolve_direction(find_field(kind, find(n)), way) for n, way in order.items()}
+            elif order is not None:
+                resolved["$sort"] = _resolve_direction(element, order)
+            return resolved
+        case "$push" | "$addToSet", _:
+            return store_checked(field.part(ELEMENT), operand)
+        case "$pullAll", list() | tuple() | set() | frozenset():
+            return [*map(field.part(ELEMENT).store_for_comparison, operand)]
+        case "$pull", _:
+            return _resolve_element_condition(kind, path, operand)
+        case "$rename", _:
+            return resolve_path(kind, operand)
+        case "$inc" | "$mul", _:
+            _check_arithmetic(field, operator, operand)
+        case "$currentDate" | "$bit", _ if field.serialized:
+            _reject_serialized(field, operator)
+    return _store_constant(kind, operand)
+
+
+def _check_arithmetic(field: Field, operator: str, operand: Any) -> None:
+    """Check what can be known without the stored value. The schema checks the result, if the collection has one."""
+    if field.serialized and field.store(operand) != operand:
+        _reject_serialized(field, operator)
+    if operator == "$inc" and isinstance(operand, int | float | Decimal) and Decimal(str(operand)).is_finite():
+        places: list[Any] = [each.constraints.get("decimal_places") for each in field.types if each.kind is Decimal]
+        if places and None not in places and Fraction(str(operand)) * 10 ** max(places) % 1:
+            raise InvalidUse(f"{field} has at most {max(places)} decimal places, so {operand} cannot be added")
 
 
 def _resolve_update_pipeline(kind: type, stages: Sequence[Any]) -> Any:
     """Check the fields that a pipeline sets, except the temporary ones that it also unsets."""
-    stages = _store_constant(kind, stages)
-    parts = [part for stage in stages if isinstance(stage, dict) for part in stage.items()]
+    resolved = _store_constant(kind, stages)
+    parts = [part for stage in resolved if isinstance(stage, dict) for part in stage.items()]
     unset = [each if isinstance(each, list) else [each] for name, each in parts if name == "$unset"]
-    for name, fields in parts:
-        for path in fields if name in ("$set", "$addFields") and isinstance(fields, dict) else ():
-            if not any(path in paths for paths in unset):
-                resolve_path(kind, path)
-    return stages
+    for given, stage in zip(stages, resolved, strict=True):
+        for name in stage.keys() & {"$set", "$addFields"} if isinstance(stage, dict) else ():
+            for path, value in given[name].items() if isinstance(stage[name], dict) else ():
+                if not any(path in paths for paths in unset):
+                    field = find_field(kind, _split((), _rename_id(kind, path)))
+                    stage[name][path] = _resolve_assignment(field, value, stage[name][path])
+    return resolved
+
+
+def _resolve_assignment(field: Field, expression: Any, unserialized: Any) -> Any:
+    """Resolve what a pipeline sets a field to. The cluster cannot run a serializer on a value that it computes."""
+    if not any(each.serialize for declared in field.declared for each in declared.iter_nested()):
+        return unserialized
+    if expression == "$$REMOVE":
+        return expression
+    if isinstance(expression, Mapping) and not is_operator_condition(expression):
+        return {
+            name: _resolve_assignment(field.part(name), each, unserialized[name]) for name, each in expression.items()
+        }
+    is_literal = isinstance(expression, Mapping) and expression.keys() == {"$literal"}
+    if not is_literal and not _is_constant(expression):
+        _reject_serialized(field, "an expression")
+    return {"$literal": store_checked(field, expression["$literal"] if is_literal else expression)}
 
 
 def _resolve_array_filters(kind: type, filters: Any, update: Any) -> Any:
@@ -227,16 +381,28 @@ def resolve_patch(kind: type | None, patch: Any) -> Any:
     if kind is None:
         return patch
     if isinstance(patch, Mapping):
-        return resolve_update(kind, {"$set": patch})["$set"]
+        given = {resolve_path(kind, name): each for name, each in require_single_values(patch).items()}
+        if _has_alias(kind) and patch.get("id", "") is None:
+            del given["_id"]
+        return _resolve_merge(find_field(kind, ()), given)
     resolved = deep_copy(patch)
     for step in resolved:
         if isinstance(step, dict) and isinstance(pointer := step.get("path"), str):
             names = pointer.split("/")[1:]
             path = tuple([ELEMENT if each == "-" else each.replace("~1", "/").replace("~0", "~") for each in names])
-            value = store_value(kind, path, step.get("value"))
+            field = find_field(kind, path)
             if "value" in step:
-                step["value"] = value
+                store = field.store_for_comparison if step.get("op") == "test" else partial(store_checked, field)
+                step["value"] = store(step["value"])
     return resolved
+
+
+def _resolve_merge(field: Field, patch: Any) -> Any:
+    """In a merge patch, a dict has only the fields that change, and None removes a field."""
+    if not isinstance(patch, Mapping) or is_operator_condition(patch):
+        return None if patch is None else store_checked(field, patch)
+    members = {to_stored_key(name): each for name, each in require_single_values(patch).items()}
+    return {name: _resolve_merge(field.part(str(name)), each) for name, each in members.items()}
 
 
 def resolve_request(kind: type | None, body: Mapping[str, Any]) -> Mapping[str, Any]:
@@ -247,6 +413,12 @@ def resolve_request(kind: type | None, body: Mapping[str, Any]) -> Mapping[str, 
         resolved = {name: _RESOLVERS[name](kind, each) if name in _RESOLVERS else each for name, each in body.items()}
     except RecursionError:
         raise InvalidUse("this cannot be sent as JSON: it contains itself, or is nested too deeply") from None
+    seeds = body["filter"] if body.get("upsert") and isinstance(body.get("filter"), Mapping) else {}
+    if sets := [path for path, each in seeds.items() if isinstance(each, set | frozenset) and len(each) > 1]:
+        raise InvalidUse(
+            f"an upsert cannot take the set {sets[0]!r} from its filter, because a set has no order: "
+            "store it as a sorted list or tuple"
+        )
     if "array_filters" in body:
         resolved["array_filters"] = _resolve_array_filters(kind, body["array_filters"], resolved.get("update"))
     return resolved
@@ -258,9 +430,8 @@ def resolve_operation(kind: type | None, operation: Operation) -> Operation:
         return operation
     # `dataclasses.replace` would run the constructor of a subclass again.
     resolved = copy(operation)
-    parts = {
-        name: getattr(operation, name) for name in ("filter", "update", "array_filters") if hasattr(operation, name)
-    }
+    names = "filter", "update", "array_filters", "upsert"
+    parts = {name: getattr(operation, name) for name in names if hasattr(operation, name)}
     if isinstance(operation, ReplaceOne):
         parts["replacement"] = resolve_replacement(kind, operation.filter, operation.replacement, "UpdateOne")
     for name, value in resolve_request(kind, parts).items():
@@ -294,7 +465,8 @@ def _resolve_pipeline(kind: type | None, stages: Sequence[Any]) -> list[Any]:
 
 _RESOLVERS: Final[dict[str, Callable[[type | None, Any], Any]]] = {
     **dict.fromkeys(("filter", "$match", "partial"), resolve_filter),
-    **dict.fromkeys(("sort", "$sort", "weights"), resolve_fields),
+    **dict.fromkeys(("sort", "$sort"), resolve_sort),
+    "weights": resolve_fields,
     "projection": resolve_projection,
     "field": resolve_path,
     "update": resolve_update,

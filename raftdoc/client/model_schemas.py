@@ -6,17 +6,20 @@ and validators are enforced only by the class, and additional fields are allowed
 
 from __future__ import annotations
 
-import dataclasses
 import datetime
+import re
 from decimal import Decimal
 from enum import Enum, Flag
 from functools import lru_cache
-from importlib import import_module
+from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network
+from pathlib import PurePath
 from types import NoneType
-from typing import Any, Final, Literal, TypeAlias, get_args, get_origin
+from typing import Any, Final, TypeAlias, Union
 from uuid import UUID
 
-from raftdoc.client import models
+from raftdoc.client.model_types import ELEMENT, StoredType, is_model, is_pydantic, type_of
+from raftdoc.client.models import id_field_name, to_stored_value
+from raftdoc.client.typed import is_object_id
 from raftdoc.client.unknown_fields import CLASS_CACHE_SIZE
 
 Schema: TypeAlias = dict[str, Any]
@@ -25,26 +28,35 @@ _SCALAR_SCHEMAS: Final[dict[Any, Schema]] = {
     bool: {"type": "boolean"},
     int: {"type": "integer"},
     float: {"type": "number"},
-    str: {"type": "string"},
+    datetime.timedelta: {"type": "number"},
+    **{kind: {"type": "string"} for kind in (str, datetime.time, PurePath)},
+    **{kind: {"type": "string"} for kind in (IPv4Address, IPv4Network, IPv6Address, IPv6Network)},
     bytes: {"bsonType": "binData"},
     UUID: {"bsonType": "binData"},
     Decimal: {"bsonType": "decimal"},
     datetime.date: {"bsonType": "date"},
     datetime.datetime: {"bsonType": "date"},
 }
-_SUPPORTED_KEYWORDS: Final = frozenset({"type", "bsonType", "$ref", "minLength", "maxLength", "minItems", "maxItems"})
-_BOUND_KEYWORDS: Final = frozenset({"minimum", "maximum", "exclusiveMinimum", "exclusiveMaximum"})
+_BOUND_KEYWORDS: Final = {"ge": "minimum", "le": "maximum", "gt": "exclusiveMinimum", "lt": "exclusiveMaximum"}
+_LENGTH_KEYWORDS: Final = {
+    str: {"min_length": "minLength", "max_length": "maxLength"},
+    list: {"min_length": "minItems", "max_length": "maxItems"},
+}
 _JSON_SCALAR_TYPES: Final = (NoneType, bool, int, float, str)
 
 
 @lru_cache(CLASS_CACHE_SIZE)
 def schema_of(kind: Any) -> Schema:
     """Return the JSON Schema for a model class. The result is cached, so the caller must not modify it."""
-    schema = _schema_for_pydantic(kind) if models.is_pydantic(kind) else _schema_for_hint(kind, ())
+    builder = _SchemaBuilder()
+    schema, definitions = builder.build(type_of(kind), ()), builder.definitions
     if "$ref" in schema:
-        # The class is recursive. Inline the top level, because only the outermost object has an `_id`.
-        schema = {**schema["$defs"][schema["$ref"].rpartition("/")[2]], "$defs": schema["$defs"]}
-    name = models.id_field_name(kind)
+        # Inline the top level, because only the outermost object has an `_id`.
+        schema = definitions[own := schema["$ref"].rpartition("/")[2]]
+        if f"'#/$defs/{own}'" not in repr(definitions):
+            del definitions[own]
+    schema = schema | ({"$defs": definitions} if definitions else {})
+    name = id_field_name(kind)
     members = {"_id" if each == name else each: member for each, member in schema.get("properties", {}).items()}
     required = [each for each in schema.get("required", []) if each != name]
     comment = f"From the Python class {kind.__name__}"
@@ -80,77 +92,78 @@ def _branches_of(schema: Schema) -> list[Schema]:
     return list(schema["anyOf"]) if schema.keys() == {"anyOf"} else [schema]
 
 
-def _schema_for_hint(hint: Any, outer: tuple[type, ...]) -> Schema:
-    """Return the schema for a type hint. `outer` lists the enclosing dataclasses, to stop recursion."""
-    origin, arguments = get_origin(hint) or hint, get_args(hint)
-    if origin in models.UNION_TYPES:
-        return {"anyOf": [_schema_for_hint(each, outer) for each in arguments]}
-    if origin is Literal:
-        return _enum_schema(arguments)
-    if isinstance(origin, type) and issubclass(origin, Enum):
-        return {} if issubclass(origin, Flag) else _enum_schema(list(origin))
-    if origin in models.SEQUENCE_TYPES:
-        is_uniform = arguments and (origin is not tuple or arguments[-1] is ...)
-        return {"type": "array"} | ({"items": _schema_for_hint(arguments[0], outer)} if is_uniform else {})
-    if origin in models.MAPPING_TYPES:
-        return {"type": "object"} | (
-            {"additionalProperties": _schema_for_hint(arguments[1], outer)} if arguments else {}
-        )
-    if models.is_pydantic(origin) or not models.is_model(origin):
-        return _SCALAR_SCHEMAS.get(origin, {})
-    if origin in outer:
-        return {"type": "object"}
-    members = {name: _schema_for_hint(each, (*outer, origin)) for name, each in models.field_types_of(origin).items()}
-    fields = [field for field in dataclasses.fields(origin) if field.init]
-    required = [field.name for field in fields if field.default is field.default_factory is dataclasses.MISSING]
-    return {"type": "object", "properties": members, "required": required}
+class _SchemaBuilder:
+    def __init__(self) -> None:
+        self.definitions: dict[str, Schema] = {}
+        """The schemas of pydantic's classes. Under their names, `widen_schema` can match two versions of each."""
+        self._names: dict[type, str] = {}
+
+    def build(self, declared: StoredType, outer: tuple[StoredType, ...]) -> Schema:
+        """Return the schema for a type. `outer` lists the enclosing types, to stop recursion."""
+        kind, inner = declared.kind, (*outer, declared)
+        if declared.serialize:
+            return self.build(declared.serialized, inner) if declared.serialized else {}
+        if declared in outer:
+            return {"type": "object"} if is_model(kind) else {}
+        if kind is Union and "expected" not in declared.constraints:
+            branches = [self.build(each, inner) for each in declared.choices]
+            return branches[0] if len(branches) == 1 else {"anyOf": branches}
+        if is_model(kind) or declared.attributes:
+            return self._define(declared) if is_pydantic(kind) else self._build_object(declared, inner)
+        if kind in (list, dict) and ELEMENT in declared.parts:
+            shape, keyword = ("array", "items") if kind is list else ("object", "additionalProperties")
+            element = self.build(declared.parts[ELEMENT], inner)
+            return {"type": shape} | ({keyword: element} if element else {}) | _constraint_keywords(declared)
+        return _scalar_schema(declared)
+
+    def _define(self, declared: StoredType) -> Schema:
+        if declared.kind not in self._names:
+            name = re.sub(r"[^A-Za-z0-9]", "_", declared.kind.__name__)
+            while name in self._names.values():
+                name += "_"
+            self._names[declared.kind] = name
+            self.definitions[name] = self._build_object(declared, ())
+        return {"$ref": f"#/$defs/{self._names[declared.kind]}"}
+
+    def _build_object(self, declared: StoredType, outer: tuple[StoredType, ...]) -> Schema:
+        members = {name: self.build(declared.parts[name], outer) for name in declared.attributes}
+        return {"type": "object", "properties": members, "required": declared.required}
 
 
-def _enum_schema(values: Any) -> Schema:
-    return _reduce_schema({"enum": models.to_stored_value(values)})
+def _scalar_schema(declared: StoredType) -> Schema:
+    kind = declared.kind
+    if kind is Union or issubclass(kind, Enum):
+        values = to_stored_value([*declared.constraints.get("expected", kind)])
+        is_listed = all(type(each) in _JSON_SCALAR_TYPES for each in values)
+        return {"enum": values} if is_listed and (kind is Union or not issubclass(kind, Flag)) else {}
+    if is_object_id(kind):
+        return {"bsonType": "objectId"}
+    scalar = next((_SCALAR_SCHEMAS[each] for each in kind.__mro__ if each in _SCALAR_SCHEMAS), {})
+    return scalar | _constraint_keywords(declared)
 
 
-def _schema_for_pydantic(kind: Any) -> Schema:
-    """Return pydantic's own schema, adjusted for the types that `models.to_stored_value` encodes differently from
-    pydantic.
-    """
-    generator = import_module("pydantic.json_schema").GenerateJsonSchema
+def _constraint_keywords(declared: StoredType) -> Schema:
+    """Return the keywords for the constraints that the cluster evaluates exactly as Python does."""
+    given = declared.constraints
+    if declared.kind not in (int, float, Decimal):
+        lengths = _LENGTH_KEYWORDS.get(declared.kind, {}).items()
+        return {keyword: given[key] for name, keyword in lengths for key in (name, keyword) if key in given}
+    numbers = {keyword: given.get(name, given.get(keyword)) for name, keyword in _BOUND_KEYWORDS.items()}
+    if declared.kind is not float:
+        numbers["multipleOf"] = given.get("multiple_of")
+    if declared.kind is Decimal and (places := given.get("decimal_places")) is not None:
+        numbers["multipleOf"] = numbers["multipleOf"] or Decimal(1).scaleb(-places)
+        if digits := given.get("max_digits"):
+            limit = Decimal(1).scaleb(digits - places)
+            for keyword, bound in (("exclusiveMinimum", -limit), ("exclusiveMaximum", limit)):
+                numbers[keyword] = bound if numbers[keyword] is None else numbers[keyword]
+    return {keyword: number for keyword, each in numbers.items() if (number := _to_json_number(each)) is not None}
 
-    def ser_schema(self: Any, schema: Schema) -> Any:
-        if schema.get("when_used", "always").startswith("json"):
-            return None
-        is_unknown = schema["type"] == "function-plain" and "return_schema" not in schema
-        return {} if is_unknown else generator.ser_schema(self, schema)
 
-    methods: dict[str, Any] = {"ser_schema": ser_schema, "handle_invalid_for_json_schema": lambda *_: {}}
-    for scalar in (bytes, UUID, Decimal, datetime.date, datetime.datetime):
-        methods[f"{scalar.__name__.lower()}_schema"] = lambda *_, scalar=scalar: dict(_SCALAR_SCHEMAS[scalar])
-    stored = type("Stored", (generator,), methods)
-    return _reduce_schema(kind.model_json_schema(mode="serialization", schema_generator=stored))
-
-
-def _reduce_schema(schema: Any) -> Schema:
-    """Reduce a schema to the keywords that the cluster supports and evaluates the same way as Python."""
-    if not isinstance(schema, dict):
-        return {}
-    kept: Schema = {}
-    for name, value in schema.items():
-        match name:
-            case "properties" | "$defs":
-                kept[name] = {each: _reduce_schema(member) for each, member in value.items()}
-            case "anyOf" | "oneOf":
-                kept["anyOf"] = [*map(_reduce_schema, value)]
-            case "prefixItems" | "allOf":
-                kept[name] = [*map(_reduce_schema, value)]
-            case "items" | "additionalProperties" if isinstance(value, dict):
-                kept[name] = _reduce_schema(value)
-            case "required":
-                # A computed field is not stored.
-                kept[name] = [each for each in value if not schema.get("properties", {}).get(each, {}).get("readOnly")]
-            case "enum" | "const" if all(
-                type(each) in _JSON_SCALAR_TYPES for each in (value if name == "enum" else [value])
-            ):
-                kept[name] = value
-            case _ if name in _SUPPORTED_KEYWORDS or (name in _BOUND_KEYWORDS and type(value) in (int, float)):
-                kept[name] = value
-    return kept
+def _to_json_number(value: object) -> float | None:
+    """Return a number in a form that a schema can hold, or None if that would round it."""
+    if not isinstance(value, int | float | Decimal) or not (exact := Decimal(str(value))).is_finite():
+        return None
+    if exact == int(exact) and abs(exact) < 2**63:
+        return int(exact)
+    return float(exact) if Decimal(repr(float(exact))) == exact else None

@@ -7,8 +7,10 @@ from __future__ import annotations
 
 import dataclasses
 import datetime
+import sys
 from collections import abc, deque
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from copy import deepcopy
 from decimal import Decimal
 from enum import Enum
@@ -19,41 +21,41 @@ from typing import Any, Final, Literal, NamedTuple, Union, get_args, get_origin,
 from uuid import UUID
 
 from raftdoc.client.errors import DocumentMismatch, InvalidUse
-from raftdoc.client.typed import Long, encode_number, midnight_of, require_single_values, to_binary_uuid
-from raftdoc.client.unknown_fields import CLASS_CACHE_SIZE, unknown_fields_of, with_unknown_fields
+from raftdoc.client.model_types import (
+    ELEMENT,
+    MAPPING_TYPES,
+    SEQUENCE_TYPES,
+    UNION_TYPES,
+    StoredType,
+    dump_model,
+    field_types_of,
+    is_model,
+    is_pydantic,
+    is_stored_by_alias,
+    type_of,
+    unwrap_hint,
+)
+from raftdoc.client.typed import (
+    Long,
+    duration_to_seconds,
+    encode_number,
+    encode_tagged,
+    is_numpy,
+    is_object_id,
+    midnight_of,
+    require_single_values,
+    seconds_to_duration,
+    to_binary_uuid,
+)
+from raftdoc.client.unknown_fields import CLASS_CACHE_SIZE, declared_class_of, unknown_fields_of, with_unknown_fields
+from raftdoc.primitives.type_tags import OBJECT_ID_TAG
 
-UNION_TYPES: Final = (Union, UnionType)
-SEQUENCE_TYPES: Final[dict[Any, Any]] = {
-    **{kind: kind for kind in (list, tuple, set, frozenset, deque)},
-    abc.Sequence: list,
-    abc.MutableSequence: list,
-    abc.Set: frozenset,
-    abc.MutableSet: set,
-}
-"""Maps each type that is stored as an array to the concrete class that is built when reading it back."""
-MAPPING_TYPES: Final = (dict, abc.Mapping, abc.MutableMapping)
 _CHECKED_TYPES: Final = (NoneType, bool, int, str, bytes, Decimal, UUID, datetime.datetime)
 SCALAR_HINTS: Final[frozenset[type]] = frozenset({*_CHECKED_TYPES, float})
 _STORED_TYPES: Final = frozenset(_CHECKED_TYPES) - {UUID}
 """The types whose values are stored unchanged."""
 _LOSSY_TYPES: Final = frozenset({dict, list, Long})
 """The types of the stored values of which pydantic can drop something: nested fields, or the width of an integer."""
-
-
-def is_pydantic(kind: object) -> bool:
-    return isinstance(kind, type) and hasattr(kind, "model_validate")
-
-
-def is_model(kind: object) -> bool:
-    """Return whether `kind` is a model class for documents. The client's own dataclasses, like `Versioned`, are not."""
-    return isinstance(kind, type) and _is_model_class(kind)
-
-
-@lru_cache(CLASS_CACHE_SIZE)
-def _is_model_class(kind: type) -> bool:
-    if issubclass(kind, Mapping) or kind.__module__.startswith("raftdoc."):
-        return False
-    return dataclasses.is_dataclass(kind) or is_pydantic(kind)
 
 
 def model_class(kind: type | None) -> type | None:
@@ -64,73 +66,18 @@ def model_class(kind: type | None) -> type | None:
     """
     if kind is None or not is_model(kind):
         return None
-    check_round_trip(kind)
+    type_of(kind)
     return kind
 
 
 @lru_cache(CLASS_CACHE_SIZE)
-def field_types_of(kind: type) -> dict[str, Any]:
-    """Return the types of the fields of a dataclass.
-
-    Raises:
-        InvalidUse: a type hint refers to a name that is not defined at module level.
-    """
-    try:
-        hints = get_type_hints(kind, localns={kind.__name__: kind})
-    except NameError as error:
-        raise InvalidUse(f"the types of {kind.__name__} must be defined at the top of their module: {error}") from None
-    return {field.name: hints[field.name] for field in dataclasses.fields(kind)}
-
-
-@lru_cache(CLASS_CACHE_SIZE)
 def id_field_name(kind: Any) -> str | None:
-    """Return the name of the model field that maps to `_id`, or None."""
-    if is_pydantic(kind):
-        names = [field.serialization_alias or name for name, field in kind.model_fields.items()]
+    """Return the stored name of the model field that maps to `_id`, or None."""
+    if not hasattr(kind, "model_fields"):
+        names = _attribute_names(kind)
     else:
-        names = [field.name for field in dataclasses.fields(kind)]
+        names = [field.serialization_alias or name for name, field in kind.model_fields.items()]
     return next((name for name in ("_id", "id") if name in names), None)
-
-
-@lru_cache(CLASS_CACHE_SIZE)
-def check_round_trip(kind: type) -> None:
-    """Check that each pydantic model within a class writes all its fields, under the names that it reads.
-
-    Raises:
-        InvalidUse: a field is excluded or read under a different name, so it would lose its value.
-    """
-    hints: list[Any] = [kind]
-    seen = set()
-    while hints:
-        hint = hints.pop()
-        hints += get_args(hint)
-        if not is_model(hint) or hint in seen:
-            continue
-        seen.add(hint)
-        if not is_pydantic(hint):
-            hints += field_types_of(hint).values()
-            continue
-        for name, field in hint.model_fields.items():
-            hints.append(field.annotation)
-            written = field.serialization_alias or name
-            if field.exclude:
-                # Storing it anyway could leak a value that was excluded on purpose, such as a password.
-                raise InvalidUse(
-                    f"{hint.__name__}.{name} has exclude=True, so saving would erase it: exclude it where you call "
-                    "model_dump instead, or make it a PrivateAttr if it is not to be stored"
-                )
-            if written not in _accepted_field_names(hint.model_config, name, field.validation_alias):
-                raise InvalidUse(
-                    f"{hint.__name__}.{name} is written as {written!r}, but read under another name: give it one alias "
-                    "for both, as in Field(alias=...)"
-                )
-
-
-def _accepted_field_names(config: Mapping[str, Any], name: str, alias: Any) -> list[Any]:
-    if alias is None or config.get("validate_by_alias") is False:
-        return [name]
-    by_name = [name] if config.get("validate_by_name") or config.get("populate_by_name") else []
-    return [*getattr(alias, "choices", [alias]), *by_name]
 
 
 def model_to_document(model: Any) -> dict[str, Any]:
@@ -148,31 +95,40 @@ def to_stored_value(value: Any, other: Callable[[Any], Any] = lambda value: valu
     """Convert a model value to document types. `other` converts values of unknown types."""
     if type(value) in _STORED_TYPES:
         return value
+    if type(value) is dict:
+        return _to_stored_members(value, other)
     match value:
         case Enum():
             return to_stored_value(value.value, other)
-        case dict():
-            return _to_stored_members(require_single_values(value), other)
-        case list() | tuple() | set() | frozenset() | deque():
+        case list() | tuple() | deque():
             return [each if type(each) in _STORED_TYPES else to_stored_value(each, other) for each in value]
+        case set() | frozenset():
+            # The order of iteration differs between processes, and equal sets must be stored alike.
+            return sorted([to_stored_value(each, other) for each in value], key=repr)
         case int() | float():
             return encode_number(value)
         case _ if is_model(type(value)):
-            if not is_pydantic(type(value)):
-                members = {name: getattr(value, name) for name in _attribute_names(value.__class__)}
-                return _to_stored_members(members | unknown_fields_of(value), other)
-            dumped = value.model_dump(by_alias=True, round_trip=True)
-            _add_unknown_fields(value, dumped)
-            return to_stored_value(dumped, serialize_like_pydantic)
+            return _model_to_stored_value(value, other)
         case str() | bytes() | Decimal() | datetime.datetime():
             return value
         case datetime.date():
             return midnight_of(value)
+        case datetime.timedelta():
+            return duration_to_seconds(value)
         case UUID():
             return to_binary_uuid(value)
         case Mapping():
             return _to_stored_members(require_single_values(value), other)
-    return other(value)
+    return encode_tagged(value) if is_object_id(value) else other(value)
+
+
+def _model_to_stored_value(model: Any, other: Callable[[Any], Any]) -> Any:
+    if not is_pydantic(kind := declared_class_of(model)):
+        members = {name: getattr(model, name) for name in _attribute_names(kind)}
+        return _to_stored_members(members | unknown_fields_of(model), other)
+    dumped = dump_model(model)
+    add_unknown_fields(model, dumped)
+    return to_stored_value(dumped, serialize_like_pydantic)
 
 
 def _to_stored_members(members: Mapping[Any, Any], other: Callable[[Any], Any]) -> dict[Any, Any]:
@@ -188,29 +144,63 @@ def _attribute_names(kind: type) -> list[str]:
     return [field.name for field in dataclasses.fields(kind)]
 
 
-def _add_unknown_fields(value: Any, dumped: Any) -> None:
-    """Add the unknown fields of the objects within a value to pydantic's dump of that value."""
+def add_unknown_fields(value: Any, dumped: Any, name: str = "") -> None:
+    """Add the unknown fields of the objects within a value to pydantic's dump of that value, which is a field `name`.
+
+    Raises:
+        InvalidUse: pydantic has dumped an object as one of its base classes.
+    """
     if (layout := _layout_of(value.__class__)) is not None:
         if layout.is_root:
-            _add_unknown_fields(value.root, dumped)
+            add_unknown_fields(value.root, dumped, name)
         elif isinstance(dumped, dict):
-            for key, name in layout.nested_names.items():
-                _add_unknown_fields(getattr(value, name), dumped.get(key))
+            if layout.base_names and set(dumped) in layout.base_names:
+                raise InvalidUse(
+                    f"the field {name!r} holds a {type(value).__name__}, but is declared as a base class that would "
+                    "lose some of its fields: declare it as a union of the subclasses"
+                )
+            for key, attribute in layout.nested_names.items():
+                add_unknown_fields(getattr(value, attribute), dumped.get(key), key)
             for key, member in unknown_fields_of(value).items():
                 if key not in dumped and not (layout.reads_raw_input and _is_read(value, dumped, key, member)):
                     dumped[key] = member
+            for key, attribute in layout.computed_names.items():
+                if key in dumped:
+                    # The document that was read had this field. Its old value would contradict the other fields.
+                    dumped[key] = value.__pydantic_serializer__.to_python(value, include={attribute}).popitem()[1]
     elif isinstance(dumped, dict | list | tuple | deque) and isinstance(value, Mapping | abc.Sequence):
         parts = [each.values() if isinstance(each, Mapping) else each for each in (value, dumped)]
         for pair in zip(*parts, strict=True) if len(value) == len(dumped) else ():
-            _add_unknown_fields(*pair)
+            add_unknown_fields(pair[0], pair[1], name)
         if isinstance(dumped, dict):
             dumped |= {key: member for key, member in unknown_fields_of(value).items() if key not in dumped}
 
 
 def _is_read(model: Any, dumped: dict[str, Any], key: str, member: Any) -> bool:
     """Return whether a validator reads a field, such as the old name of a renamed one. It would undo later changes."""
-    validate = type(model).model_validate
-    return bool(validate(deepcopy({**dumped, key: member}), strict=False) != validate(deepcopy(dumped), strict=False))
+    kind = declared_class_of(model)
+    return bool(_validate(kind, deepcopy({**dumped, key: member})) != _validate(kind, deepcopy(dumped)))
+
+
+def pair_fields(one: Any, other: Any) -> list[tuple[str, Any, Any]] | None:
+    """Return the stored name and both values of each field of two objects, or None if their classes differ."""
+    if type(one) is not type(other) and _generic_class_of(one) is not _generic_class_of(other):
+        return None
+    layout = _layout_of(other.__class__)
+    assert layout is not None
+    pairs = [
+        ("" if layout.is_root else key, getattr(one, name), getattr(other, name)) for key, name in layout.names.items()
+    ]
+    if layout.known is None:
+        extra = (one.model_extra or {}).items()
+        pairs += [(key, each, other.model_extra.get(key)) for key, each in extra if key not in layout.computed_names]
+    return pairs
+
+
+def _generic_class_of(model: Any) -> Any:
+    """Return the class of an object. pydantic creates another class for `Box[int]`, but its objects are `Box`es."""
+    kind = declared_class_of(model)
+    return getattr(kind, "__pydantic_generic_metadata__", {}).get("origin") or kind
 
 
 def to_stored_key(name: object) -> object:
@@ -219,16 +209,16 @@ def to_stored_key(name: object) -> object:
 
 
 def serialize_like_pydantic(value: Any) -> Any:
-    """Serialize a path, URL, duration or similar as pydantic does. Unwrap secrets, which pydantic would mask."""
+    """Serialize a path, URL or similar as pydantic does. Unwrap secrets, which pydantic would mask."""
     if hasattr(value, "get_secret_value"):
         return to_stored_value(value.get_secret_value(), serialize_like_pydantic)
-    return import_module("pydantic_core").to_jsonable_python(value, fallback=_numpy_to_python)
-
-
-def _numpy_to_python(value: Any) -> Any:
-    if type(value).__module__ != "numpy":
-        raise InvalidUse(f"this cannot be sent as JSON: {type(value).__name__} has no JSON type")
-    return value.tolist()
+    if is_numpy(value):
+        return value.tolist()
+    try:
+        return import_module("pydantic_core").to_jsonable_python(value)
+    except ValueError:
+        # The encoder rejects the value, and names its field.
+        return value
 
 
 def document_to_model(kind: Any, document: dict[str, Any], *, is_check: bool = False) -> Any:
@@ -249,7 +239,7 @@ def document_to_model(kind: Any, document: dict[str, Any], *, is_check: bool = F
     try:
         if not is_pydantic(kind):
             return _build_dataclass(kind, members)
-        model = kind.model_validate(members, strict=False)
+        model = _validate(kind, members)
         return model if is_check else _restore_dropped(model, members)
     except InvalidUse:
         raise
@@ -266,7 +256,7 @@ def from_stored_value(hint: Any, value: Any) -> Any:
     """
     if type(value) is hint and hint in SCALAR_HINTS:
         return value
-    if isinstance(hint, type) and _is_model_class(hint):
+    if is_model(hint):
         return _build_model(hint, value)
     # These attributes are several times faster than `get_origin` and `get_args`.
     origin, arguments = getattr(hint, "__origin__", hint), getattr(hint, "__args__", ())
@@ -285,13 +275,83 @@ def from_stored_value(hint: Any, value: Any) -> Any:
             _from_stored_key(key, name): from_stored_value(item, member)
             for name, member in _require_type(dict, value).items()
         }
+    if not isinstance(hint, type) and (inner := unwrap_hint(hint)) is not hint:
+        return from_stored_value(inner, value)
     return _build_model(origin, value) if origin is not hint and is_model(origin) else _convert_scalar(origin, value)
 
 
 def _build_model(kind: Any, value: Any) -> Any:
     if is_pydantic(kind):
-        return _restore_dropped(kind.model_validate(value, strict=False), value)
+        return _restore_dropped(_validate(kind, value), value)
     return _build_dataclass(kind, _require_type(dict, value))
+
+
+def _validate(kind: Any, stored: Any) -> Any:
+    """Let pydantic build an object from a stored value."""
+    if names := _names_to_prepare(kind):
+        types = [type_of(kind)]
+        if type(stored) is dict:
+            stored = stored | prepare_value(types, {name: stored[name] for name in names if name in stored})
+        else:
+            stored = prepare_value(types, stored)
+    if "model_config" in vars(kind):
+        return kind.model_validate(stored, strict=False)
+    options = {} if is_stored_by_alias(kind) else {"by_name": True}
+    given, later = dict(_require_type(dict, stored)), _names_set_after_init(kind)
+    held = {name: from_stored_value(field_types_of(kind)[name], given.pop(name)) for name in later if name in given}
+    model = kind.__pydantic_validator__.validate_python(given, strict=False, **options)
+    for name, value in held.items():
+        object.__setattr__(model, name, value)
+    return model
+
+
+@lru_cache(CLASS_CACHE_SIZE)
+def _names_to_prepare(kind: type) -> list[str]:
+    """Return the stored names of the fields that `prepare_value` can change or reject."""
+    parts = {name: part for each in type_of(kind).alternatives for name, part in each.parts.items()}
+    return [
+        name
+        for name, part in parts.items()
+        if any(each.has_validator or each.kind is datetime.timedelta for each in part.iter_nested())
+    ]
+
+
+def prepare_value(types: list[StoredType], value: Any) -> Any:
+    """Convert the durations and ObjectIds in a stored value to what the validators of these types expect.
+
+    Raises:
+        ValueError: an ObjectId would be saved as something else.
+    """
+    if not isinstance(value, dict | list | Decimal):
+        return value
+    alternatives = [each for declared in types for each in declared.alternatives]
+    if isinstance(value, Decimal):
+        kinds = {each.kind for each in alternatives if not each.serialize}
+        return seconds_to_duration(value) if datetime.timedelta in kinds and Decimal not in kinds else value
+
+    def prepare_part(name: str, part: Any) -> Any:
+        found = [each.parts.get(name) or each.parts.get(ELEMENT) for each in alternatives]
+        return prepare_value([*filter(None, found)], part) if any(found) else part
+
+    if isinstance(value, list):
+        return [prepare_part(ELEMENT, each) for each in value]
+    if value.keys() == {OBJECT_ID_TAG}:
+        return _prepare_object_id([each for each in types if each.validate], value)
+    return {name: prepare_part(name, each) for name, each in value.items()}
+
+
+def _prepare_object_id(types: list[StoredType], tagged: dict[str, str]) -> Any:
+    # A class that declares ObjectIds has imported `bson`.
+    candidates = [tagged, *([sys.modules["bson"].ObjectId(tagged[OBJECT_ID_TAG])] if sys.modules.get("bson") else [])]
+    for declared in types:
+        for candidate in candidates:
+            # A validator can raise anything for the form that it does not expect.
+            with suppress(Exception):
+                value = declared.validate(candidate)  # type: ignore[misc]
+                dumps = [each.serialize for each in declared.alternatives if each.serialize and each.accepts(value)]
+                if to_stored_value(dumps[0](value) if dumps else value) == tagged:
+                    return candidate
+    raise ValueError(f"saving would not keep {tagged} as an ObjectId: declare its field as bson.ObjectId")
 
 
 class _Layout(NamedTuple):
@@ -305,28 +365,40 @@ class _Layout(NamedTuple):
     """The part of `names` whose values can contain objects."""
     known: frozenset[str] | None
     """The stored names that the class reads, or None if it keeps all."""
-    is_root: bool = False
-    reads_raw_input: bool = False
+    computed_names: dict[str, str]
+    """Like `names`, for pydantic's computed fields."""
+    base_names: list[set[str]]
+    """The stored names of each base class that has fewer fields."""
+    is_root: bool
+    reads_raw_input: bool
 
 
 @lru_cache(CLASS_CACHE_SIZE)
 def _layout_of(kind: Any) -> _Layout | None:
     if not is_model(kind):
         return None
-    if not is_pydantic(kind):
-        names = {field.name: field.name for field in dataclasses.fields(kind)}
-        return _Layout(names, names, names, frozenset(names))
-    fields, config = kind.model_fields, kind.model_config
-    names = {field.serialization_alias or name: name for name, field in fields.items()}
-    aliases = [each for name in fields for each in _accepted_field_names(config, name, fields[name].validation_alias)]
-    known = frozenset([*names, *[each for each in aliases if isinstance(each, str)]])
+    is_dataclass = dataclasses.is_dataclass(kind)
+    fields = getattr(kind, "__pydantic_fields__", {}) if is_dataclass else kind.model_fields
+    # A dataclass is stored under its aliases only within a model, so its layout has both names.
+    names = {name: name for name in _attribute_names(kind)} if is_dataclass else {}
+    names |= {field.serialization_alias or name: name for name, field in fields.items()}
+    hints = {key: fields[name].annotation if name in fields else Any for key, name in names.items()}
+    aliases = [getattr(each.validation_alias, "choices", [each.validation_alias]) for each in fields.values()]
+    config = getattr(kind, "model_config", {})
+    by_name = fields if config.get("validate_by_name") or config.get("populate_by_name") else ()
+    known = frozenset([*names, *by_name, *[each for choices in aliases for each in choices if isinstance(each, str)]])
+    decorators = getattr(kind, "__pydantic_decorators__", None)
+    computed = decorators.computed_fields if decorators else {}
+    bases = [] if decorators and decorators.model_serializers else filter(None, map(_layout_of, kind.__mro__[1:]))
     return _Layout(
         names,
-        {key: name for key, name in names.items() if not _has_only(SCALAR_HINTS - {int}, fields[name].annotation)},
-        {key: name for key, name in names.items() if not _has_only(SCALAR_HINTS, fields[name].annotation)},
+        {key: name for key, name in names.items() if not _has_only(SCALAR_HINTS - {int}, hints[key])},
+        {key: name for key, name in names.items() if not _has_only(SCALAR_HINTS, hints[key])},
         None if config.get("extra") == "allow" else known,
-        kind.__pydantic_root_model__,
-        any(each.info.mode != "after" for each in kind.__pydantic_decorators__.model_validators.values()),
+        {each.info.alias or name: name for name, each in computed.items()},
+        [set(base.names) for base in bases if base.names and len(base.names) < len(names)],
+        getattr(kind, "__pydantic_root_model__", False),
+        decorators is not None and any(each.info.mode != "after" for each in decorators.model_validators.values()),
     )
 
 
@@ -405,6 +477,15 @@ def _convert_scalar(kind: Any, value: Any) -> Any:
         return day
     if kind is UUID and isinstance(value, str):
         return UUID(value)
+    if kind is datetime.timedelta:
+        return seconds_to_duration(_require_type(Decimal | int | float, value))
+    if is_object_id(kind):
+        return kind(_require_type(str, _require_type(dict, value).get(OBJECT_ID_TAG)))
+    if hasattr(kind, "_fields") and issubclass(kind, tuple):
+        hints, elements = get_type_hints(kind), _require_type(list, value)
+        return kind(
+            *[from_stored_value(hints.get(name, Any), each) for name, each in zip(kind._fields, elements, strict=True)]
+        )
     if kind is float:
         return _require_type(int | float, value)
     return _require_type(kind, value) if kind in _CHECKED_TYPES else value
@@ -447,7 +528,7 @@ def _convert_union(hints: tuple[Any, ...], value: Any) -> Any:
 
 
 def _field_names(hint: Any, members: dict[str, Any]) -> abc.Iterable[str]:
-    return hint.model_fields if is_pydantic(hint) else field_types_of(hint) if is_model(hint) else members
+    return members if not isinstance(hint, type) or (layout := _layout_of(hint)) is None else layout.names
 
 
 def _from_stored_key(hint: Any, name: str) -> Any:

@@ -8,6 +8,7 @@ from itertools import chain
 from typing import Any, Final
 
 from raftdoc.client import models
+from raftdoc.client.model_types import is_model
 from raftdoc.client.options import CallOptions
 
 ROWS_MAX: Final = 20
@@ -22,7 +23,7 @@ class NotebookDocuments(list[Any]):
 
     def _repr_html_(self) -> str | None:
         # The caller may have put anything into the list.
-        is_table = all(isinstance(each, dict) or models.is_model(type(each)) for each in self[:ROWS_MAX])
+        is_table = all(isinstance(each, dict) or is_model(type(each)) for each in self[:ROWS_MAX])
         return render_html_table(self, len(self)) if is_table else None
 
 

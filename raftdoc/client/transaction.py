@@ -52,7 +52,8 @@ from raftdoc.client.errors import (
     missing_is_answer,
 )
 from raftdoc.client.exchange import KEY_REUSED
-from raftdoc.client.models import from_stored_value, is_model, to_stored_value
+from raftdoc.client.model_types import is_model
+from raftdoc.client.models import from_stored_value, to_stored_value
 from raftdoc.client.options import CallOptions
 from raftdoc.client.transaction_collection import AsyncTransactionCollection
 from raftdoc.client.transaction_reads import error_pointers
@@ -97,7 +98,7 @@ class AsyncTransaction:
     def collection(self, name: str, kind: type[Any] | None = None) -> AsyncTransactionCollection[Any]:
         """Return a collection whose reads and writes belong to this transaction.
 
-        `kind` is as in `AsyncDatabase.collection`, but a transaction sets no schema.
+        `kind` is as in `AsyncDatabase.collection`.
         """
         ids = self._ids.setdefault(name, StoredIds(self.run.caller, self.run.database, name))
         return AsyncTransactionCollection(self.run, name, ids, kind)
@@ -201,6 +202,7 @@ class TransactionAttempts:
             await self._release_turn()
             return True
         await run.wait_for_earlier_runs()
+        await run.check_classes()
         options, kept = run.next_call_options(), None
         if is_named:
             kept = pack_result(answer, options)

@@ -12,15 +12,18 @@ from raftdoc.client.collection import AsyncCollection
 from raftdoc.client.copies import deep_copy
 from raftdoc.client.cursor import PAGE_DOCUMENTS, AsyncCursor, Collation, Sort, optional_sort, separate_reads
 from raftdoc.client.errors import InvalidUse, missing_is_answer
-from raftdoc.client.exchange import Projection, require_filter, split_put_arguments, to_list_checked
+from raftdoc.client.exchange import Projection, require_filter, to_list_checked
 from raftdoc.client.frames import DataFrameLike, frame_to_documents, is_frame
+from raftdoc.client.model_checks import validate_document
 from raftdoc.client.model_fields import to_generated_id
 from raftdoc.client.model_requests import (
-    resolve_fields,
+    resolve_document,
     resolve_filter,
+    resolve_id,
     resolve_operation,
+    resolve_put,
     resolve_request,
-    validate_document,
+    resolve_sort,
 )
 from raftdoc.client.models import id_field_name, model_class
 from raftdoc.client.operations import (
@@ -49,6 +52,7 @@ from raftdoc.client.projections import (
 )
 from raftdoc.client.pymongo_names import PymongoHintsMixin
 from raftdoc.client.searches import search_arguments
+from raftdoc.client.string_forms import iter_ordered_durations
 from raftdoc.client.transaction_reads import TransactionRead
 from raftdoc.client.transaction_run import TransactionRun
 from raftdoc.client.uuids import StoredIds, has_uuid, mark_uuids, widen_operation
@@ -133,7 +137,7 @@ class AsyncTransactionCollection(PymongoHintsMixin, Generic[DocumentT]):
     async def exists(self, id: DocumentId) -> bool:
         """Return whether a document exists."""
         plain = AsyncTransactionCollection[Document](self._run, self.name, self._ids)
-        return await plain.get(self._mark_uuids(id)) is not None
+        return await plain.get(self._mark_uuids(resolve_id(self._model, id))) is not None
 
     async def get_many(self, ids: Iterable[DocumentId]) -> list[DocumentT]:
         """Return the documents with these ids that exist, in the order of the ids."""
@@ -195,8 +199,8 @@ class AsyncTransactionCollection(PymongoHintsMixin, Generic[DocumentT]):
 
     def put(self, id: DocumentId | DocumentT, document: DocumentT | Mapping[str, Any] | None = None) -> None:
         """Create or replace a document: `put(id, document)`, or `put(document)` if the document has its id."""
-        stored_id, members = split_put_arguments(id, document)
-        validate_document(self._model, {"_id": stored_id, **members})
+        stored_id, members = resolve_put(self._model, id, document)
+        validate_document(self._model, {"_id": stored_id, **members}, id if document is None else document)
         self._buffer_resolved([ReplaceOne({"_id": stored_id}, members, upsert=True)])
 
     def replace_one(self, filter: Filter, replacement: DocumentT | Mapping[str, Any], *, upsert: bool = False) -> None:
@@ -232,7 +236,7 @@ class AsyncTransactionCollection(PymongoHintsMixin, Generic[DocumentT]):
     async def delete(self, id: DocumentId) -> bool:
         """Delete a document; return False if it did not exist."""
         if is_found := await self.exists(id := deep_copy(id)):
-            self._buffer_resolved([DeleteOne({"_id": id})])
+            self._buffer_resolved([DeleteOne({"_id": resolve_id(self._model, id)})])
         return is_found
 
     @_must_be_awaited
@@ -300,15 +304,15 @@ class AsyncTransactionCollection(PymongoHintsMixin, Generic[DocumentT]):
         collation: Collation | None = None,
     ) -> Any:
         """Replace the first matching document, and return its old version, or with `return_after` its new one."""
-        document = validate_replacement(replacement, "find_one_and_update")
+        document = validate_replacement(resolve_document(self._model, replacement), "find_one_and_update")
         ids = await self._find_ids(filter, upsert=upsert, sort=sort, limit=1, collation=collation)
         before = None if return_after else await self._read_first(ids, projection)
         if ids:
-            validate_document(self._model, {"_id": ids[0], **document})
+            validate_document(self._model, {"_id": ids[0], **document}, replacement)
             self._buffer_resolved([ReplaceOne({"_id": ids[0]}, document)])
         elif upsert:
             ids = [upsert_id(self._stored_filter(filter), document, self._new_id())]
-            self._buffer([InsertOne(self._with_id({"_id": ids[0], **document}))])
+            self._buffer([InsertOne(validate_document(self._model, {"_id": ids[0], **document}, replacement))])
         return await self._read_first(ids, projection) if return_after else before
 
     @TypedAs[FindAndDelete[Pending[DocumentT], PendingDict]]()
@@ -336,18 +340,23 @@ class AsyncTransactionCollection(PymongoHintsMixin, Generic[DocumentT]):
         requests = [*map(to_transaction_write, operations)]
         stored = [self._ids.with_stored_forms(self._mark_uuids(each.members)) for each in requests]
         self._run.buffer_writes(self.name, [*map(widen_operation, requests, stored)])
+        if self._model is not None:
+            self._run.ordering_writes += [(self.name, each) for each in stored if any(iter_ordered_durations(each))]
+        if any(each.kind != "delete" for each in requests):
+            self._run.written_classes[self.name, self._model] = None
 
     def _mark_uuids(self, value: Any) -> Any:
         return mark_uuids(value, typed=self._model is not None or self._run.options.typed)
 
     async def _stored_ids(self, ids: list[DocumentId]) -> list[Json]:
-        if has_uuid(ids := self._mark_uuids(deep_copy(ids))):
+        if has_uuid(ids := self._mark_uuids([resolve_id(self._model, id) for id in deep_copy(ids)])):
             await self._ids.look_up(ids, self._run.next_call_options())
         return [*map(self._ids.stored_form, ids)]
 
     def _with_id(self, document: object) -> Document:
-        members = as_dict(document)
-        return validate_document(self._model, members if "_id" in members else {"_id": self._new_id(), **members})
+        members = as_dict(resolve_document(self._model, document))
+        members = members if "_id" in members else {"_id": self._new_id(), **members}
+        return validate_document(self._model, members, document)
 
     def _new_id(self) -> Json:
         return to_generated_id(self._model, self._run.keys.next_key())
@@ -359,7 +368,7 @@ class AsyncTransactionCollection(PymongoHintsMixin, Generic[DocumentT]):
         self, filter: Filter, projection: Any, *, upsert: bool = False, sort: Sort | None = None, **options: Any
     ) -> list[Document]:
         """Return the documents that a write selects, as plain JSON. For an upsert, the collection may be missing."""
-        order = resolve_fields(self._model, optional_sort(sort))
+        order = resolve_sort(self._model, optional_sort(sort))
         with missing_is_answer(*(["collection_not_found"] if upsert else [])):
             found = self._raw_collection().find(self._stored_filter(filter), projection, sort=order, **options)
             return await found.to_list()
@@ -374,7 +383,9 @@ class AsyncTransactionCollection(PymongoHintsMixin, Generic[DocumentT]):
         array_filters: Sequence[Filter] | None,
     ) -> list[Json]:
         """Buffer an update of each of these documents, or an upsert if there are none. Return the ids written."""
-        resolved = resolve_request(self._model, {"update": update, "array_filters": array_filters})
+        resolved = resolve_request(
+            self._model, {"filter": filter, "update": update, "upsert": upsert, "array_filters": array_filters}
+        )
         filter, update, array_filters = self._stored_filter(filter), resolved["update"], resolved["array_filters"]
         if upsert := upsert and not ids:
             ids = [upsert_id(filter, update, self._new_id())]

@@ -49,6 +49,8 @@ class TransactionRead:
         """The state of the first page, for as long as the recorded checks cover only that page."""
         self._projection: Json = None
         """The fields of its own collection that the read depends on, or None for all."""
+        self.outside = run.caller
+        """The sender for requests that are not part of the transaction."""
         self.keys = run.keys
         self.schemas = run.caller.schemas
         self.forecasts = run.caller.forecasts
@@ -86,6 +88,7 @@ class TransactionRead:
         if self._pending is not None:
             return await self._send(method, path, details)
         count = len(run.writes)
+        await run.check_classes()
         self._pending = await self._relevant_writes(path, details, count)
         try:
             return await self._send(method, path, details, is_final=len(self._pending) == count)

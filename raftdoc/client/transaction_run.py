@@ -20,6 +20,7 @@ from raftdoc.client.held_writes import BufferedWrites
 from raftdoc.client.operations import WireOperation
 from raftdoc.client.options import CallOptions
 from raftdoc.client.transaction_snapshot import RunSnapshot
+from raftdoc.client.uuids import reject_unordered
 from raftdoc.client.values import Json, encode
 from raftdoc.read_sets.id_lists import split_id_lists
 
@@ -81,6 +82,10 @@ class TransactionRun:
         self.writes: list[JsonObject] = []
         self.reading_writes: list[tuple[str, Coroutine[Any, Any, Any]]] = []
         """The calls of writes that read first, such as `update_many`. Each must have finished before the commit."""
+        self.written_classes: dict[tuple[str, type | None], None] = {}
+        """The collections and model classes of `writes`, in the order of their first use."""
+        self.ordering_writes: list[tuple[str, JsonObject]] = []
+        """The writes that compare durations by order, each with its collection."""
         self.held: dict[str, BufferedWrites] = {}
         """An index of `writes` for each collection."""
         self.moment_count = 0
@@ -175,6 +180,16 @@ class TransactionRun:
             "POST", path, self.next_call_options(), database=self.database, body=body, has_turn=self.has_turn
         )
         return response.member("at", str)
+
+    async def check_classes(self) -> None:
+        """Do what precedes a write with a class outside a transaction, before a node sees the buffered writes."""
+        for name, write in [*self.ordering_writes]:
+            path = build_path("dbs", self.database, "collections", name)
+            await reject_unordered(self.caller, self.database, path, self.next_call_options(), write)
+        for name, kind in [*self.written_classes]:
+            # What the run writes to the collection without a class may not fit the schema of one.
+            if kind is not None and (name, None) not in self.written_classes:
+                await self.caller.schemas.check(self.caller.call, self.database, name, kind, self.next_call_options())
 
     def copy_as_json(self, value: object) -> Any:
         """Return a JSON-typed copy of a value, which is not affected by the caller's later changes."""

@@ -1,7 +1,7 @@
 """Encodes Python values that JSON has no type for, and decodes them again.
 
-A datetime, bytes, a Decimal, a UUID or a compiled pattern is encoded as an object with one or two fields whose names
-begin with `$`. Documents cannot otherwise have such field names.
+A datetime, bytes, a Decimal, a UUID, an ObjectId or a compiled pattern is encoded as an object with one or two fields
+whose names begin with `$`. Documents cannot otherwise have such field names.
 """
 
 from __future__ import annotations
@@ -16,6 +16,7 @@ from binascii import a2b_base64
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from enum import Enum
+from fractions import Fraction
 from typing import Any, Final, TypeGuard
 
 import orjson
@@ -37,7 +38,10 @@ from raftdoc.primitives.type_tags import (
 
 EPOCH: Final = datetime.datetime(1970, 1, 1, tzinfo=datetime.UTC)
 SCALAR_TYPES: Final = frozenset({str, int, float, bool, type(None)})
+_MICROSECOND: Final = datetime.timedelta(microseconds=1)
+_OBJECT_ID_MARKER: Final = 7
 UUID_SUBTYPE: Final = "04"
+UUID_PATTERN: Final = r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}"
 PATTERN_FLAGS: Final = {re.IGNORECASE: "i", re.MULTILINE: "m", re.DOTALL: "s", re.VERBOSE: "x"}
 LITERAL_PATTERN_OPERATORS: Final = frozenset({"$in", "$nin", "$all", "$regex"})
 LITERAL_VALUE_KEYS: Final = frozenset({"update", "replacement", "$eq", "$literal"})
@@ -61,6 +65,27 @@ class BinaryUUID(uuid.UUID):
     """A UUID that is stored as binary data even without `typed`: it was read from binary data, or is in a model."""
 
     __slots__ = ()
+
+
+class Seconds(decimal.Decimal):
+    """The stored form of a `timedelta`. A decimal is exact, and pydantic reads a number as seconds."""
+
+    __slots__ = ()
+
+
+def duration_to_seconds(duration: datetime.timedelta) -> Seconds:
+    whole, fraction = divmod(abs(count := duration // _MICROSECOND), 1_000_000)
+    return Seconds(f"{'-' * (count < 0)}{whole}.{fraction:06}".rstrip("0").rstrip("."))
+
+
+def seconds_to_duration(seconds: decimal.Decimal | float) -> datetime.timedelta:
+    # A fraction is exact under any decimal context.
+    return round(Fraction(seconds) * 1_000_000) * _MICROSECOND
+
+
+def is_object_id(value: object) -> bool:
+    """Return whether this is pymongo's class `ObjectId` or one of its objects, without importing pymongo."""
+    return getattr(value, "_type_marker", None) == _OBJECT_ID_MARKER
 
 
 def encode_number(number: float) -> dict[str, Any] | float:
@@ -92,6 +117,8 @@ def encode_tagged(value: object) -> Any:
         return _encode_pattern(value)
     if is_numpy(value):
         return _encode_numpy(value)
+    if is_object_id(value):
+        return {OBJECT_ID_TAG: str(value)}
     raise TypeError(f"{type(value).__name__} has no JSON type")
 
 

@@ -33,6 +33,12 @@ class _Carrier:
         pass
 
 
+def declared_class_of(model: Any) -> type:
+    """Return the class of an object, or the dataclass for which its class was generated."""
+    kind: type = model.__class__
+    return kind.__bases__[1] if isinstance(model, _Carrier) else kind
+
+
 def unknown_fields_of(model: Any) -> dict[str, Any]:
     # Avoid a missing attribute, which is slow, above all in pydantic.
     if isinstance(model, _Carrier):

@@ -3,11 +3,14 @@
 A model or a typed handle stores a UUID as binary data, and any other handle as a string. Changing either would split
 the values of existing fields, for unique indexes, joins and older clients. So a filter is widened to match both forms.
 An id is a key, which has only one form: `StoredIds` looks up which one the document has.
+
+A duration has two forms as well: seconds, and the ISO 8601 string that release 0.6.0 stored.
 """
 
 from __future__ import annotations
 
 import re
+import sys
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import replace
@@ -18,9 +21,19 @@ from raftdoc.client.call import build_path
 from raftdoc.client.caller import RequestSender
 from raftdoc.client.errors import AccessDenied, InvalidUse, NotFound
 from raftdoc.client.exchange import to_list_checked
+from raftdoc.client.models import serialize_like_pydantic
 from raftdoc.client.operations import WireOperation, is_operator_condition
 from raftdoc.client.options import CallOptions
-from raftdoc.client.typed import SCALAR_TYPES, encode_uuid, to_binary_uuid, uuid_to_string
+from raftdoc.client.string_forms import check_order, iter_ordered_durations
+from raftdoc.client.typed import (
+    SCALAR_TYPES,
+    UUID_PATTERN,
+    Seconds,
+    encode_uuid,
+    seconds_to_duration,
+    to_binary_uuid,
+    uuid_to_string,
+)
 from raftdoc.client.values import encode, to_builtin_types
 
 LOOKUP_IDS_MAX: Final = 1000
@@ -35,12 +48,17 @@ _NESTED_FILTERS: Final = frozenset(
     | {("read", "filter"), ("write", "filter")}
 )
 """The filters in stages and in grants, each with the name of its parent."""
-_UUID_PATTERN: Final = r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}"
 _PARTS_WITH_ID: Final = ("filter", "document", "update", "$set", "$setOnInsert")
 
 
 def encode_request(body: Mapping[str, Any], options: CallOptions) -> bytes:
     return encode(widen_request(body), typed=options.typed)
+
+
+async def reject_unordered(caller: RequestSender, database: str, path: str, options: CallOptions, body: Any) -> None:
+    """Run `check_order` for a resolved request. A transaction must not take that search for one of its reads."""
+    if any(iter_ordered_durations(body)):
+        await check_order(getattr(caller, "outside", caller).call, database, path, options, widen_request(body))
 
 
 def mark_uuids(value: Any, *, typed: bool) -> Any:
@@ -89,14 +107,15 @@ def _parse_compared_uuids(value: Any) -> Any:
     if isinstance(value, dict):
         compared = {name for name in value if name[:1] != "$" or name in _LOGICAL_OPERATORS or name in _LIST_OPERATORS}
         return value | {name: _parse_compared_uuids(value[name]) for name in compared}
-    return UUID(value) if isinstance(value, str) and re.fullmatch(_UUID_PATTERN, value) else value
+    return UUID(value) if isinstance(value, str) and re.fullmatch(UUID_PATTERN, value) else value
 
 
 def has_uuid(value: Any, depth: int = 0) -> bool:
+    """Return whether a value contains a UUID, or a duration, which is treated alike."""
     if depth > DEPTH_MAX:
         raise InvalidUse("this cannot be sent as JSON: it contains itself, or is nested too deeply")
     if not isinstance(value, dict | list | tuple | Mapping):
-        return isinstance(value, UUID)
+        return isinstance(value, UUID | Seconds)
     parts = value if isinstance(value, list | tuple) else value.values()
     return not SCALAR_TYPES.issuperset(map(type, parts)) and any(has_uuid(part, depth + 1) for part in parts)
 
@@ -107,7 +126,22 @@ def _both_forms(values: Iterable[Any]) -> list[Any]:
 
 
 def _forms_of(value: Any) -> list[Any]:
-    return [to_builtin_types(value, encode_uuid), to_builtin_types(value, uuid_to_string)]
+    forms = [to_builtin_types(value, encode_uuid), to_builtin_types(value, uuid_to_string)]
+    if has_uuid(forms[0]):
+        # The durations are left.
+        forms += [*map(_with_iso_durations, forms)]
+    return [*{encode(form): form for form in forms}.values()]
+
+
+def _with_iso_durations(value: Any) -> Any:
+    if isinstance(value, dict):
+        return {name: _with_iso_durations(each) for name, each in value.items()}
+    if isinstance(value, list):
+        return [*map(_with_iso_durations, value)]
+    if not isinstance(value, Seconds):
+        return value
+    # Without pydantic, no release could store a duration.
+    return serialize_like_pydantic(seconds_to_duration(value)) if sys.modules.get("pydantic_core") else value
 
 
 def _widen_filter(filter: Any) -> Any:
@@ -149,7 +183,7 @@ def _widen_condition(condition: Any) -> Any:
             widened[listed] = [*widened.get(listed, ()), *_both_forms(operand if name == listed else [operand])]
         else:
             raise InvalidUse(
-                f"a UUID can be stored as binary data or as a string, and {name} cannot match both here: "
+                f"a UUID or a duration can also be stored as a string, and {name} cannot match both here: "
                 "use $in, or name one form with str(value) or {'$binary': ...}"
             )
     return widened

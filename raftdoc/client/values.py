@@ -15,6 +15,7 @@ import orjson
 
 from raftdoc.client import models
 from raftdoc.client.errors import DocumentMismatch, InvalidUse
+from raftdoc.client.model_types import is_model
 from raftdoc.client.options import CallOptions
 from raftdoc.client.typed import (
     Long,
@@ -46,6 +47,8 @@ else:
     IdT_co = TypeVar("IdT_co", covariant=True)
 
 _ORJSON_OPTIONS = orjson.OPT_PASSTHROUGH_DATETIME | orjson.OPT_PASSTHROUGH_DATACLASS
+_PATH_DEPTH_MAX: Final = 16
+"""Bounds the path in an error about a value that contains itself."""
 _UNCHANGED_TYPES: Final = frozenset({str, int, bool, type(None), datetime, Decimal, bytes})
 
 
@@ -212,8 +215,20 @@ def encode(value: object, *, typed: bool = False, is_document: bool = False) -> 
             data = _serialize(with_literal_patterns(value, is_stored=is_document))
     except (TypeError, RecursionError) as error:
         cause = error.__cause__ or error
-        raise InvalidUse(f"this cannot be sent as JSON: {cause}") from None
+        place = "" if isinstance(error, RecursionError) else _locate_error(value)
+        raise InvalidUse(f"this cannot be sent as JSON: {cause}" + (place and f" (at {place[1:]:.200})")) from None
     return data
+
+
+def _locate_error(value: object, depth: int = 0) -> str:
+    """Return the dotted path of the first value that has no JSON form, with a leading dot."""
+    parts = value.items() if isinstance(value, dict) else enumerate(value) if isinstance(value, list) else ()
+    for name, part in parts if depth < _PATH_DEPTH_MAX else ():
+        try:
+            _serialize(part)
+        except (TypeError, RecursionError):
+            return f".{name}{_locate_error(part, depth + 1)}"
+    return ""
 
 
 def _serialize(value: object) -> bytes:
@@ -233,7 +248,7 @@ def _encode_unknown_type(value: Any) -> Any:
         return encode_tagged(value)
     if is_object_array(value):
         return to_builtin_types(value)
-    return models.to_stored_value(value) if models.is_model(type(value)) else encode_tagged(value)
+    return models.to_stored_value(value) if is_model(type(value)) else encode_tagged(value)
 
 
 def _reject_subclass(value: object) -> None:
@@ -292,14 +307,14 @@ def as_dict(document: object) -> dict[str, Any]:
         return document
     if isinstance(document, Mapping):
         return dict(require_single_values(document).items())
-    if models.is_model(type(document)):
+    if is_model(type(document)):
         return models.model_to_document(document)
     raise InvalidUse(f"a document must be a dict, not {document!r:.60}")
 
 
 def plain_document(document: Any) -> Any:
     """Convert a dataclass or a pydantic model to a document. Return any other value unchanged."""
-    return models.model_to_document(document) if models.is_model(type(document)) else document
+    return models.model_to_document(document) if is_model(type(document)) else document
 
 
 def decode(value: Any, options: CallOptions) -> Any:

@@ -20,7 +20,7 @@ from raftdoc.client.exchange import filter_document
 from raftdoc.client.iterators import stays_failed
 from raftdoc.client.options import CallOptions
 from raftdoc.client.reconnection import Reconnection
-from raftdoc.client.uuids import widen_request
+from raftdoc.client.uuids import reject_unordered, widen_request
 from raftdoc.client.values import DocumentId, DocumentT, build_result, decode, encode, to_model_or_error
 from raftdoc.http.lines import LineSplitter
 
@@ -89,9 +89,9 @@ class AsyncWatch(Generic[DocumentT]):
             raise InvalidUse(f"resume_after must be the token of a change, not {resume_after!r:.60}")
         self._caller = caller
         self._database = database
-        self._path = f"{path}/changes"
+        self._collection_path, self._path = path, f"{path}/changes"
         self._options = options
-        self._filter = None
+        self._filter, self._request = None, {"filter": filter}
         if filter is not None:
             self._filter = encode(
                 widen_request({"filter": filter_document(filter)})["filter"], typed=options.typed
@@ -184,6 +184,7 @@ class AsyncWatch(Generic[DocumentT]):
 
     async def _stream_lines(self) -> AsyncIterator[dict[str, Any]]:
         """Yield the lines of one stream, until it ends or reports an error."""
+        await reject_unordered(self._caller, self._database, self._collection_path, self._options, self._request)
         parameters = {"snapshot": self._snapshot or None, "filter": self._filter, "previous": self._previous or None}
         target, fields = self._path + build_query_string({"since": self.token, **parameters}), []
         if self.token and len(target) > TARGET_BYTES_MAX:

@@ -58,7 +58,7 @@ def test_old_and_new_class_write_side_by_side_until_the_schema_is_set(
     old.put("c", OLD("c", "open"))
     assert new.update_many({}, {"$set": {"state": "done"}}).matched_count == 3
     with pytest.raises(InvalidRequest, match="title"):
-        new.update_one({}, {"$set": {"title": []}})
+        raftdoc_database["notes"].update_one({}, {"$set": {"title": []}})
     new.set_schema(NEW)
     with Client(raftdoc_cluster.urls) as restarted, pytest.raises(InvalidRequest, match=r"owner|title"):
         restarted[raftdoc_database.name].collection("notes", OLD).put("d", OLD("d", "open"))

@@ -244,6 +244,8 @@ class TestWithNode:
         assert users.get(id) == user.model_copy(update={"key": id})
         for change in ({"seen": "today"}, {"name": "adelaide"}, {"state": "lost"}):
             with pytest.raises(InvalidRequest, match=next(iter(change))):
+                raftdoc_database["users"].update_one({}, {"$set": change})
+            with pytest.raises(InvalidUse, match=f"User.{next(iter(change))}"):
                 users.update_one({}, {"$set": change})
 
     def test_numpy_values_work_as_ids_dates_and_strings(self, raftdoc_database: Database) -> None:

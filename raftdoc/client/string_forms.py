@@ -1,0 +1,114 @@
+"""Finds values that are stored as strings where a class stores another type, before they can falsify a result.
+
+Release 0.6.0 stored a duration as an ISO 8601 string, and a handle without a class stores a UUID as a string. A test
+for equality matches both forms (see `uuids`). But the cluster orders and deduplicates values by their stored type, so
+a range, a sort or a unique index would overlook the strings. Such a call is rejected until the field is converted.
+"""
+
+from __future__ import annotations
+
+import datetime
+from collections.abc import Awaitable, Callable, Iterator, Mapping
+from contextlib import suppress
+from decimal import Decimal
+from typing import Any, Final, TypeAlias
+from uuid import UUID
+
+from raftdoc.client.call import Response
+from raftdoc.client.errors import AccessDenied, InvalidUse, NotFound
+from raftdoc.client.model_fields import Field, find_field
+from raftdoc.client.model_types import type_of
+from raftdoc.client.options import CallOptions
+from raftdoc.client.typed import SCALAR_TYPES, UUID_PATTERN
+from raftdoc.client.values import encode
+
+SendRequest: TypeAlias = Callable[..., Awaitable[Response]]
+"""The `call` method of a `RequestSender`."""
+_PATTERNS: Final = {datetime.timedelta: r"^-?P[0-9T]", UUID: f"^{UUID_PATTERN}$"}
+
+
+class _Ordered:
+    """Marks a value in a resolved request as one by which the cluster orders the durations in a field."""
+
+    field: Field
+
+
+_MARKED_CLASSES: Final = {kind: type("Ordered", (_Ordered, kind), {}) for kind in (Decimal, int, str)}
+
+
+def mark_ordered(value: Decimal | int | str, field: Field) -> Any:
+    """Return an equal value that `iter_ordered_durations` finds: a bound, a sort direction, or an expression."""
+    marked = next(marked for kind, marked in _MARKED_CLASSES.items() if isinstance(value, kind))(value)
+    marked.field = field
+    return marked
+
+
+def iter_ordered_durations(value: Any) -> Iterator[Field]:
+    if isinstance(value, _Ordered):
+        yield value.field
+    elif isinstance(value, dict | list | tuple):
+        for each in value.values() if isinstance(value, dict) else value:
+            yield from () if type(each) in SCALAR_TYPES else iter_ordered_durations(each)
+
+
+async def check_order(send: SendRequest, database: str, path: str, options: CallOptions, body: Any) -> None:
+    """Check that the durations by which a widened request orders documents are all numbers.
+
+    The result is not cached, because a program with the earlier release may still be writing.
+
+    Raises:
+        InvalidUse: a document that the request could select has a string there.
+    """
+    for field in dict.fromkeys(iter_ordered_durations(body)):
+        filter = body.get("filter") or (body.get("pipeline") or [{}])[0].get("$match") or {}
+        # With the other conditions, the search can use the index that the request itself uses.
+        others = {name: each for name, each in filter.items() if not any(iter_ordered_durations(each))}
+        others |= {"_id": body["_id"]} if "_id" in body else {}
+        query = {name: body[name] for name in ("collation", "at") if name in body}
+        if await _has_string(send, database, path, options, field, datetime.timedelta, {"filter": others, **query}):
+            raise InvalidUse(
+                f"{field} has durations that an earlier release stored as strings, which cannot be ordered: "
+                "read the documents with {'$type': 'string'} in that field through the class, and save them again"
+            )
+
+
+async def check_unique_indexes(send: SendRequest, database: str, path: str, options: CallOptions, kind: type) -> None:
+    """Check that no unique index has strings where the class stores UUIDs or durations.
+
+    Raises:
+        InvalidUse: the index would accept such a value a second time.
+    """
+    if not any(each.kind in _PATTERNS for each in type_of(kind).iter_nested()):
+        return
+    indexes = (await send("GET", f"{path}/indexes", options, database=database)).member("indexes", list)
+    for index, name in [(each["name"], name) for each in indexes if each.get("unique") for name in each["fields"]]:
+        try:
+            field = find_field(kind, tuple(name.split(".")))
+        except InvalidUse:
+            continue
+        # `StoredIds` finds the form of an id.
+        for each in () if name == "_id" or str in field.kinds else field.kinds & _PATTERNS.keys():
+            if await _has_string(send, database, path, options, field, each, {"filter": {}}):
+                raise InvalidUse(
+                    f"the unique index {index!r} has values of {field} as strings, so it would accept each again as "
+                    f"a {each.__name__}: convert the stored values first. Nothing was written"
+                )
+
+
+async def _has_string(
+    send: SendRequest,
+    database: str,
+    path: str,
+    options: CallOptions,
+    field: Field,
+    kind: type,
+    query: Mapping[str, Any],
+) -> bool:
+    condition = {".".join(each for each in field.path if not each.startswith("$")): {"$regex": _PATTERNS[kind]}}
+    body = {**query, "filter": {"$and": [query["filter"], condition]}, "projection": {"_id": 1}, "limit": 1}
+    # A user who may only write cannot find out.
+    with suppress(NotFound, AccessDenied):
+        own = options.changed({"idempotency_key": None})
+        response = await send("POST", f"{path}/query", own, database=database, body=encode(body, typed=True))
+        return bool(response.member("documents", list))
+    return False
