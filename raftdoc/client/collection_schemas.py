@@ -9,11 +9,12 @@ A write never tightens a schema, because other programs may still run another ve
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import Any, Final
 
 from raftdoc.client.call import build_path
-from raftdoc.client.errors import AccessDenied, Conflict, RaftdocError, missing_is_answer
-from raftdoc.client.model_schemas import Schema, schema_of, widen_schema
+from raftdoc.client.errors import AccessDenied, Conflict, NotFound, RaftdocError, missing_is_answer
+from raftdoc.client.model_schemas import DERIVED_COMMENT, Schema, schema_of, widen_schema
 from raftdoc.client.options import CallOptions
 from raftdoc.client.string_forms import SendRequest, check_unique_indexes
 from raftdoc.client.values import encode
@@ -68,6 +69,25 @@ class CheckedSchemas:
 def explicit_schema_of(kind: type) -> Schema:
     """Return the schema of a class for `set_schema`. Its comment differs from a write's, so no write changes it."""
     return {**schema_of(kind), "$comment": f"Set from the Python class {kind.__name__}"}
+
+
+async def create_collection(
+    send: SendRequest, database: str, collection: str, given: Mapping[str, Any], options: CallOptions
+) -> None:
+    """Create a collection. A schema that a write has since derived does not make a repeated call a conflict."""
+    path = build_path("dbs", database, "collections", collection)
+    try:
+        await send("PUT", path, options, database=database, is_write=True, body=encode(given, typed=options.typed))
+    except Conflict as conflict:
+        own = options.never_stale().changed({"idempotency_key": None})
+        try:
+            schema = (await send("GET", path, own, database=database)).member("options", dict).get("schema")
+        except (AccessDenied, NotFound):
+            raise conflict from None
+        if "schema" in given or not isinstance(schema, dict) or DERIVED_COMMENT not in str(schema.get("$comment")):
+            raise
+        body = encode({**given, "schema": schema}, typed=options.typed)
+        await send("PUT", path, own, database=database, is_write=True, body=body)
 
 
 async def _install(send: SendRequest, database: str, collection: str, kind: type, options: CallOptions) -> Schema:

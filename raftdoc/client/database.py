@@ -11,6 +11,7 @@ from raftdoc.client import files
 from raftdoc.client.call import build_path
 from raftdoc.client.caller import RequestSender
 from raftdoc.client.collection import AsyncCollection
+from raftdoc.client.collection_schemas import create_collection
 from raftdoc.client.copies import deep_copy
 from raftdoc.client.errors import InvalidUse
 from raftdoc.client.exchange import to_list_checked
@@ -21,7 +22,7 @@ from raftdoc.client.models import model_class
 from raftdoc.client.options import CallOptions
 from raftdoc.client.pymongo_names import PymongoHintsMixin
 from raftdoc.client.transaction import AsyncTransaction, Isolation, TransactionAttempts, commit
-from raftdoc.client.uuids import StoredIds, encode_request, has_uuid, list_uuid_ids, mark_uuids, widen_request
+from raftdoc.client.uuids import StoredIds, has_uuid, list_uuid_ids, mark_uuids, widen_request
 from raftdoc.client.values import (
     NO_PLACEMENT_CHANGE,
     CollectionInfo,
@@ -68,14 +69,7 @@ class AsyncDatabase(PymongoHintsMixin):
 
     async def create_collection(self, name: str, options: dict[str, Any] | None = None) -> AsyncCollection[Document]:
         """Create a collection with options. Without options this is unnecessary: the first write creates it."""
-        await self._caller.call(
-            "PUT",
-            build_path("dbs", self.name, "collections", name),
-            self._options,
-            is_write=True,
-            database=self.name,
-            body=encode_request(options or {}, self._options),
-        )
+        await create_collection(self._caller.call, self.name, name, widen_request(options or {}), self._options)
         return self.collection(name)
 
     async def drop_collection(self, name: str) -> bool:

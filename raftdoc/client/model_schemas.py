@@ -23,6 +23,7 @@ from raftdoc.client.typed import is_object_id
 from raftdoc.client.unknown_fields import CLASS_CACHE_SIZE
 
 Schema: TypeAlias = dict[str, Any]
+DERIVED_COMMENT: Final = "From the Python class "
 _SCALAR_SCHEMAS: Final[dict[Any, Schema]] = {
     NoneType: {"type": "null"},
     bool: {"type": "boolean"},
@@ -59,7 +60,7 @@ def schema_of(kind: Any) -> Schema:
     name = id_field_name(kind)
     members = {"_id" if each == name else each: member for each, member in schema.get("properties", {}).items()}
     required = [each for each in schema.get("required", []) if each != name]
-    comment = f"From the Python class {kind.__name__}"
+    comment = DERIVED_COMMENT + kind.__name__
     return {**schema, "$comment": comment, "properties": members, "required": required}
 
 

@@ -8,7 +8,7 @@ from typing import Any, Literal
 
 import pytest
 
-from raftdoc import AsyncClient, Client, Database, InvalidRequest
+from raftdoc import AsyncClient, Client, Conflict, Database, InvalidRequest
 from raftdoc.client.model_schemas import schema_of, widen_schema
 from raftdoc.testing import LocalCluster
 
@@ -71,6 +71,15 @@ def test_write_sets_a_schema_only_on_an_empty_collection(raftdoc_database: Datab
     for name in ("used", "empty"):
         raftdoc_database.collection(name, Tag).put("b", Tag("b"))
     assert {info.name for info in raftdoc_database.collections() if "schema" in info.options} == {"empty"}
+
+
+@pytest.mark.processes
+def test_derived_schema_does_not_conflict_with_creating_the_collection_again(raftdoc_database: Database) -> None:
+    for _ in range(2):
+        raftdoc_database.create_collection("tags", {"cap_bytes": 100_000})
+        raftdoc_database.collection("tags", Tag).insert_one(Tag("a"))
+    with pytest.raises(Conflict):
+        raftdoc_database.create_collection("tags", {"cap_bytes": 200_000})
 
 
 @pytest.mark.processes
