@@ -30,9 +30,11 @@ START = """async ([node, token]) => {
     const { Client } = await import("/raftdoc.js");
     Object.assign(window, { token, shown: null, failures: [] });
     const onWriteError = (error, { body }) => failures.push([error.code, JSON.parse(body)]);
-    window.client = new Client(node, { token: () => window.token, writeStore: "app", onWriteError });
+    const send = (...request) => (window.send ?? fetch)(...request);
+    window.client = new Client(node, { token: () => window.token, writeStore: "app", onWriteError, fetch: send });
     window.notes = client.database("app").collection("notes");
-    window.add = (id, text) => notes.update(id, { $push: { texts: text } }).then(() => "applied", ({ code }) => code);
+    window.add = (id, text) =>
+        notes.update(id, { $push: { texts: text } }, { context: text }).then(() => "applied", ({ code }) => code);
     window.live = notes.live({}, (found) => (window.shown = found.flatMap(({ texts }) => texts).join(" ")));
 }"""
 FOLLOW = """void (async () => {
@@ -44,6 +46,31 @@ IS_STORED = """async (count) => {
     const database = await result(indexedDB.open("raftdoc writes app"));
     while ((await result(database.transaction("writes").objectStore("writes").count())) !== count);
     database.close();
+}"""
+SUSPEND_AT = """([owner, method]) => {
+    const object = owner.split(".").reduce((parent, name) => parent[name], window);
+    const original = object[method];
+    // Stop in a task of its own, as a browser does, before the result of the call is delivered.
+    const suspend = () => scheduler.postTask(() => { debugger; }, { priority: "user-blocking" });
+    object[method] = function (...parts) {
+        object[method] = original;
+        suspend();
+        return original.apply(this, parts);
+    };
+}"""
+STEPS_OF_AN_ATTEMPT = [
+    ("IDBIndex.prototype", "getAll"),
+    ("navigator.locks", "query"),
+    ("IDBObjectStore.prototype", "put"),
+    ("window", "fetch"),
+    ("IDBObjectStore.prototype", "delete"),
+]
+HOLD_REQUEST = """() => {
+    window.send = (url, init) => {
+        window.send = null;
+        window.deliver = async () => (await fetch(url, { ...init, signal: null })).status;
+        return new Promise((_, reject) => (init.signal.onabort = () => reject(init.signal.reason)));
+    };
 }"""
 
 
@@ -138,7 +165,7 @@ def test_offline_writes_of_two_tabs_survive_a_reload_and_apply_once_in_order(
     first.evaluate(IS_STORED, 6)
 
     load(first, site, "ada")
-    wait_until(first, "client.pendingWrites", 6)
+    wait_until(first, "client.listPendingWrites().map(({ context }) => context)", [1, 2, None, 3, None, 4])
     go_online()
     assert second.evaluate("results") == ["applied", "access_denied"]
     for tab in (first, second):
@@ -161,13 +188,56 @@ def test_another_tab_sends_the_stored_writes_of_a_tab_that_leaves(
     wait_until(second, "shown", "ada 1")
 
 
-def test_a_store_that_has_failed_to_open_is_opened_again(profile: BrowserContext, site: Site) -> None:
+def test_a_suspended_tab_blocks_no_other_tab_and_repeats_nothing_when_it_wakes(
+    profile: BrowserContext, site: Site
+) -> None:
+    suspended, active = (profile.new_page() for _ in range(2))
+    active.add_init_script("{ const { setInterval: every } = window; setInterval = (run, ms) => every(run, ms / 20); }")
+    for tab in (suspended, active):
+        wait_until(load(tab, site, "ada"), "shown", "ada")
+    debugger, pauses = profile.new_cdp_session(suspended), []
+    debugger.on("Debugger.paused", pauses.append)
+    debugger.send("Debugger.enable")
+    texts: list[str] = ["ada"]
+
+    def write_while_suspended(name: str) -> None:
+        while not pauses:
+            active.evaluate("0")
+        pauses.clear()
+        assert active.evaluate(f"add('ada', 'after-{name}')") == "applied"
+        debugger.send("Debugger.resume")
+        assert suspended.evaluate(f"Promise.all([result, add('ada', 'awake-{name}')])") == ["applied"] * 2
+        texts.extend([name, f"after-{name}", f"awake-{name}"])
+
+    for step in STEPS_OF_AN_ATTEMPT:
+        # Reload, so that no step of an earlier attempt is counted.
+        load(suspended, site, "ada")
+        wait_until(suspended, "shown !== null", True)
+        suspended.evaluate(SUSPEND_AT, step)
+        suspended.evaluate(f"void (window.result = add('ada', '{step[1]}'))")
+        write_while_suspended(step[1])
+
+    # A request that the network delivers only after all later writes.
+    suspended.evaluate(HOLD_REQUEST)
+    suspended.evaluate("void (window.result = add('ada', 'late'))")
+    wait_until(suspended, "send", None)
+    suspended.evaluate("void setTimeout(() => { debugger; })")
+    write_while_suspended("late")
+    assert suspended.evaluate("deliver()") == 200
+    assert site.root["app"]["notes"].get("ada")["texts"] == texts
+
+
+def test_a_store_that_has_failed_to_open_or_was_closed_is_opened_again(profile: BrowserContext, site: Site) -> None:
     tab = profile.new_page()
     tab.add_init_script("indexedDB.open = () => { throw new DOMException('The disk is busy.'); }")
     load(tab, site, "ada")
     assert tab.evaluate("add('ada', 1)") == "storage_failed"
-    tab.evaluate("delete indexedDB.open")
+    tab.evaluate("indexedDB.open = (name) => (window.opening = IDBFactory.prototype.open.call(indexedDB, name)); 0")
     assert tab.evaluate("add('ada', 2)") == "applied"
+    # No `close` event reports this.
+    tab.evaluate("opening.result.close()")
+    assert tab.evaluate("Promise.all([3, 4, 5].map((text) => add('ada', text)))") == ["applied"] * 3
+    wait_until(tab, "shown", "ada 2 3 4 5")
 
 
 def test_stored_writes_wait_for_their_user_while_another_is_logged_in(profile: BrowserContext, site: Site) -> None:

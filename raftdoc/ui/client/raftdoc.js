@@ -39,6 +39,8 @@ const SEQUENCE_LENGTH_MAX = 256 * 1024;
 const BLOCKED_ATTEMPTS_MAX = 20;
 /** Another tab reports the result of a write immediately after deleting its record, unless that tab has crashed. */
 const REPORT_MS_MAX = 5_000;
+/** How long the holder of a lock has to respond to a probe. A false alarm costs only one repeated request. */
+const LOCK_PROBE_MS = 2_000;
 /** `setTimeout` fires immediately if its delay is longer. */
 const TIMER_MS_MAX = 2 ** 31 - 1;
 const PAGE_SIZE = 1_000;
@@ -69,12 +71,16 @@ const NDJSON = "application/x-ndjson";
  * @property {boolean} [ordered] the default of writes: see `WriteOptions`
  * @property {(count: number) => void} [onPendingWrites] called when `Client.pendingWrites` changes
  * @property {string} [writeStore] the name of an IndexedDB database in which waiting writes survive a reload
- * @property {(error: RaftdocError, write: {method: string, path: string, body?: string}) => void} [onWriteError] called if a stored
+ * @property {(error: RaftdocError, write: PendingWrite) => void} [onWriteError] called if a stored
  *   write fails after its page has gone; by default the error is logged
  */
 /** @typedef {CallOptions & ClientFields} ClientOptions */
 
-/** @typedef {CallOptions & {idempotencyKey?: string, ordered?: boolean}} WriteOptions `ordered: false` bypasses the queue. */
+/** @typedef {{method: string, path: string, body?: string, context?: any}} PendingWrite */
+/**
+ * @typedef {CallOptions & {idempotencyKey?: string, ordered?: boolean, context?: unknown}} WriteOptions `ordered: false` bypasses the
+ *   queue. `context` is the application's own description of the write: it is stored with the write, but not sent.
+ */
 /** @typedef {WriteOptions & {ifMatch?: string}} ConditionalOptions `ifMatch`: write only if this is the current ETag. */
 /** @typedef {ConditionalOptions & {create?: boolean}} PutOptions `create`: fail instead of replacing. */
 /** @typedef {WriteOptions & {upsert?: boolean, sort?: Sort, arrayFilters?: Fields[], collation?: Fields}} UpdateOptions */
@@ -87,6 +93,7 @@ const NDJSON = "application/x-ndjson";
  * @property {boolean} [isWrite] by default, any method but GET and HEAD is a write
  * @property {string | null} [idempotencyKey] by default a write gets a new key; null sends none
  * @property {boolean} [isFile] the request writes a file
+ * @property {unknown} [context] see `WriteOptions`
  * @property {(sent: number, total: number) => void} [onProgress] see `Database.upload`
  */
 /** @typedef {CallOptions & RequestFields} RequestOptions */
@@ -926,6 +933,7 @@ class Transport {
 
 /** @typedef {{status: number, headers: Record<string, string>, body: string}} PlainResponse */
 /** @typedef {Omit<Call, "isWrite" | "failures" | "hasRefreshed"> & {id: string, createdMs: number, user: string, isAlone: boolean}} StoredWrite */
+/** @typedef {{position: IDBValidKey, record: StoredWrite}} StoreEntry */
 
 /**
  * @typedef {object} WriteFields
@@ -935,6 +943,7 @@ class Transport {
  * @property {boolean} isAlone whether the write must be sent as a request of its own
  * @property {boolean} [isInFlight]
  * @property {boolean} [isStored]
+ * @property {StoreEntry} [entry] the write as it was last read from the store
  * @property {number} [blockedCount] see `BLOCKED_ATTEMPTS_MAX`
  * @property {any} [timer] runs while the write waits for the report of another tab
  */
@@ -945,10 +954,75 @@ function toResponse({ status, headers, body }) {
   return new Response(body || null, { status, headers });
 }
 
-/** The writes that wait in IndexedDB, for all users and tabs of an origin, in the order of their calls. */
+/** @param {Write} write @returns {PendingWrite} */
+function describeWrite({ method, path, options: { body, context } }) {
+  return defined({ method, path, body: typeof body === "string" ? body : undefined, context });
+}
+
+/**
+ * Run a function under a lock that the tabs of an origin share. A suspended tab keeps its locks, so a waiting tab probes the holder,
+ * and steals the lock if there is no response. A holder that merely waits for a slow network responds, and keeps the lock.
+ *
+ * @template T
+ * @param {string} name
+ * @param {(stolen: AbortSignal) => Promise<T>} act must call `holdsLock` before each step that only the holder may take
+ * @returns {Promise<T>}
+ */
+async function withLock(name, act) {
+  const [tabs, waiting, stolen] = [new BroadcastChannel(name), new AbortController(), new AbortController()];
+  /** @type {Promise<T> | undefined} */
+  let acting;
+  let isHolderAlive = true;
+  tabs.onmessage = ({ data }) => (data === "alive" ? (isHolderAlive = true) : acting && tabs.postMessage("alive"));
+  const probing = setInterval(() => {
+    if (!isHolderAlive) waiting.abort();
+    isHolderAlive = false;
+    tabs.postMessage("probe");
+  }, LOCK_PROBE_MS);
+  const onGranted = async () => {
+    if (stolen.signal.aborted) return;
+    clearInterval(probing);
+    // The previous holder may have left a probe unanswered.
+    tabs.postMessage("alive");
+    await Promise.allSettled([(acting = act(stolen.signal))]);
+  };
+  try {
+    await navigator.locks.request(name, { signal: waiting.signal }, onGranted).catch((error) => {
+      if (acting || !waiting.signal.aborted) throw error;
+      return navigator.locks.request(name, { steal: true }, onGranted);
+    });
+  } catch (/** @type {any} */ error) {
+    if (error.name !== "AbortError") throw error;
+    stolen.abort();
+  } finally {
+    clearInterval(probing);
+    tabs.close();
+  }
+  // A tab that is suspended while it waits can lose the lock before it has used it.
+  return acting ?? withLock(name, act);
+}
+
+/** Return whether the lock of `withLock` is still held. @param {AbortSignal} stolen */
+async function holdsLock(stolen) {
+  // After a suspension, other events can arrive before the notice of the theft. That notice precedes the result of a later query.
+  for (;;) {
+    const startedMs = Date.now();
+    await navigator.locks.query();
+    if (stolen.aborted || Date.now() - startedMs < LOCK_PROBE_MS / 2) return !stolen.aborted;
+  }
+}
+
+/**
+ * The writes that wait in IndexedDB, for all users and tabs of an origin, in the order of their calls.
+ *
+ * An open transaction blocks those of all other tabs. So transactions are committed in the task that creates them, and a tab
+ * cannot be suspended in the middle of one. Only `discard`, which is rare, has to read before it writes.
+ */
 class WriteStore {
-  /** @type {Promise<IDBDatabase> | null} */
+  /** @type {IDBDatabase | null} */
   #database = null;
+  /** Settles when the latest transaction has been created. @type {Promise<unknown>} */
+  #lastStart = Promise.resolve();
 
   /** @param {string} name */
   constructor(name) {
@@ -964,14 +1038,14 @@ class WriteStore {
         const writes = opening.result.createObjectStore("writes", { autoIncrement: true });
         writes.createIndex("id", "id");
         writes.createIndex("user", "user");
+        // Safety: advance the key generator, so that a position from a deleted store cannot refer to a write in this one.
+        writes.add({}, Date.now());
+        writes.clear();
       };
       opening.onsuccess = () => {
         const database = opening.result;
-        // The browser may close the database, and the page may delete it. Then open it again.
-        database.onclose = database.onversionchange = () => {
-          database.close();
-          this.#database = null;
-        };
+        // An open connection would block the page from deleting the database.
+        database.onversionchange = () => database.close();
         resolve(database);
       };
       opening.onerror = () => reject(opening.error);
@@ -979,39 +1053,65 @@ class WriteStore {
   }
 
   /** @param {Write} write @param {string} user */
-  add({ id, createdMs, method, path, generatesKey, key, wasUnknown, isAlone, options: { body, headers, timeoutMs } }, user) {
-    const options = defined({ body, headers, timeoutMs });
+  add({ id, createdMs, method, path, generatesKey, key, wasUnknown, isAlone, options: { body, headers, timeoutMs, context } }, user) {
+    const options = defined({ body, headers, timeoutMs, context });
     return this.#transact((writes) => writes.add({ id, createdMs, user, method, path, generatesKey, key, wasUnknown, isAlone, options }));
   }
 
-  /** @param {string} user @returns {Promise<StoredWrite[]>} */
+  /** @param {string} user @returns {Promise<StoreEntry[]>} */
   async list(user) {
-    return (await this.#transact((writes) => writes.index("user").getAll(user))).result;
+    const [positions, records] = await this.#transact((writes) => [writes.index("user").getAllKeys(user), writes.index("user").getAll(user)]);
+    return records.result.map((record, at) => ({ position: positions.result[at], record }));
   }
 
-  /** Change fields of the writes that are still stored, or delete those whose fields are null. @param {[string, Fields | null][]} changes */
-  update(changes) {
-    return this.#transact((writes) => {
-      for (const [id, fields] of changes) {
-        const finding = writes.index("id").openCursor(id);
-        finding.onsuccess = () => (fields ? finding.result?.update({ ...finding.result.value, ...fields }) : finding.result?.delete());
+  /** Change fields of listed writes, or delete those whose fields are null. Needs the user's lock. @param {[Write, Fields | null][]} changes */
+  async update(changes) {
+    if (!changes.length) return;
+    await this.#transact((writes) => {
+      for (const [{ entry }, fields] of changes) {
+        const { position, record } = /** @type {StoreEntry} */ (entry);
+        if (fields) writes.put({ ...record, ...fields }, position);
+        else writes.delete(position);
       }
     });
   }
 
+  /** Delete a write that may not have been listed yet. @param {string} id */
+  discard(id) {
+    return this.#transact((writes) => {
+      const finding = writes.index("id").openCursor(id);
+      finding.onsuccess = () => finding.result?.delete();
+    }, { hasCallbacks: true });
+  }
+
   /** Transactions run in the order of these calls. @template T @param {(writes: IDBObjectStore) => T} act @returns {Promise<T>} */
-  async #transact(act) {
-    const database = await (this.#database ??= this.#open()).catch((error) => {
-      this.#database = null;
-      throw error;
-    });
-    // Safety: a write whose key was lost in a power failure would get a new one, and be applied again.
-    const transaction = database.transaction("writes", "readwrite", { durability: "strict" });
-    const result = act(transaction.objectStore("writes"));
+  #transact(act, { hasCallbacks = false } = {}) {
     return new Promise((resolve, reject) => {
-      transaction.oncomplete = () => resolve(result);
-      transaction.onabort = () => reject(transaction.error);
+      const start = async () => {
+        const transaction = await this.#begin();
+        const result = act(transaction.objectStore("writes"));
+        transaction.oncomplete = () => resolve(result);
+        transaction.onabort = () => {
+          // A connection that has lost its storage process can stay open, and abort every transaction.
+          transaction.db.close();
+          reject(transaction.error);
+        };
+        if (!hasCallbacks) transaction.commit();
+      };
+      this.#lastStart = this.#lastStart.then(start).catch(reject);
     });
+  }
+
+  async #begin() {
+    // Safety: after a power failure, a write that was sent must not seem unsent.
+    const begin = (/** @type {IDBDatabase} */ database) => database.transaction("writes", "readwrite", { durability: "strict" });
+    try {
+      if (this.#database) return begin(this.#database);
+    } catch {
+      // The connection is closed, which not every browser reports with an event. Any other error occurs again below.
+      this.#database?.close();
+    }
+    return begin((this.#database = await this.#open()));
   }
 }
 
@@ -1020,7 +1120,11 @@ class WriteStore {
  * that have queued up after it. The node applies them in order, and stops at the first that fails.
  *
  * With a store, the tabs of a user have one queue. Any tab may make the next attempt: it takes the user's lock, sends the first
- * stored writes, whichever tab has made them, and reports their results to the other tabs. Keys are stored before they are sent.
+ * stored writes, whichever tab has made them, and reports their results to the other tabs.
+ *
+ * A tab that is suspended during an attempt loses the lock, and another tab repeats that attempt before it sends anything later.
+ * A write is stored with its idempotency key, so the node treats whichever request arrives second as a retry. When the suspended
+ * tab wakes, it abandons its attempt, and gets the results from the reports.
  */
 class WriteQueue {
   #transport;
@@ -1032,6 +1136,8 @@ class WriteQueue {
   #writes = new Map();
   /** @type {Set<Write>} */
   #unstored = new Set();
+  /** The results of other tabs' writes whose callers are still waiting, by id. @type {Map<string, Fields>} */
+  #reports = new Map();
   #isDraining = false;
   #hasWork = false;
 
@@ -1051,6 +1157,10 @@ class WriteQueue {
 
   get size() {
     return this.#writes.size;
+  }
+
+  get writes() {
+    return [...this.#writes.values()];
   }
 
   /** @param {Call} call @param {boolean} isAlone @returns {Promise<Response>} */
@@ -1083,6 +1193,7 @@ class WriteQueue {
     if (user === null) return;
     for (const write of this.#unstored) {
       write.isStored = true;
+      write.key ??= write.id;
       this.#store?.add(write, user).catch((cause) => this.#finish(write, finalError("storage_failed", `The write cannot be stored: ${cause}`)));
     }
     this.#unstored.clear();
@@ -1091,7 +1202,9 @@ class WriteQueue {
   /** End a write that has no response. If its user has left, a stored write waits for that user. @param {Write} write @param {RaftdocError} error */
   async #abandon(write, error) {
     error.outcome = write.wasUnknown || write.isInFlight || write.isStored ? "unknown" : "not_applied";
-    const deleting = write.isStored && !this.#login.isOver && this.#store?.update([[write.id, null]]);
+    const deleting = write.isStored && !this.#login.isOver && this.#store?.discard(write.id);
+    // A tab that is sending the write must not store it again.
+    if (deleting) this.#tabs?.postMessage({ id: write.id, status: error.status, problem: error.problem });
     this.#finish(write, error);
     await deleting;
   }
@@ -1141,9 +1254,9 @@ class WriteQueue {
     const [store, { user }] = [this.#store, this.#login];
     if (store && user !== null) {
       this.#storeNewWrites();
-      return navigator.locks.request(`${store.name} ${user}`, async () => this.#send(await this.#load(store, user), target));
+      return withLock(`${store.name} ${user}`, async (stolen) => this.#send(await this.#load(store, user), target, stolen));
     }
-    if (!store || hasToken || this.size) return this.#send([...this.#writes.values()], target);
+    if (!store || hasToken || this.size) return this.#send(this.writes, target);
     // Whose stored writes to send is not known yet.
     this.#hasWork = true;
     return BACKOFF_MS_MAX;
@@ -1152,20 +1265,24 @@ class WriteQueue {
   /** Return the user's stored writes, with what other tabs have learned about them. @param {WriteStore} store @param {string} user */
   async #load(store, user) {
     const known = new Map(this.#writes);
-    const records = await store.list(user);
+    const entries = await store.list(user);
     if (this.#login.isOver) return [];
-    const writes = records.flatMap((record) => {
+    const writes = entries.flatMap((entry) => {
+      const { record } = entry;
+      // Release 0.6 stored a key only at the first attempt.
+      record.key ??= record.id;
       const write = known.get(record.id) ?? this.#adopt(record);
       known.delete(record.id);
       // A write may have been aborted during `list`.
-      return this.#writes.has(record.id) ? [Object.assign(write, { key: record.key, wasUnknown: record.wasUnknown })] : [];
+      return this.#writes.has(record.id) ? [Object.assign(write, { entry, key: record.key, wasUnknown: record.wasUnknown })] : [];
     });
     for (const write of known.values()) {
       const giveUp = () => this.#finish(write, finalError("storage_failed", "The write has left the store without a result.", "unknown"));
-      if (write.settle) write.timer ??= setTimeout(giveUp, REPORT_MS_MAX);
-      else this.#finish(write, null);
+      if (write.settle) {
+        write.timer ??= setTimeout(giveUp, REPORT_MS_MAX);
+        this.#tabs?.postMessage({ missedId: write.id });
+      } else this.#finish(write, null);
     }
-    this.#options.onChange();
     return writes;
   }
 
@@ -1175,18 +1292,29 @@ class WriteQueue {
     /** @type {Write} */
     const write = { ...record, options, isWrite: true, hasRefreshed: false, failures: 0, isStored: true };
     this.#writes.set(write.id, write);
+    this.#options.onChange();
     return write;
   }
 
-  /** Send the first writes, record what became of them, and return the backoff. @param {Write[]} writes @param {Target} target */
-  async #send(writes, target) {
+  /**
+   * Send the first writes, record what became of them, and return the backoff.
+   *
+   * @param {Write[]} writes
+   * @param {Target} target
+   * @param {AbortSignal} [stolen] given if the writes are stored: see `withLock`
+   */
+  async #send(writes, target, stolen) {
     if (!writes.length || this.#login.isOver) return 0;
     this.#hasWork = true;
     const batch = takeBatch(writes);
     const isStored = batch[0].isStored;
+    const unapplied = () => batch.filter(({ id, wasUnknown }) => !wasUnknown && this.#writes.has(id));
     for (const write of batch) this.#transport.assignKey(write, true);
-    if (isStored) await this.#store?.update(batch.map(({ id, key }) => [id, { key, wasUnknown: true }]));
-    const { responses, failure } = await this.#exchange(batch, target);
+    if (stolen && !(await holdsLock(stolen))) return 0;
+    if (isStored) await this.#store?.update(unapplied().map((write) => [write, { wasUnknown: true }]));
+    const { responses, failure } = await this.#exchange(batch, target, stolen);
+    // Safety: the new holder's attempt decides the outcome. It may have applied a write that was rejected here.
+    if (stolen && !(await holdsLock(stolen))) return 0;
     /** @type {Map<Write, PlainResponse | Error>} */
     const results = new Map(responses.map((response, at) => [batch[at], response]));
     const failed = batch[responses.length];
@@ -1202,9 +1330,15 @@ class WriteQueue {
         results.set(failed, error);
       }
     } else if (failure) failed.wasUnknown = true;
-    if (isStored) await this.#store?.update(batch.map((write) => [write.id, results.has(write) ? null : { key: write.key, wasUnknown: write.wasUnknown }]));
+    if (isStored) {
+      const changed = new Set([...results.keys(), ...unapplied()]);
+      const updating = this.#store?.update([...changed].map((write) => [write, results.has(write) ? null : { wasUnknown: false }]));
+      // Report successes first, in case this tab is suspended now. A failure is final only once the write has left the store.
+      responses.forEach((response, at) => this.#report(batch[at], { response }));
+      await updating;
+    }
     for (const [write, result] of results) {
-      if (isStored) this.#report(write, result);
+      if (isStored && result instanceof Error) this.#reportFailure(write, result);
       this.#finish(write, result);
     }
     // During an outage, this tab may be discarded without a `pagehide` event.
@@ -1217,18 +1351,27 @@ class WriteQueue {
    *
    * @param {Write[]} batch
    * @param {Target} target
+   * @param {AbortSignal} [stolen]
    * @returns {Promise<{responses: PlainResponse[], failure?: any}>}
    */
-  async #exchange(batch, target) {
+  async #exchange(batch, target, stolen) {
     const [first] = batch;
-    const { options } = first;
+    const options = { ...first.options, signal: AbortSignal.any([first.options.signal, stolen].flatMap((signal) => signal ?? [])) };
     /** @type {PlainResponse[]} */
     let responses;
     let isNodeUp = false;
     try {
-      if (Date.now() - first.createdMs >= RETRY_MS) {
-        await this.#checkAge(first, target);
+      let ageMsMax = RETRY_MS;
+      if (Date.now() - first.createdMs >= ageMsMax) {
+        // Leave time for this attempt to arrive.
+        ageMsMax = (await this.#fetchKeyRetentionMs(target)) - RETRY_MS;
         isNodeUp = true;
+      }
+      // Safety: a tab can be suspended for days in any wait. So nothing is waited for between these checks and the request.
+      if (stolen && !(await holdsLock(stolen))) return { responses: [] };
+      if (Date.now() - first.createdMs >= ageMsMax) {
+        if (!isNodeUp) return { responses: [] };
+        throw finalError("key_expired", "The write has waited for longer than the cluster keeps idempotency keys.");
       }
       if (!batch.every(({ id }) => this.#writes.has(id))) return { responses: [] };
       for (const write of batch) write.isInFlight = true;
@@ -1236,7 +1379,7 @@ class WriteQueue {
         const response = await this.#transport.send(target, first.method, first.path, { ...options, headers: headersOf(first) });
         return { responses: [{ status: response.status, headers: Object.fromEntries(response.headers), body: await readText(response, options) }] };
       }
-      const shared = this.#transport.newCall("POST", "/v1/sequence", { body: JSON.stringify({ writes: batch.map(toSequenceEntry) }), signal: null });
+      const shared = this.#transport.newCall("POST", "/v1/sequence", { body: JSON.stringify({ writes: batch.map(toSequenceEntry) }), signal: stolen ?? null });
       responses = JSON.parse(await readText(await this.#transport.send(target, shared.method, shared.path, shared.options), shared.options)).responses;
     } catch (/** @type {any} */ failure) {
       // To a page, a request that CORS or a proxy's limit rejects looks like an outage. It must not block the queue forever.
@@ -1256,15 +1399,13 @@ class WriteQueue {
     return last.status < 300 ? { responses } : { responses: responses.slice(0, -1), failure: await readError(toResponse(last), {}) };
   }
 
-  /** Throw if the cluster may have forgotten a write's key, so that it could apply the write again. @param {Write} write @param {Target} target */
-  async #checkAge({ createdMs }, target) {
+  /** Return how long the cluster keeps idempotency keys. It could apply an older write again. @param {Target} target @returns {Promise<number>} */
+  async #fetchKeyRetentionMs(target) {
     const { method, path, options } = this.#transport.newCall("GET", "/v1/cluster", { signal: null });
     const cluster = await this.#transport.send(target, method, path, options).then((response) => readJson(response, options)).catch((error) => {
       throw Object.assign(error, { outcome: "not_applied" });
     });
-    // Leave time for this attempt to arrive.
-    if (Date.now() - createdMs < cluster.limits.idempotency_retention_ms - RETRY_MS) return;
-    throw finalError("key_expired", "The write has waited for longer than the cluster keeps idempotency keys.");
+    return cluster.limits.idempotency_retention_ms;
   }
 
   /** End the writes whose own `retryMs` has passed while an earlier write was retried. @param {Write[]} writes @param {RaftdocError} error */
@@ -1275,19 +1416,28 @@ class WriteQueue {
     }
   }
 
-  /** Pass the result of a stored write to the tab that has made it. Report a failure here if no caller waits. @param {Write} write @param {PlainResponse | Error} result */
-  async #report(write, result) {
-    const { id, key, method, path, options } = write;
-    if (!(result instanceof Error)) return this.#tabs?.postMessage({ id, response: result });
-    const error = result instanceof RaftdocError ? errorOf(write, result) : finalError("aborted", String(result), "unknown");
-    const { status, message: detail, outcome, retryable } = error;
-    const isAwaited = write.settle || (await navigator.locks.request(id, { ifAvailable: true }, (lock) => lock === null));
-    this.#tabs?.postMessage({ id, key, status, problem: { ...error.problem, detail, outcome, retryable } });
-    if (!isAwaited && !this.#login.isOver) notify(() => (this.#options.onWriteError ?? console.error)(error, { method, path, body: /** @type {string} */ (options.body) }));
+  /** Pass the result of a stored write to the other tabs. @param {Write} write @param {Fields} result */
+  #report({ id, key, settle }, result) {
+    const report = { id, key, ...result };
+    this.#tabs?.postMessage(report);
+    if (settle) return;
+    // A suspended tab can miss messages. Keep the report until the caller has its result, or the caller's tab has gone.
+    this.#reports.set(id, report);
+    navigator.locks.request(id, () => this.#reports.delete(id));
   }
 
-  /** @param {{id?: string, key?: string, response?: PlainResponse, status: number, problem: Fields}} report */
-  #onReport({ id, key, response, status, problem }) {
+  /** Pass the error of a stored write to the tab that has made it, or report it here if no caller waits. @param {Write} write @param {Error} result */
+  async #reportFailure(write, result) {
+    const error = result instanceof RaftdocError ? errorOf(write, result) : finalError("aborted", String(result), "unknown");
+    const { status, message: detail, outcome, retryable } = error;
+    const isAwaited = write.settle || (await navigator.locks.request(write.id, { ifAvailable: true }, (lock) => lock === null));
+    this.#report(write, { status, problem: { ...error.problem, detail, outcome, retryable } });
+    if (!isAwaited && !this.#login.isOver) notify(() => (this.#options.onWriteError ?? console.error)(error, describeWrite(write)));
+  }
+
+  /** @param {{id?: string, missedId?: string, key?: string, response?: PlainResponse, status: number, problem: Fields}} report */
+  #onReport({ id, missedId, key, response, status, problem }) {
+    if (missedId) return this.#reports.has(missedId) && this.#tabs?.postMessage(this.#reports.get(missedId));
     const write = id && this.#writes.get(id);
     if (write) this.#finish(Object.assign(write, { key }), response ?? new RaftdocError(status, problem));
     else if (!id) this.#drain();
@@ -1582,6 +1732,12 @@ class Writer {
     this.#recount();
   }
 
+  list() {
+    const writes = [...this.#queues.values()].flatMap((queue) => queue.writes);
+    // A queue finds the stored writes of other tabs late.
+    return writes.sort((one, other) => one.createdMs - other.createdMs).map(describeWrite);
+  }
+
   #recount() {
     let count = 0;
     for (const [path, queue] of this.#queues) {
@@ -1709,6 +1865,11 @@ export class Client {
   /** The number of writes that wait or are being sent, including the user's stored writes that this tab has found. */
   get pendingWrites() {
     return this.#writer.count;
+  }
+
+  /** Return the writes that `pendingWrites` counts, oldest first, for example to show them as unsaved. @returns {PendingWrite[]} */
+  listPendingWrites() {
+    return this.#writer.list();
   }
 
   /**
