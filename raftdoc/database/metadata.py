@@ -123,15 +123,19 @@ class MetadataReads:
         raise NotFound("collection", name)
 
     async def get_shard_sizes(
-        self, request: Request, database: str, shards: Sequence[ShardInfo]
+        self, request: Request, database: str, shards: Sequence[ShardInfo], only: str | None = None
     ) -> tuple[ShardInfo, ...]:
-        """Return the shards, with sizes for those that respond in time. Consistency `snapshot` requires all of them."""
+        """Return the shards, with sizes for those that respond in time. Consistency `snapshot` requires all of them.
+
+        `only` selects a single collection.
+        """
         if shards and request.consistency == "snapshot":
-            return await self._get_sizes_at_snapshot(replace(request), database, shards)
+            return await self._get_sizes_at_snapshot(replace(request), database, shards, only)
         # Use a copy of the request, so that the response reports the catalog's index and not those of the shards.
         reading = replace(request, deadline_ns=min(request.deadline_ns, self._now_ns() + DESCRIPTION_WAIT_NS))
         lookups = [
-            self._dispatcher.dispatch_to_group(shard.group, rpcs.COLLECTIONS, reading, database) for shard in shards
+            self._dispatcher.dispatch_to_group(shard.group, rpcs.COLLECTIONS, reading, database, only)
+            for shard in shards
         ]
         found = []
         for shard, infos in zip(shards, await asyncio.gather(*lookups, return_exceptions=True), strict=True):
@@ -145,9 +149,9 @@ class MetadataReads:
         return tuple(found)
 
     async def _get_sizes_at_snapshot(
-        self, request: Request, database: str, shards: Sequence[ShardInfo]
+        self, request: Request, database: str, shards: Sequence[ShardInfo], only: str | None
     ) -> tuple[ShardInfo, ...]:
-        _, *in_shards = await self._snapshots.read_each_group(rpcs.COLLECTIONS, request, database)
+        _, *in_shards = await self._snapshots.read_each_group(rpcs.COLLECTIONS, request, database, only)
         if shards[0].group not in dict(request.indexes):
             # The snapshot belongs to another database that has taken over the name. This error restarts the description
             # there.

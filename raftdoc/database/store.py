@@ -629,12 +629,15 @@ class DocumentStore:
             note = self._directory.catalog.databases[database].options[RESTORING_OPTION]
             raise Unfinished(database, has_lost_shards=LOST_SHARDS_FIELD in note)
 
-    async def database_info(self, request: Request, name: str) -> DatabaseInfo:
-        return await self._retries.run(self._describe_database, request, name)
+    async def database_info(self, request: Request, name: str, only: str | None = None) -> DatabaseInfo:
+        """Describe a database. With `only`, the sizes of its shards count only that collection."""
+        if only is not None and request.caller is not None and not request.caller.rights.can_see(name, only):
+            raise NotFound("collection", only)
+        return await self._retries.run(self._describe_database, request, name, only)
 
-    async def _describe_database(self, request: Request, name: str) -> DatabaseInfo:
+    async def _describe_database(self, request: Request, name: str, only: str | None) -> DatabaseInfo:
         info = await self.components.catalog.get_info(request, name)
-        shards = await self.components.metadata.get_shard_sizes(request, name, info.parts)
+        shards = await self.components.metadata.get_shard_sizes(request, name, info.parts, only)
         split = await self.components.splits.get_progress(request, name, info.split)
         # The size would reveal something about the collections and documents that are hidden from the caller.
         has_size = info.quota.bytes is not None and can_read_all(request, name, "")

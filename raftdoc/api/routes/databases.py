@@ -39,6 +39,7 @@ from raftdoc.api.routes.openapi_schemas import (
     NODE_OR_NULL,
     STRING_SCHEMA,
     TIME_MS,
+    Parameter,
     Schema,
     array_of,
     object_of,
@@ -82,6 +83,10 @@ _PLACEMENT_FIELDS: Final[Schema] = {
         "additionalProperties": COUNT_SCHEMA,
         "description": "The number of non-voting replicas of each shard, by region.",
     },
+}
+
+PARAMETERS: Final[dict[str, Parameter]] = {
+    "collection": ("The sizes in `parts` count only this collection.", STRING_SCHEMA),
 }
 
 SCHEMAS: Final[dict[str, Schema]] = {
@@ -229,10 +234,12 @@ class DatabaseRoutes:
         path=DATABASE_PATH,
         summary="Show a database.",
         needs=Audience.SIGHTED,
+        query=("collection",),
         responses=(ResponseSpec(200, "Its current state.", "Database"),),
     )
     async def get_database(self, call: Call) -> Response:
-        info = await self._database.database_info(call.request, validate_database_name(call.parameters[0]))
+        name, collection = validate_database_name(call.parameters[0]), call.query.get("collection")
+        info = await self._database.database_info(call.request, name, collection)
         return json_response(_describe_for_caller(call, info))
 
     @PATCH(

@@ -49,7 +49,7 @@ class ResourceDeclaration(NamedTuple):
 
 RESOURCES: Final = (
     ResourceDeclaration(node.NodeRoutes, node.SCHEMAS),
-    ResourceDeclaration(databases.DatabaseRoutes, databases.SCHEMAS),
+    ResourceDeclaration(databases.DatabaseRoutes, databases.SCHEMAS, databases.PARAMETERS),
     ResourceDeclaration(collections.CollectionRoutes, collections.SCHEMAS),
     ResourceDeclaration(documents.DocumentRoutes, documents.SCHEMAS, documents.PARAMETERS),
     ResourceDeclaration(bulk.InsertRoutes, bulk.SCHEMAS),
