@@ -359,37 +359,50 @@ def test_document_stays_open_until_its_write_gets_a_response(
 
 
 @pytest.mark.extended
-def test_a_database_is_split(look: BrowserTab, raftdoc_database: Any, goods: Any) -> None:
+def test_after_a_split_the_spread_of_the_database_and_of_each_collection_is_shown(
+    look: BrowserTab, raftdoc_database: Any
+) -> None:
+    raftdoc_database["events"].insert_many([{"_id": number} for number in range(30)])
+    tickets = raftdoc_database.create_collection("tickets", {"shard_key": "tenant"})
+    tickets.insert_many([{"tenant": "acme"} for _ in range(50)])
     page = look.open_page(f"data/{raftdoc_database.name}")
     page.get_by_role("button", name="Split").click()
     page.get_by_label("Shards", exact=False).first.fill("3")
     page.get_by_role("dialog").get_by_role("button", name="Split").click()
     expect(page.get_by_text(f"{raftdoc_database.name} has 3 shards.")).to_be_visible()
+    shards = page.get_by_role("table", name="Shards")
+    expect(shards.locator("tbody tr")).to_have_count(3)
+    expect(page.get_by_role("cell", name="tenant")).to_be_visible()
+
+    page.get_by_role("link", name="tickets").click()
+    expect(page.get_by_text("shard key tenant")).to_be_visible()
+    page.get_by_role("link", name="Shards").click()
+    expect(shards).to_contain_text("100%")
+    assert sorted(shards.locator("td:nth-child(3)").all_inner_texts()) == ["0", "0", "50"]
+
+    for limit, scope in (20, "the first"), (100, "all"):
+        page = look.open_page(f"query/{raftdoc_database.name}/tickets?limit={limit}")
+        expect(page.get_by_text(f"Reads {scope} documents of 3 shards")).to_be_visible()
 
 
 @pytest.mark.extended
-def test_shard_keys_and_the_balance_of_shards_are_shown(look: BrowserTab, raftdoc_database: Any) -> None:
-    raftdoc_database.create_collection("tickets", {"shard_key": "tenant"}).insert_one({"tenant": "acme"})
-    raftdoc_database.split(2)
-    for _ in range(1200):
-        if raftdoc_database.info()["split"]["state"] == "done":
-            break
-        look.page.wait_for_timeout(50)
-    page = look.open_page(f"data/{raftdoc_database.name}")
-    expect(page.get_by_role("cell", name="tenant")).to_be_visible()
-    expect(page.get_by_role("table", name="Shards")).to_contain_text("100%")
-    page.get_by_role("link", name="tickets").click()
-    expect(page.get_by_text("shard key tenant")).to_be_visible()
+def test_an_edited_row_leaves_and_enters_the_filter(look: BrowserTab, raftdoc_database: Any, goods: Any) -> None:
+    page = look.open_page(f'data/{raftdoc_database.name}/goods?filter=stock > 0&id="pen"')
+    for stock, count in (0, 1), (5, 2):
+        page.get_by_label("Document as JSON").fill(f'{{"_id": "pen", "stock": {stock}}}')
+        page.get_by_role("button", name="Save").click()
+        expect(page.get_by_text(f"{count} found")).to_be_visible()
+        expect(page.locator("tr[data-id]")).to_have_count(count)
 
 
 @pytest.mark.extended
 def test_finished_and_failed_migrations_are_listed(look: BrowserTab, raftdoc_database: Any, tmp_path: Path) -> None:
     (tmp_path / "1_seed.py").write_text("def up(db): db['goods'].put('ink', {})")
-    (tmp_path / "2_broken.py").write_text("def up(db): raise ValueError")
+    (tmp_path / "2_broken.py").write_text("def up(db): raise ValueError('no price')")
     with pytest.raises(MigrationFailed):
         migrate(raftdoc_database, tmp_path)
     rows = look.open_page(f"data/{raftdoc_database.name}").get_by_role("region", name="Migrations").locator("tbody tr")
-    expect(rows).to_have_text([re.compile("2_broken.*not finished"), re.compile("1_seed.*done after")])
+    expect(rows).to_have_text([re.compile("2_broken.*failed: .*no price"), re.compile("1_seed.*done after")])
 
 
 @pytest.mark.extended

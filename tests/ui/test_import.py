@@ -37,6 +37,24 @@ def test_user_answers_a_question_and_changes_a_type(look: BrowserTab, raftdoc_da
     assert goods.count_documents({"amount": 15.67, "day": {"$date": "2026-08-06T00:00:00Z"}}) == 1
 
 
+def test_chosen_types_outlast_other_options_while_their_columns_exist(
+    look: BrowserTab, raftdoc_database: Any, goods: Any
+) -> None:
+    page = look.open_page(f"data/{raftdoc_database.name}/goods")
+    dialog = choose_file(page, b"Invoice,day,amount\n7,2026-08-06,1234.50\n")
+    expect(dialog).to_contain_text("Choose decimal for exact amounts")
+    start = dialog.get_by_role("button", name="Import", exact=True)
+    for column, type in ("Invoice", "text"), ("day", "date"), ("amount", "decimal"):
+        dialog.get_by_label(f"Type of {column}").select_option(type)
+        expect(start).to_be_enabled()
+    for options in "--no-such-option", "--id Invoice":
+        with page.expect_response("**/import?*"):
+            dialog.get_by_label("Options of raftdoc import").fill(options)
+            page.keyboard.press("Enter")
+    finish(dialog)
+    assert goods.count_documents({"_id": "7", "day": {"$type": "date"}, "amount": {"$type": "decimal"}}) == 1
+
+
 def test_exported_table_is_imported_with_the_same_types(look: BrowserTab, raftdoc_database: Any) -> None:
     goods = raftdoc_database["goods"]
     typed = {"at": {"$date": "2026-08-06T00:00:00Z"}, "price": {"$numberDecimal": "19.90"}, "tags": ["a", 1]}
@@ -46,6 +64,10 @@ def test_exported_table_is_imported_with_the_same_types(look: BrowserTab, raftdo
     page.get_by_role("button", name="More").click()
     with page.expect_download() as download:
         page.get_by_role("menuitem", name="Export as CSV").click()
+    expect(page.get_by_role("dialog")).to_contain_text("CSV has no types")
+    with page.expect_download() as typed_download:
+        page.get_by_role("button", name="Export as NDJSON").click()
+    assert '"$numberDecimal":"19.90"' in typed_download.value.path().read_text()
     page.keyboard.press("Escape")
     dialog = choose_file(page, download.value.path().read_bytes())
     dialog.get_by_label("Replace documents that have the same _id").check()

@@ -563,6 +563,8 @@ def test_departure_dialog_says_whether_copies_move_or_are_lost(run: Any, action:
     for spare, moves in ({}, False), ({"n4": False}, False), ({"n1~2": True}, False), ({"n4": True}, True):
         text = run_page_script(run, "pages/members.js", script, describe_cluster(three | spare))
         assert ("move to other nodes" in text, "shop: 2 copies instead of 3" in text) == (moves, not moves), spare
+    text = run_page_script(run, "pages/members.js", script, describe_cluster(three | {"n2": False}))
+    assert "only 1 working while n2 is down. That is no majority" in text
 
 
 def test_cluster_with_too_few_copies_is_not_called_well(run: Any) -> None:

@@ -81,6 +81,7 @@ def test_the_first_user_locks_the_cluster_and_makes_a_token(browser: Browser) ->
         page.get_by_label("Password").fill("correct horse")
         page.get_by_role("button", name="Add", exact=True).click()
         # From now on the page itself has to log in.
+        expect(page.get_by_role("dialog", name="The cluster is locked now")).to_be_visible()
         page.get_by_label("User", exact=True).fill("ada")
         page.get_by_label("Password", exact=True).fill("correct horse")
         page.get_by_role("button", name="Log in").click()

@@ -97,6 +97,11 @@ def test_pipeline_survives_a_reload_as_it_was_typed(look: BrowserTab, raftdoc_da
     expect(page.get_by_role("cell", name="1000")).to_be_visible()
     expect(page.get_by_label("$match, as JSON")).to_have_value("{total: ")
     expect(page.get_by_role("checkbox", name="$match")).not_to_be_checked()
+    with page.expect_download() as download:
+        page.get_by_role("button", name="Export", exact=True).click()
+    assert download.value.suggested_filename.endswith("-result-of-sample.ndjson")
+    expect(page.get_by_role("dialog")).to_contain_text("has read only the first 1,000 documents")
+    page.keyboard.press("Escape")
     # Opening a link runs its pipeline, so it must not write.
     look.open_page(f'query/{raftdoc_database.name}/orders?pipeline=[{{"$out":"copy"}}]')
     expect(page.get_by_text("The page does not run $out")).to_be_visible()

@@ -101,7 +101,7 @@ export function loginPage(frame) {
 /** @type {Promise<void> | null} */
 let pendingLogin = null;
 
-/** Prompt for a login after the session has ended. The page is hidden meanwhile, and keeps its input for the same user. */
+/** Prompt for a login after the session has ended, or the first user was created. The page is hidden meanwhile, and keeps its input for the same user. */
 export function promptForLogin() {
   pendingLogin ??= new Promise((/** @type {(value: void) => void} */ resolve) => {
     /** @type {HTMLDialogElement} */
@@ -110,8 +110,10 @@ export function promptForLogin() {
       pendingLogin = null;
       dialog.close();
     });
+    // In an open cluster, there was no session.
+    const title = store.get().me?.locked === false ? "The cluster is locked now" : "Your session has ended";
     const open = () => {
-      dialog = openDialog("Your session has ended", form, { onclose: () => (pendingLogin ? open() : resolve()) });
+      dialog = openDialog(title, form, { onclose: () => (pendingLogin ? open() : resolve()) });
       dialog.classList.add("session-ended");
     };
     open();

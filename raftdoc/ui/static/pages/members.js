@@ -123,21 +123,33 @@ function describeDeparture(id, cluster) {
   const machineOf = (/** @type {string} */ node) => node.split("~")[0];
   /** @type {any[]} */
   const others = cluster.members.filter((/** @type {any} */ member) => member.id !== id && member.alive && member.state === "member");
-  /** @type {Map<number, Set<string>>} the databases whose replica no node can take, by the number of voters that remain */
+  const isDown = (/** @type {string} */ node) => !cluster.members.some((/** @type {any} */ member) => member.id === node && member.alive);
+  /** @type {Map<string, Set<string>>} the databases whose replica no node can take, by the consequence */
   const reduced = new Map();
   for (const group of cluster.groups) {
     const voters = votersOf(group);
     const kept = voters.filter((node) => node !== id).map(machineOf);
     if (group.id === 0 || !voters.includes(id) || others.some((member) => !kept.includes(machineOf(member.id)))) continue;
-    reduced.set(kept.length, (reduced.get(kept.length) ?? new Set()).add(groupName(group.id, group.database)));
+    const outcome = describeRemainingCopies(kept.length, voters.filter((node) => node !== id && isDown(node)));
+    reduced.set(outcome, (reduced.get(outcome) ?? new Set()).add(groupName(group.id, group.database)));
   }
   if (!reduced.size) return [h("p", null, "Its copies and leaderships move to other nodes, as far as the placement of each database allows.")];
-  const outcomes = [...reduced].map(([left, names]) => h("li", null, `${[...names].join(", ")}: ${pluralize(left, "copy", "copies")} instead of ${left + 1}.`, left < 3 && " The failure of one more node stops all writes."));
+  const outcomes = [...reduced].map(([outcome, names]) => h("li", null, `${[...names].join(", ")}: ${outcome}`));
   return [
     h("p", { class: "warn" }, `No other live node can take these copies from ${id}. Until you add one, there will be fewer:`),
     h("ul", null, outcomes),
     h("p", null, "The change waits instead if a node that is down could take them, or if a database's placement sets its replicas or regions."),
   ];
+}
+
+/** @param {number} left the number of voters that remain @param {string[]} down those of them that do not respond */
+function describeRemainingCopies(left, down) {
+  const live = left - down.length;
+  const spare = live - (Math.floor(left / 2) + 1);
+  const copies = `${pluralize(left, "copy", "copies")} instead of ${left + 1}`;
+  const state = down.length ? `${copies}, but only ${live} working while ${down.join(" and ")} ${down.length > 1 ? "are" : "is"} down.` : `${copies}.`;
+  if (spare < 0) return `${state} That is no majority, so a drain waits, and a removal is rejected.`;
+  return spare === 0 ? `${state} The failure of one more node stops all writes.` : state;
 }
 
 /** @param {any} group @returns {string[]} */

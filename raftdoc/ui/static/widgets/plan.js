@@ -16,9 +16,9 @@ const WASTEFUL_DOCUMENTS_MIN = 1_000;
  * @param {{database: string, collection: string}} namespace
  */
 export function planView(explained, namespace) {
-  const { plan, rejected, returned, stats, advice, scatter } = explained;
+  const { plan, rejected, returned, stats, advice, scatter, parts } = explained;
   if (!plan) return h("p", { class: "muted" }, "You may read only some documents, and the plan would reveal the others.");
-  const steps = stepsOf(plan, stats, returned);
+  const steps = stepsOf(plan, stats, returned, parts);
   const most = Math.max(1, ...steps.map((step) => step.amount ?? 0));
   const isWasteful = stats.docs_examined >= WASTEFUL_DOCUMENTS_MIN && stats.docs_examined > WASTEFUL_RATIO * Math.max(1, returned);
   return h(
@@ -75,15 +75,23 @@ function accessText(plan, examined = Infinity) {
   return isFullScan(plan, examined) ? "Reads the whole collection" : "Reads the first documents";
 }
 
+/** Describe a scan of shards. The plan of the whole query has only the first shard's estimate. @param {any[]} shards */
+function shardScanText(shards) {
+  const isFull = shards.every(({ plan, stats }) => isFullScan(plan, stats.docs_examined));
+  return `Reads ${isFull ? "all" : "the first"} documents of ${pluralize(shards.length, "shard")}`;
+}
+
 /**
  * @param {any} plan
  * @param {any} stats
  * @param {number} returned
+ * @param {any[]} [shards] the plan and the statistics of each shard that was read
  * @returns {{text: string, amount: number | null}[]}
  */
-function stepsOf(plan, stats, returned) {
+function stepsOf(plan, stats, returned, shards) {
   const usesIndex = plan.access === "index";
-  const steps = [{ text: accessText(plan, stats.docs_examined), amount: usesIndex ? stats.keys_examined : stats.docs_examined }];
+  const access = shards && plan.access === "scan" ? shardScanText(shards) : accessText(plan, stats.docs_examined);
+  const steps = [{ text: access, amount: usesIndex ? stats.keys_examined : stats.docs_examined }];
   if (usesIndex && plan.documents === "fetch") steps.push({ text: "Reads their documents", amount: stats.docs_examined });
   if (plan.documents === "covered") steps.push({ text: "Needs no documents: the index has all values", amount: null });
   if (!plan.filter_is_in_ranges && plan.documents === "fetch") steps.push({ text: "Keeps those that match", amount: null });

@@ -1,4 +1,4 @@
-/** One collection: its documents, its schema, its indexes, and searches. */
+/** One collection: its documents, its schema, its indexes, searches, and its spread over shards. */
 
 import * as api from "../../core/api.js";
 import { h, loading, show } from "../../core/dom.js";
@@ -10,7 +10,7 @@ import { openDocuments } from "./documents.js";
 import { openIndexes } from "./indexes.js";
 import { openSchema } from "./schema.js";
 import { openSearch } from "./search.js";
-import { shardKeyText } from "./shards.js";
+import { openCollectionShards, shardKeyText } from "./shards.js";
 import { followRename } from "./undo.js";
 
 const TABS = /** @type {const} */ ([
@@ -18,6 +18,7 @@ const TABS = /** @type {const} */ ([
   ["rules", "Schema", openSchema],
   ["indexes", "Indexes", openIndexes],
   ["search", "Search", openSearch],
+  ["shards", "Shards", openCollectionShards],
 ]);
 
 /**

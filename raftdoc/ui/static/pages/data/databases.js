@@ -99,11 +99,12 @@ export async function openDatabase(view, signal, name) {
   const { collections } = await api.get(api.path("dbs", name, "collections"), { signal });
   const create = h("button", { class: "main", type: "button", onclick: () => openNewCollectionForm(name) }, "New collection");
   const split = h("div", { role: "status" });
-  followSplit(name, split, signal);
   const quota = h("div");
   showQuota(name, quota, signal);
   const shards = h("div");
-  showShards(name, shards, signal);
+  const refreshShards = () => showShards(name, shards, signal);
+  refreshShards();
+  followSplit(name, split, signal, refreshShards);
   const migrations = h("div");
   if (collections.some((/** @type {any} */ each) => each.name === MIGRATIONS)) showMigrations(name, migrations, signal);
   view.replaceChildren(
@@ -117,7 +118,7 @@ export async function openDatabase(view, signal, name) {
         { class: "buttons" },
         h("a", { class: "button", href: link("data", [name], { tab: "files" }) }, "Files"),
         h("button", { type: "button", onclick: () => openRenameForm(api.path("dbs", name), name, (to) => link("data", [to]), (to) => followRename(name, null, to)) }, "Rename"),
-        h("button", { type: "button", onclick: () => openSplitForm(name, split, signal).catch(notifyProblem) }, "Split"),
+        h("button", { type: "button", onclick: () => openSplitForm(name, split, signal, refreshShards).catch(notifyProblem) }, "Split"),
         h("button", { type: "button", onclick: () => openPlacementForm(name, signal).catch(notifyProblem) }, "Placement"),
         h("button", { type: "button", onclick: () => openQuotaForm(name, quota, signal).catch(notifyProblem) }, "Quota"),
         h("button", { type: "button", class: "danger", onclick: () => dropDatabase(name, signal).catch(notifyProblem) }, "Delete"),

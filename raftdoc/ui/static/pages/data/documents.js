@@ -233,11 +233,14 @@ class DocumentList {
     });
   }
 
-  async countAll() {
+  /** @param {object} filter @returns {Promise<number>} */
+  async countMatches(filter) {
     const path = api.collectionPath(this.namespace.database, this.namespace.name, "count");
-    const { signal } = this.grid.loading;
-    const response = await api.call("POST", path, { filter: this.filter, max_time_ms: COUNT_TIMEOUT_MS }, { signal });
-    this.total = response.count;
+    return (await api.call("POST", path, { filter, max_time_ms: COUNT_TIMEOUT_MS }, { signal: this.grid.loading.signal })).count;
+  }
+
+  async countAll() {
+    this.total = await this.countMatches(this.filter);
     this.drawMatchCount({ count: this.grid.count, isComplete: this.grid.isComplete });
   }
 
@@ -435,12 +438,25 @@ class DocumentList {
     if (document && this.panel.etag && this.panel.id === id) this.shownId = text;
     if (isNew || this.isJson) this.reload();
     else {
-      this.grid.replace((/** @type {any} */ row) => write(row.get("_id")) === text, document);
-      this.countAll().catch(() => {
+      this.updateRow(id, document).catch(() => {
         // As in `reload`.
       });
     }
     this.updateAddress();
+  }
+
+  /** Show the new version of a document, or remove its row if it is deleted or no longer matches. @param {any} id @param {JsonObject | null} document */
+  async updateRow(id, document) {
+    const { signal } = this.grid.loading;
+    const isRow = (/** @type {any} */ row) => write(row.get("_id")) === write(id);
+    // Until the new count arrives, the old one could contradict the rows.
+    this.total = null;
+    this.grid.replace(isRow, document);
+    const isInDoubt = document && this.filter.size > 0;
+    if (isInDoubt && !(await this.countMatches({ $and: [this.filter, { _id: { $eq: id } }] }))) this.grid.replace(isRow, null);
+    await this.countAll();
+    // The change may have brought a document back into the filter.
+    if (isInDoubt && !signal.aborted && this.grid.isComplete && this.total !== this.grid.count) await this.reload();
   }
 
   highlightOpenRow() {

@@ -11,6 +11,8 @@ const PAGE_SIZE = 5_000;
 /** The first response waits for a whole sort or pipeline, and the user can cancel. This is the most that a node accepts. */
 export const PATIENT = { "Raftdoc-Timeout": "600s" };
 
+const CSV_WARNING = "CSV has no types: an import may read the decimal 1234.50 as a float, a date as text, or the text 123 as a number. NDJSON keeps every type.";
+
 /** @typedef {{filter?: Map<string, any>, sort?: Map<string, number>, pipeline?: Map<string, any>[]}} Selection */
 
 /** @typedef {{take: (lines: string) => void, blob: () => Blob}} Writer consumes pages of NDJSON and builds the file */
@@ -33,8 +35,9 @@ const WRITERS = {
  * @param {string} collection
  * @param {Selection} selection
  * @param {keyof typeof WRITERS} format
+ * @param {number} [sampleSize] given if the pipeline reads only the first documents of the collection
  */
-export async function exportDocuments(database, collection, selection, format) {
+export async function exportDocuments(database, collection, selection, format, sampleSize) {
   const { filter = new Map(), pipeline } = selection;
   const stopping = new AbortController();
   const statusLine = h("p", { role: "status" }, "Reading the documents…");
@@ -45,11 +48,20 @@ export async function exportDocuments(database, collection, selection, format) {
     const path = api.collectionPath(database, collection, pipeline ? "aggregate" : "query");
     const { documents, isNarrowed } = await fetchAllPages(path, selection, writer, stopping.signal, (seen, size) => (statusLine.textContent = `${count(seen)} documents, ${bytes(size)}`));
     // Mark a partial export in the file name, so that it is not mistaken for a complete copy.
-    const name = `${database}-${collection}${pipeline ? "-result" : filter.size || isNarrowed ? "-filtered" : ""}.${format}`;
+    const name = `${database}-${collection}${pipeline ? "-result" : filter.size || isNarrowed ? "-filtered" : ""}${sampleSize ? "-of-sample" : ""}.${format}`;
     download(writer.blob(), name);
     statusLine.textContent = `${count(documents)} documents are in ${name}${filter.size ? `: only those that match ${write(filter)}` : ""}.`;
     if (isNarrowed) statusLine.append(" You may read only the documents that match the filter of a grant: the file has no others.");
+    if (sampleSize) statusLine.append(` This is a sample: the pipeline has read only the first ${count(sampleSize)} documents of the collection.`);
     footer.replaceChildren(h("button", { type: "button", class: "main", onclick: () => dialog.close() }, "Done"));
+    if (format === "csv") {
+      const exportTyped = () => {
+        dialog.close();
+        exportDocuments(database, collection, selection, "ndjson", sampleSize);
+      };
+      statusLine.after(h("p", { class: "warn" }, CSV_WARNING));
+      footer.prepend(h("button", { type: "button", onclick: exportTyped }, "Export as NDJSON"));
+    }
   } catch (error) {
     if (!stopping.signal.aborted) statusLine.replaceChildren(problemBox(error));
   }

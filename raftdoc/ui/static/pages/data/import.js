@@ -17,6 +17,7 @@ const SAMPLE_SIZE = 200;
 /** Proving that no document has a field takes a scan. */
 const SAMPLE_TIMEOUT_MS = 2_000;
 const LINES_SHOWN = 10;
+const FLOAT_NOTE = "The type number stores 1234.50 as the float 1234.5. Choose decimal for exact amounts, such as money.";
 
 /** @typedef {{name: string, types: string[], example: any}} Column */
 /** @typedef {{lines: number[], status: number, error: any}} Failure */
@@ -75,6 +76,8 @@ async function openImportDialog(namespace, file, done) {
   let stored = new Map();
   /** The explicit types, by column name. @type {Map<string, string>} */
   const types = new Map();
+  /** The types that the user has chosen. Unlike the adopted ones, they outlast a change of the options. @type {Map<string, string>} */
+  const chosen = new Map();
   /** @type {Column[]} */
   let columns = [];
   let hasAdoptedTypes = false;
@@ -102,8 +105,15 @@ async function openImportDialog(namespace, file, done) {
     return api.collectionPath(namespace.database, namespace.name, "import") + api.queryString({ name: file.name, infer: true, ...given, type, ...flags });
   };
 
+  /** @param {string} name @param {string} type */
+  const choose = (name, type) => {
+    chosen.set(name, type);
+    types.set(name, type);
+    preview();
+  };
+
   const drawColumns = () => {
-    const rows = columns.map((column) => columnRow(column, types, stored.get(column.name), preview));
+    const rows = columns.map((column) => columnRow(column, types.get(column.name), stored.get(column.name), (type) => choose(column.name, type)));
     const head = h("tr", null, ["Column", "Type", "Example"].map((title) => h("th", { scope: "col" }, title)));
     show(table, rows.length > 0 && h("table", { class: "plain" }, h("thead", null, head), h("tbody", null, rows)));
     table.hidden = !rows.length;
@@ -124,7 +134,7 @@ async function openImportDialog(namespace, file, done) {
 
   /** Give the columns the types that their fields have in the collection, as far as the cells allow. @param {() => Promise<any>} read */
   const adoptStoredTypes = async (read) => {
-    let differing = columns.filter((column) => differs(column, stored.get(column.name)) && TYPES.includes(stored.get(column.name) ?? ""));
+    let differing = columns.filter((column) => !chosen.has(column.name) && differs(column, stored.get(column.name)) && TYPES.includes(stored.get(column.name) ?? ""));
     while (differing.length) {
       for (const { name } of differing) types.set(name, stored.get(name) ?? "");
       try {
@@ -139,6 +149,25 @@ async function openImportDialog(namespace, file, done) {
     return null;
   };
 
+  /** Read the file with new options, and with the chosen types of the columns that it still has. @param {() => Promise<any>} read */
+  const keepChosenTypes = async (read) => {
+    const readWithChosen = () => {
+      for (const [name, type] of chosen) types.set(name, type);
+      return read();
+    };
+    types.clear();
+    const summary = await readWithChosen().catch((error) => {
+      if (!chosen.size || error.status !== 400) throw error;
+      return null;
+    });
+    if (!summary) types.clear();
+    columns = (summary ?? (await read())).columns;
+    const lost = [...chosen.keys()].filter((name) => !columns.some((column) => column.name === name));
+    for (const name of lost) for (const map of [chosen, types]) map.delete(name);
+    if (lost.length) notify(`With these options, there is no column ${lost.join(", ")}. Check the types again.`);
+    return summary ?? readWithChosen();
+  };
+
   const preview = async () => {
     pending.abort();
     const { signal } = (pending = new AbortController());
@@ -146,7 +175,7 @@ async function openImportDialog(namespace, file, done) {
     start.disabled = true;
     statusLine.textContent = "Reading the file…";
     try {
-      let summary = await read();
+      let summary = await (hasAdoptedTypes ? read() : keepChosenTypes(read));
       columns = summary.columns;
       if (!hasAdoptedTypes) {
         stored = await sampleTypes(namespace, columns.map(({ name }) => name), signal);
@@ -155,7 +184,8 @@ async function openImportDialog(namespace, file, done) {
       hasAdoptedTypes = true;
       columns = summary.columns;
       statusLine.textContent = `${pluralize(summary.documents, "document")} for ${namespace.name}.${columns.length ? "" : " The first one:"}`;
-      show(details, !columns.length && h("div", { class: "import-example" }, jsonView(summary.first)), list("muted", summary.notes));
+      const notes = [...summary.notes, ...(columns.some((column) => column.types.includes("number")) ? [FLOAT_NOTE] : [])];
+      show(details, !columns.length && h("div", { class: "import-example" }, jsonView(summary.first)), list("muted", notes));
       start.disabled = false;
     } catch (error) {
       if (signal.aborted) return;
@@ -167,7 +197,8 @@ async function openImportDialog(namespace, file, done) {
 
   /** Other options may yield other columns. */
   const restart = () => {
-    types.clear();
+    // A type in the options replaces the chosen one.
+    for (const name of chosen.keys()) if (`,${parseOptions(options.value).type}`.includes(`,${name}:`)) chosen.delete(name);
     columns = [];
     hasAdoptedTypes = false;
     preview();
@@ -245,17 +276,14 @@ function differs(column, storedType) {
 
 /**
  * @param {Column} column
- * @param {Map<string, string>} types the explicit types, which the row changes
+ * @param {string | undefined} explicitType
  * @param {string | undefined} storedType
- * @param {() => void} onChange
+ * @param {(type: string) => void} onChange
  */
-function columnRow(column, types, storedType, onChange) {
-  const shown = types.get(column.name) ?? (column.types.length === 1 ? column.types[0] : "");
+function columnRow(column, explicitType, storedType, onChange) {
+  const shown = explicitType ?? (column.types.length === 1 ? column.types[0] : "");
   const choices = TYPES.map((type) => h("option", { value: type, selected: type === shown }, type));
-  const onchange = (/** @type {Event} */ event) => {
-    types.set(column.name, /** @type {HTMLSelectElement} */ (event.target).value);
-    onChange();
-  };
+  const onchange = (/** @type {Event} */ event) => onChange(/** @type {HTMLSelectElement} */ (event.target).value);
   const select = h("select", { "aria-label": `Type of ${column.name}`, onchange }, h("option", { hidden: true, selected: !shown }, column.types.join(", ") || "empty"), choices);
   const warning = differs(column, storedType) && h("span", { class: "warn" }, ` The collection has ${storedType} here.`);
   return h("tr", null, h("th", { scope: "row" }, column.name), h("td", null, select, warning), h("td", null, jsonView(column.example)));

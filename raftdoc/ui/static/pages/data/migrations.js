@@ -21,9 +21,13 @@ export async function showMigrations(database, container, signal) {
 
 /** @param {{documents: any[]}} response */
 function migrationTable({ documents }) {
-  const rows = documents.map(({ _id: name, started_ms: startedMs, finished_ms: finishedMs }) => ({
-    key: name,
-    cells: [name, date(startedMs), finishedMs ? `done after ${duration(finishedMs - startedMs)}` : h("span", { class: "warn" }, "not finished: it is running, or has failed")],
-  }));
+  const rows = documents.map((record) => ({ key: record._id, cells: [record._id, date(record.started_ms), describeState(record)] }));
   return scrollableTable("Migrations", ["Migration", "Started", "State"], rows);
+}
+
+/** @param {any} record */
+function describeState({ started_ms: startedMs, finished_ms: finishedMs, marked_ms: markedMs, error }) {
+  // A runner of release 0.6 leaves the error of an earlier run in a finished record.
+  if (finishedMs) return markedMs ? "marked as done" : `done after ${duration(finishedMs - startedMs)}`;
+  return error ? h("span", { class: "bad migration-error" }, `failed: ${error}`) : h("span", { class: "warn" }, "not finished: it is running, or was interrupted");
 }

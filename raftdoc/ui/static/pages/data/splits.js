@@ -11,8 +11,9 @@ const POLL_MS = 500;
  * @param {string} name
  * @param {HTMLElement} container
  * @param {AbortSignal} signal
+ * @param {() => void} onDone
  */
-export async function openSplitForm(name, container, signal) {
+export async function openSplitForm(name, container, signal, onDone) {
   const database = await api.get(api.path("dbs", name), { signal });
   const now = database.parts?.length ?? 1;
   const parts = h("input", { id: uniqueId("parts"), type: "number", required: true, min: Math.min(now, 2), max: 64, value: Math.min(64, 2 * now), autofocus: true });
@@ -28,7 +29,7 @@ export async function openSplitForm(name, container, signal) {
     ],
     submit: async () => {
       await api.change("PATCH", api.path("dbs", name), { parts: auto.checked ? "auto" : Number(parts.value) });
-      followSplit(name, container, signal, !auto.checked);
+      followSplit(name, container, signal, onDone, !auto.checked);
     },
   });
 }
@@ -39,15 +40,17 @@ export async function openSplitForm(name, container, signal) {
  * @param {string} name
  * @param {HTMLElement} container
  * @param {AbortSignal} signal
+ * @param {() => void} onDone called when the database has its new shards
  * @param {boolean} isAwaited
  */
-export async function followSplit(name, container, signal, isAwaited = false) {
+export async function followSplit(name, container, signal, onDone, isAwaited = false) {
   // Ignore errors: the rest of the page reports a deleted database or an unreachable cluster.
   const database = await api.get(api.path("dbs", name), { signal }).catch(() => null);
   const split = database?.split;
   if (signal.aborted || (!split && (database || !isAwaited))) return;
   if (split?.state === "done" || split?.state === "cancelled") {
     container.replaceChildren();
+    if (isAwaited && split.state === "done") onDone();
     if (isAwaited) notify(split.state === "done" ? `${name} has ${split.parts} shards.` : `The split was cancelled: ${split.detail}.`);
     return;
   }
@@ -59,5 +62,5 @@ export async function followSplit(name, container, signal, isAwaited = false) {
     const progress = split.total ? `, ${count(split.done)} of ${count(split.total)} documents` : "";
     show(container, h("p", null, `Splitting into ${split.parts} shards: ${split.state}${progress}${split.detail ? `; ${split.detail}` : ""}. `, split.state === "copying" ? h("button", { type: "button", onclick: cancel }, "Cancel the split") : ""));
   }
-  setTimeout(() => followSplit(name, container, signal, true), POLL_MS);
+  setTimeout(() => followSplit(name, container, signal, onDone, true), POLL_MS);
 }

@@ -258,10 +258,10 @@ class Pipeline {
   showResult(documents, pipeline) {
     const caveats = [
       this.sample.value && `This is a sample: the pipeline has read only ${this.sample.selectedOptions[0].text} documents of the collection.`,
-      documents.length > ROWS_MAX && `Shown are only the first ${pluralize(ROWS_MAX, "document")} of the result. The export has all.`,
+      documents.length > ROWS_MAX && `Shown are only the first ${pluralize(ROWS_MAX, "document")} of the result. The export has the whole result.`,
     ].filter(Boolean);
     const shown = documents.slice(0, ROWS_MAX);
-    this.result.replaceChildren(resultTable(shown, caveats.join(" "), this.namespace, pipeline));
+    this.result.replaceChildren(resultTable(shown, caveats.join(" "), this.namespace, pipeline, Number(this.sample.value) || undefined));
     if (shown.length) this.chart.offer(shown, caveats.join(" "));
   }
 

@@ -16,12 +16,13 @@ const COLUMNS_MAX = 30;
  * @param {string} caveat in what way the documents are incomplete, or ""
  * @param {{database: string, collection: string}} namespace
  * @param {Map<string, any>[]} pipeline
+ * @param {number} [sampleSize] see `exportDocuments`
  */
-export function resultTable(documents, caveat, { database, collection }, pipeline) {
+export function resultTable(documents, caveat, { database, collection }, pipeline, sampleSize) {
   const rows = documents.map((document) => new Map(valuesByPath(document)));
   const paths = [...new Set(rows.flatMap((row) => [...row.keys()]))];
   const columns = paths.slice(0, COLUMNS_MAX);
-  const button = (/** @type {string} */ label, /** @type {"csv" | "ndjson"} */ format) => h("button", { type: "button", onclick: () => exportDocuments(database, collection, { pipeline }, format) }, label);
+  const button = (/** @type {string} */ label, /** @type {"csv" | "ndjson"} */ format) => h("button", { type: "button", onclick: () => exportDocuments(database, collection, { pipeline }, format, sampleSize) }, label);
   const head = h("tr", null, columns.map((path) => h("th", { scope: "col", class: ["number", "$numberDecimal"].includes(typeOf(rows[0].get(path))) ? "number" : null }, path)));
   const body = rows.map((row) => h("tr", null, columns.map((path) => tableCell(row.get(path)))));
   return h(
