@@ -16,7 +16,7 @@ from typing import Any, Final, TypeAlias, TypeVar
 import orjson
 
 from raftdoc.access import staging
-from raftdoc.auth.permissions import can_read_all, require_rename
+from raftdoc.auth.permissions import can_read_all, can_see, require_rename
 from raftdoc.database import rpcs
 from raftdoc.database.bulks.kinds import InsertBulk, InsertItems, OperationBulk
 from raftdoc.database.changes.batches import FeedBatch
@@ -631,7 +631,7 @@ class DocumentStore:
 
     async def database_info(self, request: Request, name: str, only: str | None = None) -> DatabaseInfo:
         """Describe a database. With `only`, the sizes of its shards count only that collection."""
-        if only is not None and request.caller is not None and not request.caller.rights.can_see(name, only):
+        if only is not None and not can_see(request, name, only):
             raise NotFound("collection", only)
         return await self._retries.run(self._describe_database, request, name, only)
 

@@ -106,3 +106,14 @@ async def test_no_operation_shows_or_changes_a_document_that_a_filter_hides(lock
     assert wrong == []
     document = await locked("GET", "/v1/dbs/shop/collections/orders/docs/1", by="ada")
     assert document.json() == {"_id": "1", "customer": "bob"}
+
+
+async def test_shard_sizes_of_a_collection_are_shown_only_to_who_may_see_it(locked: SendHttpRequest) -> None:
+    assert (await locked("PUT", "/v1/dbs/bank", {"parts": 2}, by="ada")).status == 201
+    for name in ("rates", "loans"):
+        assert (await locked("PUT", f"/v1/dbs/bank/collections/{name}/docs/1", {}, by="ada")).status == 201
+    grants = [{"database": "bank", "collection": "rates", "verbs": ["read"]}]
+    assert (await locked("PUT", "/v1/users/eve", {"password": PASSWORD, "grants": grants}, by="ada")).status == 201
+    shards = (await locked("GET", "/v1/dbs/bank?collection=rates", by="eve")).json()["parts"]
+    assert sorted(shard["document_count"] for shard in shards) == [0, 1]
+    assert (await locked("GET", "/v1/dbs/bank?collection=loans", by="eve")).status == 404
