@@ -20,7 +20,9 @@ from base64 import b64encode
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
+from hashlib import sha256
 from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
+from importlib.resources import files
 from pathlib import Path
 from socketserver import TCPServer
 from typing import NamedTuple
@@ -90,9 +92,12 @@ def run_board(port: int) -> Iterator[Board]:
             client.create_user("root", password=password, roles=["root"])
         with Client(cluster.urls, user="root", password=password) as client:
             set_up(client, issuer)
+            for name in USERS:
+                client["board"]["people"].put(sha256(f"board:{name}".encode()).hexdigest(), {})
             client["board"]["teams"].put("design", {"name": "Design", "owner": "board:ada"})
             client["board"]["members"].put("grace", {"team": "design", "user": "board:grace", "joined": True})
         shutil.copytree(Path(__file__).parent / "static", site, dirs_exist_ok=True)
+        Path(site, "raftdoc.js").write_bytes((files("raftdoc") / "ui" / "client" / "raftdoc.js").read_bytes())
         config = {"nodes": cluster.urls, "issuer": issuer, "clientId": CLIENT_ID}
         lines = [f"export const {name} = {json.dumps(value)};\n" for name, value in config.items()]
         Path(site, "config.js").write_text("".join(lines))

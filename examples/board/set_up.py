@@ -14,6 +14,8 @@ from raftdoc import Client
 
 CLIENT_ID = "board"
 """The name of the board at the provider, which is also the audience of its ID tokens."""
+KEY_FETCH_ATTEMPTS = 3
+"""On a busy machine, a node's first request to the provider can time out."""
 
 TEXT = {"type": "string", "minLength": 1, "maxLength": 200}
 STATUS = {"enum": ["todo", "doing", "done", "deleted"]}
@@ -24,11 +26,11 @@ def object_of(**fields: object) -> dict[str, object]:
     return {"type": "object", "required": [*fields], "properties": fields, "additionalProperties": False}
 
 
-ATTACHMENT = object_of(
-    file={"type": "string"}, name={"type": "string"}, type={"type": "string"}, uploaded={"type": "boolean"}
-)
+STRING = {"type": "string"}
+ATTACHMENT = object_of(file=STRING, name=STRING, type=STRING, uploader=STRING, uploaded={"type": "boolean"})
 # Users write directly, and need not use the page. So the database checks what the page relies on.
 SCHEMAS = {
+    "people": object_of(),
     "teams": object_of(name=TEXT, owner=TEXT),
     "members": object_of(team=TEXT, user=TEXT, joined={"type": "boolean"}),
     "tasks": object_of(
@@ -53,6 +55,8 @@ def in_my_teams(field: str) -> dict[str, object]:
 
 
 VERBS = {
+    # A hash of the id of each user who has logged in.
+    "people": ["read", "create"],
     # Nobody deletes a team: whoever created the next team with its id would inherit its tasks.
     "teams": {
         "read": {"filter": {"$or": [{"owner": ME}, {"_id": JOINED}, {"_id": INVITED}]}},
@@ -88,9 +92,11 @@ def set_up(client: Client, issuer: str) -> None:
     board["tasks"].create_index({"team": 1, "status": 1, "movedAt": -1})
     grants = [{"database": "board", "collection": name, "verbs": verbs} for name, verbs in VERBS.items()]
     client.create_role("board-member", grants=grants, replace=True)
-    change = client.create_issuer("board", issuer=issuer, audience=CLIENT_ID, roles=["board-member"], replace=True)
-    if change.keys_error:
-        sys.exit(f"the cluster cannot fetch the provider's keys: {change.keys_error}")
+    for _ in range(KEY_FETCH_ATTEMPTS):
+        change = client.create_issuer("board", issuer=issuer, audience=CLIENT_ID, roles=["board-member"], replace=True)
+        if not change.keys_error:
+            return
+    sys.exit(f"the cluster cannot fetch the provider's keys: {change.keys_error}")
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""The task board, run by its own command from a built wheel, with users in a real browser."""
+"""The task board, run by its own command, with users in a real browser. With `--long`, it runs from a built wheel."""
 
 from __future__ import annotations
 
@@ -66,8 +66,8 @@ def unpack_wheel(folder: Path) -> Path:
 
 
 @pytest.fixture(scope="module")
-def board(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Board]:
-    installed = unpack_wheel(tmp_path_factory.mktemp("wheel"))
+def board(tmp_path_factory: pytest.TempPathFactory, pytestconfig: pytest.Config) -> Iterator[Board]:
+    installed = unpack_wheel(tmp_path_factory.mktemp("wheel")) if pytestconfig.getoption("--long") else REPOSITORY
     command = [sys.executable, REPOSITORY / "examples" / "board" / "run.py", "--port", "0"]
     path = os.pathsep.join([str(installed), *sys.path])
     environment = os.environ | {"PYTHONPATH": path, "PYTHONDONTWRITEBYTECODE": ""}
@@ -139,6 +139,11 @@ def add_task(page: Page, title: str) -> None:
     page.get_by_role("button", name="Add task").click()
 
 
+def wait_until_saved(page: Page) -> None:
+    """Wait until no edit is pending. A card is shown before it is saved."""
+    expect(page.get_by_role("status")).to_have_text("Live")
+
+
 def column(page: Page, name: str) -> Locator:
     return page.get_by_role("region", name=name)
 
@@ -179,6 +184,100 @@ def wait_for_picture(page: Page) -> None:
     page.wait_for_function("document.querySelector('.card img')?.naturalWidth > 0")
 
 
+def press(page: Page, title: str, button: str) -> None:
+    page.get_by_role("listitem").filter(has_text=title).get_by_role("button", name=button).press("Enter")
+
+
+def test_offline_edits_are_shown_survive_a_reload_and_are_applied_or_reported(
+    log_in: Callable[[str], Page], board: Board, data: Database
+) -> None:
+    data["tasks"].insert_many([new_task("Mine"), new_task("Contested")])
+    page = log_in("grace")
+    nodes = re.compile("|".join(f"{url}/" for url in board.urls))
+
+    def go_offline() -> None:
+        page.route(nodes, lambda route: route.abort())
+        page.reload()
+
+    expect(page.locator("h3")).to_have_count(2)
+    go_offline()
+    add_task(page, "New")
+    for title, button in ("Mine", "Start"), ("Mine", "Delete"), ("Contested", "Delete"), ("New", "Start"):
+        press(page, title, button)
+    expect(page.get_by_role("status")).to_have_text("Offline, 5 unsaved")
+    data["tasks"].update_one({"title": "Contested"}, {"$set": {"status": "doing", "movedAt": datetime.now(UTC)}})
+    page.reload()
+    expect(page.get_by_role("status")).to_have_text("Offline, 5 unsaved")
+    expect(page.get_by_role("button", name="Log out")).to_be_visible()
+    expect(column(page, "In progress").locator(".unsaved")).to_have_text(["Unsaved: Add, Start"])
+    expect(column(page, "Deleted").locator(".unsaved")).to_have_text(["Unsaved: Delete", "Unsaved: Start, Delete"])
+
+    page.unroute(nodes)
+    expect(page.get_by_role("status")).to_have_text("Live")
+    expect(page.get_by_role("log")).to_contain_text('Delete "Contested" was not saved. Someone else has changed')
+    expect(page.locator(".count")).to_have_text(["0", "2", "0", "1"])
+    statuses = {task["title"]: task["status"] for task in data["tasks"].find({})}
+    assert statuses == {"Mine": "deleted", "Contested": "doing", "New": "doing"}
+
+    go_offline()
+    add_task(page, "Too late")
+    membership = data["members"].get("grace")
+    data["members"].delete("grace")
+    try:
+        page.unroute(nodes)
+        expect(page.get_by_role("log")).to_contain_text(re.compile('Add "Too late" .* removed from the team'))
+        expect(page.get_by_role("alert")).to_contain_text("You are no longer in the team Design")
+    finally:
+        data["members"].put("grace", membership)
+
+
+def test_mistakes_are_explained_and_nothing_grants_access_after_a_logout(
+    log_in: Callable[[str], Page], board: Board, data: Database, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    upload = {"file": "design/x/plan.pdf", "name": "plan.pdf", "type": "", "uploader": "board:grace", "uploaded": False}
+    data["tasks"].insert_one(new_task("a") | {"attachments": [upload]})
+    data["people"].delete(ada := sha256(b"board:ada").hexdigest())
+    page = log_in("ada")
+    wait_until(lambda: data["people"].count_documents({"_id": ada}) == 1, "the record of a new user")
+    expect(page.locator(".attachments")).to_contain_text("plan.pdf (waiting for the upload by grace)")
+    add_task(page, "  ")
+    expect(page.get_by_role("alert")).to_contain_text("needs a title")
+    for button, question, answer, role, message in [
+        ("Invite", "Whom", "Grace", "log", 'Invite "Grace" was not saved. Nobody with this id'),
+        ("Invite", "Whom", "ada", "alert", "You cannot invite yourself"),
+        ("New team", "What", "x" * 201, "alert", "at most 200 characters"),
+    ]:
+        monkeypatch.setitem(ANSWERS, question, answer)
+        page.get_by_role("button", name=button).click()
+        expect(page.get_by_role(role)).to_contain_text(message)
+    with page.expect_event("dialog", lambda dialog: dialog.default_value == "x" * 201):
+        page.get_by_role("button", name="New team").click()
+
+    choose_file(page)
+    wait_for_picture(page)
+    data["tasks"].insert_one(new_task("b", 1))
+    expect(page.locator("h3")).to_have_text(["b", "a"])
+    expect(page.get_by_role("button", name="Attach").last).to_be_focused()
+    with page.expect_download() as download:
+        page.locator(".card img").click()
+    assert download.value.path().read_bytes() == PICTURE.read_bytes()
+    for url in download.value.url, page.locator(".card img").get_attribute("src"):
+        assert not page.evaluate("(url) => fetch(url).then(() => true, () => false)", url)
+
+    with page.expect_popup() as popup:
+        page.evaluate("open(location.href)")
+    away = popup.value
+    expect(away.locator("h3")).to_have_count(2)
+    away.goto(f"{board.urls[1]}/livez")
+    page.get_by_role("button", name="Log out").click()
+    page.wait_for_url("**/end_session")
+    page.get_by_role("button", name="End session").click()
+    visit_provider(page, "linus")
+    away.go_back()
+    expect(away.get_by_role("button", name="Log in")).to_be_visible()
+    assert (away.evaluate("sessionStorage.length"), away.locator("h3").count()) == (0, 0)
+
+
 @pytest.mark.long
 def test_an_owner_invites_and_removes_a_member(log_in: Callable[[str], Page], board: Board, data: Database) -> None:
     linus, grace = log_in("linus"), log_in("grace")
@@ -216,6 +315,7 @@ def test_a_double_click_changes_one_card_and_a_delete_can_be_undone(
             expect(column(page, target).locator("h3")).to_have_text([title])
     # Writes keep their order, so this one follows any that a second click has made.
     page.get_by_role("button", name="Undo").first.click()
+    wait_until_saved(page)
     expect(column(page, "To do").locator("h3")).to_have_text(["b", "c", "d"])
     expect(page.locator(".count")).to_have_text(["3", "1", "0", "0"])
 
@@ -253,6 +353,7 @@ def test_a_renewed_login_loses_nothing_and_the_next_user_inherits_nothing(
     let_login_expire("First")
     visit_provider(page, "ada")
     expect(page.locator("h3")).to_have_text(["First"])
+    wait_until_saved(page)
     expect(page.get_by_label("New task")).to_have_value(DRAFT)
 
     id_token = page.evaluate("sessionStorage.getItem('token')")
@@ -267,6 +368,7 @@ def test_a_renewed_login_loses_nothing_and_the_next_user_inherits_nothing(
     page.route("**/tasks/docs", expire_token, times=1)
     add_task(page, "Second")
     expect(page.locator("h3")).to_have_text(["Second", "First"])
+    wait_until_saved(page)
 
     let_login_expire("Not as grace")
     visit_provider(page, "grace")
@@ -274,12 +376,13 @@ def test_a_renewed_login_loses_nothing_and_the_next_user_inherits_nothing(
     assert DRAFT not in page.evaluate("JSON.stringify(sessionStorage)")
     add_task(page, "Third")
     expect(page.locator("h3")).to_have_text(["Third", "Second", "First"])
+    wait_until_saved(page)
 
     with page.expect_popup() as popup:
         page.evaluate("open(location.href)")
     expect(popup.value.locator("h3")).to_have_count(3)
     page.get_by_role("button", name="Log out").click()
-    page.wait_for_url("**/end_session?*id_token_hint=ey*")
+    page.wait_for_url("**/end_session")
     page.get_by_role("button", name="End session").click()
     for tab in (page, popup.value):
         expect(tab.get_by_role("button", name="Log in")).to_be_visible()
@@ -342,9 +445,9 @@ def test_messages_about_the_connection_disappear_when_it_returns(log_in: Callabl
     nodes = re.compile("|".join(f"{url}/" for url in board.urls))
     page.route(nodes, lambda route: route.abort())
     page.reload()
-    expect(page.get_by_role("alert")).to_have_text("The board cannot be reached. Trying again…")
+    expect(page.get_by_role("status")).to_have_text("Offline")
     page.unroute(nodes)
-    expect(page.locator(".count")).to_have_count(4)
+    expect(page.get_by_role("status")).to_have_text("Live")
     expect(page.get_by_role("alert")).to_be_empty()
 
     page.context.set_offline(True)

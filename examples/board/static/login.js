@@ -1,6 +1,7 @@
 /** Logs in with any OpenID Connect provider: the authorization code flow with PKCE (RFC 7636). */
 
 import { clientId, issuer } from "./config.js";
+import { create } from "./page.js";
 
 const redirectUri = location.origin + location.pathname;
 
@@ -26,16 +27,19 @@ export async function logIn() {
   location.assign(url);
 }
 
-/** Forget everything that this tab has stored, and end the provider's session too. */
+/** Log the user out in all tabs, and end the provider's session too. */
 export async function logOut() {
   const token = currentToken();
   sessionStorage.clear();
+  // A message would not reach a tab that is suspended, or shows another page. So tabs compare this mark: see `currentToken`.
+  localStorage.setItem(logoutKey(token), randomString());
   localStorage.setItem("loggedOut", "true");
   const { end_session_endpoint: endpoint } = await discover();
   if (!endpoint) return;
-  const url = new URL(endpoint);
-  url.search = new URLSearchParams({ client_id: clientId, id_token_hint: token, post_logout_redirect_uri: redirectUri });
-  location.assign(url);
+  // The ID token grants access to the board, so it must not be in the address, or in the browser's history.
+  const fields = { client_id: clientId, id_token_hint: token, post_logout_redirect_uri: redirectUri };
+  const inputs = Object.entries(fields).map(([name, value]) => create("input", { type: "hidden", name, value }));
+  document.body.appendChild(create("form", { method: "POST", action: endpoint }, ...inputs)).submit();
 }
 
 /** If the provider has just sent the user back, exchange the code for tokens. */
@@ -52,9 +56,19 @@ export async function finishLogin() {
   localStorage.removeItem("loggedOut");
 }
 
-/** Return the ID token of this tab, even if it has expired, or null. */
+/** Return the ID token of this tab, even if it has expired, or null. If its user has logged out since, forget all that the tab has stored. */
 export function currentToken() {
+  const token = sessionStorage.getItem("token");
+  if (token && sessionStorage.getItem("lastLogout") !== lastLogout(token)) sessionStorage.clear();
   return sessionStorage.getItem("token");
+}
+
+function logoutKey(token) {
+  return `logout ${claimsOf(token).sub}`;
+}
+
+function lastLogout(token) {
+  return localStorage.getItem(logoutKey(token)) ?? "";
 }
 
 export function forgetTokens() {
@@ -77,6 +91,7 @@ async function fetchTokens(grant) {
   if (tokens.refresh_token) sessionStorage.setItem("refreshToken", tokens.refresh_token);
   if (!tokens.id_token) throw new LoginError("The provider has issued no ID token.");
   sessionStorage.setItem("token", tokens.id_token);
+  sessionStorage.setItem("lastLogout", lastLogout(tokens.id_token));
 }
 
 /** Decode the claims of a token, for display only. raftdoc verifies the token, and decides what its user may see. */

@@ -1,10 +1,11 @@
 /**
- * The columns and cards of a team. A click only writes: the page changes when a live query reports the write, in the same way as
- * for anybody else's. All live queries change together, so a card is never in two columns.
+ * The columns and cards of a team. They show the results of live queries, with the user's unsaved edits applied to them. All live
+ * queries change together, so a card is never in two columns.
  */
 
-import { attach, createAttachment, deleteUnusedFiles, showImages } from "./attachments.js";
-import { copyTemplate, find, watch } from "./page.js";
+import { attach, createAttachment, deleteUnusedFiles, forgetImages, showImages } from "./attachments.js";
+import { listEdits, save, watchEdits } from "./edits.js";
+import { copyTemplate, find, keepFocus, setMessage, showList, watch } from "./page.js";
 
 /** The title of each column, the main button of its cards, and the column to which that button moves a card. */
 const COLUMNS = {
@@ -29,59 +30,75 @@ find("#columns").addEventListener("click", (click) => {
 /** Show a team's tasks until the returned function is called. */
 export function watchTasks(database, user, team) {
   const tasks = database.collection("tasks");
-  /** An unchanged task is the same object in the next result, so it keeps its card. */
-  const cards = new WeakMap();
-  const stops = Object.keys(COLUMNS).map(watchColumn);
+  let isStopped = false;
+  let isDrawPending = false;
+  const columns = Object.keys(COLUMNS).map(watchColumn);
+  const stopEdits = watchEdits(drawSoon);
 
   const input = find("#add input");
   const setDraft = (title) => sessionStorage.setItem("draft", (input.value = title));
   setDraft(sessionStorage.getItem("draft") ?? "");
   input.oninput = () => sessionStorage.setItem("draft", input.value);
-  find("#add").onsubmit = async (event) => {
+  find("#add").onsubmit = (event) => {
     event.preventDefault();
-    const title = input.value;
+    const title = input.value.trim();
+    if (!title) return setMessage("action", "A task needs a title with more than spaces.");
     // The client stores the write, so it survives an outage, a reload and an expired login.
     setDraft("");
-    await tasks.insert({ team, title, status: "todo", previousStatus: "todo", assignee: null, attachments: [], movedAt: new Date() }).catch((error) => {
-      if (error.outcome === "not_applied" && !input.value) setDraft(title);
-      throw error;
-    });
+    const task = { _id: crypto.randomUUID(), team, title, status: "todo", previousStatus: "todo", assignee: null, attachments: [], movedAt: new Date() };
+    save({ action: "Add", subject: title, taskId: task._id, added: task }, (options) => tasks.insert(task, options));
   };
 
   function watchColumn(status) {
-    const column = Object.assign(copyTemplate("#column"), { id: status, ariaLabel: COLUMNS[status].title });
+    const element = Object.assign(copyTemplate("#column"), { id: status, ariaLabel: COLUMNS[status].title });
     const filter = { team, status };
-    let [skip, count, stopPage] = [0, 0, null];
-    const showPage = (newSkip) => {
-      skip = newSkip;
+    const column = { status, element, found: [], skip: 0, count: 0 };
+    let stopPage;
+    const showPage = (skip) => {
       stopPage?.();
-      stopPage = watch(tasks, { filter, sort: { movedAt: -1 }, skip, limit: PAGE_SIZE }, (found) => {
+      stopPage = watch("tasks", tasks, { filter, sort: { movedAt: -1 }, skip, limit: PAGE_SIZE }, (found) => {
         if (skip && !found.length) return showPage(skip - PAGE_SIZE);
-        for (const task of found) if (!cards.has(task)) cards.set(task, createCard(task));
-        find("ul", column).replaceChildren(...found.map((task) => cards.get(task)));
-        showImages(database, column);
+        Object.assign(column, { found, skip });
+        drawSoon();
       });
-      showCount();
     };
-    const showCount = () => {
-      find(".count", column).textContent = count;
-      find(".newer", column).hidden = !skip;
-      find(".older", column).hidden = skip + PAGE_SIZE >= count;
-    };
-    const stopCount = watch(tasks, { pipeline: [{ $match: filter }, { $count: "count" }] }, ([found]) => {
-      count = found?.count ?? 0;
-      showCount();
+    const stopCount = watch("tasks", tasks, { pipeline: [{ $match: filter }, { $count: "count" }] }, ([found]) => {
+      column.count = found?.count ?? 0;
+      drawSoon();
     });
-    find(".title", column).textContent = column.ariaLabel;
-    find(".newer", column).onclick = () => showPage(skip - PAGE_SIZE);
-    find(".older", column).onclick = () => showPage(skip + PAGE_SIZE);
-    find("#columns").append(column);
+    find(".title", element).textContent = element.ariaLabel;
+    find(".newer", element).onclick = () => showPage(column.skip - PAGE_SIZE);
+    find(".older", element).onclick = () => showPage(column.skip + PAGE_SIZE);
+    find("#columns").append(element);
     showPage(0);
-    return () => {
+    column.stop = () => {
       stopPage();
       stopCount();
-      column.remove();
+      element.remove();
     };
+    return column;
+  }
+
+  /** Draw once, after all the results of one state have arrived. */
+  function drawSoon() {
+    if (isDrawPending) return;
+    isDrawPending = true;
+    queueMicrotask(() => {
+      isDrawPending = false;
+      if (!isStopped) keepFocus(draw);
+    });
+  }
+
+  function draw() {
+    const all = applyEdits(columns.flatMap(({ found }) => found), team);
+    for (const { status, element, found, skip, count } of columns) {
+      const shown = all.filter((task) => task.status === status).sort((one, other) => other.movedAt - one.movedAt);
+      showList(find("ul", element), shown, createCard);
+      find(".count", element).textContent = count + shown.length - found.length;
+      find(".newer", element).hidden = !skip;
+      find(".older", element).hidden = skip + PAGE_SIZE >= count;
+    }
+    showImages(database, find("#columns"));
   }
 
   function createCard(task) {
@@ -90,28 +107,56 @@ export function watchTasks(database, user, team) {
     const assignment = { todo: { assignee: null }, doing: { assignee: user.name } }[next];
     find("h3", card).textContent = task.title;
     find(".assignee", card).textContent = task.assignee;
-    find(".attachments", card).append(...task.attachments.flatMap((attachment) => createAttachment(database, task, attachment)));
+    find(".unsaved", card).textContent = task.unsaved && `Unsaved: ${task.unsaved.join(", ")}`;
+    find(".attachments", card).append(...task.attachments.flatMap((attachment) => createAttachment(database, user, task, attachment)));
+    find("footer", card).hidden = Boolean(task.isRemoved);
+    for (const button of card.querySelectorAll("footer button")) button.id = `${button.className} ${task._id}`;
     find(".advance", card).textContent = label;
-    find(".advance", card).onclick = () => move(task, next ?? task.previousStatus, assignment);
-    find(".delete", card).onclick = () => (task.status === "deleted" ? deleteForever(task) : move(task, "deleted"));
+    find(".advance", card).onclick = () => move(task, label, next ?? task.previousStatus, assignment);
+    find(".delete", card).onclick = () => (task.status === "deleted" ? deleteForever(task) : move(task, "Delete", "deleted"));
     find(".attach", card).onclick = () => {
       // Without the reset, choosing the same file again would be no change.
-      const chooser = Object.assign(find("#chooser"), { value: "", onchange: () => attach(database, task, chooser.files[0]) });
+      const chooser = Object.assign(find("#chooser"), { value: "", onchange: () => attach(database, user, task, chooser.files[0]) });
       chooser.click();
     };
     return card;
   }
 
-  /** If two users click at the same time, the filter matches only for the first. */
-  function move({ _id, status: previousStatus }, status, fields) {
-    return tasks.updateOne({ _id, status: previousStatus }, { $set: { status, previousStatus, movedAt: new Date(), ...fields } });
+  /** Write only if the task is still as it was shown. So if two users click at the same time, the second gets a notice. */
+  function change({ _id, title, status, movedAt }, edit, operation) {
+    const checks = [{ collection: "tasks", id: _id, filter: { status, movedAt } }];
+    const commit = (options) => database.commit({ checks, writes: [{ collection: "tasks", ...operation }] }, options);
+    return save({ ...edit, subject: title, taskId: _id, from: movedAt }, commit);
   }
 
-  async function deleteForever({ _id, title }) {
-    if (!confirm(`Delete "${title}" and its files forever?`)) return;
-    await tasks.deleteMany({ _id, status: "deleted" });
-    await deleteUnusedFiles(database, team);
+  function move(task, action, status, assignment) {
+    const fields = { status, previousStatus: task.status, movedAt: new Date(), ...assignment };
+    return change(task, { action, fields }, { update: { _id: task._id, update: { $set: fields } } });
   }
 
-  return () => stops.forEach((stop) => stop());
+  async function deleteForever(task) {
+    if (!confirm(`Delete "${task.title}" and its files forever?`)) return;
+    const edit = { action: "Delete forever", fields: { isRemoved: true } };
+    if (await change(task, edit, { delete: { _id: task._id } })) await deleteUnusedFiles(database, team);
+  }
+
+  return () => {
+    isStopped = true;
+    stopEdits();
+    for (const { stop } of columns) stop();
+    forgetImages();
+  };
+}
+
+/** Return the tasks as they will be after the user's edits. `unsaved` lists the pending actions of a task. */
+function applyEdits(saved, team) {
+  const tasks = new Map(saved.map((task) => [task._id, task]));
+  for (const { taskId, added, from, fields, action, isPending } of listEdits()) {
+    const task = tasks.get(taskId) ?? added;
+    if (task?.team !== team) continue;
+    // The task has another time if the result already includes this edit, or if a colleague was first.
+    const changed = from?.getTime() === task.movedAt.getTime() && fields;
+    tasks.set(taskId, { ...task, ...changed, ...(isPending && { unsaved: [...(task.unsaved ?? []), action] }) });
+  }
+  return [...tasks.values()];
 }

@@ -1,9 +1,37 @@
 /** The user's teams and invitations, and the members of the chosen team. The rules in `set_up.py` decide who may do what. */
 
-import { create, find, setMessage, watch } from "./page.js";
+import { save } from "./edits.js";
+import { TEXT_LENGTH_MAX, create, find, keepFocus, setMessage, showList, watch } from "./page.js";
 import { watchTasks } from "./tasks.js";
 
 const shortName = (userId) => userId.replace("board:", "");
+
+/** Return the id of a user in `people`. Everyone may read that collection, so it has only hashes. */
+async function hashId(userId) {
+  const hash = await crypto.subtle.digest("SHA-256", new TextEncoder().encode(userId));
+  return Array.from(new Uint8Array(hash), (byte) => byte.toString(16).padStart(2, "0")).join("");
+}
+
+/** Record that the user exists, so that an invitation with a mistyped id can be rejected. */
+export async function registerUser(database, user) {
+  const [people, id] = [database.collection("people"), await hashId(user.id)];
+  if (!(await people.get(id))) await people.insert({ _id: id }, { ordered: false });
+}
+
+/** Return a handler that prompts for a text, and passes it to `use`. If that returns false, the next prompt offers the text again. */
+function createPrompt(question, use) {
+  let rejected = "";
+  return async () => {
+    const text = prompt(question, rejected)?.trim();
+    rejected = "";
+    if (text && !(await use(text))) rejected = text;
+  };
+}
+
+function reject(text) {
+  setMessage("action", text);
+  return false;
+}
 
 /** Show the teams until the returned function is called. */
 export function watchTeams(database, user, onStatus) {
@@ -15,24 +43,25 @@ export function watchTeams(database, user, onStatus) {
 
   // The rules leave only the teams that the user owns, has joined or is invited to.
   const membership = { from: "members", localField: "_id", foreignField: "team", pipeline: [{ $match: { user: user.id } }], as: "mine" };
-  const live = teams.live({ pipeline: [{ $lookup: membership }, { $sort: { name: 1 } }] }, showTeams, {
-    onStatus,
-    onError: () => setMessage("teams", "Your teams cannot be loaded. Trying again…"),
-  });
+  const stopTeams = watch("teams", teams, { pipeline: [{ $lookup: membership }, { $sort: { name: 1 } }] }, showTeams, { onStatus });
 
   find("#no-team").textContent = `You are not in a team yet. Create one, or ask an owner to invite "${shortName(user.id)}".`;
   select.onchange = () => choose(select.value);
-  find("#new-team").onclick = async () => {
-    const name = prompt("What is the team called?")?.trim();
-    if (name) choose((await teams.insert({ _id: crypto.randomUUID(), name, owner: user.id }))._id);
-  };
+  find("#new-team").onclick = createPrompt("What is the team called?", async (name) => {
+    if ([...name].length > TEXT_LENGTH_MAX) return reject(`The name of a team can have at most ${TEXT_LENGTH_MAX} characters. Press New team to shorten it.`);
+    const _id = crypto.randomUUID();
+    const isSaved = await save({ action: "Create the team", subject: name }, (options) => teams.insert({ _id, name, owner: user.id }, options));
+    if (isSaved) choose(_id);
+    return isSaved;
+  });
 
   function showTeams(found) {
     const isMine = (team) => team.owner === user.id || team.mine[0]?.joined;
+    const shown = myTeams.find(({ _id }) => _id === shownId);
     myTeams = found.filter(isMine);
-    setMessage("teams", null);
+    if (shown && !myTeams.some(({ _id }) => _id === shownId)) setMessage("action", `You are no longer in the team ${shown.name}.`);
     select.replaceChildren(...myTeams.map((team) => new Option(team.name, team._id)));
-    find("#invitations").replaceChildren(...found.filter((team) => !isMine(team)).map(createInvitation));
+    showList(find("#invitations"), found.filter((team) => !isMine(team)), createInvitation);
     choose(sessionStorage.getItem("team"));
   }
 
@@ -60,22 +89,26 @@ export function watchTeams(database, user, onStatus) {
     const createMember = ({ _id, user: id, joined }) => {
       const question = id === user.id ? "Leave the team" : `Remove ${shortName(id)}`;
       const onclick = () => confirm(`${question}?`) && members.delete(_id);
-      const remove = create("button", { ariaLabel: question, hidden: !isOwner && id !== user.id, onclick }, "×");
+      const remove = create("button", { id: `remove ${_id}`, ariaLabel: question, hidden: !isOwner && id !== user.id, onclick }, "×");
       return create("span", {}, shortName(id), joined ? "" : " (invited)", remove);
     };
-    const show = (found) => find("#members").replaceChildren(create("span", {}, `${shortName(team.owner)} (owner)`), ...found.map(createMember));
+    const createPerson = (person) => (person === team.owner ? create("span", {}, `${shortName(person)} (owner)`) : createMember(person));
+    const show = (found) => keepFocus(() => showList(find("#members"), [team.owner, ...found], createPerson));
     find("#invite").hidden = !isOwner;
-    find("#invite").onclick = async () => {
-      const name = prompt("Whom do you invite? Their id is next to their name, at the top of their board.")?.trim();
-      if (name) await members.insert({ team: team._id, user: `board:${name}`, joined: false });
-    };
+    find("#invite").onclick = createPrompt("Whom do you invite? Their id is next to their name, at the top of their board.", async (name) => {
+      const id = `board:${name}`;
+      if (id === user.id) return reject("You cannot invite yourself: you own this team.");
+      const checks = [{ collection: "people", id: await hashId(id), filter: {} }];
+      const writes = [{ collection: "members", insert: { team: team._id, user: id, joined: false } }];
+      const explanations = { transaction_conflict: "Nobody with this id has logged in yet. Check its spelling, including upper and lower case." };
+      return save({ action: "Invite", subject: name, explanations }, (options) => database.commit({ checks, writes }, options));
+    });
     show([]);
-    return watch(members, { filter: { team: team._id } }, show);
+    return watch("members", members, { filter: { team: team._id } }, show);
   }
 
   return () => {
-    live.close();
+    stopTeams();
     for (const stop of stops) stop();
-    setMessage("teams", null);
   };
 }
