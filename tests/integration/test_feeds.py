@@ -7,14 +7,14 @@ import asyncio
 import pytest
 
 from raftdoc.client.client import AsyncClient
-from tests.support.forked import ForkedCluster
+from tests.support.forked import QUICK_FAILOVER, ForkedCluster
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(300)]
 
 
 @pytest.mark.long
 async def test_a_watch_misses_nothing_and_repeats_nothing_while_each_node_is_killed() -> None:
-    with ForkedCluster(nodes=3) as cluster:
+    with ForkedCluster(nodes=3, settings=QUICK_FAILOVER) as cluster:
         async with AsyncClient(cluster.urls) as client:
             orders = (await client.create_database("shop")).collection("orders").with_options(timeout_s=60)
             heard: list[object] = []
