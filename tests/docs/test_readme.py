@@ -32,7 +32,7 @@ def test_ci_installs_the_pinned_versions_and_then_runs_the_test_command_of_the_r
     assert "\nset -euo pipefail\n" in ci
     assert "--require-hashes -r requirements.lock\n" in ci.partition(test)[0]
     extended = f'exec {test.rpartition(" && ")[2]} --extended -m "extended or hypothesis"'
-    assert ci.splitlines()[-2:] == [f"{test} || exit", extended]
+    assert ci.splitlines()[-3:] == [f"{test} || exit", 'wait "$type_checker" || true', extended]
 
 
 def test_no_relative_link_in_the_docs_is_broken() -> None:
