@@ -1,6 +1,7 @@
 """What a write statement means: which documents it selects, what it writes, and what it returns. Nothing here writes.
 
     plan         parses an update or a deletion, and decides what to do with a document
+    step         applies a statement to the documents that it has found
     first_match  the search for one document in one snapshot, and its read set
     batch        combines several single-document statements in one command
     items        writes that name their document by id

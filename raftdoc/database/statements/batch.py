@@ -104,9 +104,9 @@ class _CandidateDocuments:
                 return found
         return None
 
-    def write(self, key: bytes, after: bytes) -> None:
-        """Store the new JSON of a document. JSON null deletes it."""
-        if after == b"null":
+    def write(self, key: bytes, after: bytes | None) -> None:
+        """Store the new JSON of a document. None deletes it."""
+        if after is None:
             del self._current[key]
         else:
             if key not in self._current:
@@ -240,12 +240,13 @@ def _evaluate_statement(plan: UpdatePlan, documents: _CandidateDocuments) -> Sta
     found = documents.find_first(plan)
     if found is None and not plan.spec.upsert:
         return StatementEffect()
-    step, id, after = plan.compute_replacement(found)
-    documents.write(step[1], after)
-    if found is not None and found.revision == WRITTEN_REVISION:
-        # The state machine stops at the first rejected step, so this document needs no revision.
-        step = (*step[:2], None, *step[3:])
-    return StatementEffect(step, encode_json(id) if found is None else b"", len(after))
+    effect = plan.compute_effect(found and found.body)
+    documents.write(effect.key, effect.after)
+    # The state machine stops at the first rejected step, so a document that the batch has written needs no revision.
+    step = plan.build_effect_step(
+        effect, None if found is None or found.revision == WRITTEN_REVISION else found.revision
+    )
+    return StatementEffect(step, encode_json(effect.id) if found is None else b"", len(effect.after or b"null"))
 
 
 def build_batch_resume_state(decided: Sequence[StatementEffect]) -> ResumeState:

@@ -4,6 +4,7 @@
     plan.build_by_id_step()      one step, whose operators and filter the state machine runs; None if impossible
     plan.build_step(found)       the step for a document that was found here, guarded by its revision
     plan.build_upsert_step()     the step to use if no document was found
+    plan.compute_effect(body)    the document after the statement, for a caller that needs it before the commit
 
 The state machine runs only comparisons and logical operators ("at apply"). Pipelines, regular expressions, collations
 and expressions are evaluated on this node instead. The command then carries the new document, and the state machine
@@ -16,18 +17,27 @@ from collections.abc import Generator, Sequence, Set
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import cached_property
-from typing import Any
+from typing import Any, NamedTuple
 
 import orjson
 
 from raftdoc.database.statements.progress import ProcessedRange
-from raftdoc.document import DocumentId, JsonValue, can_be_id, check_id, document_from_value, id_key, id_to_json_value
+from raftdoc.document import (
+    DocumentId,
+    JsonValue,
+    can_be_id,
+    check_id,
+    document_from_value,
+    id_key,
+    id_to_json_value,
+    with_id,
+)
 from raftdoc.document.document import id_json, json_bytes_max
 from raftdoc.document.json_writer import encode_json
 from raftdoc.document.path import MISSING, ValueOrMissing, is_object
 from raftdoc.document.pieces import decode_json
 from raftdoc.document.strict_json import is_too_deep
-from raftdoc.document.value import NULL_ID
+from raftdoc.document.value import NULL_ID, id_from_stored_value
 from raftdoc.errors import InvalidQuery, RaftdocError
 from raftdoc.errors.mongo_codes import BAD_VALUE, FAILED_TO_PARSE
 from raftdoc.limits import DOCUMENT_BYTES_MAX, FILTER_DEPTH_MAX, MIB
@@ -204,6 +214,17 @@ class MatchedDocument:
         return check_id(orjson.loads(id_json(self.body)) if self._document is None else self._document["_id"])
 
 
+class DocumentEffect(NamedTuple):
+    """What a statement does to one document."""
+
+    id: DocumentId
+    key: bytes
+    before: bytes | None
+    """None if an upsert creates the document."""
+    after: bytes | None
+    """None if the document is deleted. It may equal `before`."""
+
+
 class UpdatePlan:
     def __init__(self, spec: UpdateSpec, now_ms: int, seed: int = 0, *, is_any_size: bool = False) -> None:
         """Parse and validate the request.
@@ -241,7 +262,7 @@ class UpdatePlan:
                     "one document"
                 )
                 raise InvalidQuery(detail, pointer="/update", mongo_code=FAILED_TO_PARSE)
-        self._upserted: bytes | None = None
+        self._upserted: DocumentEffect | None = None
         self.runs_in_state_machine = self._can_run_in_state_machine(is_any_size=is_any_size)
         """Whether the state machine executes the change itself. Otherwise the new document is computed here."""
 
@@ -372,7 +393,7 @@ class UpdatePlan:
             return found.body != queried.body
         return self.sort is not None and self.sort.key(found.document) > self.sort.key(queried.document)
 
-    def project(self, document: bytes, *, before: dict[str, JsonValue] | None = None) -> bytes:
+    def project(self, document: bytes, *, before: bytes | None = None) -> bytes:
         """Return a document (JSON, or null) as it appears in the response, after the projection.
 
         When calling this before the write, pass the version that matched the filter as `before`.
@@ -386,7 +407,7 @@ class UpdatePlan:
         self.count_and_should_yield()
         decoded = decode_json(document)
         if before is not None and self.spec.answer is ReturnDocument.AFTER:
-            self._projection.check_same_element(before, decoded, self._placing, self.context)
+            self._projection.check_same_element(decode_json(before), decoded, self._placing, self.context)
         return encode_json(self._projection.apply(decoded, self._placing, self.context))
 
     @property
@@ -394,6 +415,12 @@ class UpdatePlan:
         """Whether the response has to be computed before anything is written, because the projection can fail."""
         is_shown = self.spec.answer is not ReturnDocument.NONE
         return is_shown and self._projection is not None and self._projection.may_raise
+
+    def build_returned_document(self, effect: DocumentEffect) -> bytes:
+        """Return the document of the response, which may be JSON null. Raises the errors of `project`."""
+        if self.spec.answer is ReturnDocument.BEFORE:
+            return self.project(effect.before or b"null")
+        return self.project(effect.after or b"null", before=effect.before)
 
     def check_projection(self, found: MatchedDocument | None) -> None:
         """Check that the response can be computed. Pass None if nothing was found and an upsert creates a document.
@@ -404,10 +431,8 @@ class UpdatePlan:
         """
         if self.spec.answer is ReturnDocument.BEFORE:
             self.project(b"null" if found is None else found.body)
-        elif found is None:
-            self.project(self.build_upsert_document()[1])
         else:
-            self.project(self.update_document(found.document), before=found.document)
+            self.build_returned_document(self.compute_effect(found and found.body))
 
     def encoded_changes(self) -> list[EncodedChange]:
         """Return the changes that the steps of this plan refer to."""
@@ -512,21 +537,48 @@ class UpdatePlan:
             if found.effort > STEP_EFFORT_MAX:
                 with suppress(RaftdocError):
                     # If the change fails here, leave it to the state machine to reject it.
-                    return self.build_result_step(found.key, self._update_match(found), expected=found.revision)
+                    return self.build_effect_step(self.compute_effect(found.body), found.revision)
             return update_steps.update_step(found.key, expected=found.revision)
-        return self.build_result_step(found.key, self._update_match(found), expected=found.revision)
+        return self.build_effect_step(self.compute_effect(found.body), found.revision)
 
-    def _update_match(self, found: MatchedDocument) -> bytes:
-        """Return the new version of a match. A replacement needs only the old version's `_id`."""
-        is_replaced = self._update is not None and self._update.is_replacement
-        return self.update_document({"_id": id_to_json_value(found.id)} if is_replaced else found.document)
+    def compute_effect(self, before: bytes | None) -> DocumentEffect:
+        """Apply the statement to a matching document. For None, return the document that an upsert creates.
 
-    def build_result_step(self, key: bytes, changed: bytes, *, expected: int | None = None) -> WriteStep:
-        """Return the step that stores a document computed here. Feeds report it as the original kind of change."""
+        Call `count_and_should_yield` before the next document.
+
+        Raises:
+            UpdateRefused: the update cannot be applied to the document.
+            InvalidQuery, InvalidId: the filter and the update of an upsert do not produce a valid document.
+        """
+        if before is None:
+            made = self._apply_update(self._upsert_fields_from_filter(), is_insert=True)
+            # Add the new id after the update, because a pipeline may recognize a new document by its missing `_id`.
+            made = {"_id": id_to_json_value(self.spec.new_id), **made}
+            id = check_id(made["_id"])
+            return DocumentEffect(id, id_key(id), None, self._to_stored_form(made))
+        needs_only_id = self._update is None or self._update.is_replacement
+        document = {"_id": orjson.loads(id_json(before))} if needs_only_id else decode_json(before)
+        id = id_from_stored_value(document["_id"])
+        if self._update is None:
+            return DocumentEffect(id, id_key(id), before, None)
+        after = self._to_stored_form(self._apply_update(document, is_insert=False))
+        return DocumentEffect(id, id_key(id), before, with_id(after, id))
+
+    def build_effect_step(self, effect: DocumentEffect, expected: int | None = None) -> WriteStep:
+        """Return the step that stores an effect, if the matched document has the `expected` revision.
+
+        Feeds report the step as the original kind of change.
+        """
+        _, key, before, after = effect
+        if after is None:
+            return update_steps.delete_step(key, expected=expected)
+        if before is None:
+            # Use a replace step, because an insert step would neither create the collection nor return the document.
+            return update_steps.replace_step(key, after, expected=0, upsert=True)
         assert self._update is not None
         if self._update.is_replacement:
-            return update_steps.replace_step(key, changed, expected=expected)
-        return update_steps.precomputed_update_step(key, changed, expected=expected, paths=self._update.paths)
+            return update_steps.replace_step(key, after, expected=expected)
+        return update_steps.precomputed_update_step(key, after, expected=expected, paths=self._update.paths)
 
     def build_upsert_step(self) -> tuple[WriteStep, DocumentId]:
         """Return the step that creates the new document unless its id exists by then, and that id.
@@ -538,34 +590,14 @@ class UpdatePlan:
             base = self._build_upsert_base()
             id_ = check_id(base["_id"])
             return update_steps.update_step(id_key(id_), expected=0, base=encode_json(base)), id_
-        id_, self._upserted = self.build_upsert_document()
-        # Use a replace step, because an insert step would neither create the collection nor return the document.
-        return update_steps.replace_step(id_key(id_), self._upserted, expected=0, upsert=True), id_
+        self._upserted = self.compute_effect(None)
+        return self.build_effect_step(self._upserted), self._upserted.id
 
     def upserted_document(self) -> bytes:
-        """Return the document of the last `build_upsert_step`.
-
-        With `$rand`, calling `build_upsert_document` again would give a different one.
-        """
-        return self._upserted or self.build_upsert_document()[1]
-
-    def compute_replacement(self, found: MatchedDocument | None) -> tuple[WriteStep, DocumentId, bytes]:
-        """Compute the change here. Return the step that stores it, the id, and the new document (null for a deletion).
-
-        The step expects the revision of `found`. If `found` is None, the step creates an upsert's document, which must
-        not exist.
-
-        Raises:
-            UpdateRefused: the change cannot be applied to the document.
-        """
-        if found is None:
-            id_, after = self.build_upsert_document()
-            return update_steps.replace_step(id_key(id_), after, expected=0, upsert=True), id_, after
-        id_ = found.id
-        if self._update is None:
-            return update_steps.delete_step(found.key, expected=found.revision), id_, b"null"
-        after = self._update_match(found)
-        return self.build_result_step(found.key, after, expected=found.revision), id_, after
+        """Return the document of the last `build_upsert_step`. With `$rand`, computing it again would give another."""
+        after = (self._upserted or self.compute_effect(None)).after
+        assert after is not None
+        return after
 
     def _upsert_fields_from_filter(self) -> dict[str, JsonValue]:
         """Return the fields that an upserted document takes from the filter."""
@@ -585,26 +617,6 @@ class UpdatePlan:
         check_id(base["_id"])
         document_from_value(base, bytes_max=self.spec.bytes_max)
         return base
-
-    def update_document(self, document: dict[str, JsonValue]) -> bytes:
-        """Return a matched document after the update. Call `count_and_should_yield` before the next document.
-
-        Raises:
-            UpdateRefused: the update cannot be applied to the document.
-        """
-        return self._to_stored_form(self._apply_update(document, is_insert=False))
-
-    def build_upsert_document(self) -> tuple[DocumentId, bytes]:
-        """Return the id and the document that an upsert creates.
-
-        Raises:
-            InvalidQuery, InvalidId: the filter and the update do not produce a valid document.
-        """
-        assert self._update is not None
-        made = self._apply_update(self._upsert_fields_from_filter(), is_insert=True)
-        # Add the new id after the update, because a pipeline may recognize a new document by its missing `_id`.
-        made = {"_id": id_to_json_value(self.spec.new_id), **made}
-        return check_id(made["_id"]), self._to_stored_form(made)
 
     def _to_stored_form(self, document: dict[str, JsonValue]) -> bytes:
         return document_from_value(document, bytes_max=self.spec.bytes_max).normal

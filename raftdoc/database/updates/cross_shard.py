@@ -27,7 +27,7 @@ from raftdoc.database.reads.queries import QueryRunner
 from raftdoc.database.request_status import INTERNAL_RESULT_PREFIX
 from raftdoc.database.statements.commits import TransactionCheck, TransactionWrite
 from raftdoc.database.statements.items import BulkItem
-from raftdoc.database.statements.plan import MatchedDocument, UpdatePlan, UpdateSpec
+from raftdoc.database.statements.plan import DocumentEffect, UpdatePlan, UpdateSpec
 from raftdoc.database.statements.results import (
     DOCUMENT_EVICTED_FIELD,
     FilterUpdateResult,
@@ -341,9 +341,10 @@ class ShardedSingleUpdates:
         """Change the document that a search has found, or insert the document of an upsert."""
         found = match.found
         size = plan.estimated_growth_bytes + (0 if found is None else found.size)
-        step, id, after = await self._queries.run_in_thread_if_large(
-            size, plan.compute_replacement, found, is_brief=plan.is_entirely_cheap
+        effect = await self._queries.run_in_thread_if_large(
+            size, plan.compute_effect, found and found.body, is_brief=plan.is_entirely_cheap
         )
+        step, id, after = plan.build_effect_step(effect, found and found.revision), effect.id, effect.after or JSON_NULL
         is_relevant = (match.is_unique or attempts.shared is not None) and len(after) <= LARGE_DOCUMENT_BYTES
         stays_matching = is_relevant and plan.competes_for(decode_json(after))
         # If the update took the document out of the filter, all but one of its writers would have to search again.
@@ -361,7 +362,7 @@ class ShardedSingleUpdates:
         if found is None and attempts.failed_count:
             await self._check_upsert_id_free(request, database, collection, plan, id)
         answer, remembered = await self._queries.run_in_thread_if_large(
-            max(size, len(after)), _build_responses, plan, found, id, after, is_brief=plan.is_entirely_cheap
+            max(size, len(after)), _build_responses, plan, effect, is_brief=plan.is_entirely_cheap
         )
         if not self._spans_shards(database, collection, plan.spec):
             # Safety: this node has just learned that the collection is in a single group, so start over. In a
@@ -514,15 +515,11 @@ def _is_upsert_duplicate(plan: UpdatePlan, stored: StoredDocument, writable: Jso
     return may_write and not plan.matches(document)
 
 
-def _build_responses(
-    plan: UpdatePlan, found: MatchedDocument | None, id: DocumentId, after: bytes
-) -> tuple[bytes, bytes]:
+def _build_responses(plan: UpdatePlan, effect: DocumentEffect) -> tuple[bytes, bytes]:
     """Return the full response to a change, and the possibly shortened version to store under its idempotency key."""
-    kept: dict[str, JsonValue] = {"id": id_to_json_value(id)} if found is None else {}
+    kept: dict[str, JsonValue] = {"id": id_to_json_value(effect.id)} if effect.before is None else {}
     if plan.spec.answer is not ReturnDocument.NONE:
-        before = JSON_NULL if found is None else encode_json(found.document)
-        shown = before if plan.spec.answer is ReturnDocument.BEFORE else after
-        kept["document"] = decode_json(plan.project(shown, before=None if found is None else found.document))
+        kept["document"] = decode_json(plan.build_returned_document(effect))
     answer = INTERNAL_RESULT_PREFIX + encode_json(kept)
     if len(answer) <= TRANSACTION_ANSWER_BYTES_MAX:
         return answer, answer

@@ -12,10 +12,9 @@ from raftdoc.database.statements.batch import can_match_in_memory, find_candidat
 from raftdoc.database.statements.items import BulkItem
 from raftdoc.database.statements.plan import UpdatePlan, UpdateSpec
 from raftdoc.database.statements.results import FilterUpdateResult
-from raftdoc.document import id_key, with_id
+from raftdoc.database.statements.step import compute_statement
 from raftdoc.document.pieces import decode_json
 from raftdoc.document.tagged import timestamp_from_ms
-from raftdoc.document.value import id_from_stored_value
 from raftdoc.errors import InvalidRequest, TooLarge
 from raftdoc.gateway.transactions.open_transactions import OpenTransaction
 from raftdoc.gateway.transactions.write_set import BufferedWrite
@@ -29,8 +28,7 @@ from raftdoc.query.reads.answers import FindResult, ReadStats, ReadSteps, ReadWo
 from raftdoc.query.reads.find import FindQuery
 from raftdoc.query.updates.numbers import TIMESTAMP_TYPE_SPEC
 from raftdoc.statemachine.documents import update_steps
-from raftdoc.statemachine.documents.update_steps import EncodedChange, ReturnDocument
-from raftdoc.statemachine.transactions.transaction_limits import LARGE_LIMITS
+from raftdoc.statemachine.documents.update_steps import STEPS_MAX, EncodedChange
 
 CURRENT_DATE: Final = "$currentDate"
 REPEATED_UPDATE_BYTES_MAX: Final = 512
@@ -45,7 +43,7 @@ PRECOMPUTED_WRITES_MAX: Final = 1000
 """After this many writes, updates are buffered instead of new documents, to keep the commit small."""
 
 
-class ComputedStatement(NamedTuple):
+class BufferedStatement(NamedTuple):
     result: FilterUpdateResult
     writes: list[BufferedWrite]
 
@@ -129,7 +127,7 @@ def make_shared_search(plans: Sequence[UpdatePlan], query: FindQuery) -> ReadWor
 
 def compute_statements(
     plans: Sequence[UpdatePlan], found: FoundDocuments, transaction: OpenTransaction
-) -> ReadSteps[list[ComputedStatement]]:
+) -> ReadSteps[list[BufferedStatement]]:
     """Yield None at pause points, and finally the effects of the first statements. Each sees the earlier ones.
 
     For one statement, `found` has its targets. For several, it has every document that any of them matches. They stop
@@ -145,7 +143,7 @@ def compute_statements(
     latest, decode = {text: text for text in found}, cache(decode_json)
     upserted: dict[bytes, bytes] = {}
     changed: Set[str] | None = set()
-    computed: list[ComputedStatement] = []
+    computed: list[BufferedStatement] = []
     with suppress(InvalidRequest):
         for position, plan in enumerate(plans):
             if found.by_statement and (plan.only_id_key or has_same_matches(plan, changed)):
@@ -172,43 +170,25 @@ def compute_statements(
 
 def _compute_statement(
     plan: UpdatePlan, found: list[bytes], transaction: OpenTransaction
-) -> Generator[None, None, ComputedStatement]:
-    """Compute the new documents, and the writes that produce them.
-
-    Raises:
-        TooLarge: the new documents exceed the limits of a transaction.
-    """
-    wanted, changed, writes = plan.spec, FilterUpdateResult(matched=len(found)), list[BufferedWrite]()
-    change = _choose_change_to_buffer(plan, found, len(transaction.writes))
-    bytes_max = LARGE_LIMITS.byte_count if change is None else LARGE_LIMITS.work_bytes
-    shown, document, byte_count = b"null", None, 0
-    for before in found:
-        document = decode_json(before)
-        id, after = id_from_stored_value(document["_id"]), b"null"
-        key = id_key(id)
-        if wanted.is_delete:
-            writes.append(BufferedWrite(BulkItem(id, update_steps.delete_step(key), None, 0), key, before, None))
-        elif (after := with_id(plan.update_document(document), id)) != before:
-            if change is None:
-                item = BulkItem(id, plan.build_result_step(key, after), None, len(after))
-            else:
-                item = BulkItem(id, update_steps.update_step(key), change, _change_byte_count(change))
-            writes.append(BufferedWrite(item, key, before, after, plan.written_fields))
-            byte_count += len(after)
-            if byte_count > bytes_max:
-                raise TooLarge("a transaction", limit=bytes_max)
-        shown = after if wanted.answer == ReturnDocument.AFTER else before
-        plan.count_and_should_yield()
-        yield None
-    changed.modified = len(writes)
-    if not found and wanted.upsert:
-        id, made = plan.build_upsert_document()
-        changed.upserted_id = id
-        writes.append(BufferedWrite.for_insert(BulkItem(id, update_steps.insert_step(id, made), None, len(made))))
-        shown = made if wanted.answer == ReturnDocument.AFTER else b"null"
-    if wanted.answer != ReturnDocument.NONE and shown != b"null":
-        changed.document = plan.project(shown, before=document)
-    return ComputedStatement(changed, writes)
+) -> Generator[None, None, BufferedStatement]:
+    """Run the step of a statement, and convert its effects to the writes of the commit."""
+    change, limits = _choose_change_to_buffer(plan, found, len(transaction.writes)), transaction.limits
+    result, effects = yield from compute_statement(
+        plan, found, limits.byte_count if change is None else limits.work_bytes
+    )
+    writes = []
+    for effect in effects:
+        id, key, before, after = effect
+        if before is None and after is not None:
+            item = BulkItem(id, update_steps.insert_step(id, after), None, len(after))
+        elif change is None:
+            item = BulkItem(id, plan.build_effect_step(effect), None, len(after or b""))
+        else:
+            item = BulkItem(id, update_steps.update_step(key), change, _change_byte_count(change))
+        writes.append(BufferedWrite(item, key, before, after, plan.written_fields if before else None))
+        if not len(writes) % STEPS_MAX:
+            yield None
+    return BufferedStatement(result, writes)
 
 
 def _choose_change_to_buffer(plan: UpdatePlan, found: Sequence[bytes], held_count: int) -> EncodedChange | None:

@@ -43,7 +43,7 @@ from raftdoc.gateway.request.command import MongoCommand
 from raftdoc.gateway.request.databases import is_ordered_by_default
 from raftdoc.gateway.settings import GatewaySettings
 from raftdoc.gateway.transactions.changes import (
-    ComputedStatement,
+    BufferedStatement,
     FoundDocuments,
     build_plans,
     compute_statements,
@@ -148,7 +148,7 @@ class TransactionWriteBuffer:
         if wanted.following and transaction.unchecked and transaction.unchecked.statement_count > 1:
             await yield_to_others()
         plans = await self._build_plans(transaction, command, collection, wanted)
-        computed: list[ComputedStatement] = []
+        computed: list[BufferedStatement] = []
         if len(plans) > 1:
             # An error of the shared search may belong to any of the statements.
             with suppress(InvalidRequest):
@@ -188,7 +188,7 @@ class TransactionWriteBuffer:
 
     async def _compute(
         self, transaction: OpenTransaction, command: MongoCommand, collection: str, plans: Sequence[UpdatePlan]
-    ) -> list[ComputedStatement]:
+    ) -> list[BufferedStatement]:
         """Find the documents of statements, and compute the effects of the first ones. See `compute_statements`."""
         found = await self._find_by_keys(transaction, command, collection, plans)
         if found is None:

@@ -1,0 +1,48 @@
+"""The step of a statement: from the documents that it has found to their new versions and its result. No I/O.
+
+Its callers differ only in what they do with the effects. A plain write proposes them, conditional on the revisions that
+it has read. A driver's transaction buffers them on the node, and a transaction over HTTP gets them as its next writes.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Generator, Sequence
+from typing import NamedTuple
+
+from raftdoc.database.statements.plan import DocumentEffect, UpdatePlan
+from raftdoc.database.statements.results import FilterUpdateResult
+from raftdoc.errors import TooLarge
+from raftdoc.statemachine.documents.update_steps import ReturnDocument
+
+
+class ComputedStatement(NamedTuple):
+    result: FilterUpdateResult
+    effects: list[DocumentEffect]
+    """Only those that change their document."""
+
+
+def compute_statement(
+    plan: UpdatePlan, found: Sequence[bytes], bytes_max: int
+) -> Generator[None, None, ComputedStatement]:
+    """Apply a statement to the documents that it has found, or upsert if there are none. Yield at pause points.
+
+    Raises:
+        InvalidRequest: see `UpdatePlan.compute_effect` and `project`.
+        TooLarge: the changed documents have more than `bytes_max` bytes.
+    """
+    result, effects, byte_count = FilterUpdateResult(matched=len(found)), list[DocumentEffect](), 0
+    targets: Sequence[bytes | None] = [None] if plan.spec.upsert and not found else found
+    for before in targets:
+        effect = plan.compute_effect(before)
+        if effect.after != before:
+            effects.append(effect)
+            if (byte_count := byte_count + len(effect.after or b"")) > bytes_max:
+                raise TooLarge("a transaction", limit=bytes_max)
+        if before is None:
+            result.upserted_id = effect.id
+        if plan.spec.answer is not ReturnDocument.NONE and (shown := plan.build_returned_document(effect)) != b"null":
+            result.document = shown
+        plan.count_and_should_yield()
+        yield None
+    result.modified = len(effects) if found else 0
+    return ComputedStatement(result, effects)
