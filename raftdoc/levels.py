@@ -219,3 +219,5 @@ class Feature:
     """If an issuer admits any tenant, the name of a user has its tenant."""
     ERASED_FAILURES: Final = 7
     """A sweep can erase the failure messages of indexes, which quote documents."""
+    COLLATED_CHANGES: Final = 7
+    """The conditions and operators of a write by id follow the default collation of its collection."""

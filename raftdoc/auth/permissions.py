@@ -33,6 +33,7 @@ from raftdoc.statemachine import commands
 from raftdoc.statemachine.commands.ops import decode, reencode_transaction
 from raftdoc.statemachine.documents.guards import check_size_with_grants, encode_rules_guard, parse_grant_filter
 from raftdoc.statemachine.documents.update_steps import (
+    ChangeKind,
     EncodedChange,
     change_position_of,
     decode_results,
@@ -196,7 +197,8 @@ def restrict_to_readable(request: Request, database: str, collection: str, chang
         # The write guards already hide the chunks of the files that the caller may not read.
         granted = request.caller.rights.get_granted_permit(Verb.READ, database, collection)
         readable = {} if isinstance(granted, AllDocuments) else granted
-    if includes_grant_filter(guard, readable):
+    # Safety: in a COLLATED_UPDATE, conditions that equal the row filter would be compared under the collation.
+    if kind != ChangeKind.COLLATED_UPDATE and includes_grant_filter(guard, readable):
         return change
     # The double negation matches the same documents, but does not bind an element to the positional `$`.
     row_filter = encode_json({"$nor": [{"$nor": [readable]}]})

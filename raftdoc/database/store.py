@@ -67,7 +67,7 @@ from raftdoc.query.plans.inline_cost import can_run_inline
 from raftdoc.query.reads.answers import ReadWork, make_find_work
 from raftdoc.query.reads.prepared import PreparedRead, needs_default_collation
 from raftdoc.query.reads.requests import parse_find
-from raftdoc.query.values.collation import contains_string
+from raftdoc.query.values.collation import contains_string, specification_of
 from raftdoc.routing.directory import database_machine
 from raftdoc.routing.fast_path import MaybeAwaitable, maybe_await
 from raftdoc.routing.requests import Request
@@ -179,6 +179,9 @@ class DocumentStore:
 
         `body` has been parsed according to `kind`.
         """
+        is_update = kind == ChangeKind.UPDATE and self.level >= Feature.COLLATED_CHANGES
+        if is_update and self.collations.has_default(database, collection) is not False:
+            kind = ChangeKind.COLLATED_UPDATE if UpdateSpec(filter={}, update=body).compares_strings else kind
         patch = self.components.updates.patch
         return await self._retries.run(
             patch, request, database, collection, id, kind=kind, body=body, if_match=if_match, bytes_max=bytes_max
@@ -297,6 +300,9 @@ class DocumentStore:
     def change_documents(
         self, request: Request, database: str, collection: str, spec: UpdateSpec
     ) -> Awaitable[FilterUpdateResult]:
+        if spec.named is not None and self.level < Feature.COLLATED_CHANGES:
+            # A node of 0.6.0 would apply the collation to the id too.
+            spec = replace(spec, collation=specification_of(None))
         if not spec.uses_default_collation:
             return self.components.split_aware_updates.change(request, database, collection, spec)
 

@@ -300,8 +300,10 @@ class BatchRoutes:
         bytes_max = self._settings.document_bytes_max
         if kind == "replace" and (put := parse_put(arguments, bytes_max=bytes_max)) is not None:
             return put
-        identify = make_id_assigner(key, "batch", self._ids)
-        return parse_write(kind, arguments, 0, identify=identify, bytes_max=bytes_max, byte_count=len(line))
+        identify, level = make_id_assigner(key, "batch", self._ids), self._database.level
+        return parse_write(
+            kind, arguments, 0, identify=identify, bytes_max=bytes_max, level=level, byte_count=len(line)
+        )
 
     # Execution ------------------------------------------------------------------------------------
 

@@ -27,6 +27,7 @@ from raftdoc.errors import (
     format_for_message,
     invalid_field_error,
 )
+from raftdoc.levels import Feature
 from raftdoc.limits import BODY_DEPTH_MAX
 from raftdoc.query.filters.filter import parse_filter
 from raftdoc.query.spec_size import PORTABLE_QUERY_LIMITS
@@ -40,7 +41,7 @@ UPDATE_FIELDS: Final = frozenset({"_id", "update", "array_filters", "filter", "u
 DELETE_FIELDS: Final = frozenset({"_id", "filter", "if_match"})
 
 
-def parse_bulk_line(line: bytes, position: int, *, identify: IdAssigner, bytes_max: int) -> BulkItem:
+def parse_bulk_line(line: bytes, position: int, *, identify: IdAssigner, bytes_max: int, level: int) -> BulkItem:
     """Parse a line into a bulk item. The pointer in an error is relative to the line.
 
     Raises:
@@ -50,13 +51,18 @@ def parse_bulk_line(line: bytes, position: int, *, identify: IdAssigner, bytes_m
     if not isinstance(value, dict) or len(value) != 1 or next(iter(value)) not in VERBS:
         raise InvalidRequest(f"a line must be an object with exactly one member: {', '.join(VERBS)}", pointer="")
     ((verb, arguments),) = value.items()
-    return parse_write(verb, arguments, position, identify=identify, bytes_max=bytes_max, byte_count=len(line))
+    return parse_write(
+        verb, arguments, position, identify=identify, bytes_max=bytes_max, level=level, byte_count=len(line)
+    )
 
 
 def parse_write(
-    verb: str, arguments: Any, position: int, *, identify: IdAssigner, bytes_max: int, byte_count: int
+    verb: str, arguments: Any, position: int, *, identify: IdAssigner, bytes_max: int, level: int, byte_count: int
 ) -> BulkItem:
-    """Parse one of VERBS and its arguments, whose size is `byte_count`. Raises as `parse_bulk_line` does."""
+    """Parse one of VERBS and its arguments, whose size is `byte_count`, for the cluster version `level`.
+
+    Raises the same errors as `parse_bulk_line`.
+    """
     if not isinstance(arguments, dict):
         raise invalid_field_error(verb, "an object", arguments)
     try:
@@ -66,9 +72,9 @@ def parse_write(
             case "replace":
                 return _build_replace_item(_Arguments(arguments, REPLACE_FIELDS), bytes_max)
             case "update":
-                return _build_update_item(_Arguments(arguments, UPDATE_FIELDS), bytes_max, byte_count)
+                return _build_update_item(_Arguments(arguments, UPDATE_FIELDS), bytes_max, level, byte_count)
             case _:
-                return _build_delete_item(_Arguments(arguments, DELETE_FIELDS), byte_count)
+                return _build_delete_item(_Arguments(arguments, DELETE_FIELDS), level, byte_count)
     except RaftdocError as error:
         error.pointer = f"/{verb}{error.pointer or ''}"
         raise
@@ -154,7 +160,7 @@ def _parse_replacement(arguments: _Arguments, bytes_max: int) -> UnconditionalPu
     return UnconditionalPut(arguments.id, with_id(parsed.normal, arguments.id))
 
 
-def _build_update_item(arguments: _Arguments, bytes_max: int, byte_count: int) -> BulkItem:
+def _build_update_item(arguments: _Arguments, bytes_max: int, level: int, byte_count: int) -> BulkItem:
     spec = UpdateSpec(
         filter=arguments.filter(),
         update=get_required(arguments.members, "update"),
@@ -163,16 +169,16 @@ def _build_update_item(arguments: _Arguments, bytes_max: int, byte_count: int) -
         if_match=arguments.if_match,
         bytes_max=bytes_max,
     )
-    return _build_item_from_spec(arguments, spec, byte_count)
+    return _build_item_from_spec(arguments, spec, level, byte_count)
 
 
-def _build_delete_item(arguments: _Arguments, byte_count: int) -> BulkItem:
+def _build_delete_item(arguments: _Arguments, level: int, byte_count: int) -> BulkItem:
     return _build_item_from_spec(
-        arguments, UpdateSpec(filter=arguments.filter(), is_delete=True, if_match=arguments.if_match), byte_count
+        arguments, UpdateSpec(filter=arguments.filter(), is_delete=True, if_match=arguments.if_match), level, byte_count
     )
 
 
-def _build_item_from_spec(arguments: _Arguments, spec: UpdateSpec, byte_count: int) -> BulkItem:
+def _build_item_from_spec(arguments: _Arguments, spec: UpdateSpec, level: int, byte_count: int) -> BulkItem:
     # The time is not used here. The state machine evaluates the operators that need it, using the log entry's time.
     plan = UpdatePlan(spec, 0, is_any_size=True)
     step = plan.build_by_id_step(plan.only_id_key or id_key(arguments.id))
@@ -189,4 +195,6 @@ def _build_item_from_spec(arguments: _Arguments, spec: UpdateSpec, byte_count: i
             "for patterns and pipelines"
         )
     (change,) = plan.encoded_changes()
+    if level >= Feature.COLLATED_CHANGES and spec.compares_strings:
+        change = update_steps.with_default_collation(change)
     return BulkItem(arguments.id, step, change, byte_count)

@@ -133,7 +133,9 @@ class BulkWriteRoutes:
     async def _receive_items(self, call: Call, mode: BulkMode, identify: LineIdAssigner) -> list[BulkItem]:
         """Read and parse all lines. Nothing is written until the last line is known to be valid."""
         settings = self._settings
-        parse = partial(parse_bulk_line, identify=identify, bytes_max=settings.document_bytes_max)
+        parse = partial(
+            parse_bulk_line, identify=identify, bytes_max=settings.document_bytes_max, level=self._database.level
+        )
 
         def read(line: bytes, position: int) -> tuple[BulkItem, int]:
             item = parse(line, position)

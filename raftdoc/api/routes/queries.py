@@ -321,7 +321,6 @@ class QueryRoutes:
         self._audit = dependencies.audit
         self._ids = dependencies.ids
         self._bytes_max = dependencies.settings.document_bytes_max
-        self._read_pending = partial(read_pending, bytes_max=dependencies.settings.document_bytes_max)
         self._parser = dependencies.parser
         self._arrow = ArrowStreams(dependencies)
 
@@ -798,7 +797,9 @@ class QueryRoutes:
         request = read(body)
         if at is not None:
             request = replace(request, at=read_snapshot(at))
-        return request if pending is None else replace(request, pending=self._read_pending(pending))
+        if pending is None:
+            return request
+        return replace(request, pending=read_pending(pending, bytes_max=self._bytes_max, level=self._database.level))
 
     def _parse_aggregation(self, database: str, collection: str, body: JsonObject) -> ParsedAggregation:
         body, limit, cursor = requests.split_paging_fields(body)

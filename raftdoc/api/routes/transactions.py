@@ -168,7 +168,12 @@ class TransactionRoutes:
         errors=(412,),
     )
     def commit_transaction(self, call: Call) -> HandlerResult:
-        parse = partial(_parse_transaction, identify=LineIdAssigner(call, self._ids), bytes_max=self._bytes_max)
+        parse = partial(
+            _parse_transaction,
+            identify=LineIdAssigner(call, self._ids),
+            bytes_max=self._bytes_max,
+            level=self._database.level,
+        )
         return self._parser.parse_then(call, parse, self._commit)
 
     @POST(
@@ -229,12 +234,14 @@ class TransactionRoutes:
         return json_response({"results": lines}, fields=fields)
 
 
-def _parse_transaction(body: bytes, *, identify: IdAssigner, bytes_max: int) -> _Transaction:
+def _parse_transaction(body: bytes, *, identify: IdAssigner, bytes_max: int, level: int) -> _Transaction:
     members = parse_request_fields(body, SCHEMAS["TransactionRequest"]["properties"])
     LARGE_LIMITS.check_counts(len(_read_list_field(members, "checks")), len(_read_list_field(members, "writes")))
     return _Transaction(
         _parse_checks(members),
-        parse_writes(_read_list_field(members, "writes"), "/writes", identify=identify, bytes_max=bytes_max),
+        parse_writes(
+            _read_list_field(members, "writes"), "/writes", identify=identify, bytes_max=bytes_max, level=level
+        ),
         _encode_stored_result(members.get("answer")),
     )
 
@@ -268,7 +275,9 @@ def _read_list_field(members: dict[str, Any], name: str) -> list[Any]:
     return value
 
 
-def parse_writes(values: list[Any], pointer: str, *, identify: IdAssigner, bytes_max: int) -> list[TransactionWrite]:
+def parse_writes(
+    values: list[Any], pointer: str, *, identify: IdAssigner, bytes_max: int, level: int
+) -> list[TransactionWrite]:
     """Parse an array of writes. Each has the form of a bulk line, plus its collection.
 
     Raises:
@@ -277,14 +286,14 @@ def parse_writes(values: list[Any], pointer: str, *, identify: IdAssigner, bytes
     writes = []
     for position, value in enumerate(values):
         try:
-            writes.append(_parse_write(value, position, identify, bytes_max))
+            writes.append(_parse_write(value, position, identify, bytes_max, level))
         except RaftdocError as error:
             error.pointer = f"{pointer}/{position}{error.pointer or ''}"
             raise
     return writes
 
 
-def read_pending(value: Any, *, bytes_max: int) -> bytes:
+def read_pending(value: Any, *, bytes_max: int, level: int) -> bytes:
     """Parse a read's `pending` writes, which the read sees as if they had been applied.
 
     They are returned encoded as a transaction, which is never proposed.
@@ -294,7 +303,7 @@ def read_pending(value: Any, *, bytes_max: int) -> bytes:
     """
     if not isinstance(value, list):
         raise invalid_field_error("pending", "an array of writes", value)
-    writes = parse_writes(value, "/pending", identify=_require_document_id, bytes_max=bytes_max)
+    writes = parse_writes(value, "/pending", identify=_require_document_id, bytes_max=bytes_max, level=level)
     return encode_transaction([], writes, bytes_max=bytes_max, answer=DraftOrder().encode())
 
 
@@ -318,11 +327,13 @@ def _require_document_id(document: ParsedDocument, position: int) -> tuple[Docum
     return document.id, with_id(document.normal, document.id)
 
 
-def _parse_write(value: Any, position: int, identify: IdAssigner, bytes_max: int) -> TransactionWrite:
+def _parse_write(value: Any, position: int, identify: IdAssigner, bytes_max: int, level: int) -> TransactionWrite:
     verbs = [name for name in value if name != "collection"] if isinstance(value, dict) else []
     if len(verbs) != 1 or verbs[0] not in VERBS:
         raise InvalidRequest(f"a write must be an object with a collection and exactly one of {', '.join(VERBS)}")
-    item = parse_write(verbs[0], value[verbs[0]], position, identify=identify, bytes_max=bytes_max, byte_count=0)
+    item = parse_write(
+        verbs[0], value[verbs[0]], position, identify=identify, bytes_max=bytes_max, level=level, byte_count=0
+    )
     return TransactionWrite(_parse_collection(value), item)
 
 

@@ -59,7 +59,7 @@ from raftdoc.query.reads.prefixes import ResultPrefix
 from raftdoc.query.reads.text_search import prepare_text_filter
 from raftdoc.query.sort import SORT_BY_DISTANCE, Sort, exact_id_first_sort, parse_sort
 from raftdoc.query.spec_size import PORTABLE_QUERY_LIMITS, SHORT_QUERY_LIMITS, is_within_size_limits
-from raftdoc.query.updates.update import Update, parse_encoded_update, parse_update
+from raftdoc.query.updates.update import Update, may_compare_strings, parse_encoded_update, parse_update
 from raftdoc.query.updates.upsert import build_upsert_document
 from raftdoc.query.values.collation import Collation, contains_string, is_simple, parse_collation
 from raftdoc.read_sets.collations import drop_string_conditions
@@ -137,8 +137,16 @@ class UpdateSpec:
 
     @property
     def uses_default_collation(self) -> bool:
-        """Whether the collection's default collation applies. It does not apply to a document addressed by id."""
-        return self.collation is None and self.named is None
+        """Whether the collection's default collation applies. It never applies to the id in `named`."""
+        return self.collation is None
+
+    @property
+    def compares_strings(self) -> bool:
+        """Whether a collation can change what a valid statement does to the document that has its `_id`."""
+        assert isinstance(self.filter, dict)
+        conditions = [condition for path, condition in self.filter.items() if path != "_id"]
+        has_operators = isinstance(self.update, dict) and next(iter(self.update), "").startswith("$")
+        return contains_string([conditions, self.array_filters]) or (has_operators and may_compare_strings(self.update))
 
     @cached_property
     def single_target_id(self) -> DocumentId | None:
@@ -148,7 +156,8 @@ class UpdateSpec:
         releases must agree on that.
         """
         id = extract_filter_id(self.filter)
-        return None if self.collation is not None and self.is_collated and contains_string(id) else id
+        is_ambiguous = self.collation is not None and self.named is None and self.is_collated and contains_string(id)
+        return None if is_ambiguous else id
 
     def to_find_body(self) -> dict[str, Any]:
         """Return the body of a find for the documents that this request targets."""
@@ -249,7 +258,7 @@ class UpdatePlan:
         self.normal_filter = spec.filter
         """The filter that commands carry. It is in normal form, unless it has only the id."""
         if self.only_id_key is None:
-            self._parse_selection(collation)
+            self._parse_selection(collation if spec.named is None else None)
         self._update: Update | None = None
         self._change_size = 0
         if not spec.is_delete:

@@ -28,6 +28,7 @@ from raftdoc.statemachine.documents import update_steps
 from raftdoc.statemachine.documents.searches import SearchCheck
 from raftdoc.statemachine.documents.update_changes import ParsedChange
 from raftdoc.statemachine.documents.update_steps import (
+    ChangeKind,
     DocumentSelection,
     EncodedChange,
     ReturnDocument,
@@ -207,10 +208,11 @@ def _precompute_modification(
     modification: DocumentModification, stored: StoredDocument, now_ms: int
 ) -> DocumentModification | None:
     """Compute a change and return the write of its result, or None if the state machine has to decide."""
+    encoded = modification.changes[modification.step[3]]
+    if encoded[0] == ChangeKind.COLLATED_UPDATE:
+        return None
     try:
-        change = ParsedChange(
-            modification.changes[modification.step[3]], bytes_max=modification.bytes_max, now_ms=now_ms
-        )
+        change = ParsedChange(encoded, bytes_max=modification.bytes_max, now_ms=now_ms)
         document = change.parse_if_matches(stored.body)
         if document is None:
             return None

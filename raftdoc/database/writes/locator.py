@@ -151,7 +151,9 @@ class DocumentLocator:
 
 def expose_inserted_fields(step: WriteStep, change: EncodedChange | None) -> WriteStep:
     """Return an upsert as a step that shows what it inserts, as far as that is known, so that its place is too."""
-    if step[0] != StepKind.UPDATE or not step[4] or change is None or change[0] != ChangeKind.UPDATE:
+    if step[0] != StepKind.UPDATE or not step[4] or change is None:
+        return step
+    if change[0] not in (ChangeKind.UPDATE, ChangeKind.COLLATED_UPDATE):
         return step
     if not change[1].startswith((b"[", b'{"$')):
         return replace_step(step[1], change[1], upsert=True)

@@ -297,7 +297,7 @@ def _parse_operators(
             condition.validate_for_request()
     portable = limits is PORTABLE_QUERY_LIMITS and not bound.has_later_form and not shape.has_dollar_name
     portable = portable and all(is_portable(condition.root) for condition in conditions)
-    portable = portable and not (collation and _may_compare_strings(spec))
+    portable = portable and not (collation and may_compare_strings(spec))
     return Update(
         shape.root,
         portable=portable,
@@ -308,7 +308,7 @@ def _parse_operators(
     )
 
 
-def _may_compare_strings(spec: dict[str, Any]) -> bool:
+def may_compare_strings(spec: dict[str, Any]) -> bool:
     """Return whether valid operators may compare strings. Then their result depends on the collation."""
     sorts = any(isinstance(each, dict) and "$sort" in each for each in spec.get("$push", {}).values())
     return sorts or any(

@@ -22,11 +22,18 @@ from raftdoc.errors import InvalidDocument, InvalidName, InvalidQuery, PatchConf
 from raftdoc.levels import CLUSTER_VERSION_MAX, Feature
 from raftdoc.query.context import EPOCH, EvaluationContext
 from raftdoc.query.expressions.calendar import tagged_now
+from raftdoc.query.expressions.scope import SpecParseState
 from raftdoc.query.filters.filter import Filter, parse_filter
 from raftdoc.query.spec_size import PORTABLE_QUERY_LIMITS, SHORT_QUERY_LIMITS
-from raftdoc.query.updates.update import Update, parse_encoded_update
+from raftdoc.query.updates.update import Update, parse_encoded_update, parse_update
+from raftdoc.query.values.collation import Collation
 from raftdoc.statemachine.changes.log import REPLACE, UPDATE, Operation
-from raftdoc.statemachine.documents.update_steps import ChangeKind, EncodedChange, should_log_paths
+from raftdoc.statemachine.documents.update_steps import (
+    ChangeKind,
+    EncodedChange,
+    should_log_paths,
+    split_collated_guard,
+)
 from raftdoc.statemachine.effort import effort_of_change, effort_of_splice
 
 Document: TypeAlias = "dict[str, JsonValue]"
@@ -35,12 +42,20 @@ Document: TypeAlias = "dict[str, JsonValue]"
 class ParsedChange:
     """A parsed change of a command. It can be applied to any number of documents."""
 
-    __slots__ = ("_body", "_bytes_max", "_encoded", "_guard", "_kind", "_level", "_now_ms", "_parsed")
+    __slots__ = ("_body", "_bytes_max", "_encoded", "_guard", "_kind", "_level", "_now_ms", "_parsed", "_row_filter")
 
     def __init__(
-        self, encoded: EncodedChange, *, bytes_max: int, now_ms: int, level: int = CLUSTER_VERSION_MAX
+        self,
+        encoded: EncodedChange,
+        *,
+        bytes_max: int,
+        now_ms: int,
+        level: int = CLUSTER_VERSION_MAX,
+        collation: Collation | None = None,
     ) -> None:
         """Parse a change. `now_ms` is log time, `bytes_max` the document size limit, `level` the command's version.
+
+        `collation` is the collection's default, if the change is a COLLATED_UPDATE.
 
         Raises:
             InvalidRequest: the change is not valid. The proposer has already checked this.
@@ -55,17 +70,29 @@ class ParsedChange:
             body = rewrite_query_for_version(level, body)
         self._body: JsonValue = decode_json(body)
         self._guard: Filter | None = None
+        self._row_filter: Filter | None = None
+        """Under a collation, the part of the guard to which the collation does not apply."""
         if guard is not None:
-            spec = orjson.loads(rewrite_query_for_version(level, guard))
+            spec, reading = orjson.loads(rewrite_query_for_version(level, guard)), None
+            if collation is not None:
+                (row_filters, spec), reading = split_collated_guard(spec), SpecParseState(collation)
+                if row_filters:
+                    self._row_filter = parse_filter({"$and": row_filters}, "/filter", limits=SHORT_QUERY_LIMITS)
             # Safety: a filter from `filters.shapes` has a request's limits, and counts fewer tests than other releases.
-            self._guard = parse_filter(spec, "/filter", limits=SHORT_QUERY_LIMITS)
+            self._guard = parse_filter(spec, "/filter", reading=reading, limits=SHORT_QUERY_LIMITS)
         self._parsed: Update | tuple[PatchOperation, ...] | None = None
         match self._kind:
-            case ChangeKind.UPDATE:
+            case ChangeKind.UPDATE | ChangeKind.COLLATED_UPDATE:
                 filters = (
                     None if array_filters is None else orjson.loads(rewrite_query_for_version(level, array_filters))
                 )
-                self._parsed = parse_encoded_update(self._body, body, filters, level, PORTABLE_QUERY_LIMITS)
+                limits = PORTABLE_QUERY_LIMITS
+                if collation is None:
+                    self._parsed = parse_encoded_update(self._body, body, filters, level, limits)
+                else:
+                    self._parsed = parse_update(
+                        self._body, filters, "/update", level, limits=limits, collation=collation
+                    )
             case ChangeKind.JSON_PATCH:
                 self._parsed = parse_json_patch(self._body)
             case ChangeKind.MERGE_PATCH:
@@ -99,10 +126,14 @@ class ParsedChange:
 
     def matches(self, document: Document) -> bool:
         """Return whether a document passes the guard."""
+        if self._row_filter is not None and not self._row_filter.matches(document):
+            return False
         return self._guard is None or self._guard.matches(document)
 
     def matches_json(self, body: bytes) -> bool:
         """Return whether a document, given as normalised JSON, passes the guard."""
+        if self._row_filter is not None and not self._row_filter.matches_json(body):
+            return False
         return self._guard is None or self._guard.matches_json(body)
 
     def parse_if_matches(self, body: bytes) -> Document | None:
@@ -173,7 +204,7 @@ class ParsedChange:
 
     def _split_document(self, body: bytes) -> SplitDocument | None:
         """Return the input of `_try_splice`, or None if this document has to take the general path."""
-        if not isinstance(self._parsed, Update) or self._level < Feature.NO_OP_UPDATES:
+        if not isinstance(self._parsed, Update) or self._level < Feature.NO_OP_UPDATES or self._row_filter is not None:
             return None
         return self._parsed.split_document(body, self._guard)
 

@@ -84,6 +84,8 @@ class ChangeKind(IntEnum):
     UPDATE = 0
     JSON_PATCH = 1
     MERGE_PATCH = 2
+    COLLATED_UPDATE = 3
+    """An UPDATE that compares strings under its collection's default collation: see `with_default_collation`."""
 
 
 NOT_FOUND_CODE: Final = "document_not_found"
@@ -191,6 +193,27 @@ def encode_change(
     filters = None if array_filters is None else encode_for_apply(array_filters, encode_json_trimmed)
     condition = None if guard is None else encode_for_apply(guard, encode_json_trimmed)
     return int(kind), encode_for_apply(body, encode_json_trimmed), filters, condition
+
+
+def with_default_collation(change: EncodedChange) -> EncodedChange:
+    """Return an UPDATE as a COLLATED_UPDATE. It needs `Feature.COLLATED_CHANGES`.
+
+    Safety: no collation may widen a row filter. So the caller's guard becomes the only operand of an `$and`, which
+    distinguishes it from the row filters that are later put in front of it: see `split_collated_guard`.
+    """
+    _, body, array_filters, guard = change
+    return int(ChangeKind.COLLATED_UPDATE), body, array_filters, guard and b'{"$and":[%b]}' % guard
+
+
+def split_collated_guard(guard: JsonValue) -> tuple[list[JsonValue], JsonValue]:
+    """Return the row filters in the guard of a COLLATED_UPDATE, and the caller's own conditions."""
+    match guard:
+        case {"$and": [own]}:
+            return [], own
+        case {"$and": [row_filter, rest]}:
+            others, own = split_collated_guard(rest)
+            return [row_filter, *others], own
+    return [guard], {}
 
 
 def change_position_of(step: WriteStep) -> int | None:

@@ -13,6 +13,7 @@ from raftdoc.document.json_writer import encode_json
 from raftdoc.errors import DefaultCollation, InvalidRequest, PatchConflict, TooLarge
 from raftdoc.levels import Feature
 from raftdoc.limits import ATOMIC_BATCH_BYTES_MAX, MIB
+from raftdoc.query.values.collation import Collation, parse_collation
 from raftdoc.statemachine.changes.log import DELETE, INSERT, REPLACE, UPDATE, Operation
 from raftdoc.statemachine.collection import DOCUMENT_HEADER, Collection, revision_of
 from raftdoc.statemachine.commands.ops import Command
@@ -32,6 +33,7 @@ from raftdoc.statemachine.documents.update_steps import (
     REPLAY_OVER_BUDGET,
     STALE_MATCH_CODES,
     BulkMode,
+    ChangeKind,
     DocumentSelection,
     EncodedChange,
     ReturnDocument,
@@ -284,12 +286,30 @@ class StepApplier:
         encoded = self._changes[number]
         if self._parsed is None or self._parsed[0] != encoded:
             staged = self._target.staged
-            _, body, array_filters, guard = encoded
+            kind, body, array_filters, guard = encoded
             # Only `$pull` and `$pullAll` have conditions. Other operators store their values.
             staged.charge_effort(effort_of_parsing(guard, array_filters, body if b'"$pull' in body else None))
             level, now_ms = staged.progress.feature_level, self._target.permits.now_ms or staged.time_ms
-            self._parsed = encoded, ParsedChange(encoded, bytes_max=self._bytes_max, now_ms=now_ms, level=level)
+            collation = self._get_default_collation() if kind == ChangeKind.COLLATED_UPDATE else None
+            parsed = ParsedChange(encoded, bytes_max=self._bytes_max, now_ms=now_ms, level=level, collation=collation)
+            self._parsed = encoded, parsed
         return self._parsed[1]
+
+    def _get_default_collation(self) -> Collation | None:
+        """Return the collection's collation, if it has one.
+
+        Raises:
+            InvalidRequest: the replicas may have different versions of ICU, and so could disagree.
+        """
+        collection = self._target.collection(self._name)
+        if collection is None or not collection.has_collation:
+            return None
+        if not collection.has_collation_tables:
+            raise InvalidRequest(
+                f"a write by id cannot compare strings in {self._name}, a time series with a collation or a collection "
+                "whose collation is suspended: use an update request"
+            )
+        return parse_collation(orjson.loads(collection.options)["collation"], "/collation", is_stored=True)
 
     def _build_returned_document(self, answer: ReturnDocument, old: bytes | None, after: bytes) -> bytes | None:
         """Return the document for the response. Call this before writing anything, because it may raise.
