@@ -221,3 +221,5 @@ class Feature:
     """A sweep can erase the failure messages of indexes, which quote documents."""
     COLLATED_CHANGES: Final = 7
     """The conditions and operators of a write by id follow the default collation of its collection."""
+    COMPUTED_UPDATES: Final = 7
+    """Every node accepts a line that stores the computed result of an update, so a dry run may return one."""

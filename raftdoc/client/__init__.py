@@ -49,6 +49,7 @@ Converting method calls to requests, and responses to results:
     transaction_reads  sends a read with the buffered writes that it depends on
     transaction_run  the checks and writes of one run of a transaction's function
     transaction_snapshot  keeps the reads of a run in one snapshot until its first write
+    statements       has a node compute a write by filter within a transaction; `old_statements` emulates that for 0.6.0
     held_writes      the buffered writes of a transaction
     index_build      waits until an index is ready
     searches         translates a full-text search into a find, and a vector search into a pipeline

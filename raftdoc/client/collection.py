@@ -1107,12 +1107,15 @@ class AsyncCollection(PymongoHintsMixin, Generic[DocumentT]):
         document = response.require_field(body, "document", dict)
         if projection is not None:
             return cast("DocumentT", self._decode_value(document))
+        return self._decode_written_document(document, response)
+
+    def _decode_written_document(self, document: Document, response: Response) -> DocumentT:
         try:
             return self._decode_document(document)
         except InvalidUse as error:
             error.detail += ". The write was applied, and `problem` has the document"
-            error.args = (error.detail,)
-            error.outcome, error.problem, error.idempotency_key = "applied", body, response.idempotency_key
+            error.args, error.outcome = (error.detail,), "applied"
+            error.problem, error.idempotency_key = response.json_object(), response.idempotency_key
             raise
 
     async def _query(self, name: str, body: Mapping[str, Any]) -> Response:

@@ -150,21 +150,6 @@ def to_transaction_write(operation: Operation) -> WireOperation:
     return to_wire_operation(operation)
 
 
-def upsert_id(filter: Mapping[str, Any], fields: Mapping[str, Any], generated: object) -> Any:
-    """Return the id of the document that an upsert creates. `fields` is its replacement, or its update operators."""
-    if _selects_one_id(filter):
-        return filter["_id"]
-    if isinstance(condition := filter.get("_id"), Mapping) and "$eq" in condition:
-        return condition["$eq"]
-    sources = (fields, fields.get("$setOnInsert"), fields.get("$set"))
-    return next((each["_id"] for each in sources if isinstance(each, Mapping) and "_id" in each), generated)
-
-
-def has_positional_path(update: Mapping[str, Any]) -> bool:
-    """Return whether an update uses the operator `$`, which stands for the array element that the filter matched."""
-    return any("$" in str(path).split(".") for each in update.values() if isinstance(each, Mapping) for path in each)
-
-
 def _selects_one_id(filter: Mapping[str, Any]) -> bool:
     """Return whether a filter selects a single document by its `_id`.
 
@@ -191,7 +176,6 @@ def _check_filter(filter: object) -> None:
 
 
 def _non_null_fields(members: Mapping[str, Json], upsert: bool) -> dict[str, Json]:
-    """Return the fields whose value is not None, adding `upsert` if it is set."""
     """Omit the options that are not set. An `_id` stays, because null is a valid id."""
     fields = {**members, "upsert": upsert or None}
     return {name: value for name, value in fields.items() if value is not None or name == "_id"}

@@ -8,22 +8,20 @@ from typing import Any, Generic, TypeVar, cast
 
 import orjson
 
+from raftdoc.client.call import Response
 from raftdoc.client.collection import AsyncCollection
 from raftdoc.client.copies import deep_copy
-from raftdoc.client.cursor import PAGE_DOCUMENTS, AsyncCursor, Collation, Sort, optional_sort, separate_reads
+from raftdoc.client.cursor import AsyncCursor, Collation, Sort, separate_reads
 from raftdoc.client.errors import InvalidUse, missing_is_answer
-from raftdoc.client.exchange import Projection, require_filter, to_list_checked
+from raftdoc.client.exchange import Projection, to_list_checked
 from raftdoc.client.frames import DataFrameLike, frame_to_documents, is_frame
 from raftdoc.client.model_checks import validate_document
 from raftdoc.client.model_fields import to_generated_id
 from raftdoc.client.model_requests import (
     resolve_document,
-    resolve_filter,
     resolve_id,
     resolve_operation,
     resolve_put,
-    resolve_request,
-    resolve_sort,
 )
 from raftdoc.client.models import id_field_name, model_class
 from raftdoc.client.operations import (
@@ -33,12 +31,9 @@ from raftdoc.client.operations import (
     ReplaceOne,
     Update,
     UpdateOne,
-    check_update,
-    has_positional_path,
     to_transaction_write,
-    upsert_id,
-    validate_replacement,
 )
+from raftdoc.client.options import CallOptions
 from raftdoc.client.projections import (
     Filter,
     Find,
@@ -53,6 +48,7 @@ from raftdoc.client.projections import (
 from raftdoc.client.pymongo_names import PymongoHintsMixin
 from raftdoc.client.searches import search_arguments
 from raftdoc.client.string_forms import iter_ordered_durations
+from raftdoc.client.statements import run_statement
 from raftdoc.client.transaction_reads import TransactionRead
 from raftdoc.client.transaction_run import TransactionRun
 from raftdoc.client.uuids import StoredIds, has_uuid, mark_uuids, widen_operation
@@ -65,7 +61,6 @@ from raftdoc.client.values import (
     Json,
     UpdateResult,
     as_dict,
-    decode,
 )
 
 MethodT = TypeVar("MethodT", bound=Callable[..., Coroutine[Any, Any, Any]])
@@ -242,39 +237,28 @@ class AsyncTransactionCollection(PymongoHintsMixin, Generic[DocumentT]):
     @_must_be_awaited
     async def delete_many(self, filter: Filter, *, collation: Collation | None = None) -> DeleteResult:
         """Delete all documents that match."""
-        ids = await self._find_ids(filter, collation=collation)
-        self._buffer_resolved([DeleteOne({"_id": id}) for id in ids])
-        return DeleteResult(len(ids))
+        return await self._collection_for_statement().delete_many(filter, collation=collation)
 
     @_must_be_awaited
     async def update_many(
         self,
         filter: Filter,
-        update: Mapping[str, Any],
+        update: Update,
         *,
         upsert: bool = False,
         array_filters: Sequence[Filter] | None = None,
         collation: Collation | None = None,
     ) -> UpdateResult:
-        """Update all documents that match. This reads them before and after the update, to count the modified ones."""
-        _check_operators(update, "put")
-        before = await self._find_stored(filter, None, upsert=upsert, collation=collation)
-        ids = self._update_ids([each["_id"] for each in before], filter, update, upsert, array_filters)
-        if not before:
-            return UpdateResult(0, 0, self._decode_id(ids[0]) if ids else None)
-        after: list[Document] = []
-        for start in range(0, len(ids), PAGE_DOCUMENTS):
-            after += await self._raw_collection().get_many(ids[start : start + PAGE_DOCUMENTS])
-        # Compare the JSON, because Python considers 1, 1.0 and True equal.
-        modified = set(map(orjson.dumps, before)) - set(map(orjson.dumps, after))
-        return UpdateResult(len(before), len(modified), None)
+        """Update all documents that match."""
+        update_many = self._collection_for_statement().update_many
+        return await update_many(filter, update, upsert=upsert, array_filters=array_filters, collation=collation)
 
     @TypedAs[FindAndUpdate[Pending[DocumentT], PendingDict]]()
     @_must_be_awaited
     async def find_one_and_update(
         self,
         filter: Filter,
-        update: Mapping[str, Any],
+        update: Update,
         *,
         projection: Projection | None = None,
         sort: Sort | None = None,
@@ -284,11 +268,16 @@ class AsyncTransactionCollection(PymongoHintsMixin, Generic[DocumentT]):
         collation: Collation | None = None,
     ) -> Any:
         """Update the first matching document, and return its old version, or with `return_after` its new one."""
-        _check_operators(update, "find_one_and_replace")
-        ids = await self._find_ids(filter, upsert=upsert, sort=sort, limit=1, collation=collation)
-        before = None if return_after else await self._read_first(ids, projection)
-        ids = self._update_ids(ids, filter, update, upsert, array_filters)
-        return await self._read_first(ids, projection) if return_after else before
+        return await self._collection_for_statement().find_one_and_update(
+            filter,
+            update,
+            projection=projection,
+            sort=sort,
+            upsert=upsert,
+            array_filters=array_filters,
+            return_after=return_after,
+            collation=collation,
+        )
 
     @TypedAs[FindAndReplace[DocumentT | Mapping[str, Any], Pending[DocumentT], PendingDict]]()
     @_must_be_awaited
@@ -304,16 +293,15 @@ class AsyncTransactionCollection(PymongoHintsMixin, Generic[DocumentT]):
         collation: Collation | None = None,
     ) -> Any:
         """Replace the first matching document, and return its old version, or with `return_after` its new one."""
-        document = validate_replacement(resolve_document(self._model, replacement), "find_one_and_update")
-        ids = await self._find_ids(filter, upsert=upsert, sort=sort, limit=1, collation=collation)
-        before = None if return_after else await self._read_first(ids, projection)
-        if ids:
-            validate_document(self._model, {"_id": ids[0], **document}, replacement)
-            self._buffer_resolved([ReplaceOne({"_id": ids[0]}, document)])
-        elif upsert:
-            ids = [upsert_id(self._stored_filter(filter), document, self._new_id())]
-            self._buffer([InsertOne(validate_document(self._model, {"_id": ids[0], **document}, replacement))])
-        return await self._read_first(ids, projection) if return_after else before
+        return await self._collection_for_statement().find_one_and_replace(
+            filter,
+            replacement,
+            projection=projection,
+            sort=sort,
+            upsert=upsert,
+            return_after=return_after,
+            collation=collation,
+        )
 
     @TypedAs[FindAndDelete[Pending[DocumentT], PendingDict]]()
     @_must_be_awaited
@@ -326,10 +314,8 @@ class AsyncTransactionCollection(PymongoHintsMixin, Generic[DocumentT]):
         collation: Collation | None = None,
     ) -> Any:
         """Delete the first document that matches, and return it."""
-        ids = await self._find_ids(filter, sort=sort, limit=1, collation=collation)
-        before = await self._read_first(ids, projection)
-        self._buffer_resolved([DeleteOne({"_id": id}) for id in ids])
-        return before
+        find_one_and_delete = self._collection_for_statement().find_one_and_delete
+        return await find_one_and_delete(filter, projection=projection, sort=sort, collation=collation)
 
     # Internals ------------------------------------------------------------------------------------
 
@@ -361,57 +347,8 @@ class AsyncTransactionCollection(PymongoHintsMixin, Generic[DocumentT]):
     def _new_id(self) -> Json:
         return to_generated_id(self._model, self._run.keys.next_key())
 
-    async def _find_ids(self, filter: Filter, **options: Any) -> list[Json]:
-        return [each["_id"] for each in await self._find_stored(filter, {"_id": 1}, **options)]
-
-    async def _find_stored(
-        self, filter: Filter, projection: Any, *, upsert: bool = False, sort: Sort | None = None, **options: Any
-    ) -> list[Document]:
-        """Return the documents that a write selects, as plain JSON. For an upsert, the collection may be missing."""
-        order = resolve_sort(self._model, optional_sort(sort))
-        with missing_is_answer(*(["collection_not_found"] if upsert else [])):
-            found = self._raw_collection().find(self._stored_filter(filter), projection, sort=order, **options)
-            return await found.to_list()
-        return []
-
-    def _update_ids(
-        self,
-        ids: list[Json],
-        filter: Filter,
-        update: Mapping[str, Any],
-        upsert: bool,
-        array_filters: Sequence[Filter] | None,
-    ) -> list[Json]:
-        """Buffer an update of each of these documents, or an upsert if there are none. Return the ids written."""
-        resolved = resolve_request(
-            self._model, {"filter": filter, "update": update, "upsert": upsert, "array_filters": array_filters}
-        )
-        filter, update, array_filters = self._stored_filter(filter), resolved["update"], resolved["array_filters"]
-        if upsert := upsert and not ids:
-            ids = [upsert_id(filter, update, self._new_id())]
-        # The read has evaluated the filter already. Repeat it only if the update takes something from it, because a
-        # commit rejects some conditions, such as patterns.
-        conditions = filter if upsert or has_positional_path(update) else {}
-        self._buffer_resolved([UpdateOne({**conditions, "_id": id}, update, upsert, array_filters) for id in ids])
-        return ids
-
-    async def _read_first(self, ids: list[Json], projection: Projection | None) -> Any:
-        if not ids:
-            return None
-        return await (self.get(ids[0]) if projection is None else self.find_one({"_id": ids[0]}, projection))
-
-    def _stored_filter(self, filter: Filter) -> Filter:
-        resolved: Filter = self._mark_uuids(resolve_filter(self._model, require_filter(filter)))
-        return resolved
-
-    def _decode_id(self, id: Json) -> Any:
-        options = self._run.options if self._model is None else self._run.options.changed({"typed": True})
-        return decode(self._run.copy_as_json(id), options)
-
-    def _raw_collection(self) -> AsyncCollection[Document]:
-        """Return a handle for a single read that decodes nothing, so that ids can be sent back exactly as stored."""
-        options = self._run.options.changed({"typed": False, "exact": True})
-        return AsyncCollection(TransactionRead(self._run), self._run.database, self.name, options)
+    def _collection_for_statement(self) -> AsyncCollection[Any]:
+        return _StatementCollection(self._run, self.name, self._model)
 
     def _collection_for_read(self, *, is_checked: bool = True) -> AsyncCollection[DocumentT]:
         """Return a collection handle for a single read; see `TransactionRead`."""
@@ -419,7 +356,22 @@ class AsyncTransactionCollection(PymongoHintsMixin, Generic[DocumentT]):
         return AsyncCollection(question, self._run.database, self.name, self._run.options, self._model)
 
 
-def _check_operators(update: object, instead: str) -> None:
-    check_update(update, instead)
-    if not isinstance(update, Mapping):
-        raise InvalidUse("an update in a transaction must consist of operators, not of a pipeline")
+class _StatementCollection(AsyncCollection[Any]):
+    """Converts the arguments and the result of a write by filter as usual, but runs the write within a transaction."""
+
+    def __init__(self, run: TransactionRun, name: str, model: type | None) -> None:
+        super().__init__(
+            run.caller, run.database, name, run.next_call_options().changed({"idempotency_key": None}), model
+        )
+        self._run = run
+
+    async def _post(self, name: str, body: bytes, options: CallOptions, **details: Any) -> Response:
+        run, request = self._run, orjson.loads(body)
+        if request.get("upsert"):
+            request["new_id"] = orjson.loads(self._encode(to_generated_id(self._kind, run.keys.next_key())))
+        result = await run_statement(run, self.name, name, request)
+        return Response(200, {}, orjson.dumps(result))
+
+    def _decode_written_document(self, document: Document, response: Response) -> Any:
+        # Nothing is applied before the commit, so an error needs no note about that.
+        return self._decode_document(document)

@@ -9,6 +9,7 @@ from urllib.parse import unquote
 import orjson
 
 from raftdoc.client.call import Response, build_path
+from raftdoc.client.cursor import PAGE_DOCUMENTS
 from raftdoc.client.errors import InvalidRequest, InvalidUse, NotFound, RaftdocError
 from raftdoc.client.options import CallOptions, indexes_of_documents
 from raftdoc.client.transaction_run import JsonObject, TransactionRun, may_target_ids
@@ -25,9 +26,10 @@ documents a query matches.
 """
 PROBE_MATCHES_MAX: Final = 1000
 """If the probe matches more documents than this, the query is sent with all buffered writes to its collection."""
-READ_SET_ENDPOINTS: Final = ("/query", "/aggregate")
+READ_SET_ENDPOINTS: Final = ("/query", "/aggregate", "/dry-run")
 """The read endpoints for which a node reports the read set."""
 QUERY_ENDPOINTS: Final = (*READ_SET_ENDPOINTS, "/count", "/distinct")
+SIMPLE_COLLATION: Final = {"collation": {"locale": "simple"}}
 
 
 class TransactionRead:
@@ -82,6 +84,14 @@ class TransactionRead:
         run.collations[path] = described.member("options", dict).get("collation")
         self._pending = pending
         return await self._read(method, path, _with_default_collation(details, run.collations[path]))
+
+    async def post(self, collection: str, endpoint: str, body: JsonObject) -> JsonObject:
+        """Send a request that is plain JSON to an endpoint of a collection, and return the response as plain JSON."""
+        run = self._run
+        path = build_path("dbs", run.database, "collections", collection, endpoint)
+        # The values may be written back, so they need their exact types whatever the options say.
+        details = _with_preference({"database": run.database, "body": orjson.dumps(body)}, "types=exact")
+        return (await self.call("POST", path, run.options, **details)).json_object()
 
     async def _read(self, method: str, path: str, details: dict[str, Any]) -> Response:
         run = self._run
@@ -296,6 +306,25 @@ class TransactionRead:
         self, method: str, path: str, options: CallOptions, *, is_write: bool = False, **details: Any
     ) -> AsyncIterator[bytes]:
         raise InvalidUse("a transaction reads pages, no streams")
+
+
+async def find_documents(
+    run: TransactionRun, collection: str, body: JsonObject, *, takes_all: bool = True
+) -> list[JsonObject]:
+    """Return the documents that a query finds in a run, or only the first one. Both are plain JSON."""
+    read, found = TransactionRead(run), list[JsonObject]()
+    body = body | {"limit": PAGE_DOCUMENTS if takes_all else 1}
+    while True:
+        page = await read.post(collection, "query", body)
+        found += page["documents"]
+        if page["cursor"] is None or (found and not takes_all):
+            return found
+        body = body | {"cursor": page["cursor"]}
+
+
+async def find_exact_ids(run: TransactionRun, collection: str, ids: list[Json]) -> list[JsonObject]:
+    """Like `find_documents`, for these ids and no others that a collation would match."""
+    return await find_documents(run, collection, {"filter": {"_id": {"$in": ids}}, **SIMPLE_COLLATION}) if ids else []
 
 
 def _reject_late_read(run: TransactionRun) -> None:

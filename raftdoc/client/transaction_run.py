@@ -251,22 +251,27 @@ class TransactionRun:
         Raises:
             InvalidUse: a write does not select its document by id, or the function has already returned.
         """
-        if self.is_over:
-            raise InvalidUse("the transaction has ended: write before its function returns")
         if not all(request.is_line for request in requests):
             raise InvalidUse(
                 "this write of a transaction must name its document: {'_id': ...}. "
                 "For other filters, use update_many, delete_many or a find_one_and_ method"
             )
-        for kind, members in [(request.kind, self.copy_as_json(request.members)) for request in requests]:
+        self.buffer_lines([{"collection": collection, each.kind: self.copy_as_json(each.members)} for each in requests])
+
+    def buffer_lines(self, lines: list[JsonObject]) -> None:
+        """Buffer writes that have the form of the HTTP API already. Raises like `buffer_writes`."""
+        if self.is_over:
+            raise InvalidUse("the transaction has ended: write before its function returns")
+        for line in lines:
+            collection, (kind,) = line["collection"], line.keys() - {"collection"}
             if not self.writes:
                 self.read_snapshot.record_write()
             if collection not in self.held:
                 self.held[collection] = BufferedWrites()
-            self.held[collection].add(len(self.writes), kind, members)
-            self.writes.append({"collection": collection, kind: members})
+            self.held[collection].add(len(self.writes), kind, line[kind])
+            self.writes.append(line)
             if self.snapshot is not None:
-                self.add_unchanged_check(collection, self.snapshot, [members["_id"]])
+                self.add_unchanged_check(collection, self.snapshot, [line[kind]["_id"]])
 
 
 def _merge_oldest_indexes(one: str, other: str) -> str:

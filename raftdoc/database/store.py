@@ -130,6 +130,7 @@ class DocumentStore:
         self.find_shard = components.placements.find_shard
         self.shard_key_of = components.placements.shard_key
         self.record_of = components.directory.database_record
+        self.build_update_plan = components.updates.build_plan
         self.end_feeds = components.feeds.shut_down
 
     @property

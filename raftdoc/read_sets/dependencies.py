@@ -37,7 +37,10 @@ def own_collection_filter(body: Mapping[str, Any]) -> dict[str, Any] | None:
     if pipeline and "$documents" in pipeline[0]:
         return None
     filter = pipeline[0].get("$match") if pipeline else body.get("filter")
-    return (drop_string_conditions(filter) if is_collated(body) else filter) or {}
+    own = (drop_string_conditions(filter) if is_collated(body) else filter) or {}
+    if exact := body.get("exact_filter"):
+        return {"$and": [exact, own]} if own else exact
+    return own
 
 
 def joined_collections(part: Any) -> Iterator[str]:

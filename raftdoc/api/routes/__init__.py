@@ -21,6 +21,7 @@ The resources:
     transactions      checks and writes that commit together
     request_statuses  the outcome of a write, by its idempotency key
     queries           lists, queries and pipelines
+    dry_runs          computes a write by filter for a transaction, without writing
     indexes           indexes and the progress of their builds
     feeds             change feeds
     live              live queries

@@ -36,7 +36,7 @@ from raftdoc.statemachine.commands import expected_revision
 from raftdoc.statemachine.documents import update_steps
 
 VERBS: Final = ("insert", "replace", "update", "delete")
-REPLACE_FIELDS: Final = frozenset({"_id", "document", "upsert", "if_match"})
+REPLACE_FIELDS: Final = frozenset({"_id", "document", "upsert", "as_update", "if_match"})
 UPDATE_FIELDS: Final = frozenset({"_id", "update", "array_filters", "filter", "upsert", "if_match"})
 DELETE_FIELDS: Final = frozenset({"_id", "filter", "if_match"})
 
@@ -92,7 +92,9 @@ def parse_put(arguments: Any, *, bytes_max: int) -> UnconditionalPut | None:
 
     Raises the same errors as `parse_write`.
     """
-    if not isinstance(arguments, dict) or arguments.get("upsert") is not True or "if_match" in arguments:
+    if not isinstance(arguments, dict) or arguments.get("upsert") is not True:
+        return None
+    if "if_match" in arguments or "as_update" in arguments:
         return None
     try:
         return _parse_replacement(_Arguments(arguments, REPLACE_FIELDS), bytes_max)
@@ -140,9 +142,13 @@ def _build_insert_item(document: dict[str, Any], position: int, identify: IdAssi
 
 def _build_replace_item(arguments: _Arguments, bytes_max: int) -> BulkItem:
     id_, body = _parse_replacement(arguments, bytes_max)
-    step = update_steps.replace_step(
-        id_key(id_), body, expected=expected_revision(arguments.if_match), upsert=get_flag(arguments.members, "upsert")
-    )
+    expected, upsert = expected_revision(arguments.if_match), get_flag(arguments.members, "upsert")
+    if not get_flag(arguments.members, "as_update"):
+        step = update_steps.replace_step(id_key(id_), body, expected=expected, upsert=upsert)
+    elif upsert:
+        raise InvalidRequest("as_update cannot be used with upsert", pointer="/as_update")
+    else:
+        step = update_steps.precomputed_update_step(id_key(id_), body, expected=expected)
     return BulkItem(id_, step, None, len(body))
 
 

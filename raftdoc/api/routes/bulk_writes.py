@@ -26,6 +26,7 @@ from raftdoc.api.routes.ndjson import LineIdAssigner, NdjsonParser, receive_line
 from raftdoc.api.routes.openapi_schemas import (
     ARRAY_FILTERS,
     ETAG,
+    FLAG_SCHEMA,
     ID,
     RESULT_PROBLEM,
     UPDATE_VALUE,
@@ -57,7 +58,14 @@ PARAMETERS: Final[dict[str, Parameter]] = {
 SCHEMAS: Final[dict[str, Schema]] = {
     # These three schemas are named, because openapi-python-client drops an inline union member that has nested objects.
     "ReplaceOne": optional_object_of(
-        {"_id": ID, "document": {"type": "object"}, "upsert": UPSERT, "if_match": ETAG}, required=("_id", "document")
+        {
+            "_id": ID,
+            "document": {"type": "object"},
+            "upsert": UPSERT,
+            "as_update": FLAG_SCHEMA | {"description": "Report the write to feeds as an update."},
+            "if_match": ETAG,
+        },
+        required=("_id", "document"),
     ),
     "UpdateOne": optional_object_of(
         {

@@ -108,6 +108,8 @@ ParsedAggregation: TypeAlias = tuple[ReadRequest[AggregateQuery], OutputStage | 
 Q = TypeVar("Q")
 T = TypeVar("T")
 CURSOR_SCOPE_FIELDS: Final = ("filter", "sort", "projection", "hint")
+DRY_RUN_ID: Final = "dry_run_statement"
+"""The id of the route in `dry_runs`, whose search is always a read of a transaction."""
 READ_SET_COMMANDS: Final = frozenset({"find", "aggregate"})
 _PREFERS_READ_SET: Final = re.compile(r"(?:^|,)\s*read-set\s*(?:,|$)", re.IGNORECASE)
 
@@ -355,7 +357,7 @@ class QueryRoutes:
     @_declare_query_operation("query_documents", "query", "Find documents.", "QueryRequest", "Page", streams=True)
     def query(self, call: Call) -> HandlerResult:
         read = partial(requests.parse_find, bytes_max=self._database.page_bytes_max)
-        return self._parse_then(call, partial(self._parse_with_pending, read), self._find_with_fast_path)
+        return self._parse_then(call, partial(self.parse_with_pending, read), self._find_with_fast_path)
 
     def _find_with_fast_path(self, call: Call, request: ReadRequest[FindQuery]) -> HandlerResult:
         limit, prefer = request.query.limit, call.message.header.fields.get(b"prefer", b"")
@@ -377,7 +379,7 @@ class QueryRoutes:
 
     @_declare_query_operation("count_documents", "count", "Count documents.", "CountRequest", "Count")
     def count(self, call: Call) -> HandlerResult:
-        return self._parse_then(call, partial(self._parse_with_pending, requests.parse_count), self._count)
+        return self._parse_then(call, partial(self.parse_with_pending, requests.parse_count), self._count)
 
     def _count(self, call: Call, request: ReadRequest[Selection]) -> HandlerResult:
         count = self._try_fast_path(call, request, answers.make_count_work)
@@ -583,17 +585,21 @@ class QueryRoutes:
     # Pages ----------------------------------------------------------------------------------------
 
     async def _find(self, call: Call, request: ReadRequest[FindQuery]) -> Reply:
+        media = result_media(call)
+        page, cursor = await self.find_page(call, request)
+        if media == NDJSON:
+            return StreamedResponse(200, NDJSON_HEADER, self._stream_find_ndjson(call, request, page))
+        return await self._build_documents_reply(call, page, cursor)
+
+    async def find_page(self, call: Call, request: ReadRequest[FindQuery]) -> tuple[FindResult, str | None]:
+        """Return the page of a find that begins at its cursor, and the cursor of the next page."""
         scope = self._cursor_scope(call, request.body, request.pending)
         query = requests.with_page_bytes(request.query, self._database.page_bytes_max)
         begin = Continuation() if request.cursor is None else self._open_cursor(scope, request.cursor)
-        now_ms = call.request.now_ms = (begin.now_ms or self._database.wall_ms()) if _uses_now(request) else None
-        media = result_media(call)
+        now_ms = (begin.now_ms or call.request.now_ms or self._database.wall_ms()) if _uses_now(request) else None
+        call.request.now_ms = now_ms
         page = await self._fetch_page(call, request, query, begin, query.limit)
-        if media == NDJSON:
-            return StreamedResponse(
-                200, NDJSON_HEADER, self._stream_find_ndjson(call, request, query, scope, page, now_ms)
-            )
-        return await self._build_documents_reply(call, page, self._seal_cursor(scope, page, now_ms))
+        return page, self._seal_cursor(scope, page, now_ms)
 
     async def _fetch_page(
         self, call: Call, request: ReadRequest[Any], query: FindQuery, begin: Continuation, limit: int
@@ -623,18 +629,14 @@ class QueryRoutes:
         return await find()
 
     async def _stream_find_ndjson(
-        self,
-        call: Call,
-        request: ReadRequest[Any],
-        query: FindQuery,
-        scope: tuple[str, ...],
-        page: FindResult,
-        now_ms: int | None,
+        self, call: Call, request: ReadRequest[FindQuery], page: FindResult
     ) -> AsyncIterator[bytes]:
         """Yield one document per line, page after page up to the limit, and then the trailer.
 
         If a later page fails, the list ends with `$error` instead of the trailer.
         """
+        query = requests.with_page_bytes(request.query, self._database.page_bytes_max)
+        now_ms = call.request.now_ms if _uses_now(request) else None
         count = documents_examined = keys_examined = 0
         while True:
             count += len(page.documents)
@@ -657,7 +659,8 @@ class QueryRoutes:
                 yield format_error_line(error)
                 return
         stats = ReadStats(documents_examined, keys_examined, page.stats.index_name)
-        yield self._format_trailer(call, count, self._seal_cursor(scope, page, now_ms), stats)
+        cursor = self._seal_cursor(self._cursor_scope(call, request.body, request.pending), page, now_ms)
+        yield self._format_trailer(call, count, cursor, stats)
 
     async def _build_documents_reply(self, call: Call, answer: FindResult, cursor: str | None = None) -> Reply:
         media = result_media(call)
@@ -694,12 +697,7 @@ class QueryRoutes:
         documents, keys, index = stats if _can_see_stats(call) else (None, None, None)
         time_ms = (self._database.now_ns() - call.started_ns) // NS_PER_US / (NS_PER_MS // NS_PER_US)
         costs = {"docs_examined": documents, "keys_examined": keys, "index": index, "time_ms": time_ms}
-        about: JsonObject = {"stats": costs}
-        if call.read_set is not None:
-            about["read_set"] = [{"collection": name, "filter": filter} for name, filter in call.read_set]
-        if call.read_projection is not None:
-            about["read_projection"] = call.read_projection
-        return about
+        return {"stats": costs, **format_read_set(call)}
 
     def _try_fast_path(
         self,
@@ -783,7 +781,7 @@ class QueryRoutes:
         return answer
 
     def _parse_request(self, call: Call, read: Callable[[JsonObject], ReadRequest[Q]]) -> Awaitable[ReadRequest[Q]]:
-        parse, deadline_ns = partial(_read_body, partial(self._parse_with_pending, read)), call.request.deadline_ns
+        parse, deadline_ns = partial(_read_body, partial(self.parse_with_pending, read)), call.request.deadline_ns
         return self._parser.parse(parse, call.body, deadline_ns, at_once_bytes=_inline_parse_bytes_max(call.body))
 
     def _parse_then(
@@ -791,7 +789,7 @@ class QueryRoutes:
     ) -> HandlerResult:
         return self._parser.parse_then(call, partial(_read_body, read), act, _inline_parse_bytes_max(call.body))
 
-    def _parse_with_pending(self, read: Callable[[JsonObject], ReadRequest[Q]], body: JsonObject) -> ReadRequest[Q]:
+    def parse_with_pending(self, read: Callable[[JsonObject], ReadRequest[Q]], body: JsonObject) -> ReadRequest[Q]:
         pending = body.pop("pending", None)
         at = body.pop("at", None)
         request = read(body)
@@ -805,7 +803,7 @@ class QueryRoutes:
         body, limit, cursor = requests.split_paging_fields(body)
         pipeline, output = split_output_stage(body.get("pipeline"), database, collection)
         given = body if output is None else {**body, "pipeline": pipeline}
-        return self._parse_with_pending(requests.parse_aggregate, given), output, limit, cursor
+        return self.parse_with_pending(requests.parse_aggregate, given), output, limit, cursor
 
     def _seal_cursor(self, scope: tuple[str, ...], page: FindResult, now_ms: int | None = None) -> str | None:
         content = Continuation.from_page(page, now_ms).encode()
@@ -829,6 +827,16 @@ class QueryRoutes:
         return validate_database_name(database), validate_collection_name(collection), digest.hexdigest()
 
 
+def format_read_set(call: Call) -> JsonObject:
+    """Return the fields of a response that describe what its query has read, if that was requested."""
+    about: JsonObject = {}
+    if call.read_set is not None:
+        about["read_set"] = [{"collection": name, "filter": filter} for name, filter in call.read_set]
+    if call.read_projection is not None:
+        about["read_projection"] = call.read_projection
+    return about
+
+
 def _uses_now(request: ReadRequest[FindQuery]) -> bool:
     query = request.query
     return (query.filter.uses_expressions or query.projection is not None) and b'"$$NOW' in encode_json(request.body)
@@ -844,7 +852,7 @@ def _inline_parse_bytes_max(body: bytes) -> int:
 
 
 def _is_transaction_read(call: Call) -> bool:
-    return _PREFERS_READ_SET.search(call.header(b"prefer")) is not None
+    return call.route.id == DRY_RUN_ID or _PREFERS_READ_SET.search(call.header(b"prefer")) is not None
 
 
 def _can_see_stats(call: Call) -> bool:

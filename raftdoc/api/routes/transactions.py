@@ -303,7 +303,7 @@ def read_pending(value: Any, *, bytes_max: int, level: int) -> bytes:
     """
     if not isinstance(value, list):
         raise invalid_field_error("pending", "an array of writes", value)
-    writes = parse_writes(value, "/pending", identify=_require_document_id, bytes_max=bytes_max, level=level)
+    writes = parse_writes(value, "/pending", identify=require_document_id, bytes_max=bytes_max, level=level)
     return encode_transaction([], writes, bytes_max=bytes_max, answer=DraftOrder().encode())
 
 
@@ -321,7 +321,7 @@ def read_snapshot(value: Any) -> tuple[tuple[GroupId, Index], ...]:
     )
 
 
-def _require_document_id(document: ParsedDocument, position: int) -> tuple[DocumentId, bytes]:
+def require_document_id(document: ParsedDocument, position: int) -> tuple[DocumentId, bytes]:
     if document.id is None:
         raise InvalidId("an insert in pending must have an _id, the same as later in the transaction", pointer="/_id")
     return document.id, with_id(document.normal, document.id)

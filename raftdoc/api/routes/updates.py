@@ -170,56 +170,18 @@ class UpdateRoutes:
         )
 
     def _update(self, call: Call, members: dict[str, Any]) -> HandlerResult:
-        multi, atomic = _parse_multi_and_atomic(call, members)
-        spec = UpdateSpec(
-            filter=get_required(members, "filter"),
-            update=get_required(members, "update"),
-            array_filters=members.get("array_filters"),
-            sort=_parse_sort(members, multi=multi),
-            upsert=get_flag(members, "upsert"),
-            multi=multi,
-            atomic=atomic,
-            new_id=self._new_id(call),
-            bytes_max=self._bytes_max,
-            collation=members.get("collation"),
-        )
+        spec = parse_statement(members, self._new_id(call), self._bytes_max, atomic=_is_atomic(call))
         return self._change_documents(call, spec, self._build_update_response)
 
     def _delete(self, call: Call, members: dict[str, Any]) -> HandlerResult:
-        multi, atomic = _parse_multi_and_atomic(call, members)
-        sort = _parse_sort(members, multi=multi)
-        spec = UpdateSpec(
-            filter=get_required(members, "filter"),
-            is_delete=True,
-            sort=sort,
-            multi=multi,
-            atomic=atomic,
-            collation=members.get("collation"),
-        )
+        spec = parse_statement(members, "", self._bytes_max, is_delete=True, atomic=_is_atomic(call))
         return self._change_documents(call, spec, self._build_delete_response)
 
     def _find_and_modify(self, call: Call, members: dict[str, Any]) -> HandlerResult:
-        is_delete = get_flag(members, "delete")
-        if is_delete:
-            _reject_if_present(
-                members, ("update", "array_filters", "upsert", "return"), "cannot be used for a deletion"
-            )
-        answer = members.get("return") or "before"
-        if not isinstance(answer, str) or answer not in RETURN_OPTIONS:
-            raise invalid_field_error("return", "before or after", answer)
-        spec = UpdateSpec(
-            filter=get_required(members, "filter"),
-            update=None if is_delete else get_required(members, "update"),
-            array_filters=members.get("array_filters"),
-            is_delete=is_delete,
-            upsert=get_flag(members, "upsert"),
-            sort=members.get("sort"),
-            projection=members.get("projection"),
-            answer=RETURN_OPTIONS[answer],
-            new_id=self._new_id(call),
-            bytes_max=self._bytes_max,
-            collation=members.get("collation"),
-        )
+        if is_delete := get_flag(members, "delete"):
+            _reject_if_present(members, ("return",), "cannot be used for a deletion")
+        members["return"] = members.get("return") or "before"
+        spec = parse_statement(members, self._new_id(call), self._bytes_max, is_delete=is_delete)
         return self._change_documents(call, spec, self._build_find_and_modify_response)
 
     def _change_documents(self, call: Call, spec: UpdateSpec, finish: Any) -> HandlerResult:
@@ -268,20 +230,46 @@ def _operation_field(changed: FilterUpdateResult) -> dict[str, Any]:
     return {} if changed.operation is None else {"operation": changed.operation}
 
 
-def _parse_multi_and_atomic(call: Call, members: dict[str, Any]) -> tuple[bool, bool]:
-    """Return the `multi` and `atomic` options of a request."""
-    multi, atomic = get_flag(members, "multi"), read_flag(call.query, "atomic", default=False)
+def _is_atomic(call: Call) -> bool:
+    return read_flag(call.query, "atomic", default=False)
+
+
+def parse_statement(
+    members: dict[str, Any], new_id: DocumentId, bytes_max: int, *, is_delete: bool = False, atomic: bool = False
+) -> UpdateSpec:
+    """Return the statement in the body of a request, which has only the fields of its endpoint.
+
+    Raises:
+        InvalidRequest: a field is missing, or contradicts another.
+    """
+    multi, returned = get_flag(members, "multi"), members.get("return")
     if atomic and not multi:
         raise InvalidRequest(
             "atomic can only be used with multi: the update of one document is always atomic", pointer="/multi"
         )
-    return multi, atomic
-
-
-def _parse_sort(members: dict[str, Any], *, multi: bool) -> Any:
     if multi:
-        _reject_if_present(members, ("sort",), "chooses one of several documents: it cannot be used with multi")
-    return members.get("sort")
+        _reject_if_present(
+            members, ("sort", "return"), "chooses one of several documents: it cannot be used with multi"
+        )
+    if is_delete:
+        _reject_if_present(members, ("update", "array_filters", "upsert"), "cannot be used for a deletion")
+    if returned is not None and not (isinstance(returned, str) and returned in RETURN_OPTIONS):
+        raise invalid_field_error("return", "before or after", returned)
+    return UpdateSpec(
+        filter=get_required(members, "filter"),
+        update=None if is_delete else get_required(members, "update"),
+        array_filters=members.get("array_filters"),
+        is_delete=is_delete,
+        upsert=get_flag(members, "upsert"),
+        multi=multi,
+        atomic=atomic,
+        sort=members.get("sort"),
+        answer=ReturnDocument.NONE if returned is None else RETURN_OPTIONS[returned],
+        projection=members.get("projection"),
+        new_id=new_id,
+        bytes_max=bytes_max,
+        collation=members.get("collation"),
+    )
 
 
 def _reject_if_present(members: dict[str, Any], names: tuple[str, ...], why: str) -> None:

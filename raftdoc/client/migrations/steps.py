@@ -24,7 +24,9 @@ from raftdoc.client.migrations.journal import Journal, Record, Step
 from raftdoc.client.migrations.lease import RECORDS_COLLECTION, STEPS_COLLECTION
 from raftdoc.client.migrations.writes import CollectionWrites
 from raftdoc.client.options import CallOptions
+from raftdoc.client.statements import run_statement
 from raftdoc.client.transaction import AsyncTransaction, Isolation, TransactionAttempts, pack_result, unpack_result
+from raftdoc.client.transaction_reads import SIMPLE_COLLATION
 from raftdoc.client.values import Document, encode
 from raftdoc.ids import make_time_based_uuid
 
@@ -142,7 +144,7 @@ class StepSender:
         flags, body = dict(parse_qsl(query)), details.get("body", b"")
         request = orjson.loads(body) if endpoint in ("update", "delete") else {}
         if request.get("multi") and "atomic" not in flags:
-            return await self._backfill(step, begun, collection, request)
+            return await self._backfill(step, begun, collection, endpoint, request)
         if begun is not None:
             raise InvalidUse("an earlier run has changed some of the documents with update_many or delete_many here")
 
@@ -155,7 +157,10 @@ class StepSender:
                     raise error_of_problem(result["status"], result["error"])
                 return Record("done", _build_result(result, status=result["status"]))
             if endpoint not in ("docs", "bulk"):
-                return Record("done", _build_result(await writes.write_by_filter(orjson.loads(body))))
+                return Record(
+                    "done",
+                    _build_result(await run_statement(transaction.run, collection, endpoint, orjson.loads(body))),
+                )
             lines = [*map(orjson.loads, body.splitlines())]
             results = await writes.write_lines(
                 [each.popitem() if endpoint == "bulk" else ("insert", each) for each in lines]
@@ -201,22 +206,27 @@ class StepSender:
         await self.journal.store(step, Record("done" if is_done else "read", result))
         return result
 
-    async def _backfill(self, step: Step, begun: Any, collection: str, request: Document) -> Result:
+    async def _backfill(self, step: Step, begun: Any, collection: str, endpoint: str, request: Document) -> Result:
         """Update or delete many documents in the order of their ids, in transactions that record the last id."""
         loop, limit = asyncio.get_running_loop(), CHUNK_DOCUMENTS_FIRST
         progress: Document = begun or dict.fromkeys(_COUNTS, 0)
 
         async def write_chunk(transaction: AsyncTransaction) -> Record:
-            writes, is_upsert = CollectionWrites(transaction, collection), not ids and not progress["matched"]
             # Without ids, this is the last chunk. It still reports a missing collection, or performs the upsert.
-            result = await writes.write_by_filter({**request, "upsert": is_upsert and request.get("upsert")}, ids)
-            totals = {name: progress[name] + result.get(name, 0) for name in _COUNTS}
+            chunk = request
+            if ids or progress["matched"] or not request.get("upsert"):
+                chunk = {name: each for name, each in request.items() if name != "upsert"}
+                chunk["exact_filter"] = {"_id": {"$in": ids}}
+            result = await run_statement(transaction.run, collection, endpoint, chunk)
+            totals = {name: progress[name] + result[name] for name in _COUNTS}
             if ids:
                 return Record("begun", totals | {"last_id": ids[-1]})
-            return Record("done", _build_result(totals | {"upserted_id": result.get("upserted_id")}))
+            return Record("done", _build_result(totals | {"upserted_id": result["upserted_id"]}))
 
+        # The order of the ids must be binary, so a filter under a collation is left to the transactions.
+        filter = {} if "collation" in request or await self._has_collation(collection) else request["filter"]
         while True:
-            ids = await self._find_next_ids(collection, request, progress, limit)
+            ids = await self._find_next_ids(collection, filter, progress, limit)
             started_s = loop.time()
             try:
                 if not ids and "last_id" not in progress:
@@ -235,7 +245,7 @@ class StepSender:
                 result: Result = record.value
                 return result
             progress, took_s = record.value, loop.time() - started_s
-            self._report(f"{progress['matched'] + progress['deleted']:,} documents of {collection}")
+            self._report(f"{max(progress['matched'], progress['deleted']):,} documents of {collection}")
             await asyncio.sleep(took_s)
             overhead_s = 0.0
             if took_s >= CHUNK_S:
@@ -245,14 +255,21 @@ class StepSender:
                 overhead_s = CHUNK_OVERHEAD_FACTOR * (loop.time() - started_s)
             limit = min(2 * limit, CHUNK_DOCUMENTS_MAX) if took_s < CHUNK_S + overhead_s else (3 * limit + 3) // 4
 
-    async def _find_next_ids(self, collection: str, request: Document, progress: Document, limit: int) -> list[Any]:
-        # The order of the ids must be binary, so a filter with its own collation is left to the transaction.
-        conditions = [{} if "collation" in request else request["filter"]]
+    async def _has_collation(self, collection: str) -> bool:
+        with missing_is_answer("collection_not_found"):
+            path = build_path("dbs", self._database.name, "collections", collection)
+            return "collation" in (await self.sender.call("GET", path, CallOptions())).member("options", dict)
+        return False
+
+    async def _find_next_ids(self, collection: str, filter: Document, progress: Document, limit: int) -> list[Any]:
+        conditions = [filter]
         if "last_id" in progress:
             # Unlike `$gt` in a filter, this also matches the ids of other types.
             conditions.append({"$expr": {"$gt": ["$_id", {"$literal": progress["last_id"]}]}})
         with missing_is_answer("collection_not_found"):
-            found = self._database[collection].find({"$and": conditions}, {"_id": 1}, sort={"_id": 1}, limit=limit)
+            found = self._database[collection].find(
+                {"$and": conditions}, {"_id": 1}, sort={"_id": 1}, limit=limit, **SIMPLE_COLLATION
+            )
             return [each["_id"] async for each in found]
         return []
 

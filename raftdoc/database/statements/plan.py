@@ -145,8 +145,13 @@ class UpdateSpec:
         """Whether a collation can change what a valid statement does to the document that has its `_id`."""
         assert isinstance(self.filter, dict)
         conditions = [condition for path, condition in self.filter.items() if path != "_id"]
-        has_operators = isinstance(self.update, dict) and next(iter(self.update), "").startswith("$")
-        return contains_string([conditions, self.array_filters]) or (has_operators and may_compare_strings(self.update))
+        update = self.update if self.has_operators and isinstance(self.update, dict) else {}
+        return contains_string([conditions, self.array_filters]) or may_compare_strings(update)
+
+    @property
+    def has_operators(self) -> bool:
+        """False for a deletion, a replacement and a pipeline."""
+        return isinstance(self.update, dict) and next(iter(self.update), "").startswith("$")
 
     @cached_property
     def single_target_id(self) -> DocumentId | None:
@@ -158,13 +163,6 @@ class UpdateSpec:
         id = extract_filter_id(self.filter)
         is_ambiguous = self.collation is not None and self.named is None and self.is_collated and contains_string(id)
         return None if is_ambiguous else id
-
-    def to_find_body(self) -> dict[str, Any]:
-        """Return the body of a find for the documents that this request targets."""
-        body = {"filter": self.filter, "sort": self.sort, "collation": self.collation}
-        if self.is_collated and self.own_filter is not None:
-            body |= {"filter": self.own_filter, "exact_filter": self.grant_conditions}
-        return {name: value for name, value in body.items() if value is not None}
 
     @property
     def grant_conditions(self) -> JsonValue:
@@ -347,6 +345,22 @@ class UpdatePlan:
         return self._change_size
 
     @property
+    def uses_position(self) -> bool:
+        """Whether the update has the positional `$`, and so needs the filter."""
+        return self._update is not None and self._update.uses_position
+
+    def to_find_body(self) -> dict[str, Any]:
+        """Return the body of a find for the documents that the statement targets."""
+        spec = self.spec
+        body = {"filter": self.normal_filter, "sort": spec.sort, "collation": spec.collation}
+        # Send the grants separately if a collation would widen them, or if their `_id` would decide what is first.
+        if spec.own_filter is not None and (spec.is_collated or b'"_id"' in encode_json(spec.grant_conditions)):
+            body |= {"filter": spec.own_filter, "exact_filter": spec.grant_conditions}
+        elif spec.own_filter is not None:
+            body["filter"] = spec.filter
+        return {name: value for name, value in body.items() if value is not None}
+
+    @property
     def written_fields(self) -> Set[str] | None:
         """The top-level fields that the change may write, or None if it may write any."""
         return None if self._update is None else self._update.written_fields
@@ -462,8 +476,7 @@ class UpdatePlan:
             return []
         # If a step's key or revision already implies the filter, omit the guard, so that no replica has to parse and
         # match it.
-        uses_position = self._update is not None and self._update.uses_position
-        guard = self.normal_filter if (uses_position or not is_settled) and self.has_portable_filter else None
+        guard = self.normal_filter if (self.uses_position or not is_settled) and self.has_portable_filter else None
         body = {} if self._update is None else self.spec.update
         return [update_steps.encode_change(ChangeKind.UPDATE, body, array_filters=self.spec.array_filters, guard=guard)]
 

@@ -24,7 +24,6 @@ from raftdoc.database.statements.plan import UpdatePlan, UpdateSpec
 from raftdoc.database.statements.results import FilterUpdateResult
 from raftdoc.database.transaction_snapshots import Snapshot
 from raftdoc.database.updates.updates import restrict_spec_to_rights
-from raftdoc.document import encode_json
 from raftdoc.document.path import MISSING, is_object
 from raftdoc.document.pieces import decode_json
 from raftdoc.errors import (
@@ -532,15 +531,9 @@ class _RejectedWrite(NamedTuple):
 
 
 def _build_search_body(plans: Sequence[UpdatePlan], limit: int) -> dict[str, Any]:
-    wanted = plans[0].spec
-    body = {**wanted.to_find_body(), "limit": limit}
+    body = plans[0].to_find_body() | {"limit": limit}
     if len(plans) > 1:
         body["filter"] = {"$or": [plan.normal_filter for plan in plans]}
-    elif wanted.own_filter is None:
-        body["filter"] = plans[0].normal_filter
-    elif b'"_id"' in encode_json(wanted.grant_conditions):
-        # Send the grants separately, so that their condition on `_id` does not decide which document is first.
-        body |= {"filter": wanted.own_filter, "exact_filter": wanted.grant_conditions}
     return body
 
 

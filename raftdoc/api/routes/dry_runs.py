@@ -1,0 +1,200 @@
+"""POST to a collection's `/dry-run`: runs an update or a deletion as a read, and returns the writes that it would make.
+
+A transaction over HTTP stays in its client, so that it survives the loss of a node. For a write by filter, the client
+sends the statement here with its pending writes. It checks the search at the commit like any query, and adds the
+returned writes to its own. So the client never has to evaluate a filter or an update.
+"""
+
+from __future__ import annotations
+
+from contextlib import nullcontext
+from dataclasses import replace
+from functools import partial
+from typing import Any, Final, NamedTuple
+
+import orjson
+
+from raftdoc.api.operation import COLLECTION_PATH, POST, READ_WRITE, AccessKind, BodyKind, ResponseSpec
+from raftdoc.api.protocol.bodies import get_flag, parse_request_fields
+from raftdoc.api.protocol.exchange import Call, Reply
+from raftdoc.api.protocol.names import validate_namespace
+from raftdoc.api.protocol.responses import json_response
+from raftdoc.api.routes import queries, updates
+from raftdoc.api.routes.bulk_lines import parse_write
+from raftdoc.api.routes.dependencies import RouteDependencies
+from raftdoc.api.routes.openapi_schemas import COUNT_SCHEMA, ID, Schema, array_of, optional_object_of, ref
+from raftdoc.api.routes.transactions import require_document_id
+from raftdoc.database.statements.plan import DocumentEffect, UpdatePlan, UpdateSpec
+from raftdoc.database.statements.step import ComputedStatement, compute_statement
+from raftdoc.document import check_id, id_to_json_value
+from raftdoc.errors import InvalidRequest, suppress_missing
+from raftdoc.levels import Feature
+from raftdoc.limits import LIST_LIMIT_MAX
+from raftdoc.query.context import QueryBudget
+from raftdoc.query.plans.inline_cost import LARGE_DOCUMENT_BYTES, can_run_inline
+from raftdoc.query.reads import requests
+from raftdoc.query.reads.answers import ReadSteps
+from raftdoc.statemachine.transactions.transaction_limits import LARGE_LIMITS
+
+JsonObject = dict[str, Any]
+
+SEARCH_FIELDS: Final = ("exact_filter", "cursor", "pending", "at")
+"""The fields of a query that a dry run passes on to its search."""
+_QUERY: Final = queries.SCHEMAS["QueryRequest"]["properties"]
+_PAGE: Final = queries.SCHEMAS["Page"]["properties"]
+
+SCHEMAS: Final[dict[str, Schema]] = {
+    "DryRunRequest": optional_object_of(
+        updates.SCHEMAS["UpdateRequest"]["properties"]
+        | updates.SCHEMAS["FindAndModifyRequest"]["properties"]
+        | {"return": {"enum": ["before", "after"], "description": "The version of the document to return, if any."}}
+        | {"new_id": ID | {"description": "The id of an upserted document, unless the statement gives it one."}}
+        | {name: _QUERY[name] for name in SEARCH_FIELDS},
+        required=("filter",),
+    ),
+    "DryRun": optional_object_of(
+        {
+            "matched": COUNT_SCHEMA,
+            "modified": COUNT_SCHEMA | {"description": "For a deletion: the number of deleted documents."},
+            "upserted_id": updates.SCHEMAS["Updated"]["properties"]["upserted_id"],
+            "document": {"type": ["object", "null"]},
+            "writes": array_of(ref("TransactionWrite")),
+            **{name: _PAGE[name] for name in ("cursor", "read_set")},
+        },
+        required=("matched", "modified", "upserted_id", "document", "writes", "cursor"),
+    ),
+}
+
+
+class _DryRun(NamedTuple):
+    spec: UpdateSpec
+    search: JsonObject
+    """The SEARCH_FIELDS of the request."""
+
+
+class DryRunRoutes:
+    def __init__(self, dependencies: RouteDependencies) -> None:
+        self._database = dependencies.database
+        self._parser = dependencies.parser
+        self._ids = dependencies.ids
+        self._bytes_max = dependencies.settings.document_bytes_max
+        self._queries = queries.QueryRoutes(dependencies)
+
+    @POST(
+        id=queries.DRY_RUN_ID,
+        path=COLLECTION_PATH + "/dry-run",
+        summary="Compute an update or a deletion without writing: its result, and its writes for a transaction.",
+        access=AccessKind.READ,
+        needs=READ_WRITE,
+        body=BodyKind.READ,
+        request="DryRunRequest",
+        responses=(ResponseSpec(200, "The result for one page of the matching documents.", "DryRun"),),
+    )
+    async def compute_writes(self, call: Call) -> Reply:
+        (name, collection), database, request = validate_namespace(call.parameters), self._database, call.request
+        spec, search = await self._parser.parse(self._parse_body, call.body, request.deadline_ns)
+        # The search and the update must see the same `$$NOW`.
+        request.now_ms = database.wall_ms()
+        plan = await database.build_update_plan(request, name, collection, spec)
+        parse_search = partial(
+            self._queries.parse_with_pending, partial(requests.parse_find, is_last_page=not spec.multi)
+        )
+        body = _build_search_body(plan, search)
+        read = await database.aside_if_large(len(call.body), parse_search, body, is_brief=can_run_inline(body))
+        found, cursor = list[bytes](), None
+        with suppress_missing("collection") if spec.upsert else nullcontext():
+            page, cursor = await self._queries.find_page(call, read)
+            found = [*page.documents]
+        if cursor is not None and not found:
+            # A later page may have a match.
+            plan = await database.build_update_plan(request, name, collection, replace(spec, upsert=False))
+        is_small = plan.estimated_growth_bytes + max(map(len, found), default=0) <= LARGE_DOCUMENT_BYTES
+        result, effects = await database.finish_steps(
+            _compute_in_steps(plan, found),
+            QueryBudget(on_loop=is_small and plan.is_entirely_cheap),
+            request.deadline_ns,
+        )
+        members = {
+            "matched": result.matched,
+            "modified": result.modified,
+            "upserted_id": result.upserted_id,
+            "document": result.document and orjson.Fragment(result.document),
+            "cursor": cursor if spec.multi or not found else None,
+            **queries.format_read_set(call),
+        }
+
+        def build_response() -> Reply:
+            return json_response(members | {"writes": _format_writes(collection, plan, effects, database.level)})
+
+        is_brief = len(effects) <= 1 and is_small
+        return await database.aside_if_large(0, build_response, is_brief=is_brief)
+
+    def _parse_body(self, body: bytes) -> _DryRun:
+        members = parse_request_fields(body, SCHEMAS["DryRunRequest"]["properties"])
+        new_id = check_id(members["new_id"]) if "new_id" in members else self._ids.next_id()
+        spec = updates.parse_statement(members, new_id, self._bytes_max, is_delete=get_flag(members, "delete"))
+        return _DryRun(spec, {name: members[name] for name in SEARCH_FIELDS if members.get(name) is not None})
+
+
+def _build_search_body(plan: UpdatePlan, search: JsonObject) -> JsonObject:
+    body = plan.to_find_body() | {"limit": LIST_LIMIT_MAX if plan.spec.multi else 1}
+    if "exact_filter" in body and "exact_filter" in search:
+        search = search | {"exact_filter": {"$and": [body["exact_filter"], search["exact_filter"]]}}
+    return body | search
+
+
+def _compute_in_steps(plan: UpdatePlan, found: list[bytes]) -> ReadSteps[ComputedStatement]:
+    yield (yield from compute_statement(plan, found, LARGE_LIMITS.work_bytes))
+
+
+def _format_writes(collection: str, plan: UpdatePlan, effects: list[DocumentEffect], level: int) -> list[JsonObject]:
+    """Return the writes of a transaction that have these effects, if the commit finds the documents unchanged."""
+    operators = _build_operator_fields(plan, effects[0], level) if effects else None
+    writes = []
+    for id, _, before, after in effects:
+        named = {"_id": id_to_json_value(id)}
+        if after is None:
+            line: JsonObject = {"delete": named}
+        elif operators is not None:
+            line = {"update": named | operators}
+        elif before is None:
+            line = {"insert": orjson.Fragment(after)}
+        else:
+            is_update = plan.spec.has_operators or isinstance(plan.spec.update, list)
+            kind = {"as_update": True} if is_update and level >= Feature.COMPUTED_UPDATES else {}
+            line = {"replace": named | {"document": orjson.Fragment(after)} | kind}
+        writes.append({"collection": collection, **line})
+    return writes
+
+
+def _build_operator_fields(plan: UpdatePlan, first: DocumentEffect, level: int) -> JsonObject | None:
+    """Return the fields with which the commit repeats the statement's operators, or None if it needs the new documents.
+
+    Operators are usually far smaller than their documents. They also give `$currentDate` the time of the commit, which
+    validators and grants may require.
+    """
+    spec = plan.spec
+    filter = spec.filter if spec.own_filter is None else spec.own_filter
+    if not spec.has_operators:
+        return None
+    assert isinstance(filter, dict)
+    assert isinstance(spec.update, dict)
+    if first.before is None and "$currentDate" not in spec.update:
+        return None
+    needs_filter = first.before is None or plan.uses_position
+    conditions = {path: each for path, each in filter.items() if needs_filter and path != "_id"}
+    # A line cannot name a collation.
+    if spec.collation is not None and replace(spec, filter=conditions).compares_strings:
+        return None
+    fields = {"update": spec.update, "array_filters": spec.array_filters, "filter": conditions or None}
+    fields = {name: value for name, value in fields.items() if value is not None}
+    fields |= {"upsert": True} if first.before is None else {}
+    line = {"_id": id_to_json_value(first.id), **fields}
+    try:
+        parse_write(
+            "update", line, 0, identify=require_document_id, bytes_max=spec.bytes_max, level=level, byte_count=0
+        )
+    except InvalidRequest:
+        # Apply cannot evaluate it, for example because it has a pattern.
+        return None
+    return fields

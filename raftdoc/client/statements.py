@@ -1,0 +1,42 @@
+"""Runs a write by filter within a transaction. A node computes it in a dry run, and this run buffers its writes.
+
+Requests and results are the plain JSON of the HTTP API.
+"""
+
+from __future__ import annotations
+
+from raftdoc.client.errors import NotFound
+from raftdoc.client.old_statements import emulate_dry_run
+from raftdoc.client.transaction_reads import TransactionRead
+from raftdoc.client.transaction_run import JsonObject, TransactionRun
+
+
+async def run_statement(run: TransactionRun, collection: str, endpoint: str, body: JsonObject) -> JsonObject:
+    """Perform a request to `update`, `delete` or `find-and-modify`. The result has the fields of each."""
+    implied = {"delete": True} if endpoint == "delete" else {}
+    if endpoint == "find-and-modify":
+        implied = {"return": "before"}
+    try:
+        result = await _compute_and_buffer(run, collection, implied | body)
+    except NotFound as error:
+        if error.code != "path_not_found":
+            raise
+        result = await emulate_dry_run(run, collection, implied | body)
+    return result | {"deleted": 0 if "update" in body else result["modified"]}
+
+
+async def _compute_and_buffer(run: TransactionRun, collection: str, request: JsonObject) -> JsonObject:
+    read, writes = TransactionRead(run), list[JsonObject]()
+    result: JsonObject = {"matched": 0, "modified": 0}
+    while True:
+        page = await read.post(collection, "dry-run", request)
+        writes += page["writes"]
+        result = {name: result[name] + page[name] for name in ("matched", "modified")}
+        if page["cursor"] is None:
+            break
+        request = request | {"cursor": page["cursor"]}
+        if result["matched"]:
+            request.pop("upsert", None)
+    # Buffer nothing before the last page, so that a statement that fails has no effect.
+    run.buffer_lines(writes)
+    return result | {name: page[name] for name in ("upserted_id", "document")}
