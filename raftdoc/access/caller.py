@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field, replace
+from hashlib import blake2b
 from typing import Final, Literal, NamedTuple
 
 from raftdoc.access.grants import Verb
@@ -78,6 +79,16 @@ class Caller:
             return self
         is_same = earlier.rights.unbound is (self.rights.unbound or self.rights)
         return self.with_rights(earlier.rights if is_same else self.rights.with_bindings(earlier.rights.bindings))
+
+
+def digest_bound_values(caller: Caller) -> str:
+    """Return a digest of the claims and the lookup results that a caller's row filters use, or "" if there are none."""
+    rights = caller.rights
+    if not (rights.bindings or (rights.has_filters and caller.identity.claims_json)):
+        return ""
+    return blake2b(
+        repr((sorted(rights.bindings.items()), caller.identity.claims_json)).encode(), digest_size=12
+    ).hexdigest()
 
 
 def is_administrator(caller: Caller | None) -> bool:

@@ -67,7 +67,7 @@ from raftdoc.api.protocol.request_fields import (
     parse_restore_attempt,
     parse_turn_ticket,
 )
-from raftdoc.api.protocol.responses import format_state_headers
+from raftdoc.api.protocol.responses import format_rights_header, format_state_headers
 from raftdoc.api.protocol.rights import check_rights
 from raftdoc.api.protocol.sessions import ADMIN_PAGE_HEADER, apply_session_cookie
 from raftdoc.api.protocol.signed_urls import SIGNATURE_PARAMETER, FileAction, verify_signature
@@ -295,6 +295,7 @@ class Dispatcher:
         is_users_read = call.request.caller is not None and not call.route.is_write
         rights_index = self._authenticator.catalog_index_of_rights(call.request.caller) if is_users_read else 0
         state = format_state_headers(call.request, self._renamed_at, rights_index) + call.snapshot_header
+        state += format_rights_header(call.request) if rights_index and call.message.method == "POST" else ""
         has_hopped = call.request.leader not in (None, self._node) and call.route.scope_length > 1
         state += self._format_shard_key_header(*call.parameters[:2]) if has_hopped else ""
         fields = f"{fields}{state}X-Request-Id: {call.request_id or self._assign_request_id(call)}\r\n"

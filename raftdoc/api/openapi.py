@@ -115,6 +115,7 @@ RESPONSE_HEADERS: Final[dict[str, tuple[str, Schema]]] = {
         {"type": "string", "pattern": "^[0-9]+:[0-9]+(,[0-9]+:[0-9]+)*$"},
     ),
     "Raftdoc-Leader": ("The leader of the group that answered.", {"type": "string"}),
+    "Raftdoc-Rights": ("The claims and memberships that a query has read with, for its commit.", {"type": "string"}),
     "Raftdoc-Shard-Key": ("The shard key of the collection, if another node leads the shard.", {"type": "string"}),
     "Raftdoc-Snapshot": ("With `Prefer: snapshot`: a snapshot in which the result holds.", {"type": "string"}),
     "Raftdoc-Staleness": ("The maximum age of the state of a stale read.", {"type": "string"}),
@@ -146,7 +147,7 @@ RESPONSE_HEADERS: Final[dict[str, tuple[str, Schema]]] = {
 }
 
 _COMMON_RESPONSE_HEADERS: Final = ("Raftdoc-Node", "X-Request-Id", "Cache-Control")
-_STATE_HEADERS: Final = ("Raftdoc-Index", "Raftdoc-Leader", "Raftdoc-Shard-Key", "Raftdoc-Snapshot")
+_STATE_HEADERS: Final = ("Raftdoc-Index", "Raftdoc-Leader", "Raftdoc-Rights", "Raftdoc-Shard-Key", "Raftdoc-Snapshot")
 _REQUEST_HEADERS_BY_ACCESS: Final = {
     AccessKind.READ: ("Raftdoc-Consistency", "Raftdoc-Max-Staleness", "Raftdoc-Min-Index", "Prefer"),
     AccessKind.WRITE: ("Raftdoc-Consistency", "Idempotency-Key", "Idempotency-Scope", "Prefer"),

@@ -32,9 +32,12 @@ from raftdoc.routing.requests import Request
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.commands.ops import decode, reencode_transaction
 from raftdoc.statemachine.documents.guards import check_size_with_grants, encode_rules_guard, parse_grant_filter
+from raftdoc.statemachine.documents.update_changes import ParsedChange
 from raftdoc.statemachine.documents.update_steps import (
     ChangeKind,
     EncodedChange,
+    StepKind,
+    WriteStep,
     change_position_of,
     decode_results,
     encode_results,
@@ -278,12 +281,30 @@ def authorize_writes(request: Request, database: str, pending: bytes) -> bytes:
         return add_write_guards(request, database, pending)
     fields = decode(pending)
     changes = [*fields.changes]
-    for number, step in fields.writes:
-        if (position := change_position_of(step)) is not None:
-            changes[position] = add_row_filter_if_conditional(
-                request, database, fields.collections[number], changes[position]
-            )
+    writes = [(fields.collections[number], step, change_position_of(step)) for number, step in fields.writes]
+    revealed = {
+        (name, step[1])
+        for name, step, position in writes
+        if position is not None and may_reveal(request, database, name, step, changes[position])
+    }
+    for name, step, position in writes:
+        # Safety: a pending update must not show a hidden document to its read, because it may never be committed. A
+        # later write of the document sees what the first one has left.
+        restrict = restrict_to_readable if (name, step[1]) in revealed else add_row_filter_if_conditional
+        revealed.discard((name, step[1]))
+        if position is not None:
+            changes[position] = restrict(request, database, name, changes[position])
     return add_write_guards(request, database, reencode_transaction(fields._replace(changes=changes)))
+
+
+def may_reveal(request: Request, database: str, collection: str, step: WriteStep, change: EncodedChange | None) -> bool:
+    """Return whether a write is an update that may make a hidden document match the caller's row filter."""
+    if step[0] != StepKind.UPDATE or change is None or may_read_own_writes(request, database, collection):
+        return False
+    if (row_filter := row_filter_of(request, database, collection)) is None:
+        return False
+    changed = ParsedChange(change, bytes_max=0, now_ms=0).written_fields
+    return changed is None or row_filter.fields is None or not changed.isdisjoint(row_filter.fields)
 
 
 def can_see(request: Request, database: str, collection: str | None = None) -> bool:

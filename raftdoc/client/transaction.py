@@ -209,7 +209,16 @@ class TransactionAttempts:
             options = options.changed({"idempotency_key": self._next_run_key()})
         turn, self._turn = self._turn, ""
         try:
-            await commit(self._caller, self._database, options, run.writes, run.all_checks(), answer=kept, turn=turn)
+            await commit(
+                self._caller,
+                self._database,
+                options,
+                run.writes,
+                run.all_checks(),
+                answer=kept,
+                turn=turn,
+                headers=run.preferences,
+            )
         except TransactionConflict as conflict:
             self._run_count += 1
             self._turn = (conflict.problem or {}).get("turn", "")
@@ -255,7 +264,7 @@ class TransactionAttempts:
             if run.is_cancelled or not run.checks or run.moment_count < 2 or run.has_read_one_state:
                 return False
             options = run.next_call_options().changed({"idempotency_key": None})
-            await commit(self._caller, self._database, options, [], run.all_checks())
+            await commit(self._caller, self._database, options, [], run.all_checks(), headers=run.preferences)
         except TransactionConflict as conflict:
             await self._back_off(conflict)
             return True
@@ -378,6 +387,7 @@ async def commit(
     *,
     answer: object = None,
     turn: str | None = None,
+    headers: Sequence[tuple[str, str]] = (),
 ) -> list[JsonObject]:
     """Send a commit request in the format of the HTTP API, and return the result of each write.
 
@@ -387,7 +397,7 @@ async def commit(
     body = encode(members, typed=options.typed)
     path = build_path("dbs", database, "txn")
     prefer = [] if turn is None else [("Prefer", f"turn={turn}" if turn else "turn")]
-    details = {"database": database, "body": body, "conditions": prefer, "has_turn": bool(turn)}
+    details = {"database": database, "body": body, "conditions": [*prefer, *headers], "has_turn": bool(turn)}
     done = await caller.call("POST", path, options, is_write=True, is_check_only=not writes, **details)
     results: list[JsonObject] = done.member("results", list)
     return read_documents(results, options)

@@ -239,6 +239,7 @@ class TransactionRead:
                 # expression fails on a document).
                 self._add_commit_check(path, details, error.as_of)
             raise
+        run.record_rights(response)
         index, self.verdict = response.fields.get("Raftdoc-Index", ""), response.fields.get(SNAPSHOT_HEADER)
         # Each additional group responded at a different point in time.
         run.moment_count += max(len(indexes_of_documents(index)) - 1, 0)

@@ -12,7 +12,7 @@ from typing import Any, Final
 
 import orjson
 
-from raftdoc.client.call import build_path
+from raftdoc.client.call import Response, build_path
 from raftdoc.client.caller import RequestSender
 from raftdoc.client.checkout import IN_UPLOAD
 from raftdoc.client.errors import DeadlineExceeded, InvalidUse, RaftdocError
@@ -75,6 +75,8 @@ class TransactionRun:
         self.collations: dict[str, Json] = {}
         """The default collation of each collection, keyed by the path of the query endpoint."""
         self.checks_bytes = 0
+        self._rights: set[str] = set()
+        """The digests of the claims and memberships that the queries have read with."""
         self._seen: dict[str, tuple[str, dict[bytes, Json]]] = {}
         """For each collection: the oldest state read by a query that saw buffered updates, and the ids of those
         updates.
@@ -176,9 +178,9 @@ class TransactionRun:
             build_path("dbs", self.database, "snapshots"),
             b"" if checks is None else encode({"checks": checks}),
         )
-        response = await self.caller.call(
-            "POST", path, self.next_call_options(), database=self.database, body=body, has_turn=self.has_turn
-        )
+        details = {"database": self.database, "body": body, "conditions": self.preferences, "has_turn": self.has_turn}
+        response = await self.caller.call("POST", path, self.next_call_options(), **details)
+        self.record_rights(response)
         return response.member("at", str)
 
     async def check_classes(self) -> None:
@@ -190,6 +192,15 @@ class TransactionRun:
             # What the run writes to the collection without a class may not fit the schema of one.
             if kind is not None and (name, None) not in self.written_classes:
                 await self.caller.schemas.check(self.caller.call, self.database, name, kind, self.next_call_options())
+
+    def record_rights(self, response: Response) -> None:
+        if digest := response.fields.get("Raftdoc-Rights"):
+            self._rights.add(digest)
+
+    @property
+    def preferences(self) -> list[tuple[str, str]]:
+        """The headers to send with the checks. If the reads had different rights, no digest matches."""
+        return [("Prefer", f"rights={'_'.join(self._rights)}")] if self._rights else []
 
     def copy_as_json(self, value: object) -> Any:
         """Return a JSON-typed copy of a value, which is not affected by the caller's later changes."""

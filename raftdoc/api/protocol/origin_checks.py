@@ -33,9 +33,8 @@ ALLOWED_HEADERS: Final = (
 )
 EXPOSED_HEADERS: Final = (
     "Accept-Ranges, Content-Disposition, Content-Range, ETag, Idempotency-Expires, Idempotency-Replayed, Location, "
-    "Raftdoc-Index, Raftdoc-Leader, Raftdoc-Node, Raftdoc-Shard-Key, Raftdoc-Snapshot, Raftdoc-Staleness, "
-    "Raftdoc-Violation, Repr-Digest, "
-    "Retry-After, WWW-Authenticate, X-Request-Id"
+    "Raftdoc-Index, Raftdoc-Leader, Raftdoc-Node, Raftdoc-Rights, Raftdoc-Shard-Key, Raftdoc-Snapshot, "
+    "Raftdoc-Staleness, Raftdoc-Violation, Repr-Digest, Retry-After, WWW-Authenticate, X-Request-Id"
 )
 PREFLIGHT_MAX_AGE_S: Final = 600
 

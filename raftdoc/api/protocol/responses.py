@@ -12,6 +12,7 @@ from urllib.parse import quote
 
 import orjson
 
+from raftdoc.access.caller import digest_bound_values
 from raftdoc.api.protocol.exchange import JSON_HEADER, Call, Response
 from raftdoc.document import DocumentId
 from raftdoc.http.urls import EMPTY_OR_DOT_SEGMENTS
@@ -38,6 +39,12 @@ def http_date(time_s: int) -> str:
 
 def json_response(value: Mapping[str, Any], status: int = 200, fields: str = "") -> Response:
     return Response(status, JSON_HEADER + fields, orjson.dumps(value))
+
+
+def format_rights_header(request: Request) -> str:
+    """Return the header line that tells a transaction with which claims and memberships it has read, if it has any."""
+    digest = "" if request.caller is None else digest_bound_values(request.caller)
+    return f"Raftdoc-Rights: {digest}\r\n" if digest else ""
 
 
 def format_state_headers(request: Request, renamed_at: Callable[[GroupId], Index | None], rights_index: int = 0) -> str:

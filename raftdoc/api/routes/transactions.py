@@ -5,11 +5,13 @@ POST /v1/dbs/{db}/snapshots: returns a snapshot that the reads of a transaction 
 
 from __future__ import annotations
 
+import re
 from collections.abc import Awaitable
 from contextlib import suppress
 from functools import partial
 from typing import Any, Final, NamedTuple
 
+from raftdoc.access.caller import digest_bound_values
 from raftdoc.api.operation import (
     DATABASE_PATH,
     POST,
@@ -74,6 +76,7 @@ from raftdoc.statemachine.draft import DraftOrder
 from raftdoc.statemachine.transactions import checks
 from raftdoc.statemachine.transactions.transaction_limits import LARGE_LIMITS
 
+_PREFERS_RIGHTS: Final = re.compile(r"(?:^|,)\s*rights=(\w+)\s*(?:,|$)", re.IGNORECASE)
 CHECK_CONDITIONS: Final = ("etag", "absent", "filter")
 CHECK_FIELDS: Final = frozenset({"collection", "id", "since", "projection", *CHECK_CONDITIONS})
 
@@ -191,7 +194,11 @@ class TransactionRoutes:
         checked = await self._parser.parse(_parse_snapshot_checks, call.body, call.request.deadline_ns)
         if checked is None:
             at = (await self._database.history.take_snapshot(call.request, database)).indexes
-        elif not (at := await self._database.transaction_snapshots.refresh(call.request, database, checked)):
+        elif not (
+            at := await self._database.transaction_snapshots.refresh(
+                call.request, database, self._mark_changed_rights(call, checked)
+            )
+        ):
             raise Conflict("no snapshot is known in which all checks hold")
         call.request.indexes = at
         rights_index = self._database.access.catalog_index_of_rights(call.request.caller)
@@ -214,12 +221,37 @@ class TransactionRoutes:
             return BulkResult([])
         try:
             return await self._database.commit_transaction(
-                call.request, database, checked, writes, bytes_max=self._bytes_max, answer=answer, turn=turn
+                call.request,
+                database,
+                self._mark_changed_rights(call, checked),
+                writes,
+                bytes_max=self._bytes_max,
+                answer=answer,
+                turn=turn,
             )
         except TransactionConflict as conflict:
             if conflict.turn is not None and not call.channel.is_open:
                 self._database.turns.release(turn)
             raise
+
+    def _mark_changed_rights(self, call: Call, checked: list[TransactionCheck]) -> list[TransactionCheck]:
+        """Treat the queries as read under earlier grants if the caller's memberships or claims may have changed since.
+
+        Safety: such a query may have seen documents that the row filter hides now, so its check cannot use that filter.
+        """
+        if (caller := call.request.caller) is None:
+            return checked
+        if sent := _PREFERS_RIGHTS.search(call.header(b"prefer")):
+            has_changed = sent[1] != digest_bound_values(caller)
+        else:
+            # With shards, the wider check would fail in every run if the query has not read all of them.
+            record = self._database.record_of(call.parameters[0])
+            has_changed = bool(caller.rights.bindings) and record is not None and not record.parts
+        return (
+            [each._replace(check=checks.with_unknown_rights(each.check)) for each in checked]
+            if has_changed
+            else checked
+        )
 
     async def _build_response_in_thread(
         self, call: Call, writes: list[TransactionWrite], done: Awaitable[BulkResult[StepResult]]

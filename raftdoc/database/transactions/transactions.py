@@ -16,15 +16,15 @@ from raftdoc.auth.permissions import (
     grant_filter_of,
     includes_grant_filter,
     may_read_own_writes,
+    may_reveal,
     redact_outcome,
     restrict_to_readable,
-    row_filter_of,
 )
 from raftdoc.cluster.services import NodeServices
 from raftdoc.database.reads.documents import DocumentReads
 from raftdoc.database.reads.queries import QueryRunner
 from raftdoc.database.statements.commits import ON_LOOP_STEPS_MAX, TransactionCheck, TransactionWrite
-from raftdoc.database.statements.items import BulkItem, BulkResult, encode_items, restrict_items_to_rights
+from raftdoc.database.statements.items import BulkResult, encode_items, restrict_items_to_rights
 from raftdoc.database.transactions.cross_shard import CrossShardTransactions
 from raftdoc.database.waits.turns import Turn
 from raftdoc.database.writes.predecessors import PreSplitAttempt, PreSplitKeyLookup
@@ -41,7 +41,6 @@ from raftdoc.routing.requests import Request
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.commands.reclaiming import has_only_deletes
 from raftdoc.statemachine.documents import update_steps
-from raftdoc.statemachine.documents.update_changes import ParsedChange
 from raftdoc.statemachine.documents.update_steps import (
     ChangeKind,
     StepKind,
@@ -319,7 +318,8 @@ def _protect_hidden_documents(
     revealed = {
         (name, item.step[1])
         for name, item in writes
-        if (name in queried or (name, item.step[1]) in absent) and _may_reveal(request, database, name, item)
+        if (name in queried or (name, item.step[1]) in absent)
+        and may_reveal(request, database, name, item.step, item.change)
     }
     written = set[tuple[str, bytes]]()
     spared = []
@@ -333,16 +333,6 @@ def _protect_hidden_documents(
         spared.append(_restrict_to_visible(request, database, write) if may_be_misled and is_unsafe else write)
         written.add(document)
     return spared
-
-
-def _may_reveal(request: Request, database: str, collection: str, item: BulkItem) -> bool:
-    """Return whether a write is an update that may make a hidden document match the caller's row filter."""
-    if item.step[0] != StepKind.UPDATE or item.change is None or may_read_own_writes(request, database, collection):
-        return False
-    if (row_filter := row_filter_of(request, database, collection)) is None:
-        return False
-    changed = ParsedChange(item.change, bytes_max=0, now_ms=0).written_fields
-    return changed is None or row_filter.fields is None or not changed.isdisjoint(row_filter.fields)
 
 
 def _restrict_to_visible(request: Request, database: str, write: TransactionWrite) -> TransactionWrite:

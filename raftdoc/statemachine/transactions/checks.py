@@ -30,7 +30,7 @@ from typing import Any, Final
 
 from raftdoc.document import JsonValue
 from raftdoc.document.json_writer import encode_json
-from raftdoc.ids import GroupId, Index
+from raftdoc.ids import CATALOG_GROUP, GroupId, Index
 from raftdoc.read_sets.projections import ReadProjection
 from raftdoc.statemachine.documents.depth import encode_for_apply
 
@@ -63,6 +63,13 @@ def unchanged_check(
 ) -> Check:
     check = int(CheckKind.SINCE), None if filter is None else encode_for_apply(filter, encode_json), tuple(indexes)
     return check if projection is None else (*check, None, projection)
+
+
+def with_unknown_rights(check: Check) -> Check:
+    """Return a check whose read, if it is a query, appears to be older than every change of access."""
+    if check[0] != CheckKind.SINCE:
+        return check
+    return *check[:2], tuple((dict(check[2]) | {CATALOG_GROUP: 0}).items()), *check[3:]
 
 
 def projection_of(check: Sequence[Any]) -> ReadProjection | None:
