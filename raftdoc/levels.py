@@ -223,3 +223,5 @@ class Feature:
     """The conditions and operators of a write by id follow the default collation of its collection."""
     COMPUTED_UPDATES: Final = 7
     """Every node accepts a line that stores the computed result of an update, so a dry run may return one."""
+    STATEMENT_TIMES: Final = 7
+    """The writes of a driver's transaction carry the times of its statements, for validators and grants."""

@@ -220,8 +220,10 @@ def add_write_guards(request: Request, database: str, command: bytes) -> bytes:
     caller = request.caller
     has_filters = caller is not None and caller.rights.has_filters
     bytes_max = None if caller is None else caller.document_bytes_max
-    now_ms = request.now_ms if request.now_ms and _contains_date(command, request.now_ms) else None
-    if (request.validates and not (has_filters or bytes_max or now_ms)) or not commands.writes_documents(command):
+    times_ms = request.write_times_ms
+    if request.now_ms and _contains_date(command, request.now_ms):
+        times_ms = times_ms or (request.now_ms,)
+    if (request.validates and not (has_filters or bytes_max or times_ms)) or not commands.writes_documents(command):
         return command
 
     def guard_for_collection(collection: str) -> bytes | None:
@@ -246,7 +248,7 @@ def add_write_guards(request: Request, database: str, command: bytes) -> bytes:
         validates,
         rules=rules_for_collection,
         document_bytes_max=bytes_max,
-        now_ms=now_ms,
+        times_ms=times_ms,
     )
 
 

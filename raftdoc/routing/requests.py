@@ -221,6 +221,8 @@ class Request(ResponseMetadata):
     """Stops a write between its steps. None for an atomic write, and for a read that has not been cancelled."""
     now_ms: int | None = None
     """The value of `$$NOW` in all shards and stages. If None, each step reads the clock."""
+    write_times_ms: Sequence[int] = ()
+    """In the commit of a driver's transaction, the times that its statements may have stored."""
     barriers: dict[GroupId, object] | None = None
     """The local replicas that have passed a read barrier for one step, and need none for later steps.
 

@@ -140,6 +140,8 @@ class DatabaseSlice:
     """Whether the current command belongs to a restore. Capped collections evict nothing during a restore."""
     pending_evictions: list[tuple[Collection, OrderIndex, int]] | None = None
     """The arguments of `evict_over_cap` for each insert of the current transaction. If None, an insert evicts."""
+    pending_times_ms: Sequence[int] = ()
+    """In a draft, the times of the statements that have made its writes."""
     permits: Permits = NO_PERMITS
     ledger: ClaimLedger | None = None
     """The current command's ledger, if the command writes to a collection with claims."""

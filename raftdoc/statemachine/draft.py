@@ -63,9 +63,12 @@ class DraftOrder(NamedTuple):
     """(collection, id key, position of the document's last insert in the transaction, from 1). With the position 0, a
     document stays where it is stored, even if the writes delete and insert it.
     """
+    times_ms: Sequence[int] = ()
+    """The times of the transaction's statements, at which validators accept its writes too."""
 
     def encode(self) -> bytes:
-        return b"".join([ORDER_PREFIX, msgpack.packb(self)])
+        # A node of 0.6.0 rejects the last field.
+        return b"".join([ORDER_PREFIX, msgpack.packb(self if self.times_ms else self[:-1])])
 
 
 class DraftSlice(DatabaseSlice):
@@ -206,7 +209,8 @@ class Draft:
         """Add missing collections. Return the (collection, id key, sequence number) to assign after the writes."""
         target, staged, numbers = self._target, self._target.staged, []
         has_order = writes.answer is not None and writes.answer.startswith(ORDER_PREFIX)
-        ordered, positions = msgpack.unpackb(writes.answer.removeprefix(ORDER_PREFIX)) if has_order else DraftOrder()
+        fields = msgpack.unpackb(writes.answer.removeprefix(ORDER_PREFIX)) if has_order else ()
+        ordered, positions, target.pending_times_ms = DraftOrder(*fields)
         for id_, name in enumerate(writes.collections, FIRST_DRAFT_COLLECTION_ID):
             if (self.creates_collections or name in ordered) and target.collection(name) is None:
                 target.add_collection(name, id_, staged.time_ms, ORDERED_OPTIONS if name in ordered else EMPTY_OPTIONS)

@@ -139,7 +139,7 @@ class CommandWriter:
             collections = (collection,) if collection else commands.bulk_size(command)[0]
             if limits_writes(request, database, collections):
                 return self._write_in_bucket(request, command, names, after)
-        if request.caller is not None or not request.validates or request.now_ms:
+        if request.caller is not None or not request.validates or request.now_ms or request.write_times_ms:
             command = add_write_guards(request, database, command)
         return self._route(request, command, names, after)
 

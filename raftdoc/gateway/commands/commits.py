@@ -22,6 +22,7 @@ from raftdoc.errors import (
     NotFound,
     OutcomeUnknown,
     RaftdocError,
+    SchemaViolation,
     TooLarge,
     TransactionConflict,
 )
@@ -353,6 +354,9 @@ class CommitCommands:
                 # same way.
                 detail = f"the commit cannot check a filter of the transaction: {error.detail}"
                 raise InvalidQuery(detail, pointer="", mongo_code=error.mongo_code) from None
+            if isinstance(error, SchemaViolation):
+                # The checks have held, so the validator has changed or depends on the time. A rerun would fail again.
+                raise
             # Every write was valid when it was buffered, so this is a conflict with another client.
             self._followed.pop(transaction.database, None)
             raise write_conflict_error(error) from None
@@ -379,7 +383,7 @@ class CommitCommands:
         self._transactions.fail(command, failure)
 
     async def _commit(self, request: Request, transaction: OpenTransaction, writes: Sequence[TransactionWrite]) -> None:
-        request.bound_to = transaction.record
+        request.bound_to, request.write_times_ms = transaction.record, transaction.times_ms
         session = encode_session(transaction.key)
         checked = transaction.checks
         if transaction.holding_turn is not None:

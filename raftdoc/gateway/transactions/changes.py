@@ -64,6 +64,11 @@ def has_same_matches(plan: UpdatePlan, changed: Set[str] | None) -> bool:
     return plan.sort is None or changed.isdisjoint([field.path[0] for field in plan.sort.fields])
 
 
+def may_store_time(wanted: UpdateSpec) -> bool:
+    """Return whether a statement has `$currentDate`, or is a pipeline, which may use `$$NOW`."""
+    return isinstance(wanted.update, list) or (isinstance(wanted.update, dict) and CURRENT_DATE in wanted.update)
+
+
 def build_plans(specs: Sequence[UpdateSpec], now_ms: int, seed: int) -> list[UpdatePlan]:
     """Return the plan of the first statement, and the plans of the next ones if one search can serve them all.
 

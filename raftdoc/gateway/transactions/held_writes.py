@@ -48,6 +48,7 @@ from raftdoc.gateway.transactions.changes import (
     compute_statements,
     has_same_matches,
     make_shared_search,
+    may_store_time,
 )
 from raftdoc.gateway.transactions.first_committer import (
     check_holder,
@@ -79,6 +80,7 @@ from raftdoc.gateway.transactions.write_conflicts import (
 )
 from raftdoc.gateway.transactions.write_set import BufferedWrite, WriteSet
 from raftdoc.ids import GroupId
+from raftdoc.levels import Feature
 from raftdoc.limits import LIST_BYTES_MAX, LIST_LIMIT_MAX, MIB
 from raftdoc.node.parser import InputParser
 from raftdoc.node.tenants import yield_to_others
@@ -147,6 +149,8 @@ class TransactionWriteBuffer:
         if wanted.following and transaction.unchecked and transaction.unchecked.statement_count > 1:
             await yield_to_others()
         plans = await self._build_plans(transaction, command, collection, wanted)
+        if self._database.level >= Feature.STATEMENT_TIMES and any(map(may_store_time, (wanted, *wanted.following))):
+            transaction.record_time(plans[0].now_ms)
         computed: list[BufferedStatement] = []
         if len(plans) > 1:
             # An error of the shared search may belong to any of the statements.
@@ -495,7 +499,7 @@ class TransactionWriteBuffer:
         """Try writes on a private copy of the current state or of a snapshot. Return the first failure, or None."""
         collection, earlier = written.collection, written.find_prerequisite_writes(writes, moves)
         pending = await self._pending.encode_writes(
-            earlier + [TransactionWrite(collection, each.item) for each in writes]
+            earlier + [TransactionWrite(collection, each.item) for each in writes], transaction, keeps_order=False
         )
         request, ids = command.build_step_request(), [write.item.id for write in writes]
         request.at, try_here = at, self._database.precommit_checks.dry_run_locally

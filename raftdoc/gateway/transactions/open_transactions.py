@@ -64,6 +64,8 @@ HELD_BYTES_MAX: Final = 256 * MIB
 """The memory limit for the writes, pre-images, filters and queued commands of all open transactions."""
 UNIQUE_VALUE_OVERHEAD_BYTES: Final = 100
 """The memory charged for a unique value, besides its key."""
+STATEMENT_TIMES_MAX: Final = 64
+"""A document that is invalid at the time of the commit is validated again for each of these times."""
 CONTENDED_NS: Final = 10 * NS_PER_S
 """How long a collection counts as contended after a rerun. If that prevents all conflicts, it costs one rerun."""
 
@@ -141,6 +143,8 @@ class OpenTransaction:
     moment_count: int = 0
     """The number of points in time that the reads observed. Each read, and each shard of a read, may differ."""
     writes: list[TransactionWrite] = field(default_factory=list)
+    times_ms: list[int] = field(default_factory=list)
+    """The times of the latest statements that may have stored theirs. See `record_time`."""
     has_driver: Callable[[], bool] | None = None
     """Returns whether the driver may still continue the transaction.
 
@@ -235,6 +239,11 @@ class OpenTransaction:
     @property
     def step_count(self) -> int:
         return len(self.reads) + len(self.writes)
+
+    def record_time(self, now_ms: int) -> None:
+        """Let validators and grants take a statement's time as the present, although its writes are applied later."""
+        if now_ms not in self.times_ms:
+            self.times_ms = [*self.times_ms[1 - STATEMENT_TIMES_MAX :], now_ms]
 
     def stop_writing(self) -> None:
         """Release the write intents and the turn."""

@@ -324,14 +324,17 @@ class TransactionReader:
         search.reads = search.limit = None
         return await self.prepare_read(transaction, command, collection, search.read.body)
 
-    async def encode_writes(self, writes: list[TransactionWrite], transaction: OpenTransaction | None = None) -> bytes:
-        """Encode pending writes. With their `transaction`, a read sees the documents in their insertion order."""
+    async def encode_writes(
+        self, writes: list[TransactionWrite], transaction: OpenTransaction, *, keeps_order: bool = True
+    ) -> bytes:
+        """Encode pending writes. With `keeps_order`, a read sees the documents in their insertion order."""
         # Take the write sets now, because the transaction drops them if it expires during the encoding.
-        written = {} if transaction is None else transaction.written
-        ordered = [name for name in written if transaction and transaction.keeps_order[name]]
+        written, times_ms = transaction.written if keeps_order else {}, transaction.times_ms
+        ordered = [name for name in written if transaction.keeps_order[name]]
 
         def encode() -> bytes:
-            order = DraftOrder(ordered, [*find_insert_positions(written, writes)]).encode() if written else None
+            positions = [*find_insert_positions(written, writes)] if written else []
+            order = DraftOrder(ordered, positions, times_ms).encode() if written or times_ms else None
             return encode_transaction([], writes, bytes_max=self._bytes_max, answer=order)
 
         return await self._database.aside_if_large(0, encode, is_brief=len(writes) <= INLINE_ENCODE_DOCUMENTS_MAX)

@@ -175,7 +175,7 @@ def wrap_with_guards(
     *,
     rules: Callable[[str], bytes | None] | None = None,
     document_bytes_max: int | None = None,
-    now_ms: int | None = None,
+    times_ms: Sequence[int] = (),
 ) -> bytes:
     """Wrap a write command with the access filters of a user who may write only some documents.
 
@@ -197,9 +197,9 @@ def wrap_with_guards(
             guards = *guards, (RULES_GUARD_PREFIX + name, encoded_rules)
     if validates is not None and not any(map(validates, names)):
         guards = *guards, (SKIP_VALIDATION_GUARD, b"")
-    for name, number in ((SIZE_GUARD, document_bytes_max), (TIME_GUARD, now_ms)):
-        if number:
-            guards = *guards, (name, b"%d" % number)
+    for name, numbers in ((SIZE_GUARD, [document_bytes_max] if document_bytes_max else []), (TIME_GUARD, times_ms)):
+        if numbers:
+            guards = *guards, (name, b" ".join([b"%d" % number for number in numbers]))
     if not guards:
         return command
     inner = op, level, None, *fields

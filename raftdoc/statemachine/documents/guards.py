@@ -48,7 +48,7 @@ SKIP_VALIDATION_GUARD: Final = ""
 SIZE_GUARD: Final = "$bytes"
 """The name of the guard that holds `WriteGuards.document_bytes_max`. No collection has a `$` in its name."""
 TIME_GUARD: Final = "$now"
-"""The name of the guard that holds `WriteGuards.now_ms`."""
+"""The name of the guard that holds `WriteGuards.times_ms`. Below `Feature.STATEMENT_TIMES`, it has one time."""
 RULES_GUARD_PREFIX: Final = "$rules "
 """Followed by the name of a collection, the name of the guard that holds its `RulesGuard`."""
 
@@ -79,8 +79,8 @@ class WriteGuards(NamedTuple):
     validates: bool = True
     document_bytes_max: int = 0
     """The size above which the sender may not create or enlarge a document, or 0 if there is no such limit."""
-    now_ms: int = 0
-    """The time that the proposer used for `$$NOW` or `$currentDate` in the command's documents, or 0."""
+    times_ms: Sequence[int] = ()
+    """The times that the proposer used for `$$NOW` or `$currentDate` in the command's documents."""
     rules: Mapping[str, RulesGuard] = {}
 
     def is_unwritable(self, collection: str, stored: bytes | None) -> bool:
@@ -237,8 +237,8 @@ def parse_guards(staged: StagedWrites, guards: Sequence[tuple[str, bytes]]) -> W
         raise CommandRejected(Outcome("access_denied", data={"detail": error.detail}, time_ms=staged.time_ms)) from None
     terms = dict(guards)
     rules = {name: _decode_rules(terms[key]) for name in filters if (key := RULES_GUARD_PREFIX + name) in terms}
-    bytes_max, now_ms = int(terms.get(SIZE_GUARD, 0)), int(terms.get(TIME_GUARD, 0))
-    return WriteGuards(staged, filters, SKIP_VALIDATION_GUARD not in terms, bytes_max, now_ms, rules)
+    bytes_max, times_ms = int(terms.get(SIZE_GUARD, 0)), [*map(int, terms.get(TIME_GUARD, b"").split())]
+    return WriteGuards(staged, filters, SKIP_VALIDATION_GUARD not in terms, bytes_max, times_ms, rules)
 
 
 def _is_folder_of_name(file: bytes) -> bool:

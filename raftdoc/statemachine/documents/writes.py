@@ -115,7 +115,8 @@ def _list_earlier_times(target: DatabaseSlice) -> list[int]:
     """Return the times, other than the entry's, that the current command may have stored as the time of its write."""
     if target.staged.progress.feature_level < Feature.GUARD_TERMS:
         return []
-    return [*filter(None, (target.permits.now_ms, target.guards and target.guards.now_ms))]
+    guarded = () if target.guards is None else target.guards.times_ms
+    return [*filter(None, (target.permits.now_ms, *guarded, *target.pending_times_ms))]
 
 
 def evict_over_cap(target: DatabaseSlice, collection: Collection, order: OrderIndex, inserted_bytes: int) -> None:
