@@ -7,7 +7,7 @@ the new document.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Container, Iterator
 from dataclasses import replace
 from functools import partial
 from hashlib import blake2b
@@ -283,20 +283,38 @@ def authorize_writes(request: Request, database: str, pending: bytes) -> bytes:
         return add_write_guards(request, database, pending)
     fields = decode(pending)
     changes = [*fields.changes]
+    for number, step in fields.writes:
+        if (position := change_position_of(step)) is not None:
+            changes[position] = add_row_filter_if_conditional(
+                request, database, fields.collections[number], changes[position]
+            )
+    return add_write_guards(request, database, reencode_transaction(fields._replace(changes=changes)))
+
+
+def keep_documents_hidden(request: Request, database: str, pending: bytes, read: Container[str] | None) -> bytes:
+    """Return pending writes that fail if they would reveal a hidden document in one of the collections of a read.
+
+    Safety: the caller need not commit them, so it would see the document without leaving a trace. `read` is None if the
+    read may use any collection.
+    """
+    fields = decode(pending)
+    changes = [*fields.changes]
     writes = [(fields.collections[number], step, change_position_of(step)) for number, step in fields.writes]
     revealed = {
         (name, step[1])
         for name, step, position in writes
-        if position is not None and may_reveal(request, database, name, step, changes[position])
+        if position is not None
+        and (read is None or name in read)
+        and may_reveal(request, database, name, step, changes[position])
     }
+    if not revealed:
+        return pending
     for name, step, position in writes:
-        # Safety: a pending update must not show a hidden document to its read, because it may never be committed. A
-        # later write of the document sees what the first one has left.
-        restrict = restrict_to_readable if (name, step[1]) in revealed else add_row_filter_if_conditional
+        # Only the first write of a document matters. A later one sees what the transaction itself has stored.
+        if (name, step[1]) in revealed and position is not None:
+            changes[position] = restrict_to_readable(request, database, name, changes[position])
         revealed.discard((name, step[1]))
-        if position is not None:
-            changes[position] = restrict(request, database, name, changes[position])
-    return add_write_guards(request, database, reencode_transaction(fields._replace(changes=changes)))
+    return reencode_transaction(fields._replace(changes=changes))
 
 
 def may_reveal(request: Request, database: str, collection: str, step: WriteStep, change: EncodedChange | None) -> bool:

@@ -16,7 +16,7 @@ from typing import Any, Final, TypeAlias, TypeVar
 import orjson
 
 from raftdoc.access import staging
-from raftdoc.auth.permissions import can_read_all, can_see, require_rename
+from raftdoc.auth.permissions import can_read_all, can_see, keep_documents_hidden, require_rename
 from raftdoc.database import rpcs
 from raftdoc.database.bulks.kinds import InsertBulk, InsertItems, OperationBulk
 from raftdoc.database.changes.batches import FeedBatch
@@ -68,6 +68,7 @@ from raftdoc.query.reads.answers import ReadWork, make_find_work
 from raftdoc.query.reads.prepared import PreparedRead, needs_default_collation
 from raftdoc.query.reads.requests import parse_find
 from raftdoc.query.values.collation import contains_string, specification_of
+from raftdoc.read_sets.dependencies import joined_collections, uses_synonyms
 from raftdoc.routing.directory import database_machine
 from raftdoc.routing.fast_path import MaybeAwaitable, maybe_await
 from raftdoc.routing.requests import Request
@@ -353,7 +354,14 @@ class DocumentStore:
             DefaultCollation: the collection has a default collation, and the query specifies none.
         """
         if isinstance(work, PreparedRead) and work.value.pending is not None:
-            commands.check_proposable(work.value.pending, self._directory.cluster_version)
+            commands.check_proposable(pending := work.value.pending, self._directory.cluster_version)
+            if request.caller is not None and request.caller.rights.has_filters:
+                stages = work.value.body.get("pipeline")
+                read = None if uses_synonyms(stages) else {collection, *joined_collections(stages)}
+                pending = await self.aside_if_large(
+                    len(pending), keep_documents_hidden, request, database, pending, read
+                )
+                work = replace(work, value=work.value._replace(pending=pending))
         if isinstance(work, PreparedRead):
             request.last_read = collection, work.value.body.get("pipeline")
         found: ResultT = await self._dispatcher.dispatch(rpcs.QUERY, request, database, collection, work, max_time_ms)

@@ -29,6 +29,7 @@ from raftdoc.query.reads.find import FindQuery
 from raftdoc.query.updates.numbers import TIMESTAMP_TYPE_SPEC
 from raftdoc.statemachine.documents import update_steps
 from raftdoc.statemachine.documents.update_steps import STEPS_MAX, EncodedChange
+from raftdoc.statemachine.transactions.transaction_limits import LARGE_LIMITS
 
 CURRENT_DATE: Final = "$currentDate"
 REPEATED_UPDATE_BYTES_MAX: Final = 512
@@ -177,7 +178,7 @@ def _compute_statement(
     plan: UpdatePlan, found: list[bytes], transaction: OpenTransaction
 ) -> Generator[None, None, BufferedStatement]:
     """Run the step of a statement, and convert its effects to the writes of the commit."""
-    change, limits = _choose_change_to_buffer(plan, found, len(transaction.writes)), transaction.limits
+    change, limits = _choose_change_to_buffer(plan, found, len(transaction.writes)), LARGE_LIMITS
     result, effects = yield from compute_statement(
         plan, found, limits.byte_count if change is None else limits.work_bytes
     )

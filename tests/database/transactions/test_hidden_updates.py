@@ -116,12 +116,31 @@ def test_transaction_runs_again_if_another_client_reveals_its_document(run: Run)
         seen = []
 
         async def claim(txn: Any) -> None:
-            txn["tickets"].update_one({"_id": "hidden"}, CLAIM)
             seen.append([each["n"] for each in await txn["tickets"].find({"next": "bob"}, sort=[("n", 1)]).to_list()])
+            txn["tickets"].update_one({"_id": "hidden"}, CLAIM)
             await tickets.update_one({"_id": "hidden"}, {"$set": {"owner": "bob", "n": 2}})
 
         await desk.transaction(claim)
-        assert seen == [[1, 1], [1, 2]]
+        assert seen == [[1], [1, 2]]
+
+    run(scenario)
+
+
+@pytest.mark.parametrize("is_joined", [False, True])
+def test_pending_update_does_not_show_a_hidden_document_to_a_read(run: Run, is_joined: bool) -> None:
+    async def scenario(tickets: Any, desk: Any) -> None:
+        seen = []
+
+        async def peek(txn: Any) -> None:
+            txn["tickets"].update_one({"_id": "hidden"}, {"$inc": {"n": 1}})
+            txn["tickets"].update_one({"_id": "hidden"}, CLAIM)
+            stages = [{"$unionWith": "tickets"}] if is_joined else [{"$match": {}}]
+            seen.append(await txn["notes" if is_joined else "tickets"].aggregate(stages))
+
+        await desk["notes"].put("note", {"tenant": A, "owner": "bob"})
+        with pytest.raises(NotFound):
+            await desk.transaction(peek)
+        assert seen == []
 
     run(scenario)
 
