@@ -16,7 +16,9 @@ UPDATE_STAGES: Final = frozenset({"$set", "$addFields", "$unset", "$project", "$
 
 async def emulate_dry_run(run: TransactionRun, collection: str, request: JsonObject) -> JsonObject:
     """Read the matching documents, buffer a write of each, and read them again for the result."""
-    selection = {name: request[name] for name in ("filter", "exact_filter", "sort", "collation") if name in request}
+    selection: JsonObject = {
+        name: request[name] for name in ("filter", "exact_filter", "sort", "collation") if name in request
+    }
     before: list[JsonObject] = []
     with missing_is_answer(*(["collection_not_found"] if request.get("upsert") else [])):
         before = await find_documents(run, collection, selection, takes_all=bool(request.get("multi")))
@@ -47,14 +49,17 @@ async def _build_lines(
             raise InvalidUse("this pipeline update needs nodes of raftdoc 0.7.0 in a transaction or a migration")
         # A stage may remove the id, so each result is paired with its id by their order.
         select = [{"$match": {"_id": {"$in": ids}}}, {"$sort": {"_id": 1}}]
-        bodies = [{"pipeline": [*select, *rest], **SIMPLE_COLLATION} for rest in ([{"$project": {"_id": 1}}], update)]
+        bodies = [
+            {"pipeline": [*select, *rest], "collation": SIMPLE_COLLATION}
+            for rest in ([{"$project": {"_id": 1}}], update)
+        ]
         old, new = [(await TransactionRead(run).post(collection, "aggregate", each))["documents"] for each in bodies]
         return [{"replace": named | {"document": document}} for named, document in zip(old, new, strict=True)]
     if not is_operator_condition(update):
         if is_upsert:
             return [{"insert": {"_id": ids[0], **update}}]
         return [{"replace": {"_id": id, "document": update}} for id in ids]
-    fields = {name: request[name] for name in ("update", "array_filters") if name in request}
+    fields: JsonObject = {name: request[name] for name in ("update", "array_filters") if name in request}
     # A commit rejects some conditions, so the filter is repeated only if the update takes something from it.
     if is_upsert or any("$" in path.split(".") for each in update.values() if isinstance(each, dict) for path in each):
         fields |= {"filter": {path: each for path, each in request["filter"].items() if path != "_id"}}

@@ -5,23 +5,30 @@ Requests and results are the plain JSON of the HTTP API.
 
 from __future__ import annotations
 
+from typing import Final
+
 from raftdoc.client.errors import NotFound
 from raftdoc.client.old_statements import emulate_dry_run
 from raftdoc.client.transaction_reads import TransactionRead
 from raftdoc.client.transaction_run import JsonObject, TransactionRun
 
+IMPLIED_FIELDS: Final[dict[str, JsonObject]] = {
+    "update": {},
+    "delete": {"delete": True},
+    "find-and-modify": {"return": "before"},
+}
+"""For each endpoint of a write by filter, what its dry run has to say explicitly."""
+
 
 async def run_statement(run: TransactionRun, collection: str, endpoint: str, body: JsonObject) -> JsonObject:
-    """Perform a request to `update`, `delete` or `find-and-modify`. The result has the fields of each."""
-    implied = {"delete": True} if endpoint == "delete" else {}
-    if endpoint == "find-and-modify":
-        implied = {"return": "before"}
+    """Perform a request to one of these endpoints. The result has the fields of all three responses."""
+    request = IMPLIED_FIELDS[endpoint] | body
     try:
-        result = await _compute_and_buffer(run, collection, implied | body)
+        result = await _compute_and_buffer(run, collection, request)
     except NotFound as error:
         if error.code != "path_not_found":
             raise
-        result = await emulate_dry_run(run, collection, implied | body)
+        result = await emulate_dry_run(run, collection, request)
     return result | {"deleted": 0 if "update" in body else result["modified"]}
 
 

@@ -29,7 +29,7 @@ PROBE_MATCHES_MAX: Final = 1000
 READ_SET_ENDPOINTS: Final = ("/query", "/aggregate", "/dry-run")
 """The read endpoints for which a node reports the read set."""
 QUERY_ENDPOINTS: Final = (*READ_SET_ENDPOINTS, "/count", "/distinct")
-SIMPLE_COLLATION: Final = {"collation": {"locale": "simple"}}
+SIMPLE_COLLATION: Final = {"locale": "simple"}
 
 
 class TransactionRead:
@@ -325,7 +325,11 @@ async def find_documents(
 
 async def find_exact_ids(run: TransactionRun, collection: str, ids: list[Json]) -> list[JsonObject]:
     """Like `find_documents`, for these ids and no others that a collation would match."""
-    return await find_documents(run, collection, {"filter": {"_id": {"$in": ids}}, **SIMPLE_COLLATION}) if ids else []
+    return (
+        await find_documents(run, collection, {"filter": {"_id": {"$in": ids}}, "collation": SIMPLE_COLLATION})
+        if ids
+        else []
+    )
 
 
 def _reject_late_read(run: TransactionRun) -> None:

@@ -178,7 +178,12 @@ class TransactionRun:
             build_path("dbs", self.database, "snapshots"),
             b"" if checks is None else encode({"checks": checks}),
         )
-        details = {"database": self.database, "body": body, "conditions": self.preferences, "has_turn": self.has_turn}
+        details: JsonObject = {
+            "database": self.database,
+            "body": body,
+            "conditions": self.preferences,
+            "has_turn": self.has_turn,
+        }
         response = await self.caller.call("POST", path, self.next_call_options(), **details)
         self.record_rights(response)
         return response.member("at", str)

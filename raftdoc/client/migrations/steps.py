@@ -268,7 +268,7 @@ class StepSender:
             conditions.append({"$expr": {"$gt": ["$_id", {"$literal": progress["last_id"]}]}})
         with missing_is_answer("collection_not_found"):
             found = self._database[collection].find(
-                {"$and": conditions}, {"_id": 1}, sort={"_id": 1}, limit=limit, **SIMPLE_COLLATION
+                {"$and": conditions}, {"_id": 1}, sort={"_id": 1}, limit=limit, collation=SIMPLE_COLLATION
             )
             return [each["_id"] async for each in found]
         return []

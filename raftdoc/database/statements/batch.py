@@ -240,7 +240,7 @@ def _evaluate_statement(plan: UpdatePlan, documents: _CandidateDocuments) -> Sta
     found = documents.find_first(plan)
     if found is None and not plan.spec.upsert:
         return StatementEffect()
-    effect = plan.compute_effect(found and found.body)
+    effect = plan.compute_effect(None if found is None else found.body)
     documents.write(effect.key, effect.after)
     # The state machine stops at the first rejected step, so a document that the batch has written needs no revision.
     step = plan.build_effect_step(

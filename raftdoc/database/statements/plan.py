@@ -455,7 +455,7 @@ class UpdatePlan:
         if self.spec.answer is ReturnDocument.BEFORE:
             self.project(b"null" if found is None else found.body)
         else:
-            self.build_returned_document(self.compute_effect(found and found.body))
+            self.build_returned_document(self.compute_effect(None if found is None else found.body))
 
     def encoded_changes(self) -> list[EncodedChange]:
         """Return the changes that the steps of this plan refer to."""

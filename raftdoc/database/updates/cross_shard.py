@@ -342,9 +342,10 @@ class ShardedSingleUpdates:
         found = match.found
         size = plan.estimated_growth_bytes + (0 if found is None else found.size)
         effect = await self._queries.run_in_thread_if_large(
-            size, plan.compute_effect, found and found.body, is_brief=plan.is_entirely_cheap
+            size, plan.compute_effect, None if found is None else found.body, is_brief=plan.is_entirely_cheap
         )
-        step, id, after = plan.build_effect_step(effect, found and found.revision), effect.id, effect.after or JSON_NULL
+        step = plan.build_effect_step(effect, None if found is None else found.revision)
+        id, after = effect.id, effect.after or JSON_NULL
         is_relevant = (match.is_unique or attempts.shared is not None) and len(after) <= LARGE_DOCUMENT_BYTES
         stays_matching = is_relevant and plan.competes_for(decode_json(after))
         # If the update took the document out of the filter, all but one of its writers would have to search again.
