@@ -227,6 +227,27 @@ async def test_a_lookup_grants_the_elements_of_an_array(locked: SendHttpRequest)
         assert await list_orders(locked) == orders
 
 
+@pytest.mark.parametrize("sends_rights", [False, True])
+async def test_a_query_is_checked_for_the_documents_of_a_lost_membership(
+    locked: SendHttpRequest, sends_rights: bool
+) -> None:
+    await admit_teams(locked, "red", "blue")
+
+    async def commit_after(*changes: tuple[Any, ...]) -> int:
+        read = await locked("POST", f"{ORDERS}/query", {}, by=EVE, Prefer="read-set")
+        for change in changes:
+            assert (await locked(*change, by="ada")).status < 300
+        checks = [{"collection": "orders", "filter": {}, "since": read["Raftdoc-Index"]}]
+        body = {"checks": checks, "writes": [{"collection": "notes", "insert": {}}]}
+        headers = {"Prefer": f"rights={read['Raftdoc-Rights']}"} if sends_rights else {}
+        return (await locked("POST", f"{SHOP}/txn", body, by=EVE, **headers)).status
+
+    await locked("PUT", f"{SHOP}/collections/notes", {}, by="ada")
+    assert await commit_after() == 200
+    assert await commit_after(("PUT", f"{ORDERS}/docs/hidden", {"team": "green"})) == (200 if sends_rights else 409)
+    assert await commit_after(("DELETE", f"{MEMBERS}/docs/t1"), ("DELETE", f"{ORDERS}/docs/t1")) == 409
+
+
 def test_the_path_of_a_lookup_crosses_arrays_and_its_values_are_limited() -> None:
     lookup = Lookup("shop", "profiles", "teams.id", b"")
     assert read_lookup_result(lookup, [b'{"teams":[{"id":"a"},{"id":["b","a"]},[{"id":"c"}],"d"]}']) == b'["a","b"]'

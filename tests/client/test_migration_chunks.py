@@ -13,6 +13,7 @@ from raftdoc.api.settings import HttpSettings
 from raftdoc.client.migrations.steps import CHUNK_DOCUMENTS_FIRST
 from raftdoc.telemetry.metrics import Registry
 from tests.database.serial_model.loopback import HOST, LoopbackLoop
+from tests.database.virtual_time import let_pass
 from tests.database.world import InProcessCluster
 
 PORT = 8100
@@ -32,7 +33,7 @@ class SlowSender:
 
     async def call(self, *arguments, **details):
         if len(self.totals) > 1:
-            await asyncio.sleep(self._compute_delay_s(details.get("body", b"")))
+            await let_pass(self._compute_delay_s(details.get("body", b"")))
         return await self._sender.call(*arguments, **details)
 
 

@@ -40,6 +40,7 @@ REACHED_BY: dict[str, list[object]] = {
     "patch_document": [AsyncCollection.patch],
     "delete_document": [AsyncCollection.delete],
     "update_documents": [AsyncCollection.update_one, AsyncCollection.update_many, AsyncCollection.replace_one],
+    "dry_run_statement": [AsyncDatabase.transaction],
     "delete_documents": [AsyncCollection.delete_one, AsyncCollection.delete_many],
     "find_and_modify": [
         AsyncCollection.find_one_and_update,

@@ -23,6 +23,7 @@ from raftdoc import (
     UpdateMany,
     UpdateOne,
 )
+from raftdoc.client.transaction_reads import TransactionRead
 
 pytestmark = [pytest.mark.one_node, pytest.mark.processes]
 
@@ -53,8 +54,18 @@ CALLS: list[Callable[[Any], Any]] = [
 ]
 
 
-@pytest.mark.parametrize("isolation", ["serializable", "snapshot"])
-def test_calls_return_and_store_the_same_as_outside_a_transaction(raftdoc_database: Database, isolation: Any) -> None:
+@pytest.mark.parametrize(
+    ("isolation", "has_dry_runs"), [("serializable", True), ("snapshot", True), ("serializable", False)]
+)
+def test_calls_return_and_store_the_same_as_outside_a_transaction(
+    raftdoc_database: Database, isolation: Any, has_dry_runs: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    if not has_dry_runs:
+        # As with a node of 0.6.0, the request goes to a path that does not exist.
+        post = TransactionRead.post
+        monkeypatch.setattr(
+            TransactionRead, "post", lambda read, name, end, body: post(read, name, end.replace("dry", "no"), body)
+        )
     database = raftdoc_database.with_options(typed=True, timeout_s=120)
     expected = [call(database["outside"]) for call in CALLS]
     together = database.transaction(lambda txn: [call(txn["together"]) for call in CALLS], isolation=isolation)

@@ -12,7 +12,7 @@ import pytest
 import pytest_asyncio
 from aiohttp import ClientSession
 from pymongo import DeleteOne, UpdateMany, UpdateOne
-from pymongo.errors import WriteError
+from pymongo.errors import OperationFailure, WriteError
 
 from raftdoc.api.server import HttpServer
 from raftdoc.api.settings import HttpSettings
@@ -116,3 +116,24 @@ async def test_a_validator_sees_the_time_that_an_update_stores(client: Any, stam
     earlier = (await posts.find_one({"_id": 1}))["at"] - timedelta(hours=1)
     with pytest.raises(WriteError, match="validat"):
         await posts.update_one({"_id": 1}, [{"$set": {"at": earlier, "seen": "$$NOW"}}])
+
+
+async def insert_and_commit(collection: Any, document: Any, session: Any) -> None:
+    await collection.insert_one(document, session=session)
+    await session.commit_transaction()
+
+
+@pytest.mark.parametrize("stamp", [[STAMP], {"$currentDate": {"at": True}}], ids=["now", "current_date"])
+async def test_a_validator_sees_the_time_of_each_statement_of_a_transaction(client: Any, stamp: Any) -> None:
+    posts = await client.shop.create_collection("posts", validator={"$expr": {"$gte": ["$at", "$$NOW"]}})
+    async with client.start_session() as session:
+        async with await session.start_transaction():
+            for id in range(3):
+                await posts.update_one({"_id": id}, stamp, upsert=True, session=session)
+        times = await posts.distinct("at")
+        assert len(times) == 3
+        await session.start_transaction()
+        await posts.update_one({"_id": 3}, stamp, upsert=True, session=session)
+        with pytest.raises(OperationFailure, match="validat") as rejected:
+            await insert_and_commit(posts, {"at": max(times)}, session)
+        assert not rejected.value.has_error_label("TransientTransactionError")

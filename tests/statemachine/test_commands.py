@@ -105,7 +105,7 @@ EXAMPLES = [
         decide_group(
             b"t" * 16, commands.ParticipantShare(), [GroupId(3)], [7], [GroupMember(KEY, 0, 1, None)], 90, KEY
         ),
-        [24, 5, [*KEY[:3]], [], [], [], [], 90, None, b"t" * 16, [[], []], [3], [7], [[[*KEY], 0, 1, None]]],
+        [24, 6, [*KEY[:3]], [], [], [], [], 90, None, b"t" * 16, [[], []], [3], [7], [[[*KEY], 0, 1, None]]],
     ),
     (
         commands.put_many("c", [("k0", b"p" * 16, A, DOCUMENT)], KEY),
@@ -235,7 +235,7 @@ EXAMPLES = [
     (resharding.freeze(2), [99, 6, None, 2]),
     (resharding.thaw(2), [100, 6, None, 2, False]),
     (resharding.retire(2, 1), [101, 6, None, 2, 1]),
-    (resharding.look_up_outcome(KEY), [102, 5, [*KEY[:3]], None]),
+    (resharding.look_up_outcome(KEY), [102, 6, [*KEY[:3]], None]),
     (resharding.begin_split(GroupId(3), 0, [(["n"], NodeId("n"))], 9), [87, 6, None, 3, 0, [[["n"], "n"]], 9, ""]),
     (resharding.advance_split(GroupId(3), 2, "frozen"), [88, 6, None, 3, 2, "frozen", ""]),
     (resharding.end_split(GroupId(3), 2, [7], [4], ended_ms=5, keep_ms=6), [89, 6, None, 3, 2, [7], [4], 5, 6]),

@@ -89,6 +89,7 @@ class DryRunRoutes:
         body=BodyKind.READ,
         request="DryRunRequest",
         responses=(ResponseSpec(200, "The result for one page of the matching documents.", "DryRun"),),
+        errors=(409, 410, 422),
     )
     async def compute_writes(self, call: Call) -> Reply:
         (name, collection), database, request = validate_namespace(call.parameters), self._database, call.request

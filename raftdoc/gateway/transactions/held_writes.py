@@ -179,7 +179,7 @@ class TransactionWriteBuffer:
             with suppress(AccessDenied, InvalidRequest):
                 for spec in offered[1:]:
                     specs.append(await self._restrict_to_rights(command, collection, spec))
-        parse = partial(build_plans, specs, database.wall_ms(), database.now_ns())
+        parse = partial(build_plans, specs, command.request.now_ms or database.wall_ms(), database.now_ns())
         parts = [part for spec in specs for part in (spec.filter, spec.update, spec.array_filters, spec.projection)]
         return await self._run_parser(parse, [*filter(None, parts)])
 
