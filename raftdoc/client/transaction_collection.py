@@ -47,8 +47,8 @@ from raftdoc.client.projections import (
 )
 from raftdoc.client.pymongo_names import PymongoHintsMixin
 from raftdoc.client.searches import search_arguments
-from raftdoc.client.string_forms import iter_ordered_durations
 from raftdoc.client.statements import run_statement
+from raftdoc.client.string_forms import iter_ordered_durations
 from raftdoc.client.transaction_reads import TransactionRead
 from raftdoc.client.transaction_run import TransactionRun
 from raftdoc.client.uuids import StoredIds, has_uuid, mark_uuids, widen_operation
@@ -370,6 +370,8 @@ class _StatementCollection(AsyncCollection[Any]):
         if request.get("upsert"):
             request["new_id"] = orjson.loads(self._encode(to_generated_id(self._kind, run.keys.next_key())))
         result = await run_statement(run, self.name, name, request)
+        if "update" in request:
+            run.written_classes[self.name, self._kind] = None
         return Response(200, {}, orjson.dumps(result))
 
     def _decode_written_document(self, document: Document, response: Response) -> Any:
