@@ -225,3 +225,5 @@ class Feature:
     """Every node accepts a line that stores the computed result of an update, so a dry run may return one."""
     STATEMENT_TIMES: Final = 7
     """The writes of a driver's transaction carry the times of its statements, for validators and grants."""
+    WAIT_TABLES: Final = 7
+    """A writer takes its holds on another node by age, and an open transaction keeps them until it ends."""

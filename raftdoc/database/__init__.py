@@ -42,7 +42,6 @@ modules that are listed below it.
     rpcs                   the kinds of RPC, and how each is encoded
     descriptions           values that describe a database, an index or a past request
     dependencies           the platform that a node runs on, and its settings
-    wait_queues            one queue for each contended key, oldest first
 
 A request has a single deadline that covers all of its work, on all nodes. Every error reports accurately whether the
 write was applied.

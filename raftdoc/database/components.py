@@ -68,12 +68,11 @@ from raftdoc.database.updates.interrupted import SplitAwareUpdates
 from raftdoc.database.updates.shard_search import ShardedSearch
 from raftdoc.database.updates.sharded import ShardedUpdates
 from raftdoc.database.updates.updates import UpdateService
-from raftdoc.database.waits.holds import DocumentHolds
-from raftdoc.database.waits.intents import WriteIntents
-from raftdoc.database.waits.reservation import DocumentHoldClient
+from raftdoc.database.waits.leader import WaitTables
+from raftdoc.database.waits.previous_release import PreviousReleaseCalls
 from raftdoc.database.waits.turns import TransactionTurns
+from raftdoc.database.waits.writers import Waits
 from raftdoc.database.writes.collections import CollectionWrites
-from raftdoc.database.writes.open_documents import OpenDocuments
 from raftdoc.database.writes.predecessors import PreSplitKeyLookup
 from raftdoc.database.writes.primary_shard import PrimaryShard
 from raftdoc.database.writes.shared_puts import PutCoalescer
@@ -183,18 +182,8 @@ class DatabaseComponents:
         self.predecessors = PreSplitKeyLookup(services)
         self.transaction_janitor = janitor = TransactionJanitor(services)
         breaker = MemoryCircuitBreaker(platform.resident_bytes, platform.object_count, settings.memory_bytes_max)
-        self.intents = WriteIntents(services)
-        self.open_documents = OpenDocuments(node.clock.now_ns, node.admission)
         self.writes = writes = CommandWriter(
-            directory,
-            router,
-            placements,
-            self.retries,
-            self.primary,
-            self.predecessors,
-            dispatcher,
-            node.time_ms,
-            self.open_documents,
+            directory, router, placements, self.retries, self.primary, self.predecessors, dispatcher, node.time_ms
         )
         self.reads = reads = DocumentReads(
             node, directory, router, placements, dispatcher, janitor.make_committed_visible, writes.chunk_access
@@ -216,12 +205,11 @@ class DatabaseComponents:
         self.index_collations = collations
         self.index_changes = IndexChanges(services, writes, collations)
         self.statuses = RequestStatusLookup(services, reads)
-        self.document_holds = DocumentHolds(node)
-        self.hold_rpcs = hold_rpcs = DocumentHoldClient(services)
-        self.turns = TransactionTurns(
-            services, self.primary, reads, self.intents, hold_rpcs, self.diagnostics.contention
-        )
-        self.updates = UpdateService(services, hold_rpcs, writes, reads, queries)
+        self.wait_tables = WaitTables(services)
+        self.waits = Waits(services, self.wait_tables)
+        self.previous_release_waits = PreviousReleaseCalls(services, self.wait_tables)
+        self.turns = TransactionTurns(services, self.waits, self.primary, reads, self.diagnostics.contention)
+        self.updates = UpdateService(services, self.waits, writes, reads, queries)
         self.change_settings = ChangeLogSettings(services, writes, self.primary)
         self.feeds = FeedService(services, reads, queries)
         self.precommit_checks = PrecommitChecks(services, reads, queries, self.primary.locator)
@@ -260,7 +248,6 @@ class DatabaseComponents:
             self.sharded_search,
             reads,
             queries,
-            self.open_documents,
             ShardedUpdates(services, primary),
             self.sharded.get_request_status,
         )

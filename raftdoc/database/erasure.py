@@ -23,14 +23,13 @@ from raftdoc.database.dependencies import NodeSettings, Platform
 from raftdoc.database.indexes.claims import ClaimMaintainer
 from raftdoc.database.reads.results import QueryResultStore
 from raftdoc.database.search_indexes.worker import SearchIndexWorker
-from raftdoc.database.wait_queues import wait_for_event
 from raftdoc.errors import DiskFull
 from raftdoc.ids import GroupId
 from raftdoc.levels import Feature
 from raftdoc.limits import MIB, NS_PER_MS
 from raftdoc.node.incarnations import IncarnationManager
 from raftdoc.node.maintenance import StorageMaintenance
-from raftdoc.routing.pacing import STEP_TIMEOUT_MS
+from raftdoc.routing.pacing import STEP_TIMEOUT_MS, wait_for_event
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.database_machine import DatabaseMachine
 from raftdoc.storage.data_directory import ErasureRecord

@@ -15,7 +15,7 @@ from raftdoc.database.components import DatabaseComponents
 from raftdoc.database.quotas.rpcs import GROUP_SIZE, REPORT_TRAFFIC
 from raftdoc.database.resharding.rpcs import EXPORT, INVENTORY, MOVING_COUNT, RECORDS_PAGE, STORED_BYTES, SURVEY
 from raftdoc.database.updates.rpcs import CHANGE_BY_FILTER, FIND_CLAIM, SEARCH_SHARD
-from raftdoc.database.waits.rpcs import RELEASE_DOCUMENTS, RESERVE_DOCUMENTS
+from raftdoc.database.waits import rpcs as wait_rpcs
 from raftdoc.routing.dispatcher import Handler, RpcHandlers
 from raftdoc.routing.requests import Request, ShardRoute
 from raftdoc.routing.rpc.encoding import RpcKind
@@ -83,8 +83,8 @@ def build_rpc_handlers(the: DatabaseComponents) -> dict[RpcKind[Any], RpcHandler
         rpcs.WAIT_FOR_UNLOCK: RpcHandlers(the.transaction_janitor.wait_for_unlock_here),
         FIND_CLAIM: RpcHandlers(the.sharded_search.find_claim_here),
         SEARCH_SHARD: RpcHandlers(the.sharded_search.search_here),
-        RESERVE_DOCUMENTS: RpcHandlers(the.document_holds.acquire),
-        RELEASE_DOCUMENTS: RpcHandlers(the.document_holds.release),
+        wait_rpcs.RESERVE_DOCUMENTS: RpcHandlers(the.previous_release_waits.reserve),
+        wait_rpcs.RELEASE_DOCUMENTS: RpcHandlers(the.previous_release_waits.release),
         # On a group that takes part in a split, or that a split has retired
         SURVEY: RpcHandlers(the.group_reports.survey),
         MOVING_COUNT: RpcHandlers(the.group_reports.count_moving_documents),
@@ -100,10 +100,12 @@ def build_rpc_handlers(the: DatabaseComponents) -> dict[RpcKind[Any], RpcHandler
         # On a node
         rpcs.RESULT_PAGE: RpcHandlers(the.results.read_page_here),
         rpcs.CLOSE_RESULT: RpcHandlers(the.results.close_here),
-        rpcs.TAKE_WRITE_INTENTS: RpcHandlers(the.intents.acquire_here),
-        rpcs.ARE_OWNERS_WRITING: RpcHandlers(the.intents.is_any_writing_here),
-        rpcs.TAKE_TURN: RpcHandlers(the.turns.take_here),
-        rpcs.RELEASE_TURN: RpcHandlers(the.turns.release_here),
+        wait_rpcs.TAKE_HOLD: RpcHandlers(the.wait_tables.take_for_peer),
+        wait_rpcs.RELEASE_HOLDS: RpcHandlers(the.wait_tables.release_for_peer),
+        wait_rpcs.ARE_OWNERS_WRITING: RpcHandlers(the.waits.is_any_writing),
+        wait_rpcs.TAKE_TURN: RpcHandlers(the.turns.take_here),
+        wait_rpcs.RELEASE_TURN: RpcHandlers(the.turns.release_here),
+        wait_rpcs.TAKE_WRITE_INTENTS: RpcHandlers(the.previous_release_waits.take_write_intents),
         REPORT_TRAFFIC: RpcHandlers(the.traffic.receive_report),
         DIAGNOSE: RpcHandlers(the.diagnostics.nodes.diagnose_locally),
     }

@@ -15,9 +15,6 @@
     TRANSACTION_DECISIONS     transactions -> the decisions of the primary shard
     ARE_READS_OUTDATED        what a transaction has read, and when -> whether it has changed since
     ARE_UNCLAIMED             collection, unique values -> whether this shard, their home, has no claim for any
-    TAKE_WRITE_INTENTS        an open transaction, and its documents -> whether no other transaction is writing them
-    ARE_OWNERS_WRITING        open transactions -> whether one of them is still open on the node
-    TAKE_TURN ...             a transaction, ... -> see `waits.turns`
     WAIT_FOR_UNLOCK           a prepared transaction -> nothing, once the group has finished it
     DOCUMENT_SIZES            collection, id keys, a budget -> the sizes of the documents, until they exceed it
     GROUP_STATE               () -> the last entry of a group: see `history`
@@ -243,10 +240,6 @@ ARE_READS_OUTDATED: Final[RpcKind[bool]] = RpcKind("outdated", passthrough, pass
 UNIQUE_KEY_HOLDERS: Final[RpcKind[Sequence[bytes | None]]] = RpcKind("holders", passthrough, passthrough)
 ARE_UNCLAIMED: Final[RpcKind[bool]] = RpcKind("unclaimed", passthrough, passthrough)
 DOCUMENT_SIZES: Final[RpcKind[Sequence[int]]] = RpcKind("document_sizes", passthrough, passthrough)
-TAKE_WRITE_INTENTS: Final[RpcKind[bool]] = RpcKind("intend", passthrough, passthrough, is_of_node=True)
-ARE_OWNERS_WRITING: Final[RpcKind[bool]] = RpcKind("are_writing", passthrough, passthrough, is_of_node=True)
-TAKE_TURN: Final[RpcKind[tuple[bool, bool]]] = RpcKind("take_turn", passthrough, passthrough, is_of_node=True)
-RELEASE_TURN: Final[RpcKind[None]] = RpcKind("release_turn", passthrough, passthrough, is_of_node=True)
 WAIT_FOR_UNLOCK: Final[RpcKind[None]] = RpcKind("wait_for_unlock", passthrough, passthrough)
 TAKE_SNAPSHOT: Final[RpcKind[ConsistentSnapshot]] = RpcKind(
     "cut",

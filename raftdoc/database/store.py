@@ -107,10 +107,9 @@ class DocumentStore:
         self.chunk_access = components.writes.chunk_access
         self.shared_puts = components.shared_puts
         self.history = components.history
-        self.intents = components.intents
+        self.waits = components.waits
         self.turns = components.turns
         self.precommit_checks = components.precommit_checks
-        self.open_documents = components.open_documents
         self.pinner = components.pinner
         self.transaction_snapshots = components.transaction_snapshots
         # Bind these methods instead of wrapping them. That saves one call for every GET, every PUT and every document
@@ -231,14 +230,14 @@ class DocumentStore:
     ) -> BulkResult[StepResult]:
         """Apply all writes if all checks hold. `answer` is JSON that is stored with the idempotency key.
 
-        With a `turn`, the transaction queues for contended documents: see `TransactionTurns.commit`.
+        With a `turn`, a transaction that conflicts queues for its documents: see `TransactionTurns.commit`.
 
         Raises:
             TransactionConflict: a check does not hold.
             RaftdocError: a write was rejected, and nothing was applied.
         """
         commit = partial(self.components.transactions.commit, bytes_max=bytes_max, answer=answer, session=session)
-        send = partial(self._retries.run, commit, request, database, checks, writes, turn=turn)
+        send = partial(self._retries.run, commit, request, database, checks, writes)
         return await (send() if turn is None else self.turns.commit(turn, request, checks, writes, send))
 
     async def get_or_store_value(self, request: Request, database: str, value: str) -> str:

@@ -221,6 +221,8 @@ class GatewayConnection(asyncio.Protocol):
         self.session.is_gone = True
         if self.session.departure is not None:
             self.session.departure.cancel()
+        if self.session.on_close is not None:
+            self.session.on_close()
         self.session.may_wait = False
         self._is_full = False
         if self.work is not None:

@@ -240,7 +240,7 @@ class CommandDispatcher:
             command.check_fields(row.fields | command.body.keys() if row.has_filter else row.fields)
         except RaftdocError:
             if command.name in TRANSACTION_END_COMMANDS:
-                self.transactions.release_intents(command)
+                self.transactions.release_holds(command)
             raise
         if "txnNumber" in message.body:
             check_retry_key(command)

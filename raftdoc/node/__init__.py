@@ -7,7 +7,7 @@
 The other modules, by subject:
 
 - overload: `admission`, `lanes`
-- writes: `proposals`, `large_commands`, `document_holds`, `forwarding`, `log_writer`, `waiters`
+- writes: `proposals`, `large_commands`, `wait_table`, `forwarding`, `log_writer`, `waiters`
 - reads: `reads`, `staleness`
 - peers: `peer_messages`, `outbox`, `heartbeats`, `unknown_groups`, `applying`, `loads`, `digests`, `round_trips`
 - cut links: `relays`, `detours`

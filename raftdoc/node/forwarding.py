@@ -95,7 +95,7 @@ class CommandForwarder:
         return [
             (peer, group, self._build_message(peer, group, proposals, now_ns))
             for (peer, group, _, _), waiting in queued.items()
-            for proposals in split_into_batches(waiting, _command_weight)
+            for proposals in split_into_batches(waiting, command_weight)
         ]
 
     def _build_message(self, peer: NodeId, group: GroupId, proposals: list[Proposal], now_ns: int) -> ForwardMessage:
@@ -166,7 +166,7 @@ class CommandForwarder:
                 proposal.waiter.set_exception(error.copy())
 
 
-def _command_weight(command: bytes) -> int:
+def command_weight(command: bytes) -> int:
     """Return the weight of a command in bytes, by which commands are split into messages.
 
     A command whose response contains a document gets its own message, because all responses to a message must fit into

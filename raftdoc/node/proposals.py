@@ -13,8 +13,8 @@ A large command stays queued until its pieces are in the log (`large_commands`).
 time, and other commands overtake it too.
 
 While a group has a `GroupWriteHold`, only commands that end a multi-group transaction or claim keys enter the log.
-While it has a `DocumentHold`, the commands that write the held documents wait, and the others overtake them,
-except for the later chunks of the same bulks.
+The commands that write a document which is held in its `WaitTable` wait, and the others overtake them, except for the
+later chunks of the same bulks.
 """
 
 from __future__ import annotations
@@ -36,10 +36,11 @@ from raftdoc.limits import (
     LONG_IN_FLIGHT_US_MAX,
     NS_PER_US,
     PIECE_BYTES,
+    PROPOSALS_WAITING_MAX,
 )
-from raftdoc.node.document_holds import DocumentHold, Footprint, read_footprint
 from raftdoc.node.large_commands import UNSPLIT_PIECES_MAX, LargeCommandTransfer
 from raftdoc.node.round_trips import window_factor
+from raftdoc.node.wait_table import DocumentKey, Footprint, Hold, WaitTable, read_footprint
 from raftdoc.node.waiters import ProposalWaiter, TracedWaiter
 from raftdoc.raft.messages import Entry
 from raftdoc.statemachine.commands import Op, assemble, op_of, unordered_bulk_key
@@ -49,6 +50,8 @@ from raftdoc.statemachine.refusal import LOCKED
 from raftdoc.statemachine.transactions.locks import BUSY
 
 _DEADLINE_OF: Final = attrgetter("deadline_ns")
+BLOCKED_MAX: Final = PROPOSALS_WAITING_MAX // 2
+"""How many commands may wait for holds. The rest of the queue is left to the holders, and to other documents."""
 
 
 class QueuedCommandInfo(NamedTuple):
@@ -64,12 +67,21 @@ class Proposal:
     waiter: ProposalWaiter
     deadline_ns: int
     ticket: str = ""
-    """Lets the command pass the `DocumentHold`s with the same ticket."""
+    """Lets the command pass the holds with the same ticket."""
     request: Any = None
     """The `admission.AdmittedRequest` that has sent the command on this node, if any."""
     deferral: QueuedCommandInfo | None = None
     footprint: Footprint | None = None
-    blocked_by: DocumentHold | None = None
+    blockers: list[Hold] | None = None
+    """The holds that the command found in its way, or None if it has not had to wait."""
+    is_blocked: bool = False
+    wait_error: RaftdocError | None = None
+    """Set once the command has waited for too long. It is rejected with this error if it is still blocked."""
+
+    def read_footprint(self) -> Footprint:
+        if self.footprint is None:
+            self.footprint = read_footprint(self.command)
+        return self.footprint
 
 
 class GroupWriteHold(NamedTuple):
@@ -118,13 +130,18 @@ class ProposalQueue:
     added_count: int = 0
     """The number of commands added since this replica was created."""
     hold: GroupWriteHold | None = None
-    document_holds: list[DocumentHold] = field(default_factory=list)
+    waits: WaitTable = field(init=False)
+    blocked_count: int = 0
+    """The number of queued commands that were blocked at the last `check_holds`."""
     has_large: bool = False
     """True if a large command may be queued."""
     sending: LargeCommandTransfer | None = None
     """The queued large command whose pieces are being proposed."""
     traced: list[tuple[Index, TracedWaiter]] = field(default_factory=list)
     """The traced proposals whose entries are not committed yet, with the index of each entry."""
+
+    def __post_init__(self) -> None:
+        self.waits = WaitTable(self.group)
 
     def add(self, proposal: Proposal, *, is_urgent: bool = True) -> None:
         """Queue a command. One that is not urgent waits until another command or a tick makes the queue due."""
@@ -142,17 +159,16 @@ class ProposalQueue:
         whole.
         """
         large = [proposal for proposal in self.queued if self._is_large(proposal.command)]
-        # The commit of a turn goes first, because the others may be waiting for it, in the log and in the budget.
-        tickets = {hold.ticket for hold in self.document_holds if hold.is_turn and hold.ticket}
-        large.sort(key=lambda proposal: proposal.ticket not in tickets)
-        if large and large[0].ticket in tickets and self.sending and self.sending.waiter is not large[0].waiter:
-            self.sending = None
+        # Blocked commands come last, because their holder may need the budget, and its turn to send pieces.
+        large.sort(key=attrgetter("is_blocked"))
         for proposal, byte_count in zip(large, accumulate([len(each.command) for each in large]), strict=True):
             if byte_count > LARGE_WAITING_BYTES_MAX:
                 self._reject_queued(proposal, OverBudget(f"too many large writes wait in group {self.group}"))
         self.has_large = bool(large)
         self._cancel_orphaned_transfer()
-        if term is None or not large:
+        if self.sending is not None and any(each.is_blocked and each.waiter is self.sending.waiter for each in large):
+            self.sending = None
+        if term is None or not large or large[0].is_blocked:
             self.sending = None
         elif self.sending is None or self.sending.term != term:
             self.sending = LargeCommandTransfer(
@@ -204,18 +220,18 @@ class ProposalQueue:
         queued, self.queued = self.queued, []
         self.is_due = False
         held: list[Proposal] = []
+        blocked = [proposal for proposal in queued if proposal.is_blocked] if self.blocked_count else ()
+        if blocked:
+            queued = [proposal for proposal in queued if not proposal.is_blocked]
         if self.hold is not None:
             queued, held = self._partition_by_group_hold(queued, self.hold)
         elif self.sending is not None and estimate is not None:
             queued, held = self._partition_by_large_command(queued, self.sending, estimate)
             weigh = partial(self._weigh_isolating_large, weigh)
-        if self.document_holds:
-            queued, blocked = self._partition_by_document_holds(queued)
-            # The chunks of a bulk that wait for a large command come after those that are blocked here.
-            held[:0] = blocked
         if estimate is not None:
             queued = self._throttle_long_commands(queued, estimate)
         self.queued += held
+        self.queued += blocked
         batches = split_into_batches(queued, weigh) if queued else []
         return batches if bytes_max is None else self._requeue_excess(batches, bytes_max)
 
@@ -235,10 +251,6 @@ class ProposalQueue:
             self.hold = None
             self.is_due = bool(self.queued)
 
-    def release_document_hold(self, hold: DocumentHold) -> None:
-        self.document_holds.remove(hold)
-        self.is_due = bool(self.queued)
-
     def _partition_by_group_hold(
         self, queued: list[Proposal], hold: GroupWriteHold
     ) -> tuple[list[Proposal], list[Proposal]]:
@@ -256,31 +268,68 @@ class ProposalQueue:
                 held.append(proposal)
         return taken, held
 
-    def _partition_by_document_holds(self, queued: list[Proposal]) -> tuple[list[Proposal], list[Proposal]]:
-        """Return the proposals that may enter the log, and those that must wait for the release of a `DocumentHold`."""
-        taken, held = [], []
-        waiting_bulks: dict[tuple[str, str | None] | None, DocumentHold] = {}
+    def check_holds(self) -> None:
+        """Mark the queued commands that have to wait for a hold, and reject those that may not wait."""
+        queued, self.queued, self.blocked_count = self.queued, [], 0
+        waiting_bulks: dict[tuple[str, str | None] | None, list[Hold]] = {}
         for proposal in queued:
-            command = proposal.command
-            footprint = proposal.footprint = proposal.footprint or read_footprint(command)
-            holds = [each for each in self.document_holds if each.should_block(command, proposal.ticket, footprint)]
-            if (hold := holds[0] if holds else waiting_bulks.get(footprint.bulk)) is None:
-                taken.append(proposal)
-                continue
-            if hold is not proposal.blocked_by and hold.on_block is not None:
-                proposal.blocked_by = hold
-                hold.on_block(proposal.deadline_ns, proposal.request)
-            # A two-phase commit must not wait with its locks in other groups, which the holder may need.
-            if hold.is_turn and footprint.is_decision:
-                # Safety: not BUSY. LOCKED tells the coordinator that an earlier copy of the DECIDE may have committed.
-                self._respond_without_proposing(proposal, Outcome(LOCKED))
-            elif (hold.is_turn or hold.covers_collection) and op_of(command) == Op.PREPARE:
-                self._respond_without_proposing(proposal, Outcome(BUSY))
-            else:
-                held.append(proposal)
-                if footprint.bulk is not None:
-                    waiting_bulks[footprint.bulk] = hold
-        return taken, held
+            blockers = self._find_blockers(proposal)
+            bulk = None if proposal.footprint is None else proposal.footprint.bulk
+            blockers = blockers or waiting_bulks.get(bulk, [])
+            proposal.is_blocked = bool(blockers)
+            if not blockers:
+                proposal.wait_error = None
+                self.queued.append(proposal)
+            elif self._block(proposal, blockers):
+                self.queued.append(proposal)
+                self.blocked_count += 1
+                if bulk is not None:
+                    waiting_bulks[bulk] = blockers
+        if self.sending is not None:
+            self._cancel_orphaned_transfer()
+
+    def _find_blockers(self, proposal: Proposal) -> list[Hold]:
+        ticket, found = proposal.ticket, proposal.blockers
+        if found is not None and (left := [hold for hold in found if hold.delays_command(ticket)]):
+            return left
+        # Do not decode a command unless it may have to wait.
+        has_rival = self.waits.has_rival(ticket)
+        blockers = self.waits.find_blockers(proposal.read_footprint(), ticket) if has_rival else []
+        if found is not None:
+            # Later holds come after this command, unless a rerun has written the document before its turn expired.
+            return [hold for hold in blockers if hold.is_open and hold.ticket in [each.ticket for each in found]]
+        if ticket and self.waits.leases:
+            self.waits.on_holder_command(ticket, blockers)
+        return blockers
+
+    def _block(self, proposal: Proposal, blockers: list[Hold]) -> bool:
+        """Make a command wait for holds, or reject it. Return whether it waits."""
+        # A two-phase commit must not wait with its locks in other groups, which the holder may need.
+        if proposal.read_footprint().is_decision:
+            # Safety: not BUSY. LOCKED tells the coordinator that an earlier copy of the DECIDE may have committed.
+            self._respond_without_proposing(proposal, Outcome(LOCKED))
+        elif op_of(proposal.command) == Op.PREPARE:
+            self._respond_without_proposing(proposal, Outcome(BUSY))
+        elif proposal.wait_error is not None:
+            self.reject([proposal], proposal.wait_error)
+        elif self.blocked_count >= BLOCKED_MAX:
+            self.reject([proposal], OverBudget(f"{BLOCKED_MAX} writes wait for held documents in group {self.group}"))
+        else:
+            if proposal.blockers is None:
+                proposal.blockers = blockers
+                blockers[0].on_block(blockers, self.group, proposal)
+            return True
+        return False
+
+    def has_write_ahead(self, documents: set[DocumentKey], ticket: str) -> bool:
+        """Return whether a write to these documents goes before a hold that was just granted to a ticket."""
+        ahead = [proposal for batch in self.in_flight for proposal in batch.proposals]
+        ahead += [
+            proposal
+            for proposal in self.queued
+            if proposal.blockers and not any(hold.ticket == ticket and hold.is_granted for hold in proposal.blockers)
+        ]
+        return any(not documents.isdisjoint(proposal.read_footprint().written) for proposal in ahead)
 
     def _respond_without_proposing(self, proposal: Proposal, outcome: Outcome) -> None:
         self.waiting_count -= 1

@@ -181,6 +181,8 @@ class Replica:
         `level` is the cluster version as this node knows it. The commands are applied at that version.
         `bytes_max` leaves the commands after the entry that reaches this size in the queue.
         """
+        if self.proposals.waits.holds or self.proposals.blocked_count:
+            self.proposals.check_holds()
         if self.proposals.has_large:
             self._propose_pieces(wall_ms, now_ns, level)
         estimate = self.machine.estimate_apply_us if self.is_leader else None

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Callable, Iterable
+from contextlib import suppress
 from heapq import heappop, heappush
 from itertools import count
 from typing import Final, TypeVar
 
-from raftdoc.limits import KIB, NS_PER_MS
+from raftdoc.limits import KIB, NS_PER_MS, NS_PER_S
 from raftdoc.node.tenants import yield_to_others
 
 T = TypeVar("T")
@@ -77,3 +78,12 @@ class Throttle:
                 woken.set_result(None)
         if self._has_queue:
             self._schedule_next_iteration()
+
+
+async def wait_for_event(event: asyncio.Event, timeout_ns: int) -> bool:
+    """Wait until an event is set or the timeout expires. Return whether it is set."""
+    if not event.is_set():
+        with suppress(TimeoutError):
+            async with asyncio.timeout(timeout_ns / NS_PER_S):
+                await event.wait()
+    return event.is_set()

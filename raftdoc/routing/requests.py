@@ -183,9 +183,7 @@ class Request(ResponseMetadata):
     is_check_only: bool = False
     """True for a transaction without writes. It goes through the log, but a read-only node accepts it."""
     lost_targets: int = 0
-    """How many targets of this update other writes have taken (`database.updates.targets`). After the first, the update
-    waits for no open transaction, so that it can catch up.
-    """
+    """How many targets of this update other writes have taken (`database.updates.targets`)."""
     caller: Caller | None = None
     """The sender. None for any client of a cluster without users, and for the node itself."""
     is_forwarded: bool = False
@@ -249,7 +247,7 @@ class Request(ResponseMetadata):
     span: Span | None = None
     """The parent for the spans of the request's steps. None if the request is not traced."""
     hold_ticket: str = ""
-    """Lets the request's commands pass its own holds on documents: see `node.document_holds`."""
+    """Lets the request's commands pass its own holds on documents: see `node.wait_table`."""
     departure: asyncio.Future[None] | None = None
     """Done once the caller has left. Only a request that has one may be queued or dropped: see `node.admission`."""
     driver_command: Request | None = None

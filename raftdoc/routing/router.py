@@ -1,8 +1,8 @@
 """Finds the leader of a group and sends it a command, with one deadline for all attempts.
 
 This is the retry loop for commands; `dispatcher` has the one for RPCs, and `retries` those for routing errors. It
-retries a command that certainly had no effect (no leader, not the leader, draining, locked). It retries after an
-unknown outcome only if an idempotency key makes that safe. A command that lacks permits for a unique index across
+retries a command that certainly had no effect (no leader, not the leader, draining, locked, held). It retries after
+an unknown outcome only if an idempotency key makes that safe. A command that lacks permits for a unique index across
 shards obtains them here (`claims`), and so does one that lacks the bindings of its ids (`bindings`).
 
 A command with an idempotency key that targets a retired shard can only get a stored outcome or a rejection. If the
@@ -31,13 +31,16 @@ from raftdoc.errors import (
     OutcomeUnknown,
     RaftdocError,
     Resharded,
+    Unavailable,
 )
 from raftdoc.ids import CATALOG_GROUP, GroupId, Index, NodeId
 from raftdoc.limits import KIB, NS_PER_S, TRANSACTION_MS
+from raftdoc.node.admission import CALLER_LEFT_DETAIL
 from raftdoc.node.node import Node
 from raftdoc.node.proposals import Proposal
 from raftdoc.node.replica import Replica
 from raftdoc.node.round_trips import window_factor
+from raftdoc.node.wait_table import WAITER_TICKET, is_held_error
 from raftdoc.node.waiters import ProposalWaiter, TracedWaiter
 from raftdoc.primitives.backoff import exponential_backoff
 from raftdoc.routing.bindings import attach_routes, bind_ids, find_upsert
@@ -340,13 +343,16 @@ class Router:
         if database is None and request is not None:
             database = self._directory.database_name_of(group)
         while True:
-            if last is not None:
+            # The leader has made a held command wait already, and a backoff would let later writers overtake it.
+            is_held = last is not None and is_held_error(last)
+            if last is not None and not is_held:
                 receiver = self._destination_group(group, command)
                 self._update_leader_hint(receiver, last)
                 self._node.prioritize_campaign(receiver)
                 await self.back_off(attempt, deadline_ns, last, is_unknown=is_unknown)
                 attempt += 1
             try:
+                ticket = self._continue_waiting(request) if is_held else ""
                 self._check_not_renamed(
                     group, database, has_no_leader=request is not None and isinstance(last, NoLeader)
                 )
@@ -355,7 +361,8 @@ class Router:
                     routes += await self._supply(claimer, group, command, wanted, deadline_ns)
                 waiter: asyncio.Future[Outcome] = self._loop.create_future()
                 sent = command if claimer is None else claimer.attach_permits(group, command)
-                self._attempt(group, wrap_with_routes(sent, routes) if routes else sent, deadline_ns, waiter, request)
+                sent = wrap_with_routes(sent, routes) if routes else sent
+                self._attempt(group, sent, deadline_ns, waiter, request, ticket)
                 outcome = await waiter
                 if outcome.code in (UNSEARCHED, UNBOUND) or (outcome.code == UNCLAIMED and waits):
                     last, lack = None, outcome
@@ -380,6 +387,20 @@ class Router:
                         ) from error
                     raise
                 last, is_unknown = error, is_unknown or isinstance(error, OutcomeUnknown)
+
+    def _continue_waiting(self, request: Request | None) -> str:
+        """Free the slot of a request whose document is held, and return the ticket for its next attempt.
+
+        Raises:
+            Cancelled: an administrator has cancelled the request.
+            Unavailable: the client has left.
+        """
+        if request is not None:
+            self._node.admission.finish(request.driver_command or request)
+            request.check_not_cancelled()
+            if request.departure is not None and request.departure.done():
+                raise Unavailable(CALLER_LEFT_DETAIL)
+        return WAITER_TICKET
 
     async def _supply(
         self,
@@ -644,7 +665,13 @@ class Router:
             self._leaders.clear_hint(group)
 
     def _attempt(
-        self, group: GroupId, command: bytes, deadline_ns: int, waiter: ProposalWaiter, request: Request | None
+        self,
+        group: GroupId,
+        command: bytes,
+        deadline_ns: int,
+        waiter: ProposalWaiter,
+        request: Request | None,
+        ticket: str = "",
     ) -> None:
         if request is not None:
             if self._node.is_read_only and not request.is_check_only:
@@ -657,7 +684,7 @@ class Router:
             primary, layout, end = self._directory.archived[group]
             command = look_up_archived_outcome(layout, group, *key[:2])
             group, waiter = primary, _ArchiveWaiter(waiter, end)
-        span, ticket = (None, "") if request is None else (request.span, request.hold_ticket)
+        span, ticket = (None, ticket) if request is None else (request.span, request.hold_ticket or ticket)
         waiter = waiter if span is None else TracedWaiter(waiter, span, group)
         proposal = Proposal(command, waiter, deadline_ns, ticket, request)
         replica = self._node.replicas.get(group)

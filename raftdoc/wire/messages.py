@@ -110,7 +110,7 @@ class TracedForwardRequest(NamedTuple):
 
 
 class HolderForwardRequest(NamedTuple):
-    """Like a TracedForwardRequest, for a command that passes the holds with its ticket: see `node.document_holds`."""
+    """Like a TracedForwardRequest, for a command that passes the holds with its ticket: see `node.wait_table`."""
 
     request: ForwardRequest
     parents: tuple[bytes, ...]

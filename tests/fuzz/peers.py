@@ -18,7 +18,7 @@ from raftdoc.database.changes.token import FeedPosition
 from raftdoc.database.statements.plan import UpdateSpec
 from raftdoc.database.statements.results import FilterUpdateResult
 from raftdoc.database.updates.rpcs import CHANGE_BY_FILTER
-from raftdoc.database.waits.rpcs import RELEASE_DOCUMENTS, RESERVE_DOCUMENTS
+from raftdoc.database.waits import rpcs as wait_rpcs
 from raftdoc.errors import NoLeader, NotFound, RaftdocError
 from raftdoc.ids import BootId, ClusterId, GroupId, Index, NodeId, StoreId
 from raftdoc.query.plans.position_token import CursorPosition
@@ -41,8 +41,8 @@ from raftdoc.wire.messages import HANDSHAKE_NUMBERS, MESSAGE_NUMBERS
 
 from .inputs import MSGPACK_WORDS, split_pseudorandomly
 
-KINDS = [kind for kind in vars(rpcs).values() if isinstance(kind, RpcKind)]
-KINDS += [CHANGE_BY_FILTER, RESERVE_DOCUMENTS, RELEASE_DOCUMENTS, FOLLOW, DIAGNOSE]
+KINDS = [kind for kind in (vars(rpcs) | vars(wait_rpcs)).values() if isinstance(kind, RpcKind)]
+KINDS += [CHANGE_BY_FILTER, FOLLOW, DIAGNOSE]
 BY_NAME = {kind.name: kind for kind in KINDS}
 WORDS = [*MSGPACK_WORDS, b"[::1]:1", b"9" * 30, *(bytes([0xA0 + len(name)]) + name.encode() for name in BY_NAME)]
 FRAMES, MESSAGES, HANDSHAKE, CALL, ANSWER, PIECE = range(6)

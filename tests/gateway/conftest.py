@@ -13,6 +13,7 @@ from pymongo import AsyncMongoClient
 
 from raftdoc.gateway.server import GatewayServer
 from raftdoc.gateway.settings import GatewaySettings
+from raftdoc.node.wait_table import Hold
 from raftdoc.telemetry.metrics import Registry
 from tests.database.world import InProcessCluster
 from tests.support.certificates import Certificates
@@ -34,7 +35,8 @@ def leases() -> bool:
 @pytest.fixture(autouse=True)
 def impatient_writes(monkeypatch: pytest.MonkeyPatch) -> None:
     """Many tests await a plain write to a document that their open transaction has written. It would stall."""
-    monkeypatch.setattr("raftdoc.database.writes.open_documents.WAIT_NS_MAX", 0)
+    delays_command = Hold.delays_command
+    monkeypatch.setattr(Hold, "delays_command", lambda hold, ticket: not hold.is_open and delays_command(hold, ticket))
 
 
 @pytest.fixture

@@ -16,16 +16,20 @@ from pymongo.read_concern import ReadConcern
 
 from raftdoc.database.reads import pinned_snapshots
 from raftdoc.database.transactions.coordinator import TwoPhaseCoordinator
+from raftdoc.database.waits.leader import WaitTables
 from raftdoc.gateway.settings import GatewaySettings
 from raftdoc.gateway.transactions import snapshot_isolation
 from raftdoc.limits import NS_PER_S
+from raftdoc.node.proposals import ProposalQueue
 from raftdoc.node.replica import Replica
+from raftdoc.node.wait_table import Hold
 from tests.database.world import InProcessCluster
 
 from .drivers import connect_driver
 from .test_read_only_transactions import has_change_log
 
 IDS = range(6)
+DELAYS_COMMAND = Hold.delays_command
 PLAIN_WRITES: dict[str, tuple[Callable[[Any], Awaitable[object]], list[int]]] = {
     "by id": (lambda accounts: accounts.update_one({"_id": 0}, {"$inc": {"n": 10}}), [11]),
     "by filter": (lambda accounts: accounts.update_one({"_id": {"$lt": 1}}, {"$inc": {"n": 10}}), [11]),
@@ -96,7 +100,7 @@ async def bank(world: InProcessCluster, client: Any, parts: int) -> AsyncIterato
     await (bank := Bank(client)).open(world, parts)
     yield bank
     assert not world.database("n1").pinner._weights
-    assert not world.database("n1").open_documents.writers
+    assert not any(replica.proposals.waits.holds for replica in world.node("n1").replicas.values())
 
 
 @pytest.fixture
@@ -143,10 +147,12 @@ async def test_only_the_read_concern_linearizable_prevents_write_skew(bank: Bank
 async def test_plain_write_waits_for_the_transaction_that_has_written_its_document(
     world: InProcessCluster, bank: Bank, monkeypatch: pytest.MonkeyPatch, name: str
 ) -> None:
-    documents, is_waiting, writes = world.database("n1").open_documents, asyncio.Event(), []
-    wait_for = documents.wait_for
-    monkeypatch.setattr("raftdoc.database.writes.open_documents.WAIT_NS_MAX", 5 * NS_PER_S)
-    monkeypatch.setattr(documents, "wait_for", lambda *each: is_waiting.set() or wait_for(*each))
+    is_waiting, writes = asyncio.Event(), []
+    # Undo `impatient_writes`.
+    monkeypatch.setattr(Hold, "delays_command", DELAYS_COMMAND)
+    block, wait_in_line = ProposalQueue._block, WaitTables._wait_in_line
+    monkeypatch.setattr(ProposalQueue, "_block", lambda *each: is_waiting.set() or block(*each))
+    monkeypatch.setattr(WaitTables, "_wait_in_line", lambda *each: is_waiting.set() or wait_in_line(*each))
     write, expected = PLAIN_WRITES[name]
 
     async def start_write() -> None:

@@ -271,8 +271,8 @@ async def test_write_of_a_disconnected_client_is_listed_and_can_be_cancelled(
         ("find_one", "run_as_given", False, True),
         ("delete_many", "run_as_given", True, False),
         ("delete_many", "run_as_given", True, True),
-        ("insert_one", "acquire", True, False),
-        ("insert_one", "acquire", False, False),
+        ("insert_one", "take", True, False),
+        ("insert_one", "take", False, False),
     ],
 )
 async def test_a_transaction_with_a_cancelled_command_neither_commits_nor_runs_again(
@@ -295,7 +295,7 @@ async def test_a_transaction_with_a_cancelled_command_neither_commits_nor_runs_a
         database = world.database("n1")
         # A query on the fast path ends before anybody can cancel it.
         monkeypatch.setattr(database, "query_fast_path", lambda *_, **__: None)
-        gate = Gate(monkeypatch, stop, database.intents if stop == "acquire" else database)
+        gate = Gate(monkeypatch, stop, database.waits if stop == "take" else database)
         working = asyncio.ensure_future(getattr(filled, method)({"city": "Lyon"}, session=session))
         await gate.reached.wait()
         await world.database("n1").diagnostics.activity.cancel(

@@ -17,7 +17,7 @@ from typing import Any
 import pytest
 from pymongo.errors import OperationFailure
 
-from raftdoc.database.waits import turns
+from raftdoc.database.waits import leader
 from raftdoc.statemachine.changes import filter_index
 from tests.database.world import InProcessCluster
 
@@ -131,7 +131,7 @@ async def test_committed_transactions_match_plain_commands_run_in_commit_order(
 ) -> None:
     # Enable the optimizations for large transactions from the first step.
     monkeypatch.setattr(filter_index, "HASHED_FILTERS_MIN", 1)
-    monkeypatch.setattr(turns, "WAIT_NS_MAX", 0)
+    monkeypatch.setattr(leader, "STALL_NS", 0)
     for name in ("shop", "twin"):
         await world.database("n1").create_database(world.request(), name, {"parts": parts})
         await world.database("n1").create_collection(world.request(), name, USERS, {"whole": True} if parts > 1 else {})

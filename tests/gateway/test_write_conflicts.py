@@ -13,7 +13,8 @@ import pytest_asyncio
 from pymongo import AsyncMongoClient
 
 from raftdoc.access.grants import parse_grants
-from raftdoc.database.waits import intents, turns
+from raftdoc.database.waits import leader
+from raftdoc.database.waits.writers import find_home
 from raftdoc.document import id_key
 from raftdoc.errors import OutcomeUnknown
 from raftdoc.gateway.commands.commits import CommitCommands
@@ -79,22 +80,21 @@ class WireSession:
         return {each["_id"]: each["qty"] for each in (await self.wire.command(find="stock"))["cursor"]["firstBatch"]}
 
 
-async def wait_for_keeper_of_intent(world: InProcessCluster) -> str:
-    """Return the node that keeps the write intent of the document `ink`."""
+async def wait_for_keeper_of_hold(world: InProcessCluster) -> str:
+    """Return the node that keeps the holds on the document `ink`."""
 
-    def keepers() -> set[tuple[str, ...]]:
-        divide = [world.database(node).intents.divide_among_nodes for node in world.processes]
-        return {tuple(each(record, [("stock", id_key("ink"))])) for each in divide}
+    def keepers() -> set[str | None]:
+        return {world.router(node).leader_and_applied_index(group)[0] for node in world.processes}
 
-    record = world.database("n1").record_of("shop")
-    await world.wait_until("the nodes know the leader", lambda: len(keepers()) == 1 and () not in keepers())
-    return keepers().pop()[0]
+    group = find_home(world.database("n1").record_of("shop"), id_key("ink"))
+    await world.wait_until("the nodes know the leader", lambda: len(keepers()) == 1 and None not in keepers())
+    return str(keepers().pop())
 
 
 @pytest.fixture(autouse=True)
 def short_waits(monkeypatch: pytest.MonkeyPatch) -> None:
     """Most of these tests leave a transaction open, for which a rerun would wait a second."""
-    monkeypatch.setattr(turns, "WAIT_NS_MAX", turns.WAIT_NS_MAX // 20)
+    monkeypatch.setattr(leader, "STALL_NS", leader.STALL_NS // 20)
 
 
 @pytest_asyncio.fixture(params=[1, 3], ids=["one part", "three parts"])
@@ -106,10 +106,10 @@ async def world(request: Any) -> AsyncIterator[InProcessCluster]:
 
 @pytest_asyncio.fixture
 async def programs(world: InProcessCluster, client: Any) -> AsyncIterator[list[WireSession]]:
-    """Return two sessions, on the nodes that do not keep the intent of `ink`."""
+    """Return two sessions, on the nodes that do not keep the holds on `ink`."""
     await client.shop.stock.insert_many([{"_id": "ink", "qty": 3}, {"_id": "pen", "qty": 5}])
     programs = []
-    for node in sorted({*world.members} - {await wait_for_keeper_of_intent(world)}):
+    for node in sorted({*world.members} - {await wait_for_keeper_of_hold(world)}):
         server = GatewayServer(
             world.database(node), GatewaySettings(), Registry(), Random(2), world.members[node].fatal.append
         )
@@ -257,7 +257,7 @@ async def test_transaction_that_ends_during_its_write_blocks_no_other_writer(
         one.server._dispatcher.transactions.abort(command)
 
     with monkeypatch.context() as patch:
-        patch.setattr(held_writes, "acquire_write_intents", end_transaction)
+        patch.setattr(held_writes, "take_holds", end_transaction)
         assert await one.begin(update_command("ink")) != DONE
     assert await other.begin(update_command("ink")) == await other.commit() == DONE
 
@@ -279,13 +279,13 @@ async def test_transaction_on_a_dead_node_blocks_no_other_writer(
 
 
 @pytest.mark.parametrize("lost", ["connection", "leader"])
-async def test_commit_detects_a_conflict_after_write_intents_are_lost(
+async def test_commit_detects_a_conflict_after_its_holds_are_lost(
     world: InProcessCluster, programs: list[WireSession], lost: str
 ) -> None:
     one, other = programs
     assert await one.begin(update_command("ink")) == DONE
     if lost == "leader":
-        await world.kill(await wait_for_keeper_of_intent(world))
+        await world.kill(await wait_for_keeper_of_hold(world))
     else:
         await one.wire.close()
         one.wire = await WireClient.open(one.server.port)
@@ -348,13 +348,13 @@ async def test_error_that_is_caused_by_an_outdated_read_is_reported_as_a_conflic
 
 
 @pytest.mark.parametrize("world", [1], indirect=True)
-async def test_oldest_intent_is_evicted_and_its_conflict_is_detected_at_commit(
+async def test_conflict_that_a_full_wait_table_misses_is_detected_at_commit(
     programs: list[WireSession], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     one, other = programs
-    monkeypatch.setattr(intents, "INTENTS_MAX", 2)
+    monkeypatch.setattr(leader, "DOCUMENTS_MAX", 2)
     assert await one.begin(update_command("ink")) == DONE
-    for write in (update_command("pen"), update_command("ink"), insert_command("red")):
+    for write in (insert_command("red"), update_command("ink"), update_command("pen")):
         assert await one.run_command(write) == DONE
     assert await other.begin(update_command("ink")) == await other.begin(insert_command("red")) == CONFLICT
     assert await other.begin(update_command("pen")) == await other.commit() == DONE
@@ -363,14 +363,14 @@ async def test_oldest_intent_is_evicted_and_its_conflict_is_detected_at_commit(
 
 
 @pytest.mark.usual_cases(1)
-async def test_unique_values_over_the_intent_limit_are_checked_at_commit(
+async def test_unique_values_over_the_limit_of_holds_are_checked_at_commit(
     world: InProcessCluster, programs: list[WireSession], client: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def claim_command(*names: str) -> dict[str, Any]:
         return {"insert": "people", "documents": [{"_id": "+".join(names), "names": names}]}
 
     one, other = programs
-    monkeypatch.setattr(held_writes, "INTENT_VALUES_MAX", 2)
+    monkeypatch.setattr(held_writes, "HELD_VALUES_MAX", 2)
     await world.database("n1").create_collection(world.request(), "shop", "people", {"whole": True})
     await client.shop.people.create_index("names", unique=True)
     assert await one.begin(claim_command("ada", "bob", "eve")) == DONE

@@ -213,7 +213,7 @@ class TransactionRoutes:
     async def _commit_in_turn(self, call: Call, database: str, transaction: _Transaction) -> BulkResult[StepResult]:
         """Commit a transaction. With `Prefer: turn`, report a conflict only when the next run has its turn."""
         ticket, (checked, writes, answer) = parse_turn_ticket(call.header(b"prefer")), transaction
-        turn = Turn(database, call.request.user, ticket or "", is_granted=bool(ticket), will_rerun=ticket is not None)
+        turn = Turn(database, call.request.user, ticket or "", will_rerun=ticket is not None)
         if not (checked or writes):
             if not ticket:
                 raise InvalidRequest("a transaction must have writes, or checks, or both")

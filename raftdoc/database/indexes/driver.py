@@ -17,12 +17,11 @@ from raftdoc.database.indexes.changes import IndexChanges
 from raftdoc.database.indexes.claims import ClaimMaintainer
 from raftdoc.database.indexes.expiry_pace import ExpiryPacer
 from raftdoc.database.indexes.readiness import IndexReadiness
-from raftdoc.database.wait_queues import wait_for_event
 from raftdoc.ids import GroupId
 from raftdoc.limits import INDEX_LONG_STEP_DOCUMENTS_MAX, INDEX_STEP_BYTES_MAX, NS_PER_MS, NS_PER_S
 from raftdoc.node.patrol import TIME_DRIVEN_VISITS_PER_ROUND
 from raftdoc.node.replica import Replica
-from raftdoc.routing.pacing import STEP_TIMEOUT_MS
+from raftdoc.routing.pacing import STEP_TIMEOUT_MS, wait_for_event
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.database_machine import DatabaseMachine
 from raftdoc.statemachine.indexes.reads import IndexBuild, IndexRef

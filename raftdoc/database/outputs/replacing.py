@@ -85,7 +85,7 @@ class OutStageExecutor:
     async def _run_under_lease(self, make: DocumentProducer) -> None:
         progress, output, conflict_count = self._progress, self._output, 0
         request, groups = progress.request, list[GroupId]()
-        reservation = DocumentReservation(self._store.components.hold_rpcs, request, output.database, output.collection)
+        reservation = DocumentReservation(self._store.waits, request, output.database, output.collection)
         # Safety: another attempt may have a different result, so restart whenever another attempt has committed a step.
         while await progress.begin():
             try:

@@ -17,7 +17,6 @@ from typing import Final, NamedTuple
 from raftdoc.cluster.services import NodeServices
 from raftdoc.database.search_indexes.builder import FLUSH_ROWS, JobKind, JobSteps, SearchIndexBuilder
 from raftdoc.database.search_indexes.inventory import LocatedSearchIndex, SearchIndexInventory, search_indexes_of
-from raftdoc.database.wait_queues import wait_for_event
 from raftdoc.ids import GroupId, Index
 from raftdoc.limits import NS_PER_MS, NS_PER_S
 from raftdoc.node.replica import Replica
@@ -26,6 +25,7 @@ from raftdoc.platform.threads import wait_despite_cancellation
 from raftdoc.query.search_indexes.library import SearchLibrary
 from raftdoc.query.search_indexes.marks import WriteMark
 from raftdoc.query.search_indexes.view import LocalSearchIndex
+from raftdoc.routing.pacing import wait_for_event
 from raftdoc.statemachine.database_machine import DatabaseMachine
 from raftdoc.statemachine.reader import DatabaseReader
 from raftdoc.storage.segments import SegmentStore

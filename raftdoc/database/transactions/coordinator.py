@@ -113,7 +113,7 @@ class DistributedTransaction(NamedTuple):
     claimer: UniqueKeyClaimer | None = None
     """Obtains the permits for unique indexes, which `ask` attaches to the commands."""
     take_turn: Callable[[], Awaitable[bool]] | None = None
-    """Waits in line for the transaction's documents. Returns whether this call has obtained the turn."""
+    """Waits in line for the transaction's documents. Returns whether the next attempt needs no backoff."""
     wait_for_unlock: Callable[[GroupId, bytes], Awaitable[None]] | None = None
     """Waits until a group has finished a prepared transaction."""
     is_contended: bool = False
@@ -482,7 +482,8 @@ def _check_decided(outcome: Outcome) -> None:
         raise _AttemptAborted("a document is locked by another transaction", outcome.time_ms, code=LOCKED)
     if outcome.code == BUSY:
         lost = _AttemptAborted(
-            "a consistent snapshot or a split kept all writes waiting, or a collection is being created or dropped",
+            "another writer holds a document, a consistent snapshot or a split kept all writes waiting, or a "
+            "collection is being created or dropped",
             outcome.time_ms,
             code=BUSY,
         )

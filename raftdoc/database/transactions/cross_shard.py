@@ -21,7 +21,7 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 from collections.abc import Awaitable, Callable, Collection, Container, Iterable, Mapping, Sequence
-from contextlib import AbstractAsyncContextManager, nullcontext, suppress
+from contextlib import AbstractAsyncContextManager, nullcontext
 from dataclasses import replace
 from functools import partial
 from typing import Any, Final, NamedTuple
@@ -44,7 +44,7 @@ from raftdoc.database.transactions.coordinator import (
 )
 from raftdoc.database.transactions.janitor import TransactionJanitor
 from raftdoc.database.transactions.permits import keys_to_claim_in_advance
-from raftdoc.database.waits.turns import TransactionTurns, Turn, list_changed_documents
+from raftdoc.database.waits.turns import CommitTurn, TransactionTurns
 from raftdoc.database.writes.locator import LocatedIds, expose_inserted_fields
 from raftdoc.database.writes.primary_shard import PrimaryShard
 from raftdoc.document import DocumentId
@@ -69,7 +69,6 @@ from raftdoc.statemachine.outcome import Outcome
 from raftdoc.statemachine.shards.bindings import list_id_uses
 from raftdoc.statemachine.shards.service import RESHARDED, Distribution, is_key_registration
 from raftdoc.statemachine.transactions.checks import Check, CheckKind, has_read_set, with_near_option
-from raftdoc.statemachine.transactions.decide import is_commit_decision
 
 NOT_ATTEMPTED_CODE: Final = "kept"
 """The code for a transaction that was not attempted, because a shard may already have
@@ -118,7 +117,6 @@ class CrossShardTransactions:
         skipped: Sequence[StepResult] = (),
         skips_missing: bool = False,
         session: bytes = b"",
-        turn: Turn | None = None,
     ) -> Outcome:
         """Commit a transaction and return its outcome. A rejection refers to positions in the request.
 
@@ -128,7 +126,6 @@ class CrossShardTransactions:
         `skipped` has the results of the last writes, if those were already rejected or deferred. They are not sent, and
         their results are recorded under the key with the others. For the other options, see `ParticipantShare`.
 
-        With a `turn`, a two-phase commit queues for documents that others have locked. The caller has to release it.
 
         Raises:
             TooLarge: a group's share is too large for one command.
@@ -165,7 +162,6 @@ class CrossShardTransactions:
                     bytes_max,
                     answer,
                     undecided,
-                    turn,
                 )
             if outcome.code != Moved.code:
                 for group, vote in answers.items():
@@ -322,7 +318,6 @@ class CrossShardTransactions:
         bytes_max: int,
         answer: bytes | None,
         undecided: Collection[str],
-        turn: Turn | None,
     ) -> TwoPhaseDecision:
         homes = sorted({home for each in located for home in each.list_undecided_homes()}) if located else []
         request = replace(request, routes=tuple([each.route for each in located])) if located else request
@@ -333,7 +328,7 @@ class CrossShardTransactions:
         claimer = self._router.create_claimer(primary, request.deadline_ns)
         key, ask = request.idempotency, partial(self._send_command, voting, database, claimer=claimer)
         is_alone = len(participants) == 1 and primary not in participants and not any(results)
-        registering = take_turn = None
+        registering = None
         if is_alone and (key is None or (request.is_key_fresh and not undecided and not homes)):
             decided = await self._commit_in_shard(request, database, participants, bytes_max, answer)
             if not is_key_registration(decided.outcome.data):
@@ -350,11 +345,7 @@ class CrossShardTransactions:
                 partial(_request_vote_during_registration, registering, primary, ask),
                 (NOT_ATTEMPTED_CODE,),
             )
-        is_contended = False
-        if turn is not None and not is_alone and participants.keys() - {primary}:
-            changed = list_changed_documents(participants.values())
-            take_turn = partial(self._turns.take_once, turn, request, changed)
-            is_contended = self._turns.is_queued_here(primary, changed)
+        turn = CommitTurn(self._turns, voting, database, {**participants})
         own = participants.pop(primary, ParticipantShare())
         own = own._replace(other_collections=[name for each in participants.values() for name in each.collections])
         decisive = key or self._router.new_idempotency_key(primary)
@@ -372,19 +363,17 @@ class CrossShardTransactions:
             undecided,
             aside,
             claimer,
-            take_turn,
+            turn.take,
             wait,
-            is_contended,
-            partial(self._turns.hold_share, voting, database),
+            turn.is_contended,
+            turn.hold_share,
         )
         if wants := keys_to_claim_in_advance(self._directory, participants):
             await claimer.claim_in_advance(wants)
-        decided = await self._coordinator.commit(work, request.deadline_ns)
-        if turn is not None and turn.is_granted and is_commit_decision(decided.outcome.data):
-            # Keep the turn until the locks are released. If the next PREPARE followed the FINISH directly, writes that
-            # do not queue would never find the documents unlocked.
-            with suppress(RaftdocError):
-                await fan_out(wait(group, decided.outcome.data["transaction"]) for group in participants)
+        try:
+            decided = await self._coordinator.commit(work, request.deadline_ns)
+        finally:
+            turn.release()
         if request.written is not None and decided.answers:
             request.written.record(primary, decided.outcome)
         if key is None:

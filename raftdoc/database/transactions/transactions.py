@@ -26,7 +26,6 @@ from raftdoc.database.reads.queries import QueryRunner
 from raftdoc.database.statements.commits import ON_LOOP_STEPS_MAX, TransactionCheck, TransactionWrite
 from raftdoc.database.statements.items import BulkResult, encode_items, restrict_items_to_rights
 from raftdoc.database.transactions.cross_shard import CrossShardTransactions
-from raftdoc.database.waits.turns import Turn
 from raftdoc.database.writes.predecessors import PreSplitAttempt, PreSplitKeyLookup
 from raftdoc.database.writes.writes import CommandWriter, ErrorBuilder
 from raftdoc.document import encode_json, format_id, id_to_json_value, with_id
@@ -86,12 +85,11 @@ class TransactionCommitter:
         bytes_max: int,
         answer: bytes | None = None,
         session: bytes = b"",
-        turn: Turn | None = None,
     ) -> BulkResult[StepResult]:
         """Apply all writes if all checks hold, and return a result for each. `bytes_max` limits the size of a document.
 
         `answer` is JSON that is stored with the idempotency key, and returned with the request's status. For `session`,
-        see `LoggedChange`. With a `turn`, a commit across shards queues for documents that others have locked.
+        see `LoggedChange`.
 
         Raises:
             TransactionConflict: a check does not hold. Nothing was applied.
@@ -131,7 +129,7 @@ class TransactionCommitter:
                     request, database, await beside(encode, checks, writes), refusal=refusal
                 )
             outcome = await self._over_groups.commit(
-                request, database, checks, writes, bytes_max=bytes_max, answer=answer, session=session, turn=turn
+                request, database, checks, writes, bytes_max=bytes_max, answer=answer, session=session
             )
             if not outcome.is_ok:
                 raise refusal(outcome)

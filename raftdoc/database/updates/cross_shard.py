@@ -41,10 +41,9 @@ from raftdoc.database.updates.shard_search import ShardedMatch, ShardedSearch
 from raftdoc.database.updates.sharded import ShardedUpdates
 from raftdoc.database.updates.targets import TARGETS_MAX, step_key
 from raftdoc.database.updates.updates import UpdateService
-from raftdoc.database.waits.contention import ContentionQueues, add_contention_cause
+from raftdoc.database.waits.lines import WriterLines, add_contention_cause
 from raftdoc.database.waits.reservation import DocumentReservation
 from raftdoc.database.waits.shared_searches import SharedSearch, SharedSearches
-from raftdoc.database.writes.open_documents import OpenDocuments
 from raftdoc.database.writes.primary_shard import PrimaryShard
 from raftdoc.document import DocumentId, JsonValue, encode_json, format_id, id_to_json_value
 from raftdoc.document.pieces import decode_json
@@ -113,7 +112,6 @@ class ShardedSingleUpdates:
         search: ShardedSearch,
         reads: DocumentReads,
         queries: QueryRunner,
-        open_documents: OpenDocuments,
         sharded: ShardedUpdates,
         status_elsewhere: Callable[[Request, str, str], Awaitable[RequestStatus]],
     ) -> None:
@@ -129,10 +127,9 @@ class ShardedSingleUpdates:
         self._shared = SharedSearches(reads.now_ns)
         self._reads = reads
         self._queries = queries
-        self._open_documents = open_documents
         self._sharded = sharded
         self._status_elsewhere = status_elsewhere
-        self._contention = ContentionQueues(reads.now_ns)
+        self._contention = WriterLines(updates.waits, b"across")
 
     async def change(self, request: Request, database: str, collection: str, spec: UpdateSpec) -> FilterUpdateResult:
         """Update, replace or delete the first matching document, in whichever shard it is, or return its id.
@@ -165,6 +162,8 @@ class ShardedSingleUpdates:
                         raise
             plan = await self._updates.build_plan(request, database, collection, spec)
             attempts = _Attempts(self._updates.create_reservation(request, database, collection))
+            # An update that has lost all its targets would lose an attempt without a reservation too.
+            attempts.failed_count = int(request.lost_targets >= TARGETS_MAX)
             if may_target and _can_target(request, spec, plan):
                 # The plan's filter includes the caller's row filters.
                 attempts.shared = SharedSearch((database, collection, request.user, encode_json(plan.spec.filter)))
@@ -183,7 +182,7 @@ class ShardedSingleUpdates:
         self, request: Request, database: str, collection: str, plan: UpdatePlan, attempts: _Attempts
     ) -> Outcome | None:
         """Attempt a change, in turns with its competitors. Return None if the collection no longer spans shards."""
-        take_turn = partial(self._contention.take_turn, database, collection, request.deadline_ns)
+        take_turn = partial(self._contention.take_turn, request, (database, collection, b""))
         has_turn = False
         async with AsyncExitStack() as turn:
             while self._spans_shards(database, collection, plan.spec):
@@ -355,10 +354,6 @@ class ShardedSingleUpdates:
             self._share_result(attempts, target_id)
             if target_id is not None:
                 return await self._record_answer(request, database, collection, plan.spec, id)
-        # A later attempt may have a reservation, for which the open transaction's commit would wait.
-        writer = self._open_documents.writers.get(database, {}).get((collection, step[1]))
-        if writer is not None and not attempts.failed_count and not request.lost_targets:
-            await self._open_documents.wait_for([writer], request)
         # An id is rarely taken, and the commit would find out. So look only if an attempt has failed.
         if found is None and attempts.failed_count:
             await self._check_upsert_id_free(request, database, collection, plan, id)

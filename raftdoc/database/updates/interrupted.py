@@ -34,6 +34,7 @@ from raftdoc.database.statements.results import (
 from raftdoc.database.updates.rpcs import CHANGE_BY_FILTER
 from raftdoc.database.updates.targets import run_targeted_update
 from raftdoc.database.updates.updates import UpdateService
+from raftdoc.database.waits.reservation import DocumentReservation
 from raftdoc.database.writes.predecessors import PreSplitAttempt, PreSplitKeyLookup, remainder_key
 from raftdoc.database.writes.primary_shard import PrimaryShard
 from raftdoc.database.writes.writes import CommandWriter
@@ -75,6 +76,11 @@ class SplitAwareUpdates:
         self._updates = updates
         self._queries = queries
 
+    async def _reserve_collection(self, request: Request, database: str, collection: str) -> DocumentReservation:
+        reservation = self._updates.create_reservation(request, database, collection)
+        await reservation.reserve_collection(self._placements.shard_groups(database, collection))
+        return reservation
+
     def change(
         self, request: Request, database: str, collection: str, spec: UpdateSpec
     ) -> Awaitable[FilterUpdateResult]:
@@ -85,7 +91,9 @@ class SplitAwareUpdates:
         if spec.multi:
             return self._change_many(request, database, collection, spec, attempt)
         if isinstance(spec.filter, dict) and "_id" not in spec.filter:
-            attempt = partial(run_targeted_update, self._run_step, request, database, collection, spec)
+            attempt = partial(
+                run_targeted_update, self._run_step, self._reserve_collection, request, database, collection, spec
+            )
         # Safety: bind all steps to one database. A later one with this name would not have the target.
         return self._retries.repeat(request, database, attempt, binds=True)
 

@@ -17,7 +17,9 @@ from typing import Final, NamedTuple
 from raftdoc.database.reads.documents import DocumentReads
 from raftdoc.database.reads.queries import QueryRunner
 from raftdoc.database.statements.plan import UpdatePlan
-from raftdoc.database.waits.contention import ContentionQueues
+from raftdoc.database.waits.lines import WriterLines
+from raftdoc.database.waits.turns import TURN_NS_MAX
+from raftdoc.database.waits.writers import Waits
 from raftdoc.database.writes.writes import CommandWriter
 from raftdoc.document import DocumentId, check_id, decode_key
 from raftdoc.document.pieces import SINGLE_DECODE_BYTES_MAX
@@ -43,9 +45,7 @@ APPLY_COST_US_MAX: Final = 20_000
 high.
 """
 ATTEMPTS_MAX: Final = 3
-TURN_TIMEOUT_S: Final = 30.0
-"""The maximum time for which a change to a large document blocks the next one."""
-QUEUE_TIMEOUT_MESSAGE: Final = "the deadline passed while other writers changed the same large document"
+QUEUE_REASON: Final = "other writers changed the same large document"
 
 
 class DocumentModification(NamedTuple):
@@ -101,11 +101,11 @@ class _ReadDocument(NamedTuple):
 
 
 class ExpensiveUpdates:
-    def __init__(self, writes: CommandWriter, reads: DocumentReads, queries: QueryRunner) -> None:
+    def __init__(self, waits: Waits, writes: CommandWriter, reads: DocumentReads, queries: QueryRunner) -> None:
         self._writes = writes
         self._reads = reads
         self._queries = queries
-        self._turns = ContentionQueues(reads.now_ns, QUEUE_TIMEOUT_MESSAGE, TURN_TIMEOUT_S)
+        self._turns = WriterLines(waits, b"large", QUEUE_REASON, TURN_NS_MAX)
 
     def modify(self, request: Request, database: str, modification: DocumentModification) -> Awaitable[Outcome]:
         """Change a document. The awaitable returns a successful outcome, or raises."""
@@ -166,9 +166,7 @@ class ExpensiveUpdates:
         self, request: Request, database: str, modification: DocumentModification, seen: _ReadDocument | None
     ) -> Outcome:
         """Wait for earlier changes to the same large document. Only one concurrent change could succeed."""
-        async with self._turns.take_turn(
-            database, modification.collection, request.deadline_ns, key=modification.step[1]
-        ):
+        async with self._turns.take_turn(request, (database, modification.collection, modification.step[1])):
             return await self._compute_and_propose(request, database, modification, seen)
 
     async def _compute_and_propose(

@@ -25,7 +25,7 @@ from raftdoc.database.statements.results import (
 )
 from raftdoc.database.updates.search import CollectionReplaced, CommandLimits, FirstMatchChanged
 from raftdoc.database.updates.task import IMPOSSIBLE_REVISION, UpdateTask, step_or_raise
-from raftdoc.database.waits.contention import ContentionQueues
+from raftdoc.database.waits.lines import WriterLines
 from raftdoc.database.writes.bulk import chunk_key
 from raftdoc.document import DocumentId, check_id, decode_key, id_key
 from raftdoc.document.json_writer import encode_json
@@ -78,14 +78,14 @@ class MultiUpdate:
         self._collection = task.collection
         self._plan = task.plan
         self._search = task.search
-        self._shares: ContentionQueues | None = None
+        self._shares: WriterLines | None = None
         self._changed = FilterUpdateResult()
         self._reached = ResumeState(), list[bytes]()
         """The progress of a chunked change, and the id keys of the documents that have to be read again."""
         self._found: dict[bytes, MatchedDocument] = {}
         """The documents of the current chunk, by id key."""
 
-    async def change_in_chunks(self, shares: ContentionQueues | None) -> FilterUpdateResult:
+    async def change_in_chunks(self, shares: WriterLines | None) -> FilterUpdateResult:
         """Change all matching documents in chunks. If `shares` is given, each new chunk waits for its turn there."""
         self._shares = shares
         changed = self._changed
@@ -144,8 +144,8 @@ class MultiUpdate:
         try:
             # Recorded chunks skip the queue. Otherwise a retry could run out of time before it reached new chunks.
             if self._shares is not None and self._get_recorded_chunk_outcome() is None:
-                deadline_ns = self._request.deadline_ns
-                await turn.enter_async_context(self._shares.take_turn(self._database, self._collection, deadline_ns))
+                subject = self._database, self._collection, b""
+                await turn.enter_async_context(self._shares.take_turn(self._request, subject))
             if left:
                 if self._task.is_overtaken and not is_guarded:
                     await self._task.reservation.reserve(await self._search.find_group(), left)
@@ -444,7 +444,6 @@ class MultiUpdate:
             # A concurrent write intervened. Nothing was applied or recorded, so retry.
             self._task.is_overtaken = self._task.keeps_losing = True
             lost_count += 1
-            self._task.reservation.release()
             self._search.restart()
 
     async def _build_atomic_steps(self) -> list[WriteStep]:

@@ -11,7 +11,7 @@ from raftdoc.database.statements.results import FilterUpdateResult, build_single
 from raftdoc.database.updates.long_changes import DocumentModification, ExpensiveUpdates
 from raftdoc.database.updates.search import FirstMatchChanged
 from raftdoc.database.updates.task import IMPOSSIBLE_REVISION, UpdateTask, is_collection_not_found, step_or_raise
-from raftdoc.database.waits.contention import ContentionQueues, TurnHolder
+from raftdoc.database.waits.lines import TurnHolder, WriterLines
 from raftdoc.document import DocumentId, id_key
 from raftdoc.errors import DuplicateKey, InvalidRequest, NotFound, PreconditionFailed, RaftdocError
 from raftdoc.limits import COMMAND_BYTES_MAX
@@ -23,7 +23,7 @@ from raftdoc.statemachine.documents.update_steps import BulkMode, DocumentSelect
 
 class FirstMatchUpdate:
     def __init__(
-        self, task: UpdateTask, long_changes: ExpensiveUpdates, queries: QueryRunner, contention: ContentionQueues
+        self, task: UpdateTask, long_changes: ExpensiveUpdates, queries: QueryRunner, contention: WriterLines
     ) -> None:
         self._task = task
         self._request = task.request
@@ -53,13 +53,9 @@ class FirstMatchUpdate:
 
     async def _change_after_queueing(self) -> FilterUpdateResult:
         id = self._plan.spec.single_target_id
-        async with self._contention.take_turn(
-            self._database,
-            self._collection,
-            self._request.deadline_ns,
-            key=b"" if id is None else id_key(id),
-            holder=TurnHolder(self._plan.spec.filter, self._competes_for),
-        ):
+        subject = self._database, self._collection, b"" if id is None else id_key(id)
+        holder = TurnHolder(self._plan.spec.filter, self._competes_for)
+        async with self._contention.take_turn(self._request, subject, holder, shard=self._request.shard):
             self._task.has_turn = True
             while (changed := await self._change_first()) is None:
                 self._task.keeps_losing = True

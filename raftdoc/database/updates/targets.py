@@ -12,12 +12,15 @@ is recorded before the next one begins, so a retry replays the same steps.
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
+from contextlib import ExitStack
 from dataclasses import replace
+from hashlib import blake2b
 from typing import Final
 
 from raftdoc.database.statements.plan import UpdateSpec
 from raftdoc.database.statements.results import FilterUpdateResult
-from raftdoc.document import id_to_json_value
+from raftdoc.database.waits.reservation import DocumentReservation
+from raftdoc.document import encode_json, id_to_json_value
 from raftdoc.errors import TRANSIENT_ERRORS, NotFound
 from raftdoc.routing.requests import Request
 from raftdoc.routing.retries import ROUTING_ERRORS
@@ -39,6 +42,7 @@ def step_key(key: str, number: int) -> str:
 
 async def run_targeted_update(
     change_step: Callable[[Request, str, str, UpdateSpec, bool], Awaitable[FilterUpdateResult]],
+    reserve: Callable[[Request, str, str], Awaitable[DocumentReservation]],
     request: Request,
     database: str,
     collection: str,
@@ -46,15 +50,17 @@ async def run_targeted_update(
 ) -> FilterUpdateResult:
     """Run an update, and if its result is a target, the remaining steps.
 
-    The last argument of `change_step` is true for a write by id that an earlier attempt may have run.
+    The last argument of `change_step` is true for a write by id that an earlier attempt may have run. `reserve`
+    holds the collection for a request.
     """
     changed = await change_step(request, database, collection, spec, False)
     key, number, is_retry = request.idempotency, 0, changed.replayed and request.idempotency is not None
+    ticket = request.hold_ticket
 
     async def run_step(wanted: UpdateSpec) -> FilterUpdateResult:
         nonlocal number
         number += 1
-        step = replace(request, idempotency=key and key._replace(key=step_key(key.key, number)))
+        step = replace(request, idempotency=key and key._replace(key=step_key(key.key, number)), hold_ticket=ticket)
         step.lost_targets = number // 2
         try:
             return await change_step(step, database, collection, wanted, is_retry and number % 2 == 1)
@@ -65,15 +71,24 @@ async def run_targeted_update(
         finally:
             request.merge_metadata(step)
 
-    while changed.target_id is not None:
-        assert isinstance(spec.filter, dict), collection
-        by_id = {"_id": id_to_json_value(changed.target_id), **spec.filter}
-        try:
-            changed = await run_step(replace(spec, filter=by_id, upsert=False, following=()))
-        except NotFound as error:
-            if error.what != "collection":
-                raise
-            changed = FilterUpdateResult()
-        if not changed.matched:
+    with ExitStack() as holds:
+        while changed.target_id is not None:
+            assert isinstance(spec.filter, dict), collection
+            by_id = {"_id": id_to_json_value(changed.target_id), **spec.filter}
+            try:
+                changed = await run_step(replace(spec, filter=by_id, upsert=False, following=()))
+            except NotFound as error:
+                if error.what != "collection":
+                    raise
+                changed = FilterUpdateResult()
+            holds.close()
+            if changed.matched:
+                break
+            ticket = request.hold_ticket
+            if number == 1:
+                # The writer that has moved the match may take the next target too. The updates with this filter do not
+                # conflict, so they share a ticket, and hold the collection together.
+                ticket = "=" + blake2b(encode_json([request.user, spec.filter]), digest_size=12).hexdigest()
+                holds.callback((await reserve(replace(request, hold_ticket=ticket), database, collection)).release)
             changed = await run_step(replace(spec, following=()))
     return changed

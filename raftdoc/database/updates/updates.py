@@ -33,8 +33,9 @@ from raftdoc.database.updates.one_document import FirstMatchUpdate
 from raftdoc.database.updates.rpcs import CHANGE_BY_FILTER
 from raftdoc.database.updates.search import UpdateTargetSearch
 from raftdoc.database.updates.task import UpdateTask
-from raftdoc.database.waits.contention import SHARD_CHANGE_TIMEOUT_MESSAGE, ContentionQueues, add_contention_cause
-from raftdoc.database.waits.reservation import DocumentHoldClient, DocumentReservation
+from raftdoc.database.waits.lines import WriterLines, add_contention_cause
+from raftdoc.database.waits.reservation import DocumentReservation
+from raftdoc.database.waits.writers import Waits
 from raftdoc.database.writes.writes import CommandWriter
 from raftdoc.document import DocumentId, JsonValue, id_key
 from raftdoc.errors import Cancelled, DeadlineExceeded, NotFound, PreconditionFailed, RaftdocError, Unavailable
@@ -59,20 +60,22 @@ class UpdateService:
     def __init__(
         self,
         services: NodeServices,
-        hold_rpcs: DocumentHoldClient,
+        waits: Waits,
         writes: CommandWriter,
         reads: DocumentReads,
         queries: QueryRunner,
     ) -> None:
-        self._hold_rpcs = hold_rpcs
+        self.waits = waits
         self._placements = services.placements
         self._writes = writes
         self._dispatcher = services.dispatcher
         self._reads = reads
         self._queries = queries
-        self._long_changes = ExpensiveUpdates(writes, reads, queries)
-        self._contention = ContentionQueues(reads.now_ns)
-        self._large_shares = ContentionQueues(reads.now_ns, SHARD_CHANGE_TIMEOUT_MESSAGE)
+        self._long_changes = ExpensiveUpdates(waits, writes, reads, queries)
+        self._contention = WriterLines(waits, b"first")
+        self._large_shares = WriterLines(
+            waits, b"shares", "the shards changed their large documents one after the other"
+        )
 
     def patch(
         self,
@@ -146,7 +149,7 @@ class UpdateService:
 
     def create_reservation(self, request: Request, database: str, collection: str) -> DocumentReservation:
         """Return a new, empty reservation for an update."""
-        return DocumentReservation(self._hold_rpcs, request, database, collection)
+        return DocumentReservation(self.waits, request, database, collection)
 
     async def _change_as_batch(
         self, request: Request, database: str, collection: str, first: UpdatePlan

@@ -1,15 +1,32 @@
-"""Orders the writers that compete for a document. All of it is advisory: losing it never changes a result.
+"""Where writers wait for each other: in one table, on the leader of the document's shard (`node.wait_table`).
 
-    contention       queues the updates that compete for the same document
-    reservation      has the leader hold back other writes to a contended document or collection
-    holds            the leader's side of a reservation
-    turns            queues the transactions that have lost a conflict, oldest first
-    intents          tracks which open driver transaction is writing a document
-    shared_searches  lets concurrent updates with the same filter share their search
-    rpcs             the RPCs of reservations
+A plain write or a commit takes no hold: its command waits for the holds that it finds. These writers take one:
 
-Where to find the logic for:
+- A driver's open transaction holds what it has written, until it ends or its driver is gone.
+- A transaction that has lost a conflict holds its documents from before its rerun until its commit.
+- A two-phase commit that has met a lock or a hold queues for what it changes, and holds it until its decision.
+- An update that keeps losing its race holds what it has found, or the collection, until its command is applied.
+- The rivals for the first match of a filter take turns on a key that names no document.
 
-- whether a write in a driver's transaction fails with a conflict: `intents`
-- which transaction gets a contended document next: `turns.TransactionTurns.take_here`
+The table is advisory. It is kept only in memory, and is lost with its leader. That costs retries, but never changes a
+result, because apply checks whatever a write depends on.
+
+There is one rule of fairness: the oldest writer goes first, and a rerun keeps its age. An open transaction keeps its
+documents while it waits for more, so it waits only for younger writers, and gets a conflict from an older (wait-die).
+
+There is one time limit, `leader.LEASE_NS`, from which the others are derived. A hold ends after its lease, unless the
+node of an open transaction confirms that it is still writing. A command goes back to its sender after that time, which
+sends it again until its deadline (`routing.router`). A waiter gives up if its line does not move for two leases. Only a
+writer that is known to be slow gets a longer lease.
+
+    leader            grants holds, and ends holds and waits
+    writers           takes and releases a writer's holds, on whichever nodes lead its shards
+    turns             the holds of transactions that have lost a conflict, and of two-phase commits
+    reservation       the holds of an update that is computed outside apply
+    lines             orders the writers that compete for whichever document a filter finds
+    shared_searches   lets concurrent updates with the same filter search once
+    previous_release  serves the RPCs of cluster version 6 from the same table
+    rpcs              the RPCs
+
+The main logic is in `leader.WaitTables.take` and `node.wait_table.Hold.find_blockers`.
 """

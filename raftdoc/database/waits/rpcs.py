@@ -1,15 +1,43 @@
-"""The RPCs that reserve contended documents."""
+"""The RPCs of the wait tables, and the terms on which a writer takes its holds."""
 
 from __future__ import annotations
 
-from typing import Final
+from collections.abc import Sequence
+from typing import Final, NamedTuple, TypeAlias
 
-from raftdoc.database.waits.holds import HoldId
-from raftdoc.routing.rpc.encoding import (
-    RpcKind,
-    passthrough,
-)
+from raftdoc.ids import GroupId, NodeId
+from raftdoc.node.wait_table import Age, DocumentKey
+from raftdoc.routing.rpc.encoding import RpcKind, passthrough
 
-RESERVE_DOCUMENTS: Final[RpcKind[HoldId | None]] = RpcKind("reserve", passthrough, passthrough)
+Owner: TypeAlias = tuple[NodeId, str, int]
+"""A driver's open transaction: its node, its session, and its number in that session."""
+Shares: TypeAlias = Sequence[tuple[GroupId, Sequence[DocumentKey]]]
+"""A writer's documents in each of some groups."""
 
+
+class HoldTerms(NamedTuple):
+    name: str
+    """Identifies the holds for their release."""
+    ticket: str
+    """The commands that are proposed with this ticket pass the holds."""
+    age: Age
+    lease_ns: int
+    is_transaction: bool = False
+    """See `Hold.blocks_locks`."""
+    owner: Owner | None = None
+    """Set for the documents that an open transaction has written. They add to the earlier holds with the same name.
+
+    Any other hold replaces those.
+    """
+
+
+TAKE_HOLD: Final[RpcKind[bool]] = RpcKind("take_hold", passthrough, passthrough, is_of_node=True)
+RELEASE_HOLDS: Final[RpcKind[None]] = RpcKind("release_holds", passthrough, passthrough, is_of_node=True)
+ARE_OWNERS_WRITING: Final[RpcKind[bool]] = RpcKind("are_writing", passthrough, passthrough, is_of_node=True)
+TAKE_TURN: Final[RpcKind[tuple[bool, bool]]] = RpcKind("take_turn", passthrough, passthrough, is_of_node=True)
+RELEASE_TURN: Final[RpcKind[None]] = RpcKind("release_turn", passthrough, passthrough, is_of_node=True)
+
+# Sent only below `Feature.WAIT_TABLES`.
+RESERVE_DOCUMENTS: Final[RpcKind[tuple[NodeId, int] | None]] = RpcKind("reserve", passthrough, passthrough)
 RELEASE_DOCUMENTS: Final[RpcKind[None]] = RpcKind("release", passthrough, passthrough)
+TAKE_WRITE_INTENTS: Final[RpcKind[bool]] = RpcKind("intend", passthrough, passthrough, is_of_node=True)

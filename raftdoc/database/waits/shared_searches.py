@@ -11,8 +11,8 @@ import asyncio
 from collections.abc import Callable, Hashable
 from dataclasses import dataclass, field
 
-from raftdoc.database.wait_queues import wait_for_event
 from raftdoc.document import DocumentId
+from raftdoc.routing.pacing import wait_for_event
 
 
 @dataclass(slots=True, eq=False)

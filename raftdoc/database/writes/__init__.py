@@ -1,7 +1,6 @@
 """Writes whose commands can be encoded without a read: a document by id, and whole collections.
 
     writes           sends one command to its group, and converts the outcome to a result or an error
-    open_documents   makes a plain write wait for the open transaction that has written its document
     collections      commands that affect a whole collection
     primary_shard    what the primary shard decides: collections, and which request owns an idempotency key
     locator          finds the shard of an id in a collection with a shard key

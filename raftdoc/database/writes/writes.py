@@ -12,7 +12,6 @@ from typing import TypeAlias
 
 from raftdoc.auth.permissions import add_write_guards, redact_outcome
 from raftdoc.database.chunk_access import ChunkAccess, limits_writes
-from raftdoc.database.writes.open_documents import DocumentWriter, OpenDocuments
 from raftdoc.database.writes.predecessors import PreSplitAttempt, PreSplitKeyLookup
 from raftdoc.database.writes.primary_shard import PrimaryShard
 from raftdoc.document import DocumentId, format_id, id_key
@@ -56,9 +55,7 @@ class CommandWriter:
         predecessors: PreSplitKeyLookup,
         dispatcher: RpcDispatcher,
         wall_ms: Callable[[], int],
-        open_documents: OpenDocuments,
     ) -> None:
-        self._open_documents = open_documents
         self.chunk_access = ChunkAccess(directory, dispatcher, self.write, wall_ms)
         self._directory = directory
         self._router = router
@@ -149,28 +146,10 @@ class CommandWriter:
         async with self.chunk_access.writing(request, names[0], list_writes(command)) as permitted:
             return await self._route(request, add_write_guards(permitted, names[0], command), names, after)
 
-    async def _route_after(
-        self, writers: set[DocumentWriter], request: Request, command: bytes, names: WriteErrorContext
-    ) -> Outcome:
-        await self._open_documents.wait_for(writers, request)
-        return await self._route(request, command, names, None, may_wait=False)
-
     def _route(
-        self,
-        request: Request,
-        command: bytes,
-        names: WriteErrorContext,
-        after: commands.PreviousChunk | None,
-        *,
-        may_wait: bool = True,
+        self, request: Request, command: bytes, names: WriteErrorContext, after: commands.PreviousChunk | None
     ) -> Awaitable[Outcome]:
         database, collection, document, _, _, is_sent_whole = names
-        # A request with a ticket may have a hold, for which the open transaction's commit would wait.
-        if may_wait and database in self._open_documents.writers and after is None and not request.hold_ticket:
-            writers = None if request.lost_targets else self._open_documents.find_writers(database, command)
-            # With a wider window, the next chunk of an ordered bulk may be sent before this one is answered.
-            if writers and (document is not None or self.window_factor(request, database) == 1):
-                return asyncio.ensure_future(self._route_after(writers, request, command, names))
         if after is not None:
             command = commands.wrap_following(command, after)
         if request.shard is not None:

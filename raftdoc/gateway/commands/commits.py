@@ -11,6 +11,7 @@ from raftdoc.access.grants import Verb
 from raftdoc.database.database import Database
 from raftdoc.database.statements.commits import TransactionCheck, TransactionWrite
 from raftdoc.database.waits.turns import TURN_DOCUMENTS_MAX
+from raftdoc.database.waits.writers import build_session_ticket
 from raftdoc.errors import (
     Conflict,
     DeadlineExceeded,
@@ -273,7 +274,7 @@ class CommitCommands:
                 await self._block_next_transaction(command, token)
             raise
         finally:
-            self._transactions.release_intents(command)
+            self._transactions.release_holds(command)
 
     async def _block_next_transaction(self, command: MongoCommand, token: object) -> None:
         """Assign the session's next transaction to no node, so that its first command fails on every node.
@@ -386,8 +387,8 @@ class CommitCommands:
         request.bound_to, request.write_times_ms = transaction.record, transaction.times_ms
         session = encode_session(transaction.key)
         checked = transaction.checks
-        if transaction.holding_turn is not None:
-            self._database.turns.admit(transaction.holding_turn, request)
+        if writes or transaction.lost is not None:
+            request.hold_ticket = build_session_ticket(transaction.session, transaction.number)
         try:
             await self._send_commit(request, transaction.database, checked, writes, session)
         except TransactionConflict as conflict:

@@ -164,6 +164,8 @@ class ConnectionSession:
     """Whether a hello or a change stream is in a long poll. Closing the connection does not wait for it."""
     is_load_balanced: bool = False
     """Whether the driver keeps each cursor and transaction on one connection, because of `loadBalanced=true`."""
+    on_close: Callable[[], None] | None = None
+    """Aborts the last transaction that a load-balanced connection has begun."""
     hears_of_stop: bool = False
     """Whether the driver is notified immediately when this node starts to stop. See `monitors`."""
     is_streaming: bool = False

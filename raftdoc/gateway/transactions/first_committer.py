@@ -45,7 +45,7 @@ async def protect_documents(
     collection: str,
     writes: Sequence[BufferedWrite],
 ) -> None:
-    """Check that documents are unchanged since the snapshot, now and at the commit, and make plain writes to them wait.
+    """Check that documents are unchanged since the snapshot, now and at the commit.
 
     `writes` has the transaction's first write to each of them.
 
@@ -80,7 +80,6 @@ async def protect_documents(
     documents, snapshot = {(collection, write.key) for write in writes}, transaction.snapshot
     assert snapshot is not None, transaction.key
     snapshot.record_writes(documents)
-    transaction.on_stop.append(database.open_documents.add(command.database, documents, lambda: transaction.is_writing))
     is_keyed = snapshot.is_sharded and database.shard_key_of(transaction.database, collection) is not None
     changes = [write for write in writes if write.before is not None]
     state = try_get_plain_state(snapshot.at, [collection]) if 0 < len(changes) <= CONCURRENT_READS_MAX else None

@@ -74,9 +74,10 @@ from raftdoc.gateway.transactions.unique_values import (
     split_unique_value,
 )
 from raftdoc.gateway.transactions.write_conflicts import (
-    acquire_write_intents,
     check_conflicts,
     make_driver_liveness_check,
+    record_unheld,
+    take_holds,
 )
 from raftdoc.gateway.transactions.write_set import BufferedWrite, WriteSet
 from raftdoc.ids import GroupId
@@ -108,8 +109,8 @@ STATEMENTS_PER_CONFLICT_CHECK: Final = 256
 
 Each check may take round trips to a leader.
 """
-INTENT_VALUES_MAX: Final = 4096
-"""The maximum number of unique values per chunk for which write intents are taken.
+HELD_VALUES_MAX: Final = 4096
+"""The maximum number of unique values per chunk that a transaction holds.
 
 Arrays can produce far more values. Conflicts on those are left to the commit.
 """
@@ -339,7 +340,7 @@ class TransactionWriteBuffer:
                 self._find_shard_for_indexes(transaction, command, collection, writes[0]),
             )
             moves = await self._compute_unique_value_moves(command, written.unique, writes, changed)
-        await self._take_intents(transaction, command, collection, writes, moves)
+        await self._hold_documents(transaction, command, collection, writes, moves)
         if transaction.snapshot and not transaction.is_over:
             first = [write for write in writes if write.key not in written.documents]
             await protect_documents(self._database, self._transactions, transaction, command, collection, first)
@@ -458,7 +459,7 @@ class TransactionWriteBuffer:
         led = transaction.snapshot and shard and checks.find_led_shard(command.database, collection, shard)
         return led.group if led else shard
 
-    async def _take_intents(
+    async def _hold_documents(
         self,
         transaction: OpenTransaction,
         command: MongoCommand,
@@ -466,15 +467,14 @@ class TransactionWriteBuffer:
         writes: Sequence[BufferedWrite],
         moves: Sequence[UniqueValueDelta],
     ) -> None:
-        """Take write intents for new writes, or defer that to a later statement of the command."""
+        """Hold the documents of new writes, or defer that to a later statement of the command."""
         if (unchecked := transaction.unchecked) is None:
             return
-        keys = unchecked.keys.setdefault(collection, [])
-        keys += [write.key for write in writes]
-        keys += [value for move in moves for value in move.taken][:INTENT_VALUES_MAX]
-        if unchecked.statement_count == 1 or len(keys) >= CHUNK_WRITES:
-            # Take the intents before the trial, so that the trial sees what their previous holder committed.
-            await acquire_write_intents(self._database, transaction, command)
+        values = [value for move in moves for value in move.taken][:HELD_VALUES_MAX]
+        unheld_count = record_unheld(self._database, transaction, collection, writes, values)
+        if unchecked.statement_count == 1 or unheld_count >= CHUNK_WRITES:
+            # Take the holds before the trial, so that the trial sees what their previous holder committed.
+            await take_holds(self._database, transaction, command)
 
     async def _compute_unique_value_moves(
         self, command: MongoCommand, unique: UniqueIndexSet, writes: Sequence[BufferedWrite], changed: Set[str] | None

@@ -17,6 +17,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
+from functools import partial
 from itertools import islice
 from typing import Any, Final, TypeAlias
 
@@ -24,9 +25,8 @@ from raftdoc.access.caller import Caller, has_kept_rights
 from raftdoc.database.reads.queries import rejected_write_position
 from raftdoc.database.statements.commits import TransactionCheck, TransactionRead, TransactionWrite
 from raftdoc.database.transaction_snapshots import ReadPhase, Snapshot
-from raftdoc.database.wait_queues import Age
-from raftdoc.database.waits.holds import HOLD_NS_MAX
-from raftdoc.database.waits.turns import Turn
+from raftdoc.database.waits.leader import LEASE_NS
+from raftdoc.database.waits.writers import Writer
 from raftdoc.document import DocumentId, JsonValue, encode_json
 from raftdoc.errors import Compacted, Conflict, NotFound, OverBudget, RaftdocError, TooLarge
 from raftdoc.gateway.protocol.failures import (
@@ -44,7 +44,7 @@ from raftdoc.gateway.transactions.unique_values import UniqueValueDelta
 from raftdoc.gateway.transactions.write_set import BufferedWrite, WriteSet
 from raftdoc.ids import CATALOG_GROUP, GroupId, Index
 from raftdoc.limits import ATOMIC_BATCH_BYTES_MAX, MIB, NS_PER_MS, NS_PER_S
-from raftdoc.node.document_holds import DocumentKey
+from raftdoc.node.wait_table import Age, DocumentKey
 from raftdoc.primitives.shared_budget import SharedBudget
 from raftdoc.query.filters.portable import extract_portable_conditions
 from raftdoc.read_sets.dependencies import NARROW_READ_SET_BYTES_MAX
@@ -77,8 +77,8 @@ SessionPattern: TypeAlias = tuple[str | None, str | None]
 class UncheckedAccesses:
     """The current command's reads and writes since its last conflict check. See `write_conflicts`."""
 
-    keys: dict[str, list[bytes]] = field(default_factory=dict)
-    """For each collection, the ids and unique values for which no write intent has been taken yet."""
+    unheld: dict[GroupId, list[DocumentKey]] = field(default_factory=dict)
+    """For each group, the ids and unique values that the transaction has written, but does not hold yet."""
     reads: list[TransactionRead] = field(default_factory=list)
     reached: dict[GroupId, Index] = field(default_factory=dict)
     """The log index at which each Raft group served these reads and writes."""
@@ -91,16 +91,16 @@ class LostRuns:
 
     age: Age
     outdated_count: int = 0
-    """The number of runs that lost because a read was outdated, and not to a write intent."""
+    """The number of runs that lost because a read was outdated, and not to an older writer's hold."""
     ended_ns: int = 0
-    turn_ns: int = HOLD_NS_MAX
+    turn_ns: int = LEASE_NS
     granted_ns: int = 0
-    """When the current run got its turn, or 0 if it has none that holds back writes."""
+    """When the current run got its turn, or 0 if it has none or no run has been outdated."""
     documents: Sequence[DocumentKey] = ()
     """The documents for which the next run has to queue."""
 
 
-@dataclass(slots=True, weakref_slot=True)
+@dataclass(slots=True)
 class OpenTransaction:
     key: str
     """The idempotency key of the transaction's commit."""
@@ -159,10 +159,10 @@ class OpenTransaction:
     will_rerun: bool = False
     """Whether the transaction has ended with an error after which drivers run it again."""
     rejected_keys: Sequence[DocumentKey] = ()
-    """The keys on which the transaction could not take write intents."""
+    """The keys on which the transaction could not take holds."""
     failed_checks: Sequence[TransactionCheck] = ()
-    holding_turn: Turn | None = None
-    """The turn of a rerun, if it holds back other writes."""
+    writer: Writer | None = None
+    """Has the holds on the documents that the transaction has written."""
     collations: dict[str, dict[str, Any] | None] = field(default_factory=dict)
     """The default collations of the collections that the transaction has used."""
     written: dict[str, WriteSet] = field(default_factory=dict)
@@ -213,9 +213,9 @@ class OpenTransaction:
 
     @property
     def is_writing(self) -> bool:
-        """Whether the transaction still holds its write intents.
+        """Whether the transaction still holds the documents that it has written.
 
-        They lapse when the driver is gone, so that a crashed application does not block others for a minute.
+        The holds lapse when the driver is gone, so that a crashed application does not block others for a minute.
         """
         return self.has_driver is not None and self.has_driver()
 
@@ -246,8 +246,8 @@ class OpenTransaction:
             self.times_ms = [*self.times_ms[1 - STATEMENT_TIMES_MAX :], now_ms]
 
     def stop_writing(self) -> None:
-        """Release the write intents and the turn."""
-        self.has_driver = None
+        """Release all holds."""
+        self.has_driver = self.writer = None
         while self.on_stop:
             self.on_stop.pop()()
 
@@ -358,6 +358,9 @@ class TransactionRegistry:
                 begun.lost, has_only_read = known.lost, known.read_phase is not None
                 begun.read_phase = ReadPhase(needs_snapshot=has_only_read, wants_snapshot=has_only_read)
                 begun.has_lost_snapshot = known.has_lost_snapshot
+            if command.session.is_load_balanced:
+                # The driver sends the whole transaction over this connection, and no other one in the meantime.
+                command.session.on_close = partial(self._abort_unless_sealed, begun)
             return self._begin(session, begun)
         found = self.find(command)
         if found is None:
@@ -511,12 +514,16 @@ class TransactionRegistry:
         for session, user in self._known if any(None in each for each in wanted) else self._known.keys() & wanted:
             transaction = self._known[session, user]
             is_named = not wanted.isdisjoint([(session, user), (session, None), (None, user), (None, None)])
-            if is_named and not transaction.is_sealed:
-                self._release_memory(transaction)
-                transaction.is_over = True
+            if is_named:
+                self._abort_unless_sealed(transaction)
 
-    def release_intents(self, command: MongoCommand) -> None:
-        """Release the write intents of a transaction whose commit or abort may have failed.
+    def _abort_unless_sealed(self, transaction: OpenTransaction) -> None:
+        if not transaction.is_sealed:
+            self._release_memory(transaction)
+            transaction.is_over = True
+
+    def release_holds(self, command: MongoCommand) -> None:
+        """Release the holds of a transaction whose commit or abort may have failed.
 
         The driver either considers the transaction ended, or retries on another node.
         """

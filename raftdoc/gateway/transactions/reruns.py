@@ -2,7 +2,7 @@
 
 The protocol does not mark a rerun. So a session's next transaction is taken for one if it begins soon after a conflict.
 It keeps the age of the first run, and its first command waits for the documents that the lost run competed for. A wrong
-guess only costs that wait.
+guess only costs that wait, and a lease on these documents.
 """
 
 from __future__ import annotations
@@ -13,12 +13,14 @@ from typing import Final
 
 from raftdoc.database.database import Database
 from raftdoc.database.statements.commits import TransactionRead, TransactionWrite
-from raftdoc.database.waits.turns import TURN_DOCUMENTS_MAX, Turn, extend_turn, select_documents
+from raftdoc.database.waits.turns import TURN_DOCUMENTS_MAX, extend_turn, select_documents
+from raftdoc.database.waits.writers import build_session_ticket
 from raftdoc.errors import RaftdocError
 from raftdoc.gateway.protocol.failures import SNAPSHOT_TOO_OLD, WRITE_CONFLICT, is_transient, mongo_code_of
 from raftdoc.gateway.request.command import MongoCommand
 from raftdoc.gateway.transactions.open_transactions import LostRuns, OpenTransaction
 from raftdoc.limits import NS_PER_S
+from raftdoc.statemachine.documents.update_steps import StepKind
 
 RERUN_WITHIN_NS: Final = 5 * NS_PER_S
 """A transaction that begins later than this after a conflict is a new one. Drivers back off for at most 0.5 s."""
@@ -34,22 +36,15 @@ async def begin_run(database: Database, transaction: OpenTransaction, command: M
     transaction.age = (lost and lost.age) or (database.wall_ms(), transaction.started_ns)
     if lost is None:
         return
-    turn = Turn(transaction.database, transaction.user)
+    ticket = build_session_ticket(transaction.session, transaction.number)
+    writer = database.turns.create_writer(transaction.database, ticket, transaction.age, lost.turn_ns)
     try:
-        await database.turns.take(
-            turn,
-            command.request,
-            lost.documents,
-            holds_writes=lost.outdated_count > 0,
-            age=transaction.age,
-            turn_ns=lost.turn_ns,
-        )
+        is_granted = await database.turns.take_for_driver(writer, command.request, lost.documents)
     finally:
-        transaction.on_stop.append(partial(database.turns.release, turn))
+        transaction.on_stop.append(partial(database.waits.release, writer))
         if transaction.is_over or command.session.is_gone:
             transaction.stop_writing()
-    transaction.holding_turn = turn if lost.outdated_count else None
-    lost.granted_ns = database.now_ns() if lost.outdated_count and turn.is_granted else 0
+    lost.granted_ns = database.now_ns() if lost.outdated_count and is_granted else 0
 
 
 def record_failure(
@@ -67,8 +62,11 @@ def record_failure(
     lost = transaction.lost = transaction.lost or LostRuns(transaction.age)
     checks, rejected = [read.check for read in reads], transaction.rejected_keys
     lost.outdated_count += not rejected
-    has_lost_before = lost.outdated_count > 1 and not rejected
-    found = select_documents(transaction.failed_checks, checks, writes, has_lost_before=has_lost_before)
+    if rejected:
+        # No read is known to be outdated, so delay only the writers that the rerun would delay anyway.
+        found = [(name, item.step[1]) for name, item in writes if item.step[0] != StepKind.INSERT]
+    else:
+        found = select_documents(transaction.failed_checks, checks, writes, has_lost_before=lost.outdated_count > 1)
     # A run that was aborted early has not reached all documents of the earlier runs.
     lost.documents = [*dict.fromkeys([*rejected, *found, *lost.documents])][:TURN_DOCUMENTS_MAX]
     if lost.documents:

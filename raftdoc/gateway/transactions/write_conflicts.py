@@ -6,15 +6,22 @@ omit their writes when the transaction is retried.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Sequence
+from functools import partial
 from typing import Final
 
 from raftdoc.database.database import Database
 from raftdoc.database.waits.turns import TURN_DOCUMENTS_MAX
+from raftdoc.database.waits.writers import find_home
 from raftdoc.errors import Conflict, NotFound
 from raftdoc.gateway.request.command import ConnectionSession, MongoCommand
 from raftdoc.gateway.settings import GatewaySettings
-from raftdoc.gateway.transactions.open_transactions import OpenTransaction, write_conflict_error
+from raftdoc.gateway.transactions.open_transactions import (
+    OpenTransaction,
+    no_such_transaction_error,
+    write_conflict_error,
+)
+from raftdoc.gateway.transactions.write_set import BufferedWrite
 from raftdoc.limits import NS_PER_S
 
 RECHECKED_READ_COUNT: Final = 16
@@ -24,8 +31,8 @@ Rechecking all reads would take quadratic time.
 """
 RECHECKED_FILTER_BYTES_MAX: Final = 4096
 """A longer filter is checked only at the commit, because each write would have to parse it again."""
-SECONDARY_INTENT_TTL_NS: Final = 2 * NS_PER_S
-"""How long write intents last after a write, unless this node stays the replica set's primary."""
+SECONDARY_HOLD_NS: Final = 2 * NS_PER_S
+"""How long a transaction's holds last after a write, unless this node stays the replica set's primary."""
 
 
 def make_driver_liveness_check(
@@ -37,7 +44,7 @@ def make_driver_liveness_check(
     connection open. A secondary cannot distinguish such a driver from one that is connected directly to it.
     """
     _, term = database.catalog_leader()
-    until_ns = database.now_ns() + SECONDARY_INTENT_TTL_NS
+    until_ns = database.now_ns() + SECONDARY_HOLD_NS
 
     def is_driver_alive() -> bool:
         is_chosen = not settings.mongo_replica_set or database.catalog_leader() == (database.node, term)
@@ -46,27 +53,61 @@ def make_driver_liveness_check(
     return is_driver_alive
 
 
-async def acquire_write_intents(database: Database, transaction: OpenTransaction, command: MongoCommand) -> None:
-    """Take write intents for the ids and unique values that a transaction has just written.
+def record_unheld(
+    database: Database,
+    transaction: OpenTransaction,
+    collection: str,
+    writes: Sequence[BufferedWrite],
+    values: Iterable[bytes],
+) -> int:
+    """Record the ids and unique values that `take_holds` has to hold. Return the number of all that it lacks."""
+    unchecked, record, name = transaction.unchecked, transaction.record, transaction.database
+    assert unchecked is not None, transaction.key
+    assert record is not None, transaction.key
+    unheld, written = unchecked.unheld, transaction.written[collection]
+    # Two inserts of one id may have different shard keys, so they also meet in the home of the id.
+    homeless = [*values]
+    for write in writes:
+        if write.key not in written.documents:
+            shard = record.parts and database.find_shard(name, collection, write.key, write.before or write.after)
+            unheld.setdefault(shard or record.group, []).append((collection, write.key))
+            if shard and write.before is None:
+                homeless.append(write.key)
+    for key in homeless:
+        unheld.setdefault(find_home(record, key), []).append((collection, key))
+    return sum(map(len, unheld.values()))
+
+
+async def take_holds(database: Database, transaction: OpenTransaction, command: MongoCommand) -> None:
+    """Hold the ids and unique values that a transaction has just written, so that other writers wait for it.
 
     Raises:
-        CommandRefused: another open transaction has written one of them.
+        CommandRefused: an older writer holds or awaits one of them, or a younger one keeps it for too long.
     """
-    unchecked = transaction.unchecked
-    if unchecked is None or not unchecked.keys:
+    unchecked, waits = transaction.unchecked, database.waits
+    if unchecked is None or not unchecked.unheld:
         return
-    written, unchecked.keys = unchecked.keys, {}
+    documents, unchecked.unheld = unchecked.unheld, {}
     if command.request.continues_transaction:
-        # This may wait for the owner of an intent, whose next statement needs a slot in the same lane.
-        database.admission.finish(command.request)
-    for collection, keys in written.items():
-        if not await database.intents.acquire(
-            transaction, transaction.database, collection, keys, command.request.deadline_ns
-        ):
-            transaction.rejected_keys = [(collection, key) for key in keys[:TURN_DOCUMENTS_MAX]]
-            detail = f"another open transaction has written the same document or unique value in {collection}"
-            raise write_conflict_error(Conflict(detail))
-    # Drop the cached read barriers, so that the next read sees what the previous holder of the intents has committed.
+        # This may wait for another transaction, whose next statement needs a slot in the same lane.
+        waits.free_slot(command.request)
+    if transaction.writer is None:
+        if transaction.is_over:
+            raise no_such_transaction_error(transaction.key)
+        transaction.writer = waits.create_open_writer(
+            transaction.database,
+            transaction.session,
+            transaction.number,
+            transaction.age,
+            lambda: transaction.is_writing,
+        )
+        transaction.on_stop.append(partial(waits.release, transaction.writer))
+    if not await waits.take(transaction.writer, documents, command.request.deadline_ns):
+        transaction.rejected_keys = [each for own in documents.values() for each in own][:TURN_DOCUMENTS_MAX]
+        collection = transaction.rejected_keys[0][0]
+        detail = f"another transaction or write is changing the same document or unique value in {collection}"
+        raise write_conflict_error(Conflict(detail))
+    # Drop the cached read barriers, so that the next read sees what the previous holder has committed.
     command.request.barriers = {}
 
 
@@ -76,14 +117,14 @@ async def check_conflicts(database: Database, transaction: OpenTransaction, comm
     Raises:
         CommandRefused: there is a conflict.
     """
-    await acquire_write_intents(database, transaction, command)
+    await take_holds(database, transaction, command)
     unchecked, reads = transaction.unchecked, transaction.reads
     if unchecked is None:
         return
     transaction.unchecked = None
     if transaction.snapshot:
         # The only reads with checks are those of written documents, which nobody else may write now. The documents of
-        # the command's first statement were compared with the snapshot after their intents were taken.
+        # the command's first statement were compared with the snapshot after they were held.
         if unchecked.statement_count == 1:
             return
         reads = []

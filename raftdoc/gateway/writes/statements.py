@@ -18,7 +18,7 @@ from raftdoc.database.statements.items import BulkItem
 from raftdoc.database.statements.plan import UpdatePlan, UpdateSpec
 from raftdoc.database.statements.results import FilterUpdateResult
 from raftdoc.document import JsonValue, encode_json, format_id
-from raftdoc.errors import AccessDenied, DuplicateKey, LoginRequired, NotFound, RaftdocError
+from raftdoc.errors import AccessDenied, DeadlineExceeded, DuplicateKey, LoginRequired, NotFound, RaftdocError
 from raftdoc.errors.mongo_codes import BAD_VALUE, TYPE_MISMATCH
 from raftdoc.gateway.codec.values import bson_to_json
 from raftdoc.gateway.options.index_bounds import add_condition, build_geo_condition, build_membership_condition
@@ -39,6 +39,7 @@ from raftdoc.gateway.transactions.open_transactions import TransactionRegistry
 from raftdoc.limits import NS_PER_MS, QUERY_PARSED_AT_ONCE_BYTES_MAX
 from raftdoc.node.parser import InputParser
 from raftdoc.node.tenants import yield_to_others
+from raftdoc.node.wait_table import is_held_error
 from raftdoc.query.filters.named import extract_filter_id
 from raftdoc.routing.outcomes import error_from_code
 from raftdoc.routing.pacing import iter_cooperatively
@@ -305,20 +306,24 @@ class StatementRunner:
         transaction = self._transactions.get_for_running_command(command)
         if transaction is not None:
             return await self._held.buffer_change(transaction, command, collection, wanted)
-        # A write that may have to wait for an open transaction keeps the long timeout of its command.
-        if not wanted.multi and command.database not in self._database.open_documents.writers:
-            # The timeout starts now, because thousands of statements may have run before this one.
-            end_ns = self._database.now_ns() + self._settings.request_timeout_ms * NS_PER_MS
-            request.deadline_max_ns, request.deadline_ns = request.deadline_ns, min(request.deadline_ns, end_ns)
-            request.extend_timeout_for_size(command.size)
         change = partial(self._database.change_documents, request, command.database, collection, wanted)
-        try:
-            is_upsert = wanted.upsert or any(each.upsert for each in wanted.following)
-            return await self._write_creating(command, collection, change, is_upsert=is_upsert)
-        except NotFound as error:
-            if error.what not in ("database", "collection") or wanted.upsert or error.changed_before:
-                raise
-            return MissingDatabaseResult() if error.what == "database" else FilterUpdateResult()
+        is_upsert, end_ns = wanted.upsert or any(each.upsert for each in wanted.following), request.deadline_ns
+        while True:
+            if not wanted.multi:
+                # The timeout starts now, because thousands of statements may have run before this one.
+                deadline_ns = min(end_ns, self._database.now_ns() + self._settings.request_timeout_ms * NS_PER_MS)
+                request.deadline_max_ns, request.deadline_ns, request.allowed_ns = end_ns, deadline_ns, 0
+                request.extend_timeout_for_size(command.size)
+            try:
+                return await self._write_creating(command, collection, change, is_upsert=is_upsert)
+            except DeadlineExceeded as error:
+                # As in MongoDB, a statement waits for an open transaction until the deadline of its command.
+                if request.deadline_ns >= end_ns or error.changed_before or not is_held_error(error):
+                    raise
+            except NotFound as error:
+                if error.what not in ("database", "collection") or wanted.upsert or error.changed_before:
+                    raise
+                return MissingDatabaseResult() if error.what == "database" else FilterUpdateResult()
 
 
 def _parse_statements(

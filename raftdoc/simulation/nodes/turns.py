@@ -54,7 +54,7 @@ class TurnClient(Client):
     async def _commit(self, revision: int, ticket: str, key: Idempotency, process: SimulatedProcess) -> None:
         check = TransactionCheck(COLLECTION, COUNTER_ID, checks.revision_check(id_key(COUNTER_ID), revision))
         write = build_increment(COLLECTION, COUNTER_ID, 1, upsert=True)
-        turn = Turn(SHARED_NAME, "", ticket, is_granted=bool(ticket), will_rerun=True)
+        turn = Turn(SHARED_NAME, "", ticket, will_rerun=True)
         await process.database.commit_transaction(
             self._build_request(process, key), SHARED_NAME, [check], [write], bytes_max=MIB, turn=turn
         )

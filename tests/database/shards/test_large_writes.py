@@ -18,11 +18,11 @@ from raftdoc.database.store import find_first_page
 from raftdoc.database.transactions.coordinator import DistributedTransaction, TwoPhaseCoordinator
 from raftdoc.database.updates import updates
 from raftdoc.database.updates.many_documents import MultiUpdate
-from raftdoc.database.waits import contention
+from raftdoc.database.waits.leader import STALL_NS
 from raftdoc.document import id_key
 from raftdoc.errors import DeadlineExceeded, OutcomeUnknown
 from raftdoc.ids import CATALOG_GROUP
-from raftdoc.limits import MIB
+from raftdoc.limits import MIB, NS_PER_S
 from raftdoc.statemachine.documents import update_steps
 from raftdoc.statemachine.documents.update_steps import BulkMode, ChangeKind
 from tests.database.shards.keyed import Desk, find_values, increment_item
@@ -214,7 +214,7 @@ def delay_chunks(monkeypatch: pytest.MonkeyPatch, chunk_s: float) -> list[int]:
         (1, 0, 0.2, 1),
         (MIB, 0, 0.2, SHARD_COUNT),
         (1, 7, 0.2, SHARD_COUNT),
-        (1, 0, 5 * contention.TURN_TIMEOUT_S, SHARD_COUNT),
+        (1, 0, 5 * STALL_NS / NS_PER_S, SHARD_COUNT),
     ],
     ids=["large", "small", "no match", "parts that hang"],
 )

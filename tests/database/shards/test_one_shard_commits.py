@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 from bson import Binary, Int64
 
+from raftdoc.node.wait_table import Hold
 from tests.database.resharding.shop import CoordinatorGate, ShopFixture, record_frozen_rejections
 from tests.database.shards.costs import SHARD_COUNTS, MeteredDatabase, metered_database
 
@@ -123,7 +124,11 @@ async def test_transaction_that_begins_on_two_nodes_commits_on_neither() -> None
         assert (await shop.send("admin", **commit))["code"] == NO_SUCH_TRANSACTION
 
 
-async def test_rejected_commit_is_not_taken_for_applied_after_its_fence_and_a_split() -> None:
+async def test_rejected_commit_is_not_taken_for_applied_after_its_fence_and_a_split(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    # Let a plain write overtake the transaction, as it can after a change of leader.
+    monkeypatch.setattr(Hold, "delays_command", lambda *_: False)
     async with metered_database(3, COLLECTIONS, 3) as shop:
         commit = await begin(shop, 1, ["ada"])
         await shop.world.database("n3").create_document(
@@ -135,11 +140,13 @@ async def test_rejected_commit_is_not_taken_for_applied_after_its_fence_and_a_sp
         assert (await shop.send("admin", "n2", **commit))["code"] == NO_SUCH_TRANSACTION
 
 
-async def test_write_intents_are_spread_over_the_leaders_of_the_shards() -> None:
+async def test_holds_of_a_transaction_are_spread_over_the_leaders_of_the_shards() -> None:
     async with metered_database(6, COLLECTIONS, 3) as shop:
         names = [f"user{n}" for n in range(30)]
         await begin(shop, 1, names)
-        assert all(shop.world.database(id).intents._owners for id in shop.world.ids)
+        assert all(
+            any(each.proposals.waits.holds for each in shop.world.node(id).replicas.values()) for id in shop.world.ids
+        )
         for number, name in enumerate(names[:6], 1):
             insert = {"insert": "orders", "documents": [{"_id": f"{name}/1"}], "startTransaction": True}
             response = await shop.send("shop", "n2", **insert, **in_transaction(number), lsid=OTHER_SESSION)

@@ -18,7 +18,6 @@ from raftdoc.database.statements.plan import UpdateSpec
 from raftdoc.database.statements.results import FilterUpdateResult
 from raftdoc.database.updates.cross_shard import ShardedSingleUpdates
 from raftdoc.database.updates.shard_search import ShardedSearch
-from raftdoc.database.waits import contention
 from raftdoc.errors import AccessDenied, AnswerForgotten, DeadlineExceeded, DuplicateKey, NotFound, UpdateRefused
 from raftdoc.limits import TRANSACTION_ANSWER_BYTES_MAX
 from raftdoc.statemachine.documents.update_steps import ReturnDocument
@@ -168,7 +167,6 @@ async def test_a_worker_that_loses_a_race_is_queued_and_does_not_starve(
     world: InProcessCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A queued worker can conflict only with the first attempt of another worker, and with each at most once."""
-    monkeypatch.setattr(contention, "TURN_TIMEOUT_S", 600)
     attempt, attempt_count = ShardedSingleUpdates._attempt_change, 0
 
     async def count_attempt(changes: ShardedSingleUpdates, *arguments: Any) -> Outcome:

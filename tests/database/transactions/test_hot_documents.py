@@ -299,6 +299,9 @@ async def test_rejected_transaction_frees_no_unique_value_for_the_next_in_line(s
 async def test_check_fails_for_a_document_that_the_previous_in_line_has_evicted(shop: Shop) -> None:
     driver = shop.connect()
     await driver.send(create="offers", capped=True, size=10_000, max=1)
+    for _ in shop.world.ids:
+        # A commit that its node has misrouted starts over, at the end of the line.
+        await shop.connect().send(insert="offers", documents=[{}])
     await driver.send(create="log")
     for number in range(4):
         await driver.send(insert="offers", documents=[{"_id": f"old{number}"}])

@@ -8,7 +8,7 @@ import pytest
 
 from tests.database.virtual_time import let_pass
 
-from .test_turns import Conflict, Shop, shop
+from .test_turns import Shop, shop
 
 __all__ = ["shop"]
 
@@ -55,7 +55,7 @@ async def test_plain_write_whose_client_has_left_is_dropped_while_it_waits(shop:
 
 
 @pytest.mark.parametrize("shop", [3], indirect=True)
-async def test_update_whose_target_was_taken_waits_for_no_further_transaction(shop: Shop) -> None:
+async def test_update_whose_target_was_taken_waits_for_the_transaction_that_has_written_the_next(shop: Shop) -> None:
     first, second, other = shop.connect_to_one_node("driver", 3)
     await first.write("a", 1)
     waiting = asyncio.ensure_future(other.send(update="stock", updates=[{"q": {"n": 0}, "u": {"$inc": {"views": 1}}}]))
@@ -64,6 +64,6 @@ async def test_update_whose_target_was_taken_waits_for_no_further_transaction(sh
     assert not waiting.done()
     await first.commit()
     await let_pass(1)
-    assert waiting.result()["nModified"] == 1
-    with pytest.raises(Conflict):
-        await second.commit()
+    assert not waiting.done()
+    await second.commit()
+    assert (await waiting)["nModified"] == 1

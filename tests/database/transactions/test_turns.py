@@ -21,14 +21,13 @@ from raftdoc.api.connection import Connection
 from raftdoc.api.server import HttpServer
 from raftdoc.api.settings import HttpSettings
 from raftdoc.cluster.diagnostics import contention
-from raftdoc.database import wait_queues
 from raftdoc.database.waits import turns
-from raftdoc.database.waits.holds import HOLD_NS_MAX
+from raftdoc.database.waits.leader import LEASE_NS, STALL_NS
 from raftdoc.document import id_key
 from raftdoc.gateway.server import GatewayServer
 from raftdoc.gateway.settings import GatewaySettings
 from raftdoc.limits import NS_PER_S
-from raftdoc.node.document_holds import DocumentHold
+from raftdoc.node import wait_table
 from raftdoc.node.lanes import Lane
 from raftdoc.statemachine.shards.service import DEFAULT_DISTRIBUTION
 from raftdoc.telemetry.metrics import Registry
@@ -37,7 +36,7 @@ from tests.database.shards.keyed import KEYED, find_values
 from tests.database.virtual_time import let_pass
 from tests.database.world import InProcessCluster
 
-HOLD_S, WAIT_S = HOLD_NS_MAX / NS_PER_S, turns.WAIT_NS_MAX / NS_PER_S
+HOLD_S, WAIT_S = LEASE_NS / NS_PER_S, STALL_NS / NS_PER_S
 RUNS_MAX = 8
 
 
@@ -266,8 +265,7 @@ async def test_user_gets_a_turn_only_on_documents_that_it_may_see_and_write(
     request, turn = shop.world.request(), turns.Turn("shop", "eve")
     request.caller = Caller(Identity("eve", "password"), Rights("eve", [Grant("shop", "stock", verbs)]), 0)
     documents = [("stock", b"" if id is None else id_key(id))]
-    await shop.world.database("n1").turns.take(turn, request, documents, holds_writes=True)
-    assert turn.is_granted == bool(turn.ticket) == is_granted
+    assert await shop.world.database("n1").turns.take(turn, request, documents) == bool(turn.ticket) == is_granted
 
 
 @pytest.mark.parametrize("kind", ["driver", "http"])
@@ -540,9 +538,9 @@ async def test_only_contended_documents_are_reported_as_hot(shop: Shop, monkeypa
 
 
 PLANTED_BUGS = {
-    "the queue ignores ages": (wait_queues, "insort", lambda queue, place, **_: queue.append(place)),
-    "a turn holds back no writes": (DocumentHold, "should_block", lambda *_: False),
-    "a hold blocks its own commit": (turns.TransactionTurns, "admit", lambda *_: None),
+    "the queue ignores ages": (wait_table, "insort", lambda queue, place, **_: queue.append(place)),
+    "a turn holds back no writes": (wait_table.Hold, "delays_command", lambda *_: False),
+    "a hold blocks its own commit": (wait_table.Hold, "delays_command", lambda hold, _: hold.is_granted),
 }
 
 
@@ -581,10 +579,9 @@ async def test_turn_grows_until_a_transaction_of_varying_duration_commits(
 @pytest.mark.parametrize("shop", [1], indirect=True)
 async def test_reservation_passes_an_abandoned_turn_before_its_deadline(shop: Shop) -> None:
     await lose_to_plain_write(shop, shop.connect("http"))
-    database, request = shop.world.database("n1"), shop.world.request()
-    request.deadline_ns = database.now_ns() + HOLD_NS_MAX // 4
-    group = database.primary_shard_of("shop")
-    assert await database.components.hold_rpcs.acquire(request, "shop", group, "stock", [id_key("a")]) is not None
+    database = shop.world.database("n1")
+    documents = {database.primary_shard_of("shop"): [("stock", id_key("a"))]}
+    assert await database.waits.take(database.waits.create_writer("shop"), documents, database.now_ns() + LEASE_NS // 4)
 
 
 @pytest.mark.parametrize("shop", [1], indirect=True)

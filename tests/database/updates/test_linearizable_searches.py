@@ -24,7 +24,7 @@ from raftdoc.database.waits.reservation import DocumentReservation
 from raftdoc.database.writes.writes import CommandWriter
 from raftdoc.errors import InvalidRequest
 from raftdoc.limits import FILTER_DEPTH_MAX
-from raftdoc.node.document_holds import DocumentHold
+from raftdoc.node.proposals import ProposalQueue
 from raftdoc.routing.directory import database_machine
 from raftdoc.routing.dispatcher import RpcDispatcher
 from raftdoc.statemachine.documents.update_steps import ReturnDocument
@@ -256,8 +256,8 @@ async def test_a_hold_on_all_shards_admits_its_holder_wherever_the_match_appears
 ) -> None:
     await shop.create(*[{"_id": id, "n": 0} for id in range(12)], parts=3)
     monkeypatch.setattr(first_match, "VALIDATED_KEYS_MAX", 0)
-    should_block, blocked = DocumentHold.should_block, []
-    monkeypatch.setattr(DocumentHold, "should_block", lambda *args: should_block(*args) and not blocked.append(args))
+    block, blocked = ProposalQueue._block, []
+    monkeypatch.setattr(ProposalQueue, "_block", lambda *args: blocked.append(args) or block(*args))
     for id in range(6):
         shop.run_before_calls(CrossShardTransactions, "commit", partial(shop.put, {"_id": id, "n": 1}))
         shop.run_before_calls(DocumentReservation, "reserve_collection", partial(shop.put, {"_id": id, "user": id}))

@@ -1,36 +1,34 @@
-"""FIFO queues for writers that compete for the first document that matches a filter.
+"""Lines in the wait table for writers that compete for the first document that matches a filter.
 
 Workers that take jobs from a collection all want the same document. If each of them retried independently, every job
 would cost as many searches and commands as there are workers, and some workers would starve until their deadline. So
 writers that have lost a race take turns. The first attempt does not queue, so an uncontended writer never waits. But a
-writer joins the queue immediately if it finds a document that another writer is changing, or that the head of the queue
-wants. Otherwise newcomers could keep winning. A turn expires after a while, although its writer may continue. Otherwise
-a writer whose filter scans the whole collection would block writers that find their documents immediately.
+writer joins the line immediately if it finds a document that another writer is changing, or that the head of the line
+wants. Otherwise newcomers could keep winning. A turn ends with its lease, although its writer may continue. Otherwise a
+writer whose filter scans the whole collection would block writers that find their documents immediately.
 
-In an update of many large documents, the shards also take turns in such a queue, one chunk at a time.
+The changes of one large document, and the shards of an update of many large documents, take turns in the same way.
+The key of such a line names no document, so it delays no command.
 """
 
 from __future__ import annotations
 
-import asyncio
+from collections import Counter
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from typing import Any, Final, NamedTuple, TypeAlias
 
 from raftdoc.database.statements.plan import MatchedDocument
-from raftdoc.database.wait_queues import WaitQueues, wait_for_event
+from raftdoc.database.waits.leader import STALL_NS
+from raftdoc.database.waits.writers import Waits
 from raftdoc.document import JsonValue
 from raftdoc.errors import DeadlineExceeded
+from raftdoc.ids import GroupId
 from raftdoc.query.plans.inline_cost import LARGE_DOCUMENT_BYTES
+from raftdoc.routing.requests import Request
 
-TURN_TIMEOUT_S: Final = 1.0
 CONCURRENT_CHANGE_MESSAGE: Final = "other writes changed what this request had found, so it tried again: "
-WRITER_QUEUE_TIMEOUT_MESSAGE: Final = (
-    "the deadline passed while other writers changed the documents that the filter matches"
-)
-SHARD_CHANGE_TIMEOUT_MESSAGE: Final = (
-    "the deadline passed while the shards changed their large documents one after the other"
-)
+RIVALS_REASON: Final = "other writers changed the documents that the filter matches"
 
 ContentionKey: TypeAlias = tuple[str, str, bytes]
 """Database, collection and id key. An empty key stands for whichever document a filter finds."""
@@ -52,21 +50,16 @@ def add_contention_cause(error: DeadlineExceeded) -> None:
     error.detail = CONCURRENT_CHANGE_MESSAGE + error.detail.removeprefix(CONCURRENT_CHANGE_MESSAGE)
 
 
-class ContentionQueues:
-    """The contention queues of one node.
+class WriterLines:
+    """The lines of one kind, and what this node knows about its own writers in them."""
 
-    A writer that has lost a race on another node is forwarded to the leader (`UpdateService`), so that all writers
-    queue there.
-    """
-
-    def __init__(
-        self, now_ns: Callable[[], int], late_detail: str = WRITER_QUEUE_TIMEOUT_MESSAGE, turn_s: float | None = None
-    ) -> None:
-        """`turn_s` is the maximum duration of a turn. It defaults to TURN_TIMEOUT_S."""
-        self._turn_s = turn_s
-        self._late_detail = late_detail
-        self._now_ns = now_ns
-        self._queues = WaitQueues()
+    def __init__(self, waits: Waits, kind: bytes, reason: str = RIVALS_REASON, lease_ns: int = STALL_NS) -> None:
+        """`reason` completes the error of a writer that waits until its deadline."""
+        self._waits = waits
+        self._prefix = b"\0\0%b\0" % kind
+        self._reason = reason
+        self._lease_ns = lease_ns
+        self._counts = Counter[ContentionKey]()
         self._holders: dict[ContentionKey, TurnHolder] = {}
         self.writing: set[ContentionKey] = set()
         """The documents that writers have found and are writing, until the first of their commands returns."""
@@ -83,43 +76,32 @@ class ContentionQueues:
         return holder is not None and holder.filter == filter
 
     def is_busy(self, subject: ContentionKey) -> bool:
-        """Return whether a writer would have to wait for its turn."""
-        return self._queues.first(subject) is not None
+        """Return whether a writer of this node is in a line."""
+        return subject in self._counts
 
     @asynccontextmanager
     async def take_turn(
         self,
-        database: str,
-        collection: str,
-        deadline_ns: int,
-        *,
-        key: bytes = b"",
+        request: Request,
+        subject: ContentionKey,
         holder: TurnHolder | None = None,
+        *,
+        shard: GroupId | None = None,
     ) -> AsyncIterator[None]:
-        """Wait for this writer's turn, in the order of arrival.
-
-        A writer that identifies its document by `key` waits only for other writers with the same key.
-
-        Raises:
-            DeadlineExceeded: the deadline passed while waiting. Nothing was applied.
-        """
-        subject = database, collection, key
-        place = self._queues.join([subject])
-
-        def release_turn() -> None:
-            if place.keys and place.has_turn.is_set():
-                self._holders.pop(subject, None)
-            self._queues.leave(place)
-
-        timer = None
+        """Wait for this writer's turn, in the table of `shard` or of the primary shard. Raises like `Waits.wait`."""
+        database, collection, key = subject
+        group = shard or self._waits.find_primary(database)
+        writer = self._waits.create_writer(database, lease_ns=self._lease_ns)
+        self._counts[subject] += 1
         try:
-            if not await wait_for_event(place.has_turn, deadline_ns - self._now_ns()):
-                raise DeadlineExceeded(self._late_detail, outcome="not_applied")
+            await self._waits.wait(writer, request, {group: [(collection, self._prefix + key)]}, self._reason)
             if holder is not None:
                 self._holders[subject] = holder
-            timer = asyncio.get_running_loop().call_later(self._turn_s or TURN_TIMEOUT_S, release_turn)
             yield
         finally:
-            if timer is not None:
-                timer.cancel()
-            release_turn()
+            if self._holders.get(subject) is holder:
+                self._holders.pop(subject, None)
+            self._counts[subject] -= 1
+            if not self._counts[subject]:
+                del self._counts[subject]
+            self._waits.release(writer)

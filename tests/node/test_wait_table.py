@@ -1,16 +1,18 @@
-"""Which commands a hold on documents delays, rejects or admits."""
+"""When a hold is granted, and which commands it delays, rejects or admits."""
 
 from __future__ import annotations
 
 from concurrent.futures import Future
+from itertools import combinations
+from random import Random
 
 import pytest
 
 from raftdoc.document import id_key
 from raftdoc.ids import GroupId, NodeId
-from raftdoc.node.document_holds import DocumentHold
 from raftdoc.node.forwarding import CommandForwarder
 from raftdoc.node.proposals import Proposal, ProposalQueue
+from raftdoc.node.wait_table import Hold, WaitTable
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.commands import ParticipantShare
 from raftdoc.statemachine.commands.bindings import Route, wrap_with_routes
@@ -53,9 +55,18 @@ def list_write_commands(collection: str, id: str, body: bytes = b"{}") -> list[b
     ]
 
 
+def join(table: WaitTable, ids: str, ticket: str, age: int = 0, name: str = "stock", *, is_open: bool = False) -> Hold:
+    """Queue for the documents whose ids are these characters, or else for the collection."""
+    documents = [(name, id_key(id)) for id in ids] or [(name, b"")]
+    joined = Hold(ticket, (age,), {table: documents}, lambda: None, lambda *_: None, is_open)
+    joined.join()
+    joined.grant_if_first()
+    return joined
+
+
 def hold(*ids: str) -> ProposalQueue:
     proposals = ProposalQueue(GroupId(1))
-    proposals.document_holds.append(DocumentHold("stock", map(id_key, ids), "ticket", is_turn=True))
+    join(proposals.waits, "".join(ids), "ticket")
     return proposals
 
 
@@ -63,6 +74,7 @@ def offer(proposals: ProposalQueue, command: bytes, ticket: str = "") -> str:
     """Return "proposed", "waits", or the code with which the command is rejected."""
     waiter: Future[Outcome] = Future()
     proposals.add(Proposal(command, waiter, NEVER_NS, ticket))
+    proposals.check_holds()
     return "proposed" if proposals.take_batches() else waiter.result().code if waiter.done() else "waits"
 
 
@@ -117,20 +129,22 @@ def test_later_chunks_of_a_bulk_wait_behind_a_held_chunk_and_other_bulks_do_not(
 
     proposals, chunks = hold("b"), [chunk("one", "a"), chunk("one", "b"), chunk("one", "c"), chunk("two", "c")]
     assert [offer(proposals, each) for each in chunks] == ["proposed", "waits", "waits", "proposed"]
-    proposals.release_document_hold(proposals.document_holds[0])
+    next(iter(proposals.waits.holds)).leave()
+    proposals.check_holds()
     assert [proposal.command for proposal in proposals.take_batches()[0]] == chunks[1:3]
 
 
 def test_large_commit_of_a_turn_overtakes_a_large_write_that_waits_for_it() -> None:
     leader = Leader()
-    leader.proposals.document_holds.append(turn := DocumentHold("c", [id_key("a")], "ticket", is_turn=True))
+    turn = join(leader.proposals.waits, "a", "ticket", name="c")
     rival, own = leader.add(LARGE), Future[Outcome]()
     leader.propose()
     leader.proposals.add(Proposal(commands.put("c", "a", document("a", 300)), own, NEVER_NS, "ticket"))
     while leader.propose():
         leader.commit()
     assert (own.done(), rival.done()) == (True, False)
-    leader.proposals.release_document_hold(turn)
+    turn.leave()
+    leader.proposals.is_due = True
     leader.finish()
     assert (own.result().created, rival.result().is_ok) == (True, True)
 
@@ -143,3 +157,50 @@ def test_commands_that_a_holder_needs_share_no_forward_with_writes_that_may_wait
     plain, own, step = [message for _, _, message in forwarder.take_messages(0)]
     assert (plain.commands, step.commands) == ((write, write), (finish,))
     assert type(own) is HolderForwardRequest
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_hold_is_granted_exactly_when_no_holder_and_no_older_waiter_wants_its_documents(seed: int) -> None:
+    random, table, wanted = Random(seed), WaitTable(GroupId(1)), dict[Hold, set[str]]()
+    for age in random.sample(range(300), 300):
+        holders = [each for each in wanted if each.is_granted]
+        if wanted and random.random() < 0.45:
+            del wanted[left := random.choice([*wanted])]
+            left.leave()
+        else:
+            ids = "".join(random.sample("abcdef", random.randint(0, 3)))
+            wanted[join(table, ids, str(age), age)] = set(ids or "abcdef")
+        by_age = sorted(wanted, key=lambda each: (each not in holders, each.age))
+        blocked = {later for earlier, later in combinations(by_age, 2) if wanted[earlier] & wanted[later]}
+        assert {each for each in wanted if not each.is_granted} == blocked
+    for each in wanted:
+        each.leave()
+    assert (table.holds, table.lines) == ({}, {})
+
+
+def test_command_goes_before_the_holds_that_are_granted_while_it_waits() -> None:
+    proposals = ProposalQueue(GroupId(1))
+    first, second = join(proposals.waits, "a", "first", 1), join(proposals.waits, "a", "second", 2)
+    assert offer(proposals, commands.delete("stock", "a")) == "waits"
+    first.leave()
+    assert second.is_granted
+    assert proposals.has_write_ahead({("stock", id_key("a"))}, "second")
+    proposals.check_holds()
+    assert proposals.take_batches()
+
+
+def test_holder_passes_an_older_waiter_that_waits_for_it() -> None:
+    table = WaitTable(GroupId(1))
+    join(table, "a", "holder", 2, is_open=True)
+    join(table, "ab", "waiter", 1)
+    assert not join(table, "b", "newcomer", 3, is_open=True).is_granted
+    assert join(table, "b", "holder", 2, is_open=True).is_granted
+
+
+def test_hold_on_a_collection_delays_the_commit_of_an_open_transaction_until_it_needs_its_document() -> None:
+    proposals, write = ProposalQueue(GroupId(1)), commands.delete("stock", "a")
+    join(proposals.waits, "a", "/open", 1, is_open=True)
+    assert join(proposals.waits, "", "search", 2).is_granted
+    assert [offer(proposals, write, ticket) for ticket in ("/open", "search")] == ["waits", "waits"]
+    proposals.check_holds()
+    assert [proposal.ticket for proposal in proposals.take_batches()[0]] == ["/open"]

@@ -1,0 +1,313 @@
+"""The leader's side of the wait tables: grants holds, and puts a time limit on every hold and every wait."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Iterable, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
+from functools import partial
+from itertools import count, islice
+from operator import attrgetter
+from typing import Any, Final
+
+from raftdoc.cluster.services import NodeServices
+from raftdoc.database.waits.rpcs import ARE_OWNERS_WRITING, HoldTerms, Owner, Shares
+from raftdoc.errors import TRANSIENT_ERRORS, DeadlineExceeded, Locked, RaftdocError
+from raftdoc.ids import CATALOG_GROUP, GroupId, Index
+from raftdoc.levels import Feature
+from raftdoc.limits import CALLS_MAX, ENTRY_BYTES_MAX, NS_PER_MS, NS_PER_S
+from raftdoc.node.forwarding import command_weight
+from raftdoc.node.proposals import Proposal
+from raftdoc.node.replica import Replica
+from raftdoc.node.wait_table import HELD_DETAIL, SESSION_TICKET_PREFIX, DocumentKey, Hold, WaitTable
+from raftdoc.routing.directory import database_machine
+from raftdoc.routing.fan_out import fan_out
+from raftdoc.routing.pacing import wait_for_event
+from raftdoc.routing.requests import Request
+
+LEASE_NS: Final = 500 * NS_PER_MS
+"""Many times what a read and a commit take, and yet a small part of a write's timeout if the holder has vanished."""
+STALL_NS: Final = 2 * LEASE_NS
+"""A waiter gives up if nobody ahead of it releases a hold for this long. Leases that expire do not count, so the places
+of vanished clients are gone within this time, however many there are.
+"""
+WAITERS_MAX: Final = CALLS_MAX // 4
+"""A waiter may occupy an RPC. The other RPCs are left to the holders, and to all other work."""
+DOCUMENTS_MAX: Final = 131_072
+"""A table with more documents keeps no further holds of open transactions. Their commits detect the conflicts."""
+WATCHED_BLOCKERS_MAX: Final = 8
+"""How many holds at the front of its lines a waiter watches, to tell whether the lines move."""
+
+
+def find_last_moment(now_ns: int, deadline_ns: int) -> int:
+    """Return when a wait has to end, so that the waiter's node learns before its deadline that nothing was applied."""
+    return deadline_ns - min(LEASE_NS // 5, (deadline_ns - now_ns) // 4)
+
+
+@dataclass(slots=True, eq=False)
+class _Holder:
+    """The holds with one name."""
+
+    terms: HoldTerms
+    holds: list[Hold] = field(default_factory=list)
+    timer: asyncio.TimerHandle | None = None
+    end_ns: int = 0
+    has_blocked_commands: bool = False
+    is_released: bool = False
+    """True if the writer is done, as opposed to a lease that has expired."""
+
+
+class WaitTables:
+    """Manages the wait tables of the groups that this node leads."""
+
+    def __init__(self, services: NodeServices) -> None:
+        self._node = services.node
+        self._now_ns = services.node.clock.now_ns
+        self._dispatcher = services.dispatcher
+        self._start_task = services.start_task
+        self._by_name: dict[str, _Holder] = {}
+        self._by_hold: dict[Hold, _Holder] = {}
+        self._arrivals = count()
+        self._waiter_count = 0
+
+    async def take_for_peer(self, request: Request, terms: Sequence[Any], shares: Shares) -> bool:
+        decoded = [(group, [(collection, key) for collection, key in own]) for group, own in shares]
+        return await self.take(HoldTerms(*terms), decoded, request.deadline_ns)
+
+    def take(self, terms: HoldTerms, shares: Shares, deadline_ns: int) -> Awaitable[bool]:
+        """Wait for documents and hold them, and then wait for the writes to them that are already under way.
+
+        Return False if the line has stalled, the deadline is near, or an open transaction has met an older writer.
+        Groups that this node does not lead are left out.
+        """
+        replicas = self._node.replicas
+        led = [(replicas[group], own) for group, own in shares if group in replicas and replicas[group].is_leader]
+        return self.take_in(terms, led, deadline_ns)
+
+    async def take_in(
+        self, terms: HoldTerms, shares: Sequence[tuple[Replica, Sequence[DocumentKey]]], deadline_ns: int
+    ) -> bool:
+        """Like `take`, in the tables of these replicas."""
+        documents, is_new = dict[WaitTable, Sequence[DocumentKey]](), True
+        for replica, own in shares:
+            documents[replica.proposals.waits] = [*dict.fromkeys(own)]
+            is_new &= replica.proposals.waits.lines.keys().isdisjoint(own)
+        holder, hold, granted = self._join(terms, documents)
+        is_kept = False
+        try:
+            if not (hold.grant_if_first() or await self._wait_in_line(terms, hold, granted, deadline_ns)):
+                return False
+            # After a handover, a lock belongs to a transaction that has been decided. A driver's reads see its writes.
+            awaits_locks = is_new or not terms.ticket.startswith(SESSION_TICKET_PREFIX)
+            is_full = False
+            for replica, own in shares:
+                is_full |= len(replica.proposals.waits.lines) > DOCUMENTS_MAX
+                if replica.proposals.waiting_count or (awaits_locks and _has_prepared(replica)):
+                    await self._wait_for_writes(hold, replica, own, deadline_ns, awaits_locks=awaits_locks)
+            is_kept = hold.is_granted and not (hold.is_open and is_full)
+            if is_kept:
+                self._expire_by(holder, self._now_ns() + terms.lease_ns)
+            return True
+        finally:
+            if not is_kept:
+                self._remove(holder, [hold])
+
+    def _join(
+        self, terms: HoldTerms, documents: dict[WaitTable, Sequence[DocumentKey]]
+    ) -> tuple[_Holder, Hold, asyncio.Event]:
+        earlier, granted = self._by_name.get(terms.name), asyncio.Event()
+        holder = self._by_name[terms.name] = earlier if earlier and terms.owner else _Holder(terms)
+        is_open, age = terms.owner is not None, (*terms.age, next(self._arrivals))
+        hold = Hold(terms.ticket, age, documents, granted.set, self._on_block, is_open, not terms.is_transaction)
+        holder.holds.append(hold)
+        self._by_hold[hold] = holder
+        hold.join()
+        if earlier is not None and earlier is not holder:
+            # Leave only now, so that no younger writer gets in between.
+            earlier.is_released = True
+            self._remove(earlier, earlier.holds)
+        return holder, hold, granted
+
+    async def _wait_in_line(self, terms: HoldTerms, hold: Hold, granted: asyncio.Event, deadline_ns: int) -> bool:
+        end_ns = find_last_moment(self._now_ns(), deadline_ns)
+        holders = [*dict.fromkeys([self._by_hold[each] for each in hold.find_holders() if each.delays(hold.ticket)])]
+        if terms.owner is not None:
+            # The release of a transaction that has ended may be late or lost, which must not cause a conflict.
+            await fan_out(self._check_owner(each, terms.owner) for each in holders if each.terms.owner)
+            if any(self._is_older_rival(each, hold) for each in hold.find_blockers()):
+                return False
+        elif not terms.is_transaction:
+            # The client of a turn may have vanished. It blocks a reservation no longer than it would block the write.
+            for holder in holders:
+                if holder.terms.is_transaction:
+                    self._shorten_lease(holder, end_ns)
+        if self._waiter_count >= WAITERS_MAX:
+            return hold.is_granted
+        self._waiter_count += 1
+        try:
+            while True:
+                ahead = [self._by_hold[each] for each in islice(hold.find_blockers(), WATCHED_BLOCKERS_MAX)]
+                if await wait_for_event(granted, min(STALL_NS, end_ns - self._now_ns())):
+                    return True
+                if self._now_ns() >= end_ns or not any(each.is_released for each in ahead):
+                    return False
+        finally:
+            self._waiter_count -= 1
+
+    def _is_older_rival(self, other: Hold, hold: Hold) -> bool:
+        """Return whether an older writer is going to change a document of an open transaction's hold."""
+        covers_collection = any(not key for documents in other.documents.values() for _, key in documents)
+        return other.age < hold.age and not covers_collection and not self._by_hold[other].is_released
+
+    async def _wait_for_writes(
+        self, hold: Hold, replica: Replica, documents: Sequence[DocumentKey], deadline_ns: int, *, awaits_locks: bool
+    ) -> None:
+        """Wait for the commands that go before a hold, and for the prepared transactions that change its documents."""
+        written = {document for document in documents if not document[1].startswith(b"\0")}
+
+        def is_busy() -> bool:
+            is_ahead = replica.proposals.has_write_ahead(written, hold.ticket)
+            return is_ahead or (awaits_locks and _has_locks(replica, written))
+
+        if written and is_busy():
+            await self._wait_while(is_busy, replica, find_last_moment(self._now_ns(), deadline_ns))
+
+    async def _wait_while(self, condition: Callable[[], bool], replica: Replica, end_ns: int) -> None:
+        """Wait until applied entries have ended a condition, but at most for a lease."""
+        end_ns = min(end_ns, self._now_ns() + LEASE_NS)
+        # The writer may still succeed after a timeout or without this replica, and apply has the last word.
+        with suppress(RaftdocError):
+            while self._node.is_hosting(replica) and condition():
+                await self._node.wait_applied(replica, Index(replica.machine.applied_index + 1), end_ns)
+
+    def release(self, name: str) -> None:
+        """End the holds of a writer that is done."""
+        if (holder := self._by_name.pop(name, None)) is None:
+            return
+        holder.is_released = True
+        if holder.has_blocked_commands and any(self._find_locked(holder)):
+            self._start_task(self._remove_when_unlocked(holder))
+        else:
+            self._remove(holder, holder.holds)
+
+    async def release_for_peer(self, _: Request, name: str) -> None:
+        self.release(name)
+
+    def _find_locked(self, holder: _Holder) -> Iterable[tuple[Replica, Sequence[DocumentKey]]]:
+        for table, documents in [share for hold in holder.holds for share in hold.documents.items()]:
+            if (replica := self._node.replicas.get(table.group)) is not None and _has_locks(replica, documents):
+                yield replica, documents
+
+    async def _remove_when_unlocked(self, holder: _Holder) -> None:
+        """Outlast the holder's two-phase commit. Its locks would reject the commands, and cost them their place."""
+        end_ns = self._now_ns() + LEASE_NS
+        for replica, documents in self._find_locked(holder):
+            await self._wait_while(partial(_has_locks, replica, documents), replica, end_ns)
+        self._remove(holder, holder.holds)
+
+    def _remove(self, holder: _Holder, holds: Sequence[Hold]) -> None:
+        groups = set[GroupId]()
+        for hold in holds:
+            groups.update(map(attrgetter("group"), hold.documents))
+            self._by_hold.pop(hold, None)
+            hold.leave()
+        holder.holds = [*filter(self._by_hold.__contains__, holder.holds)]
+        if not holder.holds:
+            if holder.timer is not None:
+                holder.timer.cancel()
+            if self._by_name.get(holder.terms.name) is holder:
+                del self._by_name[holder.terms.name]
+        for group in sorted(groups):
+            self._recheck_commands(group)
+
+    def _shorten_lease(self, holder: _Holder, deadline_ns: int) -> None:
+        """Leave a blocked writer half of its time. A holder may have vanished, and only a driver's node can tell."""
+        if holder.terms.owner is None:
+            self._expire_by(holder, (self._now_ns() + deadline_ns) // 2)
+
+    def _expire_by(self, holder: _Holder, end_ns: int) -> None:
+        if holder.timer is None or end_ns < holder.end_ns:
+            if holder.timer is not None:
+                holder.timer.cancel()
+            holder.timer, holder.end_ns = self._call_at(end_ns, self._on_lease_end, holder), end_ns
+
+    def _on_lease_end(self, holder: _Holder) -> None:
+        holder.timer = None
+        if holder.terms.owner is None:
+            self._remove(holder, holder.holds)
+        else:
+            self._start_task(self._check_owner(holder))
+
+    async def _check_owner(self, holder: _Holder, rival: Owner | None = None) -> None:
+        """Release the holds of an open transaction, unless its node confirms that it is still writing."""
+        owner, request = holder.terms.owner, self._dispatcher.internal_request(self._now_ns() + 4 * LEASE_NS)
+        assert owner is not None, holder.terms
+        is_writing = False
+        # A session has one transaction at a time, so its next one ends the previous, on whichever node that is.
+        if rival is None or rival[1] != owner[1]:
+            with suppress(*TRANSIENT_ERRORS):
+                is_writing = await self._dispatcher.dispatch_to_node(owner[0], ARE_OWNERS_WRITING, request, [owner])
+        if self._by_name.get(holder.terms.name) is not holder:
+            return
+        if is_writing:
+            self._expire_by(holder, self._now_ns() + LEASE_NS)
+        else:
+            self.release(holder.terms.name)
+
+    def _on_block(self, blockers: Sequence[Hold], group: GroupId, proposal: Proposal) -> None:
+        """Limit the wait of a command."""
+        for holder in map(self._by_hold.__getitem__, blockers):
+            holder.has_blocked_commands = True
+            self._shorten_lease(holder, proposal.deadline_ns)
+        if (request := proposal.request) is not None:
+            # Waiting is no work, so leave the slot to the holder.
+            self._node.admission.finish(request.driver_command or request)
+        if proposal.ticket:
+            # The sender's own holds now let this holder pass, whose command may be in the queue already.
+            asyncio.get_running_loop().call_soon(self._recheck_commands, group)
+        now_ns, error = self._now_ns(), self._choose_return_error(proposal)
+        end_ns = now_ns + LEASE_NS
+        is_new_forward = request is None and not proposal.ticket and self._node.level >= Feature.WAIT_TABLES
+        if error and is_new_forward and any(hold.is_open for hold in blockers):
+            # The wait may be long, and would delay the responses to all commands that were forwarded in the same
+            # message. The sender frees its slot, and comes back with a ticket, which gives it another message.
+            end_ns = now_ns
+        if (last_ns := find_last_moment(now_ns, proposal.deadline_ns)) <= end_ns:
+            end_ns, error = last_ns, DeadlineExceeded(f"the deadline passed while {HELD_DETAIL}")
+        self._call_at(end_ns, self._end_wait, group, proposal, proposal.blockers, error)
+
+    def _choose_return_error(self, proposal: Proposal) -> RaftdocError | None:
+        """Return the error that sends a waiting command back, or None if it has to wait here.
+
+        A large command is expensive to send again, and the chunks of a bulk would lose their order.
+        """
+        is_chunk = proposal.footprint is not None and proposal.footprint.bulk is not None
+        weight = command_weight(proposal.command) if is_chunk else len(proposal.command)
+        return None if weight >= ENTRY_BYTES_MAX else Locked(HELD_DETAIL)
+
+    def _end_wait(self, group: GroupId, proposal: Proposal, blockers: object, error: RaftdocError | None) -> None:
+        # A command that stays has to wait for the later holds too, as if it had just arrived.
+        if proposal.is_blocked and proposal.blockers is blockers:
+            proposal.blockers, proposal.wait_error = None, error
+            self._recheck_commands(group)
+
+    def _recheck_commands(self, group: GroupId) -> None:
+        if (replica := self._node.replicas.get(group)) is not None and replica.proposals.blocked_count:
+            replica.proposals.is_due = True
+            self._node.schedule_replica(replica)
+
+    def _call_at(self, time_ns: int, callback: Callable[..., None], *arguments: Any) -> asyncio.TimerHandle:
+        return asyncio.get_running_loop().call_later((time_ns - self._now_ns()) / NS_PER_S, callback, *arguments)
+
+
+def _has_prepared(replica: Replica) -> bool:
+    return replica.group != CATALOG_GROUP and database_machine(replica).transactions.progress.prepared_count > 0
+
+
+def _has_locks(replica: Replica, documents: Iterable[DocumentKey]) -> bool:
+    """Return whether a prepared transaction will change one of these documents, or has a lock in a collection."""
+    transactions = database_machine(replica).transactions
+    return _has_prepared(replica) and any(
+        transactions.has_pending_writer(collection, [key] if key else ()) for collection, key in documents
+    )
