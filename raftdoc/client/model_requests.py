@@ -16,6 +16,7 @@ from copy import copy
 from decimal import Decimal
 from fractions import Fraction
 from functools import lru_cache, partial
+from types import NoneType
 from typing import Any, Final, TypeAlias
 
 from raftdoc.client.copies import deep_copy
@@ -62,23 +63,32 @@ def _split(parent: FieldPath, path: str) -> FieldPath:
 
 
 @lru_cache(CLASS_CACHE_SIZE)
-def _converted_names(kind: type) -> set[str]:
-    """Return the stored names of the fields that the encoder alone would not store as the class does."""
-    names = {name for each in type_of(kind).alternatives for name in each.attributes}
+def _converted_fields(kind: type) -> dict[str, Field]:
+    """Return the fields that the encoder alone would not store as the class does, under each name that they have."""
+    classes, id_name = type_of(kind).alternatives, id_field_name(kind)
+    names = {own: stored for each in classes for stored, own in each.attributes.items() if stored != id_name}
+    for name in {name for each in classes for name in each.parts} - {ELEMENT}:
+        names |= {"_id": "_id"} if name == id_name else {name: name}
+    fields = {name: find_field(kind, (stored,)) for name, stored in names.items()}
     return {
-        "_id" if name == id_field_name(kind) else name
-        for name in names
-        for declared in find_field(kind, (name,)).declared
+        name: field
+        for name, field in fields.items()
+        for declared in field.declared
         if any(each.serialize or each.kind is datetime.timedelta for each in declared.iter_nested())
     }
 
 
+def _has_serializer(field: Field) -> bool:
+    """Return whether a field, or anything within it, has a serializer."""
+    return any(each.serialize for declared in field.declared for each in declared.iter_nested())
+
+
 def resolve_document(kind: type | None, document: Any) -> Any:
     """Convert the fields of a document that is given as a dict. It may have fields that the class lacks."""
-    if kind is None or not (names := _converted_names(kind)) or not isinstance(document, Mapping):
+    if kind is None or not (fields := _converted_fields(kind)) or not isinstance(document, Mapping):
         return document
     members = require_single_values(document).items()
-    return {name: find_field(kind, (name,)).store(each) if name in names else each for name, each in members}
+    return {name: fields[name].store(each) if name in fields else each for name, each in members}
 
 
 def resolve_id(kind: type | None, id: Any) -> Any:
@@ -221,6 +231,10 @@ def _resolve_equality(field: Field, value: Any) -> Any:
 
 
 def _resolve_value(field: Field, value: Any) -> Any:
+    is_only_duration = field.kinds - {NoneType, list} == {datetime.timedelta} and not field.serialized
+    if is_only_duration and isinstance(value, str | int | float | Decimal):
+        # Only a timedelta matches both the seconds and the string of an earlier release.
+        raise InvalidUse(f"{field} is a duration: compare it with a timedelta, not with a string or a number")
     if not isinstance(value, re.Pattern):
         return field.store_for_comparison(value)
     if field.serialized and not field.is_ordered:
@@ -314,12 +328,21 @@ def _resolve_operand(kind: type, operator: str, path: FieldPath, operand: Any) -
         case "$pull", _:
             return _resolve_element_condition(kind, path, operand)
         case "$rename", _:
-            return resolve_path(kind, operand)
+            _check_move(field, find_field(kind, _split((), target := resolve_path(kind, operand))), operator)
+            return target
         case "$inc" | "$mul", _:
             _check_arithmetic(field, operator, operand)
         case "$currentDate" | "$bit", _ if field.serialized:
             _reject_serialized(field, operator)
     return _store_constant(kind, operand)
+
+
+def _check_move(source: Field, target: Field, operation: str) -> None:
+    """Reject moving or copying a stored value to a field that may store it in another form."""
+    paths = {tuple(ELEMENT if name.isdigit() else name for name in each.path) for each in (source, target)}
+    if len(paths) > 1 and source.declared != target.declared:
+        for field in filter(_has_serializer, (target, source)):
+            _reject_serialized(field, operation)
 
 
 def _check_arithmetic(field: Field, operator: str, operand: Any) -> None:
@@ -333,22 +356,34 @@ def _check_arithmetic(field: Field, operator: str, operand: Any) -> None:
 
 
 def _resolve_update_pipeline(kind: type, stages: Sequence[Any]) -> Any:
-    """Check the fields that a pipeline sets, except the temporary ones that it also unsets."""
-    resolved = _store_constant(kind, stages)
-    parts = [part for stage in resolved if isinstance(stage, dict) for part in stage.items()]
-    unset = [each if isinstance(each, list) else [each] for name, each in parts if name == "$unset"]
-    for given, stage in zip(stages, resolved, strict=True):
-        for name in stage.keys() & {"$set", "$addFields"} if isinstance(stage, dict) else ():
-            for path, value in given[name].items() if isinstance(stage[name], dict) else ():
-                if not any(path in paths for paths in unset):
+    """Check the fields that a pipeline sets, except the temporary ones that a later stage unsets."""
+    resolved, root = _store_constant(kind, stages), find_field(kind, ())
+    unset_later: list[Any] = []
+    for given, stage in zip(reversed(stages), reversed(resolved), strict=True):
+        for name, operand in stage.items() if isinstance(stage, dict) else ():
+            if name == "$unset":
+                unset_later += operand if isinstance(operand, list) else [operand]
+            elif name in ("$set", "$addFields") and isinstance(operand, dict):
+                for path in [each for each in given[name] if each not in unset_later]:
                     field = find_field(kind, _split((), _rename_id(kind, path)))
-                    stage[name][path] = _resolve_assignment(field, value, stage[name][path])
+                    operand[path] = _resolve_assignment(field, given[name][path], operand[path])
+            elif _rebuilds_document(name, operand) and _has_serializer(root):
+                _reject_serialized(root, name)
     return resolved
+
+
+def _rebuilds_document(stage: str, operand: Any) -> bool:
+    """Return whether a stage replaces the document, or is a projection that does more than select fields."""
+    if stage != "$project":
+        return stage in ("$replaceWith", "$replaceRoot")
+    if isinstance(operand, dict) and not is_operator_condition(operand):
+        return any(_rebuilds_document(stage, each) for each in operand.values())
+    return not isinstance(operand, int | float)
 
 
 def _resolve_assignment(field: Field, expression: Any, unserialized: Any) -> Any:
     """Resolve what a pipeline sets a field to. The cluster cannot run a serializer on a value that it computes."""
-    if not any(each.serialize for declared in field.declared for each in declared.iter_nested()):
+    if not _has_serializer(field):
         return unserialized
     if expression == "$$REMOVE":
         return expression
@@ -388,13 +423,19 @@ def resolve_patch(kind: type | None, patch: Any) -> Any:
     resolved = deep_copy(patch)
     for step in resolved:
         if isinstance(step, dict) and isinstance(pointer := step.get("path"), str):
-            names = pointer.split("/")[1:]
-            path = tuple([ELEMENT if each == "-" else each.replace("~1", "/").replace("~0", "~") for each in names])
-            field = find_field(kind, path)
+            field = _find_pointed_field(kind, pointer)
+            if isinstance(source := step.get("from"), str) and _has_serializer(find_field(kind, ())):
+                _check_move(_find_pointed_field(kind, source), field, str(step.get("op")))
             if "value" in step:
                 store = field.store_for_comparison if step.get("op") == "test" else partial(store_checked, field)
                 step["value"] = store(step["value"])
     return resolved
+
+
+def _find_pointed_field(kind: type, pointer: str) -> Field:
+    names = pointer.split("/")[1:]
+    path = tuple([ELEMENT if each == "-" else each.replace("~1", "/").replace("~0", "~") for each in names])
+    return find_field(kind, path)
 
 
 def _resolve_merge(field: Field, patch: Any) -> Any:

@@ -31,7 +31,7 @@ from typing_extensions import TypedDict
 
 from raftdoc import Database, DeleteMany, DocumentMismatch, DuplicateKey, InsertOne, InvalidRequest, InvalidUse
 from raftdoc.client.model_checks import validate_document
-from raftdoc.client.model_requests import resolve_patch, resolve_request
+from raftdoc.client.model_requests import resolve_document, resolve_patch, resolve_request
 from raftdoc.client.models import document_to_model, model_to_document
 
 pytestmark = pytest.mark.one_node
@@ -96,6 +96,7 @@ def test_serializer_applies_in_every_part_of_a_request(path: str) -> None:
             {"filter": {path: {"$nin": [value]}, "pins": value}, "update": {"$set": {path: value}}},
             {"update": {"$push": {"pins": value}, "$pull": {"pins": value}, "$pullAll": {"pins": [value]}}},
             {"update": [{"$set": {path: {"$literal": value}}}]},
+            {"update": [{"$unset": path}, {"$set": {path: {"$literal": value}}}]},
         ]
 
     assert [resolve_request(Vault, each) for each in build("12")] == build("#21")
@@ -116,11 +117,52 @@ def test_serializer_applies_in_every_part_of_a_request(path: str) -> None:
         {"update": {"$set": {"pair.0": "1"}}},
         {"update": {"$push": {"pins": {"$each": [], "$sort": 1}}}},
         {"update": [{"$set": {"pin": {"$concat": ["1", "2"]}}}]},
+        {"update": {"$rename": {"pair.1": "pin"}}},
     ],
 )
 def test_request_that_would_bypass_a_serializer_is_rejected(body: Any) -> None:
     with pytest.raises(InvalidUse, match=r"Vault\.(pin|pair)"):
         resolve_request(Vault, body)
+
+
+@pytest.mark.parametrize(
+    "stage",
+    [
+        {"$replaceWith": {"$mergeObjects": ["$$ROOT", {"pin": "12"}]}},
+        {"$replaceRoot": {"newRoot": {"pin": "12"}}},
+        {"$project": {"pins": 1, "box": {"value": "12"}}},
+    ],
+)
+def test_pipeline_cannot_rebuild_a_document_that_has_a_serializer(stage: Any) -> None:
+    with pytest.raises(InvalidUse, match="would bypass the serializer of Vault"):
+        resolve_request(Vault, {"update": [stage]})
+    assert resolve_request(Rental, {"update": [stage]}) == {"update": [stage]}
+    selection = {"update": [{"$project": {"pins": 1, "box": {"value": True}}}]}
+    assert resolve_request(Vault, selection) == selection
+
+
+@pytest.mark.parametrize("op", ["copy", "move"])
+def test_patch_cannot_take_a_value_past_a_serializer(op: str) -> None:
+    kind = create_model("Card", note=(str, ...), pins=(list[Sealed], ...))
+    for source, target in (("/note", "/pins/-"), ("/pins/0", "/note")):
+        with pytest.raises(InvalidUse, match=r"would bypass the serializer of Card\.pins"):
+            resolve_patch(kind, [{"op": op, "from": source, "path": target}])
+    within = [{"op": op, "from": "/pins/0", "path": "/pins/-"}]
+    assert resolve_patch(kind, within) == resolve_patch(Vault, within) == within
+
+
+@pytest.mark.parametrize("name", ["PIN", "pin", "code"])
+def test_serializer_applies_to_a_dict_under_every_name_that_the_class_reads(name: str) -> None:
+    class Card(BaseModel, populate_by_name=True):
+        pin: Sealed = Field(serialization_alias="PIN", validation_alias=pydantic.AliasChoices("PIN", "code"))
+
+    assert resolve_document(Card, {name: "12"}) == {name: "#21"}
+
+
+@pytest.mark.parametrize("condition", ["P1D", {"$ne": 86400}, {"$nin": [Decimal(86400)]}])
+def test_filter_that_would_match_only_one_stored_form_of_a_duration_is_rejected(condition: Any) -> None:
+    with pytest.raises(InvalidUse, match=r"Rental\.length is a duration"):
+        resolve_request(Rental, {"filter": {"length": condition}})
 
 
 def test_filter_on_a_field_with_a_random_nonce_is_rejected() -> None:
