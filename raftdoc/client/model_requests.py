@@ -69,6 +69,7 @@ def _converted_fields(kind: type) -> dict[str, Field]:
     names = {own: stored for each in classes for stored, own in each.attributes.items() if stored != id_name}
     for name in {name for each in classes for name in each.parts} - {ELEMENT}:
         names |= {"_id": "_id"} if name == id_name else {name: name}
+    names |= {"id": "_id"} if _has_alias(kind) else {}
     fields = {name: find_field(kind, (stored,)) for name, stored in names.items()}
     return {
         name: field
@@ -254,19 +255,25 @@ def _is_constant(expression: Any) -> bool:
     return not (isinstance(expression, str) and expression.startswith("$"))
 
 
-def _resolve_comparisons(kind: type, expression: Any) -> Any:
+def _resolve_comparisons(kind: type, expression: Any, *, allows_unknown: bool = False) -> Any:
     """Convert the constants in an expression. One that is compared with a field is converted as for that field."""
+    resolve = partial(_resolve_comparisons, kind, allows_unknown=allows_unknown)
     if isinstance(expression, list | tuple):
-        return [_resolve_comparisons(kind, each) for each in expression]
+        return [*map(resolve, expression)]
     if not isinstance(expression, Mapping) or "$literal" in expression:
         return _store_constant(kind, expression)
-    resolved = {to_stored_key(name): _resolve_comparisons(kind, each) for name, each in expression.items()}
+    resolved = {to_stored_key(name): resolve(each) for name, each in expression.items()}
     for name in expression.keys() & _COMPARISONS:
         operands, stored = expression[name], resolved[name]
         for position, path in enumerate(operands if isinstance(operands, list) and len(operands) == 2 else ()):
             if not isinstance(path, str) or not path.startswith("$") or path.startswith("$$"):
                 continue
-            field, other = find_field(kind, _split((), path[1:])), operands[1 - position]
+            try:
+                field, other = find_field(kind, _split((), path[1:])), operands[1 - position]
+            except InvalidUse:
+                if allows_unknown:
+                    continue
+                raise
             if name not in ("$eq", "$ne", "$in"):
                 field.require_order()
             if datetime.timedelta in field.kinds:
@@ -364,6 +371,8 @@ def _resolve_update_pipeline(kind: type, stages: Sequence[Any]) -> Any:
             if name == "$unset":
                 unset_later += operand if isinstance(operand, list) else [operand]
             elif name in ("$set", "$addFields") and isinstance(operand, dict):
+                # An expression may read a temporary field, or one that the class no longer has.
+                operand.update(_resolve_comparisons(kind, given[name], allows_unknown=True))
                 for path in [each for each in given[name] if each not in unset_later]:
                     field = find_field(kind, _split((), _rename_id(kind, path)))
                     operand[path] = _resolve_assignment(field, given[name][path], operand[path])

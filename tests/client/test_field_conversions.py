@@ -159,6 +159,19 @@ def test_serializer_applies_to_a_dict_under_every_name_that_the_class_reads(name
     assert resolve_document(Card, {name: "12"}) == {name: "#21"}
 
 
+def test_serializer_of_the_id_applies_to_a_dict_that_calls_it_id() -> None:
+    assert resolve_document(Vault, {"id": "a1"}) == {"id": "#1a"}
+
+
+def test_comparison_in_an_update_pipeline_uses_the_stored_form_and_may_name_other_fields() -> None:
+    kind = create_model("Card", pin=(Sealed, ...), is_weak=(bool, ...))
+
+    def build(pin: Any) -> Any:
+        return {"update": [{"$set": {"is_weak": {"$or": [{"$eq": ["$pin", pin]}, {"$lt": ["$old", 3]}]}}}]}
+
+    assert resolve_request(kind, build("12")) == build({"$literal": "#21"})
+
+
 @pytest.mark.parametrize("condition", ["P1D", {"$ne": 86400}, {"$nin": [Decimal(86400)]}])
 def test_filter_that_would_match_only_one_stored_form_of_a_duration_is_rejected(condition: Any) -> None:
     with pytest.raises(InvalidUse, match=r"Rental\.length is a duration"):
@@ -296,6 +309,7 @@ class TestWithNode:
                 lambda: handle.find_one({}, sort={"length": 1}),
                 lambda: handle.count_documents({"$expr": {"$lt": ["$length", days]}}),
                 lambda: handle.aggregate([{"$sort": {"length": 1}}]),
+                lambda: handle.update_many({}, [{"$set": {"shop": {"$cond": [{"$lt": ["$length", days]}, "a", "b"]}}}]),
             ):
                 with pytest.raises(InvalidUse, match=r"Rental\.length has durations that an earlier release"):
                     call()
