@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
+from dataclasses import replace
 from functools import partial
 from random import Random
 from typing import NamedTuple, TypeAlias
@@ -344,7 +345,7 @@ class Router:
             database = self._directory.database_name_of(group)
         while True:
             # The leader has made a held command wait already, and a backoff would let later writers overtake it.
-            is_held = last is not None and is_held_error(last)
+            is_held = last is not None and request is not None and is_held_error(last)
             if last is not None and not is_held:
                 receiver = self._destination_group(group, command)
                 self._update_leader_hint(receiver, last)
@@ -352,7 +353,7 @@ class Router:
                 await self.back_off(attempt, deadline_ns, last, is_unknown=is_unknown)
                 attempt += 1
             try:
-                ticket = self._continue_waiting(request) if is_held else ""
+                sender = self._continue_waiting(request) if request is not None and is_held else request
                 self._check_not_renamed(
                     group, database, has_no_leader=request is not None and isinstance(last, NoLeader)
                 )
@@ -361,8 +362,7 @@ class Router:
                     routes += await self._supply(claimer, group, command, wanted, deadline_ns)
                 waiter: asyncio.Future[Outcome] = self._loop.create_future()
                 sent = command if claimer is None else claimer.attach_permits(group, command)
-                sent = wrap_with_routes(sent, routes) if routes else sent
-                self._attempt(group, sent, deadline_ns, waiter, request, ticket)
+                self._attempt(group, wrap_with_routes(sent, routes) if routes else sent, deadline_ns, waiter, sender)
                 outcome = await waiter
                 if outcome.code in (UNSEARCHED, UNBOUND) or (outcome.code == UNCLAIMED and waits):
                     last, lack = None, outcome
@@ -388,19 +388,18 @@ class Router:
                     raise
                 last, is_unknown = error, is_unknown or isinstance(error, OutcomeUnknown)
 
-    def _continue_waiting(self, request: Request | None) -> str:
-        """Free the slot of a request whose document is held, and return the ticket for its next attempt.
+    def _continue_waiting(self, request: Request) -> Request:
+        """Free the slot of a request whose document is held, and return a copy with a ticket for its next attempt.
 
         Raises:
             Cancelled: an administrator has cancelled the request.
             Unavailable: the client has left.
         """
-        if request is not None:
-            self._node.admission.finish(request.driver_command or request)
-            request.check_not_cancelled()
-            if request.departure is not None and request.departure.done():
-                raise Unavailable(CALLER_LEFT_DETAIL)
-        return WAITER_TICKET
+        self._node.admission.finish(request.driver_command or request)
+        request.check_not_cancelled()
+        if request.departure is not None and request.departure.done():
+            raise Unavailable(CALLER_LEFT_DETAIL)
+        return replace(request, hold_ticket=request.hold_ticket or WAITER_TICKET)
 
     async def _supply(
         self,
@@ -665,13 +664,7 @@ class Router:
             self._leaders.clear_hint(group)
 
     def _attempt(
-        self,
-        group: GroupId,
-        command: bytes,
-        deadline_ns: int,
-        waiter: ProposalWaiter,
-        request: Request | None,
-        ticket: str = "",
+        self, group: GroupId, command: bytes, deadline_ns: int, waiter: ProposalWaiter, request: Request | None
     ) -> None:
         if request is not None:
             if self._node.is_read_only and not request.is_check_only:
@@ -684,7 +677,7 @@ class Router:
             primary, layout, end = self._directory.archived[group]
             command = look_up_archived_outcome(layout, group, *key[:2])
             group, waiter = primary, _ArchiveWaiter(waiter, end)
-        span, ticket = (None, ticket) if request is None else (request.span, request.hold_ticket or ticket)
+        span, ticket = (None, "") if request is None else (request.span, request.hold_ticket)
         waiter = waiter if span is None else TracedWaiter(waiter, span, group)
         proposal = Proposal(command, waiter, deadline_ns, ticket, request)
         replica = self._node.replicas.get(group)
