@@ -321,15 +321,15 @@ class ProposalQueue:
             return True
         return False
 
-    def has_write_ahead(self, documents: set[DocumentKey], ticket: str) -> bool:
-        """Return whether a write to these documents goes before a hold that was just granted to a ticket."""
+    def find_writes_ahead(self, documents: set[DocumentKey], ticket: str) -> list[Footprint]:
+        """Return the writes to these documents that go before a hold that was just granted to a ticket."""
         ahead = [proposal for batch in self.in_flight for proposal in batch.proposals]
         ahead += [
             proposal
             for proposal in self.queued
             if proposal.blockers and not any(hold.ticket == ticket and hold.is_granted for hold in proposal.blockers)
         ]
-        return any(not documents.isdisjoint(proposal.read_footprint().written) for proposal in ahead)
+        return [each for each in map(Proposal.read_footprint, ahead) if not documents.isdisjoint(each.written)]
 
     def _respond_without_proposing(self, proposal: Proposal, outcome: Outcome) -> None:
         self.waiting_count -= 1

@@ -60,6 +60,8 @@ class Footprint(NamedTuple):
     """Identifies the bulk whose chunks must stay in order, if the command is one of them."""
     is_decision: bool = False
     """True for a DECIDE or DECIDE_GROUP whose transaction has locks in other groups."""
+    revisions: Sequence[tuple[str, bytes, int]] = ()
+    """The collection, id key and revision of each document that a transaction requires to be unchanged."""
 
 
 def read_footprint(command: bytes) -> Footprint:
@@ -76,6 +78,10 @@ def read_footprint(command: bytes) -> Footprint:
             for number, kind, subject, *_ in fields.checks
         ]
         return Footprint(written, _add_collections(checked))
+    if op == Op.TRANSACTION:
+        fields = decode(inner)
+        checks = [check for check in fields.checks if check[1] == CheckKind.REVISION]
+        return Footprint(written, revisions=[(fields.collections[check[0]], *check[2:4]) for check in checks])
     is_decision = op in TRANSACTION_ENDING_OPS and bool(written and decode(inner).groups)
     return Footprint(written, bulk=unordered_bulk_key(command), is_decision=is_decision)
 
@@ -100,6 +106,13 @@ class Hold:
 
     A transaction may validate its own reads with such a PREPARE, so its holds block them only once it commits.
     """
+    admits_open: bool = False
+    """Whether the transactions that have already written may continue and commit.
+
+    The holder may come to wait for one of them on another node, which this table would not know.
+    """
+    has_written: bool = False
+    """Whether this is a further hold of an open transaction."""
     is_granted: bool = False
     yields_to: set[str] = field(default_factory=set)
     """The tickets of the writers for which the holder's command has waited. They pass this hold."""
@@ -131,6 +144,8 @@ class Hold:
         """Yield the holds for which this one has to wait, starting at the front of each line."""
         for table, documents in self.documents.items():
             for other in table.find_ahead(self, documents, before=self.age):
+                if other.admits_open and self.has_written:
+                    continue
                 if other.is_granted:
                     if other.delays(self.ticket):
                         yield other
@@ -148,7 +163,8 @@ class Hold:
 
     def delays_command(self, ticket: str) -> bool:
         # Two open transactions have written the same document only if a table was lost. Each would wait for the other.
-        return self.delays(ticket) and not (self.is_open and ticket.startswith(SESSION_TICKET_PREFIX))
+        is_admitted = (self.is_open or self.admits_open) and ticket.startswith(SESSION_TICKET_PREFIX)
+        return not is_admitted and self.delays(ticket)
 
     def _waits_for(self, ticket: str) -> bool:
         return any(holder.ticket == ticket for holder in self.find_holders())

@@ -184,9 +184,22 @@ def test_command_goes_before_the_holds_that_are_granted_while_it_waits() -> None
     assert offer(proposals, commands.delete("stock", "a")) == "waits"
     first.leave()
     assert second.is_granted
-    assert proposals.has_write_ahead({("stock", id_key("a"))}, "second")
+    assert proposals.find_writes_ahead({("stock", id_key("a"))}, "second")
     proposals.check_holds()
     assert proposals.take_batches()
+
+
+def test_hold_that_admits_open_transactions_delays_only_their_first_write() -> None:
+    proposals = ProposalQueue(GroupId(1))
+    join(proposals.waits, "", "search", 1).admits_open = True
+    write = join(proposals.waits, "a", "/open", 2, is_open=True)
+    assert not write.is_granted
+    write.has_written = True
+    assert write.grant_if_first()
+    assert [offer(proposals, commands.delete("stock", "b"), ticket) for ticket in ("/open", "")] == [
+        "proposed",
+        "waits",
+    ]
 
 
 def test_holder_passes_an_older_waiter_that_waits_for_it() -> None:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Container, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
@@ -20,7 +20,7 @@ from raftdoc.limits import CALLS_MAX, ENTRY_BYTES_MAX, NS_PER_MS, NS_PER_S
 from raftdoc.node.forwarding import command_weight
 from raftdoc.node.proposals import Proposal
 from raftdoc.node.replica import Replica
-from raftdoc.node.wait_table import HELD_DETAIL, SESSION_TICKET_PREFIX, DocumentKey, Hold, WaitTable
+from raftdoc.node.wait_table import HELD_DETAIL, SESSION_TICKET_PREFIX, DocumentKey, Footprint, Hold, WaitTable
 from raftdoc.routing.directory import database_machine
 from raftdoc.routing.fan_out import fan_out
 from raftdoc.routing.pacing import wait_for_event
@@ -120,6 +120,7 @@ class WaitTables:
         holder = self._by_name[terms.name] = earlier if earlier and terms.owner else _Holder(terms)
         is_open, age = terms.owner is not None, (*terms.age, next(self._arrivals))
         hold = Hold(terms.ticket, age, documents, granted.set, self._on_block, is_open, not terms.is_transaction)
+        hold.admits_open, hold.has_written = terms.admits_open, terms.has_written
         holder.holds.append(hold)
         self._by_hold[hold] = holder
         hold.join()
@@ -167,7 +168,8 @@ class WaitTables:
         written = {document for document in documents if not document[1].startswith(b"\0")}
 
         def is_busy() -> bool:
-            is_ahead = replica.proposals.has_write_ahead(written, hold.ticket)
+            ahead = replica.proposals.find_writes_ahead(written, hold.ticket)
+            is_ahead = not all(_is_outdated(replica, each, written) for each in ahead)
             return is_ahead or (awaits_locks and _has_locks(replica, written))
 
         if written and is_busy():
@@ -299,6 +301,21 @@ class WaitTables:
 
     def _call_at(self, time_ns: int, callback: Callable[..., None], *arguments: Any) -> asyncio.TimerHandle:
         return asyncio.get_running_loop().call_later((time_ns - self._now_ns()) / NS_PER_S, callback, *arguments)
+
+
+def _is_outdated(replica: Replica, write: Footprint, documents: Container[DocumentKey]) -> bool:
+    """Return whether a commit is certain to fail, because one of these documents has changed since it was read.
+
+    On a hot document, most first runs are. Waiting for one would add a commit's latency to every handover.
+    """
+    for collection, key, revision in write.revisions:
+        if revision and (collection, key) in documents:
+            # The collection may have been dropped or moved, which the commit finds out for itself.
+            with suppress(RaftdocError):
+                stored = database_machine(replica).get(collection, key)
+                if stored is not None and stored.revision > revision:
+                    return True
+    return False
 
 
 def _has_prepared(replica: Replica) -> bool:

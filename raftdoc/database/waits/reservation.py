@@ -18,8 +18,8 @@ from raftdoc.routing.requests import Request
 from raftdoc.statemachine.documents.searches import SearchReadSet
 
 HELD_DOCUMENTS_MAX: Final = 8
-LOST_DOCUMENTS_MAX: Final = 2
-"""The workers of a job queue often lose this many documents. If a search loses more, its match keeps moving."""
+LOST_DOCUMENTS_MAX: Final = 1
+"""The workers of a job queue often lose one document in their turn. If a search loses more, its match keeps moving."""
 
 
 class DocumentReservation:

@@ -29,6 +29,9 @@ class HoldTerms(NamedTuple):
 
     Any other hold replaces those.
     """
+    admits_open: bool = False
+    has_written: bool = False
+    """See the fields of `Hold` with these names."""
 
 
 TAKE_HOLD: Final[RpcKind[bool]] = RpcKind("take_hold", passthrough, passthrough, is_of_node=True)

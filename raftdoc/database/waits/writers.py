@@ -29,6 +29,8 @@ from raftdoc.routing.requests import Request
 from raftdoc.statemachine.catalog.records import DatabaseRecord
 
 TICKET_BYTES: Final = 12
+ADMITTING_MAX: Final = 3
+"""How many of an update's holds across nodes admit open transactions. One or two are nearly always enough."""
 
 GroupDocuments: TypeAlias = Mapping[GroupId, Sequence[DocumentKey]]
 
@@ -41,6 +43,7 @@ class Writer:
     """The nodes on which it may have holds."""
     reserved: list[Reserved] = field(default_factory=list)
     """Its holds on other nodes below `Feature.WAIT_TABLES`."""
+    take_count: int = 0
 
 
 def build_session_ticket(session: str, number: int) -> str:
@@ -114,6 +117,13 @@ class Waits:
         for group, own in sorted(documents.items()):
             if own and (leader := self._leaders.best_guess(group)) is not None:
                 by_node.setdefault(leader, []).append((group, own))
+        if writer.terms.owner is None:
+            # A hold that keeps being defeated stops admitting, and leaves a deadlock across nodes to its lease.
+            writer.take_count += 1
+            admits_open = len(by_node) > 1 and not writer.terms.is_transaction and writer.take_count <= ADMITTING_MAX
+            writer.terms = writer.terms._replace(admits_open=admits_open)
+        elif writer.nodes:
+            writer.terms = writer.terms._replace(has_written=True)
         if writer.terms.owner is not None and len(by_node) > 1:
             return all(await fan_out(map(partial(self._take_on, writer, deadline_ns), by_node, by_node.values())))
         # All writers visit the nodes in the same order, so that they cannot deadlock. The first node replaces the

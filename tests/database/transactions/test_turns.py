@@ -540,7 +540,11 @@ async def test_only_contended_documents_are_reported_as_hot(shop: Shop, monkeypa
 PLANTED_BUGS = {
     "the queue ignores ages": (wait_table, "insort", lambda queue, place, **_: queue.append(place)),
     "a turn holds back no writes": (wait_table.Hold, "delays_command", lambda *_: False),
-    "a hold blocks its own commit": (wait_table.Hold, "delays_command", lambda hold, _: hold.is_granted),
+    "a hold blocks its own commit": (
+        turns.TransactionTurns,
+        "create_writer",
+        lambda self, database, *_: self.waits.create_writer(database),
+    ),
 }
 
 
