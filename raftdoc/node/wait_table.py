@@ -9,8 +9,8 @@ on its documents have ended, and goes before all later ones. The holder's own co
 with the hold's ticket, which never enters the log.
 
 A hold on a collection is for a writer whose search other writes keep invalidating. It does not wait for open
-transactions, which may last a minute, but their further writes and their commits wait for it. Expiry and the eviction
-from a capped collection name no documents, so only a hold on the collection delays them.
+transactions, which may last a minute, but their further writes and their commits wait for it, unless it `admits_open`.
+Expiry and the eviction from a capped collection name no documents, so only a hold on the collection delays them.
 
 This module has no timers. `raftdoc.database.waits` ends holds and waits, and explains who takes them.
 """

@@ -26,7 +26,7 @@ from tests.cluster.test_upgrade import restart as restart_with_release
 from tests.database.world import InProcessCluster
 
 from .test_monitors import HOUR_MS, build_awaitable_hello
-from .test_write_conflicts import CONFLICT, DONE, WireSession, insert_command, wait_for_keeper_of_intent
+from .test_write_conflicts import CONFLICT, DONE, WireSession, insert_command, wait_for_keeper_of_hold
 from .users import add_user
 from .wire import WireClient
 
@@ -280,7 +280,7 @@ async def test_transaction_abandoned_on_the_former_primary_blocks_no_other_write
     monkeypatch.setattr(write_conflicts, "SECONDARY_INTENT_TTL_NS", 0)
     world, servers = members.world, members.servers
     await world.create()
-    await wait_for_keeper_of_intent(world)
+    await wait_for_keeper_of_hold(world)
     old = await members.wait_for_leader()
     new = min({*servers} - {old})
     one, other = [WireSession(id, servers[id], await WireClient.open(servers[id].port)) for id in (old, new)]

@@ -6,7 +6,8 @@ record only the id of the document (the *target*). The update then runs by that 
 as a guard, and the shard records the result. Writers of one document then never conflict.
 
 If the document no longer matches, the shard records that, and the search starts again under the next key. Every step
-is recorded before the next one begins, so a retry replays the same steps.
+is recorded before the next one begins, so a retry replays the same steps. The second search and its write run while the
+collection is held.
 """
 
 from __future__ import annotations
