@@ -248,6 +248,31 @@ async def test_a_query_is_checked_for_the_documents_of_a_lost_membership(
     assert await commit_after(("DELETE", f"{MEMBERS}/docs/t1"), ("DELETE", f"{ORDERS}/docs/t1")) == 409
 
 
+@pytest.mark.parametrize("options", [{"multi": True}, {"sort": {"n": 1}}, {"collation": {"locale": "en"}}])
+async def test_the_read_set_of_a_dry_run_hides_the_values_of_a_lookup(locked: SendHttpRequest, options: Any) -> None:
+    await admit_teams(locked, "red", "secret")
+    await admit(locked, grant({verb: {"filter": OF_TEAM} for verb in ("read", "write")}))
+    read = await locked("POST", f"{ORDERS}/dry-run", {"filter": {}, "update": {"$inc": {"n": 1}}} | options, by=EVE)
+    assert b"secret" not in read.body
+    checks = [each | {"since": read["Raftdoc-Index"]} for each in read.json()["read_set"]]
+    body, prefer = {"checks": checks, "writes": read.json()["writes"]}, f"rights={read['Raftdoc-Rights']}"
+    assert [(await locked("POST", f"{SHOP}/txn", body, by=EVE, Prefer=prefer)).status for _ in range(2)] == [200, 409]
+
+
+async def test_the_filter_of_a_dry_run_can_be_checked_although_a_write_filter_names_one_shard(
+    locked: SendHttpRequest,
+) -> None:
+    """A client checks its own filter instead of the read set after an error, or if there are several pages."""
+    await locked("PUT", "/v1/dbs/wide", {"parts": 4}, by="ada")
+    await locked("PUT", orders := "/v1/dbs/wide/collections/orders", {"shard_key": "team"}, by="ada")
+    await locked("PUT", f"{orders}/docs/a", {"team": "red"}, by="ada")
+    await admit(locked, grant({"read": {}, "write": {"filter": {"team": "red"}}}, database="wide"))
+    read = await locked("POST", f"{orders}/dry-run", {"filter": {}, "update": {"$inc": {"n": 1}}}, by=EVE)
+    checks = [{"collection": "orders", "filter": {}, "since": read["Raftdoc-Index"]}]
+    committed = await locked("POST", "/v1/dbs/wide/txn", {"checks": checks, "writes": read.json()["writes"]}, by=EVE)
+    assert committed.status == 200
+
+
 def test_the_path_of_a_lookup_crosses_arrays_and_its_values_are_limited() -> None:
     lookup = Lookup("shop", "profiles", "teams.id", b"")
     assert read_lookup_result(lookup, [b'{"teams":[{"id":"a"},{"id":["b","a"]},[{"id":"c"}],"d"]}']) == b'["a","b"]'

@@ -106,6 +106,10 @@ class DryRunRoutes:
         with suppress_missing("collection") if spec.upsert else nullcontext():
             page, cursor = await self._queries.find_page(call, read)
             found = [*page.documents]
+        if call.read_set and plan.spec.own_filter is not None and request.caller and request.caller.rights.bindings:
+            # Safety: the grants contain the results of lookups, which the caller may have no right to read.
+            granted = plan.spec.grant_conditions
+            call.read_set = [(each, _drop_conditions(filter, granted)) for each, filter in call.read_set]
         if cursor is not None and not found:
             # A later page may have a match.
             plan = await database.build_update_plan(request, name, collection, replace(spec, upsert=False))
@@ -141,7 +145,21 @@ def _build_search_body(plan: UpdatePlan, search: JsonObject) -> JsonObject:
     body = plan.to_find_body() | {"limit": LIST_LIMIT_MAX if plan.spec.multi else 1}
     if "exact_filter" in body and "exact_filter" in search:
         search = search | {"exact_filter": {"$and": [body["exact_filter"], search["exact_filter"]]}}
+    if plan.spec.own_filter is not None:
+        # A write filter may confine the search to one shard, but a check of the caller's own filter covers them all.
+        # The token of a read with pending writes has an index for every shard.
+        body["pending"] = []
     return body | search
+
+
+def _drop_conditions(filter: Any, dropped: Any) -> JsonObject:
+    """Widen a filter by removing the operands of `dropped`, which is an `$and`, from its own `$and` at any depth."""
+    if filter in dropped["$and"]:
+        return {}
+    if filter.keys() != {"$and"}:
+        return dict(filter)
+    kept = [rest for each in filter["$and"] if (rest := _drop_conditions(each, dropped))]
+    return {"$and": kept} if kept else {}
 
 
 def _compute_in_steps(plan: UpdatePlan, found: list[bytes]) -> ReadSteps[ComputedStatement]:
