@@ -18,7 +18,15 @@ from raftdoc.database.statements.items import BulkItem
 from raftdoc.database.statements.plan import UpdatePlan, UpdateSpec
 from raftdoc.database.statements.results import FilterUpdateResult
 from raftdoc.document import JsonValue, encode_json, format_id
-from raftdoc.errors import AccessDenied, DeadlineExceeded, DuplicateKey, LoginRequired, NotFound, RaftdocError
+from raftdoc.errors import (
+    TRANSIENT_ERRORS,
+    AccessDenied,
+    DeadlineExceeded,
+    DuplicateKey,
+    LoginRequired,
+    NotFound,
+    RaftdocError,
+)
 from raftdoc.errors.mongo_codes import BAD_VALUE, TYPE_MISMATCH
 from raftdoc.gateway.codec.values import bson_to_json
 from raftdoc.gateway.options.index_bounds import add_condition, build_geo_condition, build_membership_condition
@@ -39,7 +47,7 @@ from raftdoc.gateway.transactions.open_transactions import TransactionRegistry
 from raftdoc.limits import NS_PER_MS, QUERY_PARSED_AT_ONCE_BYTES_MAX
 from raftdoc.node.parser import InputParser
 from raftdoc.node.tenants import yield_to_others
-from raftdoc.node.wait_table import is_held_error
+from raftdoc.node.wait_table import HELD_DETAIL, is_held_error
 from raftdoc.query.filters.named import extract_filter_id
 from raftdoc.routing.outcomes import error_from_code
 from raftdoc.routing.pacing import iter_cooperatively
@@ -308,6 +316,7 @@ class StatementRunner:
             return await self._held.buffer_change(transaction, command, collection, wanted)
         change = partial(self._database.change_documents, request, command.database, collection, wanted)
         is_upsert, end_ns = wanted.upsert or any(each.upsert for each in wanted.following), request.deadline_ns
+        is_unknown = False
         while True:
             if not wanted.multi:
                 # The timeout starts now, because thousands of statements may have run before this one.
@@ -316,9 +325,14 @@ class StatementRunner:
                 request.extend_timeout_for_size(command.size)
             try:
                 return await self._write_creating(command, collection, change, is_upsert=is_upsert)
-            except DeadlineExceeded as error:
-                # As in MongoDB, a statement waits for an open transaction until the deadline of its command.
-                if request.deadline_ns >= end_ns or error.changed_before or not is_held_error(error):
+            except TRANSIENT_ERRORS as error:
+                # As in MongoDB, a statement waits for an open transaction until the deadline of its command. A repeated
+                # update of several steps reports an unknown outcome, but its key makes another attempt safe.
+                is_held = is_held_error(error) or (request.idempotency is not None and HELD_DETAIL in error.detail)
+                is_waiting = is_held and isinstance(error, DeadlineExceeded) and request.deadline_ns < end_ns
+                is_unknown |= error.outcome == "unknown"
+                if not is_waiting or error.changed_before:
+                    error.outcome = "unknown" if is_unknown else error.outcome
                     raise
             except NotFound as error:
                 if error.what not in ("database", "collection") or wanted.upsert or error.changed_before:

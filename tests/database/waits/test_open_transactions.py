@@ -7,9 +7,11 @@ from contextlib import suppress
 from typing import Any
 
 import pytest
+from bson import Binary, Int64
 
 from raftdoc.database.waits.leader import LEASE_NS
 from raftdoc.database.waits.rpcs import TAKE_WRITE_INTENTS
+from raftdoc.gateway.settings import GatewaySettings
 from raftdoc.levels import Feature
 from raftdoc.limits import NS_PER_S
 from raftdoc.node import proposals
@@ -56,6 +58,19 @@ async def test_plain_write_through_any_node_waits_for_the_transaction_that_has_w
     assert await shop.connect().read("a") == 31
     await let_pass(0.1)
     assert count_holds(shop.world) == 0
+
+
+@pytest.mark.parametrize("shop", [3], indirect=True)
+async def test_retryable_update_by_filter_waits_for_several_request_timeouts(shop: Shop) -> None:
+    owner, client = shop.connect(), shop.connect()
+    await client.send(update="stock", updates=[{"q": {"_id": "a"}, "u": {"$set": {"color": "red"}}}])
+    await owner.write("a", 1)
+    key = {"lsid": {"id": Binary(b"r" * 16, 4)}, "txnNumber": Int64(1)}
+    write = asyncio.ensure_future(client.send(update="stock", updates=[{"q": {"color": "red"}, "u": ADD}], **key))
+    await let_pass(2.2 * GatewaySettings().request_timeout_ms / 1000)
+    await owner.commit()
+    await write
+    assert await shop.connect().read("a") == 11
 
 
 @also_keyed
