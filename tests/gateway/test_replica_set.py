@@ -277,7 +277,7 @@ async def test_transaction_abandoned_on_the_former_primary_blocks_no_other_write
             "it leads", lambda: {world.database(each).catalog_leader()[0] for each in world.ids} == {id}
         )
 
-    monkeypatch.setattr(write_conflicts, "SECONDARY_INTENT_TTL_NS", 0)
+    monkeypatch.setattr(write_conflicts, "SECONDARY_HOLD_NS", 0)
     world, servers = members.world, members.servers
     await world.create()
     await wait_for_keeper_of_hold(world)
