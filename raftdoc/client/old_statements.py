@@ -6,6 +6,7 @@ from typing import Any, Final
 
 import orjson
 
+from raftdoc.client.call import build_path
 from raftdoc.client.errors import InvalidUse, missing_is_answer
 from raftdoc.client.operations import is_operator_condition
 from raftdoc.client.transaction_reads import SIMPLE_COLLATION, TransactionRead, find_documents, find_exact_ids
@@ -45,7 +46,8 @@ async def _build_lines(
     if (update := request.get("update")) is None:
         return [{"delete": {"_id": id}} for id in ids]
     if isinstance(update, list):
-        if is_upsert or "collation" in request or not all(stage.keys() <= UPDATE_STAGES for stage in update):
+        default = run.collations.get(build_path("dbs", run.database, "collections", collection, "query"))
+        if is_upsert or default or "collation" in request or not all(stage.keys() <= UPDATE_STAGES for stage in update):
             raise InvalidUse("this pipeline update needs nodes of raftdoc 0.7.0 in a transaction or a migration")
         # A stage may remove the id, so each result is paired with its id by their order.
         select = [{"$match": {"_id": {"$in": ids}}}, {"$sort": {"_id": 1}}]

@@ -64,6 +64,14 @@ async def test_the_pages_cover_each_match_once(bills: Api, monkeypatch: pytest.M
     assert sum(page["matched"] for page in pages) == 2
 
 
+async def test_an_upsert_notices_a_drop_between_its_pages(bills: Api, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(dry_runs, "LIST_LIMIT_MAX", 1)
+    cursor = (await bills("POST", f"{BILLS}/dry-run", PAY)).json()["cursor"]
+    await bills("DELETE", BILLS)
+    later = await bills("POST", f"{BILLS}/dry-run", PAY | {"cursor": cursor, "upsert": True})
+    assert later.json()["code"] == "collection_not_found"
+
+
 async def test_an_invalid_statement_gets_the_error_of_the_write(bills: Api) -> None:
     invalid = PAY | {"update": {"$inc": {"state": 1}}}
     computed, written = [(await bills("POST", f"{BILLS}/{each}", invalid)).json() for each in ("dry-run", "update")]

@@ -54,6 +54,26 @@ CALLS: list[Callable[[Any], Any]] = [
 ]
 
 
+def hide_dry_runs(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Send them to a path that does not exist, as with a node of 0.6.0."""
+    post = TransactionRead.post
+    monkeypatch.setattr(
+        TransactionRead, "post", lambda read, name, end, body: post(read, name, end.replace("dry", "no"), body)
+    )
+
+
+def test_pipeline_under_a_default_collation_is_rejected_without_dry_runs(
+    raftdoc_database: Database, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    hide_dry_runs(monkeypatch)
+    raftdoc_database.create_collection("c", {"collation": {"locale": "en", "strength": 2}}).insert_one(
+        {"state": "PAID"}
+    )
+    mark = [{"$set": {"is_paid": {"$eq": ["$state", "paid"]}}}]
+    with pytest.raises(InvalidUse, match=r"needs nodes of raftdoc 0\.7\.0"):
+        raftdoc_database.transaction(lambda txn: txn["c"].update_many({}, mark))
+
+
 @pytest.mark.parametrize(
     ("isolation", "has_dry_runs"), [("serializable", True), ("snapshot", True), ("serializable", False)]
 )
@@ -61,11 +81,7 @@ def test_calls_return_and_store_the_same_as_outside_a_transaction(
     raftdoc_database: Database, isolation: Any, has_dry_runs: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     if not has_dry_runs:
-        # As with a node of 0.6.0, the request goes to a path that does not exist.
-        post = TransactionRead.post
-        monkeypatch.setattr(
-            TransactionRead, "post", lambda read, name, end, body: post(read, name, end.replace("dry", "no"), body)
-        )
+        hide_dry_runs(monkeypatch)
     database = raftdoc_database.with_options(typed=True, timeout_s=120)
     expected = [call(database["outside"]) for call in CALLS]
     together = database.transaction(lambda txn: [call(txn["together"]) for call in CALLS], isolation=isolation)

@@ -103,7 +103,7 @@ class DryRunRoutes:
         body = _build_search_body(plan, search)
         read = await database.aside_if_large(len(call.body), parse_search, body, is_brief=can_run_inline(body))
         found, cursor = list[bytes](), None
-        with suppress_missing("collection") if spec.upsert else nullcontext():
+        with suppress_missing("collection") if spec.upsert and "cursor" not in search else nullcontext():
             page, cursor = await self._queries.find_page(call, read)
             found = [*page.documents]
         if call.read_set and plan.spec.own_filter is not None and request.caller and request.caller.rights.bindings:
