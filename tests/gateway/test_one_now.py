@@ -125,7 +125,7 @@ async def insert_and_commit(collection: Any, document: Any, session: Any) -> Non
 
 @pytest.mark.parametrize("stamp", [[STAMP], {"$currentDate": {"at": True}}], ids=["now", "current_date"])
 async def test_a_validator_sees_the_time_of_each_statement_of_a_transaction(client: Any, stamp: Any) -> None:
-    posts = await client.shop.create_collection("posts", validator={"$expr": {"$gte": ["$at", "$$NOW"]}})
+    posts = await client.shop.create_collection("posts", validator={"$expr": {"$eq": ["$at", "$$NOW"]}})
     async with client.start_session() as session:
         async with await session.start_transaction():
             for id in range(3):
@@ -135,5 +135,5 @@ async def test_a_validator_sees_the_time_of_each_statement_of_a_transaction(clie
         await session.start_transaction()
         await posts.update_one({"_id": 3}, stamp, upsert=True, session=session)
         with pytest.raises(OperationFailure, match="validat") as rejected:
-            await insert_and_commit(posts, {"at": max(times)}, session)
+            await insert_and_commit(posts, {"at": min(times) - timedelta(hours=1)}, session)
         assert not rejected.value.has_error_label("TransientTransactionError")
