@@ -62,6 +62,7 @@ BODIES: dict[str, Any] = {
     "update_documents": {"filter": {}, "update": INCREASE, "multi": True},
     "delete_documents": {"filter": {}, "multi": True},
     "find_and_modify": {"filter": {}, "update": INCREASE},
+    "dry_run_statement": {"filter": {}, "update": INCREASE},
     "write_bulk": [{"insert": {"_id": "b"}}, {"insert": {"_id": "c"}}],
     "do_batch": [INSERT],
     "commit_transaction": {"writes": [INSERT]},

@@ -50,7 +50,7 @@ BUGS = (
         InjectedBug(
             "a setting that is ignored",
             "raftdoc.gateway.commands.commits",
-            'setting == "snapshot"',
+            'self._settings.mongo_isolation == "snapshot"',
             "True",
             level="nodes",
         ),

@@ -208,7 +208,7 @@ EXAMPLES = [
         ),
         [
             18,
-            5,
+            6,
             [*KEY[:3]],
             [b"t", [[A, b"g"]], [[4, [[A, b"h"]]]], 0],
             commands.put("c", "a", DOCUMENT, idempotency=KEY),

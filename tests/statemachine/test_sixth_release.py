@@ -60,7 +60,7 @@ class SixthReleaseCommandGenerator(FifthReleaseCommandGenerator):
             lambda _: encode_json(choice((WRITABLE, {"a": {"$gte": 0}}))),
             rules=lambda _: choice((None, rules, rules)),
             document_bytes_max=choice((None, None, 60)),
-            now_ms=choice((None, self.time_ms)),
+            times_ms=choice(((), (self.time_ms,))),
         )
 
     def _capped_transaction(self) -> bytes:

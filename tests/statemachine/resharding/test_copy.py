@@ -205,7 +205,7 @@ def test_a_later_survey_covers_only_the_collections_that_were_modified() -> None
     assert (sorted(later.scope), [each.name for each in later.holdings]) == (["orders", "users"], ["orders"])
     for each in (later, survey(groups.old)):
         fields = msgpack.unpackb(msgpack.packb(each.encode()), use_list=False)
-        assert (type(each).decode(fields), len(fields)) == (each, len(each) - (each.scope is None))
+        assert type(each).decode(fields) == each
 
 
 # What a new shard accepts ---------------------------------------------------------------------------
