@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from tests.support.tiers import TESTS, is_quick, mark_long_repetitions, mark_repetitions
+from tests.support.tiers import TESTS, is_quick, mark_long_combinations, mark_long_repetitions, mark_repetitions
 
 if TYPE_CHECKING:
     from raftdoc.testing import LocalCluster
@@ -114,6 +114,7 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         items.sort(key=lambda item: item.path.parts[: len(TESTS.parts) + 1])
     mark_repetitions(items)
     mark_long_repetitions(items)
+    mark_long_combinations(items)
     runs_long = config.getoption("--long")
     runs_extended = runs_long or config.getoption("--extended")
     for item in items:

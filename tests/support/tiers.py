@@ -68,6 +68,22 @@ def mark_long_repetitions(items: Iterable[pytest.Item]) -> None:
             cases[number].add_marker(pytest.mark.long)
 
 
+def mark_long_combinations(items: Iterable[pytest.Item]) -> None:
+    """Mark the extended cases of `async` tests as long if they only recombine values that other cases have."""
+    tests: dict[str, list[pytest.Function]] = defaultdict(list)
+    for item in items:
+        is_case = isinstance(item, pytest.Function) and hasattr(item, "callspec")
+        if is_case and item.get_closest_marker("asyncio") and not item.get_closest_marker("long"):
+            tests[item.nodeid.partition("[")[0]].append(item)
+    for cases in tests.values():
+        # The usual cases come first, so that they are chosen first.
+        cases.sort(key=lambda case: bool(case.get_closest_marker("extended")))
+        covering = select_covering_cases([case.callspec._idlist for case in cases])
+        for number, case in enumerate(cases):
+            if number not in covering and case.get_closest_marker("extended"):
+                case.add_marker(pytest.mark.long)
+
+
 def sample_evenly(count: int, count_max: int) -> list[int]:
     """Return at most `count_max` of the numbers below `count`, evenly spaced."""
     return sorted({number * count // count_max for number in range(count_max)})
