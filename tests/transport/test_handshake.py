@@ -143,7 +143,7 @@ def challenge_body(**changes: object) -> bytes:
         (encode_handshake(Welcome(b"m" * 32)), "malformed"),
         (encode_handshake(HandshakeProof(b"m" * 32)), "malformed"),
         (b"\xc1", "malformed"),
-        (bytes(msgpack.packb(["raftdoc", 7, 9, 2, []])), "wire_version"),
+        (bytes(msgpack.packb(["raftdoc", 8, 9, 2, []])), "wire_version"),
     ],
 )
 def test_dialler_validates_the_challenge_of_the_acceptor(body: bytes, code: str) -> None:

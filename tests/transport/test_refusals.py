@@ -171,7 +171,7 @@ async def test_incompatible_wire_version_is_refused_with_both_ranges(world: TcpP
     stranger = await RawPeer.dial(world.address(N1))
     stranger.write_handshake(bytes(msgpack.packb(["raftdoc", 8, 9, 1, ["of", "another", "form"]])))
     told = (
-        "no wire version in common: 8 to 9 against 5 to 6 here; the node with the lower versions runs a release "
+        "no wire version in common: 8 to 9 against 6 to 7 here; the node with the lower versions runs a release "
         "that is too old for this cluster"
     )
     assert await stranger.read_refusal() == Refusal("wire_version", told)

@@ -43,6 +43,7 @@ from raftdoc.gateway.settings import GatewaySettings
 from raftdoc.gateway.transactions.open_transactions import (
     LIFETIME_PER_STEP_MS,
     LIFETIME_S_MAX,
+    STATEMENT_TIMES_MAX,
     OpenTransaction,
     TransactionRegistry,
     no_such_transaction_error,
@@ -355,8 +356,8 @@ class CommitCommands:
                 # same way.
                 detail = f"the commit cannot check a filter of the transaction: {error.detail}"
                 raise InvalidQuery(detail, pointer="", mongo_code=error.mongo_code) from None
-            if isinstance(error, SchemaViolation):
-                # The checks have held, so the validator has changed or depends on the time. A rerun would fail again.
+            if isinstance(error, SchemaViolation) and len(transaction.times_ms) == STATEMENT_TIMES_MAX:
+                # The validator may need the time of an earlier statement, and then a rerun would fail again.
                 raise
             # Every write was valid when it was buffered, so this is a conflict with another client.
             self._followed.pop(transaction.database, None)

@@ -216,8 +216,10 @@ async def test_transaction_commits_among_a_stream_of_plain_writes(shop: Shop, ki
             await viewer.count_view()
             await let_pass(0.002)
 
+    began_s = asyncio.get_running_loop().time()
     await asyncio.gather(count_views(), count_views(), count_views())
     assert 1 < buying.result() <= 3
+    assert asyncio.get_running_loop().time() - began_s < HOLD_S, "a hold had to expire"
 
 
 @pytest.mark.parametrize("kind", ["driver", "http"])
