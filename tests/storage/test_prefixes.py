@@ -59,6 +59,7 @@ def test_reads_do_not_touch_the_tombstones_of_adjacent_collections(tmp_path: Pat
 
 @pytest.mark.usual_cases(3)
 @pytest.mark.parametrize("seed", range(30))
+@pytest.mark.extended_cases(3)
 def test_reads_within_and_across_collections_match_the_memory_engine(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, seed: int
 ) -> None:

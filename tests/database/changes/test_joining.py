@@ -112,6 +112,7 @@ def read(random: Random, logs: Sequence[Log]) -> list[ChangeFeedEvent]:
 
 @pytest.mark.usual_cases(1)
 @pytest.mark.parametrize("seed", range(40))
+@pytest.mark.extended_cases(9)
 def test_merged_feed_delivers_events_once_in_shard_order_with_drops_between_epochs(seed: int) -> None:
     random = Random(seed)
     logs = random_history(random)

@@ -34,6 +34,7 @@ from raftdoc.statemachine.documents.update_steps import ChangeKind
 from raftdoc.statemachine.outcome import Outcome
 from raftdoc.statemachine.shards.service import MOVED
 from tests.database.world import InProcessCluster
+from tests.support.long import scale_example_count
 
 ACCOUNTS = [f"account-{number}" for number in range(12)]
 START = 100
@@ -105,7 +106,7 @@ async def test_snapshot_sum_of_all_accounts_is_constant_during_concurrent_transf
 
     movers = [asyncio.ensure_future(move(client)) for client in range(6)]
     total = {"pipeline": [{"$group": {"_id": None, "sum": {"$sum": "$sum"}}}]}
-    for number in range(12):
+    for number in range(scale_example_count(20)):
         node = f"n{number % 4 + 1}"
         if number % 2:
             (body,) = (await query_accounts(world, node, "aggregate", total)).documents

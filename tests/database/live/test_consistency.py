@@ -28,6 +28,7 @@ from tests.database.resharding.shop import ShopFixture, encode_document
 from tests.database.virtual_time import let_pass
 from tests.database.world import InProcessCluster
 from tests.gateway.users import add_user
+from tests.support.long import long_case
 
 WRITE_COUNT = 60
 TEAMS = {"ada": ("red", "blue", "green"), "bob": ("red",), "cy": ("red",), "di": ("blue", "green")}
@@ -156,9 +157,8 @@ async def check_scenario(seed: int) -> None:
         assert scenario.state_count > WRITE_COUNT
 
 
-@pytest.mark.usual_cases(4)
-@pytest.mark.parametrize("seed", range(8))
-@pytest.mark.extended_cases(1)
+# Seeds 0 and 3 differ in both the number of nodes and the number of shards.
+@pytest.mark.parametrize("seed", [0, 3, *map(long_case, (1, 2, 4, 5, 6, 7))])
 async def test_every_state_equals_its_queries_at_one_point_in_time(seed: int) -> None:
     await check_scenario(seed)
 

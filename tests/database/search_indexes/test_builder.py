@@ -174,6 +174,7 @@ def copy_engine(engine):
 
 @pytest.mark.usual_cases(2)
 @pytest.mark.parametrize("seed", range(15))
+@pytest.mark.extended_cases(3)
 def test_every_snapshot_sees_each_of_its_documents_once(tmp_path, seed):
     random = Random(seed)
     world = BuilderHarness(tmp_path, random.choice([0, 30]), random.choice([5000, 10**9]))

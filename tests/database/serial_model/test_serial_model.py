@@ -249,7 +249,7 @@ def _build_grant(name: str, features: Features) -> dict[str, Any]:
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-@pytest.mark.extended_cases(4)
+@pytest.mark.extended_cases(1)
 def test_operations_have_a_serial_order_with_every_combination_of_features(
     seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:

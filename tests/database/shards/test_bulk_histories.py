@@ -25,8 +25,9 @@ from raftdoc.statemachine.documents import update_steps
 from raftdoc.statemachine.documents.update_steps import NOT_FOUND_CODE, BulkMode, ChangeKind
 from tests.database.virtual_time import let_pass
 from tests.database.world import InProcessCluster
+from tests.support.long import scale_example_count
 
-SEEDS = range(60)
+SEEDS = range(scale_example_count(90))
 KINDS = ("insert", "update", "delete")
 PATTERNS = (("delete", "insert"), ("delete", "insert", "update"), ("update", "update"), ("insert", "delete"))
 IDS = ("a", "d")

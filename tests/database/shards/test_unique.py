@@ -327,6 +327,7 @@ async def test_claims_left_by_an_earlier_attempt_are_not_duplicates(
 
 @pytest.mark.extended
 @pytest.mark.parametrize("seed", range(3))
+@pytest.mark.extended_cases(1)
 async def test_writers_on_all_nodes_never_leave_a_duplicate(seed: int) -> None:
     async with InProcessCluster(4) as world:
         await world.database("n1").create_database(world.request(), "shop", {"parts": SHARD_COUNT})

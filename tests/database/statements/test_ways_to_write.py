@@ -27,7 +27,8 @@ from tests.database.serial_model.loopback import HOST, LoopbackLoop
 from tests.database.world import InProcessCluster
 from tests.support.long import extended_case, long_case
 
-SEEDS = [*range(2), *map(extended_case, range(2, 8)), *map(long_case, range(8, 120))]
+SEEDS = [0, 1, extended_case(2), extended_case(7), *map(long_case, [*range(3, 7), *range(8, 120)])]
+"""Seeds 2 and 7 cover both kinds of row filter that `start` grants, one without and one with a collation."""
 STATEMENT_COUNT = 20
 HTTP_PORT, MONGO_PORT, PASSWORD = 8100, 27100, "correct horse"
 IGNORING_CASE, SIMPLE = {"locale": "en", "strength": 2}, {"locale": "simple"}

@@ -44,7 +44,7 @@ from raftdoc.statemachine.transactions.prepare import ABORTED
 from raftdoc.storage.memory import MemoryEngine
 from tests.database.sharded_world import HOME, A, B, TransactionSimulation
 from tests.database.two_phase_faults import FAULTS, PlantedTransactionBug, find_failing_seed
-from tests.support.long import extended_case, sample_cases
+from tests.support.long import sample_cases
 
 pytestmark = pytest.mark.real_time
 
@@ -54,13 +54,13 @@ PATIENCE_NS = 60 * NS_PER_S
 
 
 @pytest.mark.usual_cases(1)
-@pytest.mark.parametrize("seed", sample_cases(range(12), every=4, others=extended_case))
+@pytest.mark.parametrize("seed", sample_cases(range(12), every=4))
 def test_cross_shard_transactions_are_atomic_serializable_and_applied_once(seed) -> None:
     assert TransactionSimulation(seed).run() is None
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize("fault", sample_cases(FAULTS, every=3), ids=lambda fault: fault.name)
+@pytest.mark.parametrize("fault", sample_cases(FAULTS, every=6), ids=lambda fault: fault.name)
 def test_the_simulation_detects_each_planted_bug(fault: PlantedTransactionBug) -> None:
     assert find_failing_seed(fault, (fault.seed, *SEEDS_OF_A_FAULT)) is not None
 

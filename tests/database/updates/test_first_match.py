@@ -20,6 +20,7 @@ from raftdoc.statemachine.documents.searches import VALIDATED_KEYS_MAX, SearchCh
 from raftdoc.statemachine.documents.update_steps import DocumentSelection, replace_step
 from tests.statemachine.histories import MachineRunner
 from tests.statemachine.index_histories import finish_builds
+from tests.support.long import long_case
 
 INDEXES = [None, {"a": 1}, {"a": -1}, {"b": 1}, {"a": 1, "b": 1}, {"a": 1, "b": -1}, {"a": 1, "b": 1, "c": 1}]
 INDEXES += [{"a": 1, "_id": -1}, {"a": "hashed"}, {"$**": 1}]
@@ -94,7 +95,7 @@ def draw_case(random: Random) -> tuple[Collection, UpdatePlan]:
     return collection, build_plan(random.choice(FILTERS), random.choice(SORTS), collation=collation)
 
 
-@pytest.mark.parametrize("seed", [0, *[pytest.param(seed, marks=pytest.mark.extended) for seed in (1, 2, 3)]])
+@pytest.mark.parametrize("seed", [0, *map(long_case, (1, 2, 3))])
 def test_a_write_is_applied_only_if_its_search_would_have_the_same_result(seed: int) -> None:
     random, accepted_count, outdated_count = Random(seed), 0, 0
     for _ in range(600):

@@ -19,6 +19,7 @@ CYCLE_BYTES = 4096
 
 @pytest.mark.usual_cases(1)
 @pytest.mark.parametrize("lagging_percent", [2, 10, 15, 20, 24, 30])
+@pytest.mark.extended_cases(3)
 def test_copy_forward_keeps_up_with_writes_for_any_share_of_a_lagging_group(lagging_percent: int) -> None:
     log = open_log(MemoryFiles(), segment_bytes=LOG_SEGMENT_BYTES // SCALE, log_bytes_max=LOG_BYTES_MAX // SCALE)
     lagging_bytes = CYCLE_BYTES * lagging_percent // 100

@@ -14,6 +14,7 @@ from raftdoc.raft import Configuration
 from raftdoc.storage.log.frames import HEADER_BYTES
 from raftdoc.storage.log.log import LogRecord, PendingWrite
 from raftdoc.storage.log.memory_files import MemoryFiles
+from tests.support.long import sample_cases
 
 from .damage import read_files
 from .model import GroupModel, LogModel, entries, make_hard_state, open_log, read_log_model
@@ -154,7 +155,7 @@ class LogSimulation:
 
 
 @pytest.mark.usual_cases(2)
-@pytest.mark.parametrize("seed", [*range(30), 1039, 1042, 1073, 1239])
+@pytest.mark.parametrize("seed", [*sample_cases(range(30), every=4), 1039, 1042, 1073, 1239])
 def test_log_matches_the_model_through_crashes_and_releases(seed: int) -> None:
     world = LogSimulation(seed)
     for _ in range(STEPS):
@@ -202,6 +203,7 @@ class RetiringSimulation(LogSimulation):
 
 @pytest.mark.usual_cases(2)
 @pytest.mark.parametrize("seed", range(30))
+@pytest.mark.extended_cases(6)
 def test_retiring_erases_a_removed_group_from_all_files_and_keeps_the_others(seed: int) -> None:
     world, leaving, secret = RetiringSimulation(seed), GroupId(9), b"passport number"
 
