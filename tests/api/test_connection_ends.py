@@ -12,7 +12,7 @@ import uvloop
 from raftdoc.api.connection import WRITE_BUFFER_BYTES_MAX, Connection
 from raftdoc.api.server import HttpServer, HttpSettings
 from raftdoc.telemetry.metrics import Registry
-from raftdoc.transport.client_listener import GUESTS_MAX
+from raftdoc.transport import client_listener
 
 from .conftest import SMALL, Api
 from .observed import ObservedDatabase
@@ -306,12 +306,14 @@ async def test_connection_over_the_limit_is_rejected_with_503(connect: Connect, 
 @pytest.mark.parametrize("settings", [HttpSettings(connections_max=2)])
 @pytest.mark.parametrize("path", ["/livez", "/readyz", "/metrics", "/v1/cluster"])
 async def test_health_check_gets_through_however_many_connections_are_silent(
-    connect: Connect, server: HttpServer, path: str
+    connect: Connect, server: HttpServer, monkeypatch: pytest.MonkeyPatch, path: str
 ) -> None:
-    silent = [await connect() for _ in range(2 + GUESTS_MAX + 5)]
+    guests_max = 8
+    monkeypatch.setattr(client_listener, "GUESTS_MAX", guests_max)
+    silent = [await connect() for _ in range(2 + guests_max + 5)]
     answer = await (await connect()).call("GET", path)
     assert (answer.status, answer["Connection"]) == (200, "close")
-    await wait_until(lambda: server.connection_count <= 2 + GUESTS_MAX)
+    await wait_until(lambda: server.connection_count <= 2 + guests_max)
     assert (await silent[0].call("GET", "/v1/dbs")).status == 200
 
 

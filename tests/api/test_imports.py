@@ -25,6 +25,7 @@ from raftdoc.limits import IMPORTS_PER_OWNER_MAX, MIB, SPILL_FILE_PREFIX
 from raftdoc.platform.child_processes import own_command
 from raftdoc.telemetry.metrics import Registry
 from tests.database.world import InProcessCluster
+from tests.support.long import long_case
 from tests.tools.transfer.files.test_spreadsheets import make_xlsx
 
 from .conftest import SMALL, Api
@@ -68,7 +69,7 @@ async def read_orders(shop: Api) -> list[Any]:
     ],
     ids=range(6),
 )
-@pytest.mark.extended_cases(2)
+@pytest.mark.extended_cases(1)
 async def test_route_and_command_give_the_same_documents(
     shop: Api, tmp_path: Path, name: str, data: bytes, options: dict[str, str]
 ) -> None:
@@ -132,7 +133,9 @@ BAD_FILES = {
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize("name", BAD_FILES)
+@pytest.mark.parametrize(
+    "name", [long_case(name) if name in ("json", "type", "empty", "unknown") else name for name in BAD_FILES]
+)
 async def test_bad_file_is_rejected_with_its_cause_and_nothing_is_written(shop: Api, name: str) -> None:
     query, data, status, cause = BAD_FILES[name]
     response = await shop("POST", f"{IMPORT}?{query}", data)

@@ -162,6 +162,7 @@ async def test_every_operation_parses_a_large_body_in_a_thread(shop: Api, name: 
 
 @pytest.mark.usual_cases(3)
 @pytest.mark.parametrize("name", LARGE)
+@pytest.mark.extended_cases(3)
 async def test_large_malformed_body_gets_the_same_error_as_a_small_one(shop: Api, name: str) -> None:
     method, path, media, value, _ = LARGE[name]
     body = orjson.dumps(value)[:-1]

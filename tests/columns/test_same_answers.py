@@ -17,7 +17,7 @@ from tests.conformance.parts import InProcessShardedDatabase
 from tests.support.long import extended_case, long_case
 
 READS = 40
-SEEDS = [0, 3, *map(extended_case, range(4, 28)), *map(long_case, range(28, 400))]
+SEEDS = [0, 3, *map(extended_case, range(4, 14)), *map(long_case, range(14, 400))]
 
 
 def write(database, drawn):

@@ -123,6 +123,7 @@ class ModelLoop(VirtualLoop):
 @pytest.mark.parametrize(
     ("cpu_s", "timeout_s", "seconds"), [(0.004, 1, 4), (0.02, 1, 20), (0.2, 1, 240), (0.02, 5, 40)]
 )
+@pytest.mark.extended_cases(2)
 def test_overload_leaves_most_of_the_capacity_and_ends_quickly(cpu_s, timeout_s, seconds, factor, states_timeout):
     async def scenario():
         node = ModelNode()

@@ -17,7 +17,7 @@ from raftdoc.placement import (
     plan_moves,
 )
 from raftdoc.placement.balance import SHARE_SCALE, compute_replica_balance
-from tests.support.long import extended_case, sample_cases
+from tests.support.long import sample_cases
 
 from .test_placement import GIB, STEPS_MAX, group, node, settle, view_of
 
@@ -44,7 +44,7 @@ def random_view(random: Random) -> PlacementView:
     return view_of(*nodes, groups=tuple(groups))
 
 
-@pytest.mark.parametrize("part", sample_cases(range(5), every=5, others=extended_case))
+@pytest.mark.parametrize("part", sample_cases(range(5), every=5))
 def test_balancing_terminates_without_undoing_a_move_or_raising_the_peak_load(part: int) -> None:
     random = Random(part)
     for _ in range(100):

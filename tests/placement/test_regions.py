@@ -36,6 +36,7 @@ from raftdoc.placement import (
 )
 from raftdoc.placement.steps import CAUGHT_UP
 from tests.placement.test_placement import group, settle
+from tests.support.long import scale_example_count
 
 REGIONS = ("ap", "eu", "uk", "us")
 ROUNDS_MAX = 60
@@ -134,7 +135,7 @@ class GroupModel:
         raise AssertionError("the group never rests")
 
 
-@settings(max_examples=100)
+@settings(max_examples=scale_example_count(100))
 @given(clusters, policies, policies, policies, st.data())
 def test_change_of_policy_never_lowers_fault_tolerance_or_leaves_the_regions(
     view: PlacementView, old: PlacementPolicy, abandoned: PlacementPolicy, new: PlacementPolicy, data: st.DataObject

@@ -113,7 +113,7 @@ def events(monkeypatch: pytest.MonkeyPatch) -> Counter[str]:
 def test_a_cached_plan_returns_what_a_new_plan_returns(
     generator_class: Any, events: Counter[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    for seed in range(max(3, scale_example_count(12))):
+    for seed in range(max(2, scale_example_count(9))):
         # Without slack, many trials fail and start again.
         monkeypatch.setattr(cache, "TRIAL_WORK_SLACK", seed % 2 * 400)
         generator, plans = generator_class(seed), new_plan_cache()

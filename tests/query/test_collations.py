@@ -101,7 +101,7 @@ def plan_independent_view(documents: list[Any], sort: Any) -> Any:
     return keys, sorted(documents, key=lambda each: each["_id"])
 
 
-@pytest.mark.parametrize("seed", [0, *map(extended_case, (1, 2, 3)), *map(long_case, range(4, 12))])
+@pytest.mark.parametrize("seed", [0, extended_case(1), *map(long_case, range(2, 12))])
 def test_collated_results_do_not_depend_on_indexes_or_sharding(seed: int) -> None:
     random = Random(seed)
     documents = [{"_id": id, "x": random_scalar(random), "y": random_scalar(random)} for id in range(40)]

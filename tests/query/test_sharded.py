@@ -561,6 +561,7 @@ def test_regex_index_range_excludes_an_optional_last_character_from_the_prefix(p
 @pytest.mark.usual_cases(1)
 @pytest.mark.parametrize("shard_count", [1, 8])
 @pytest.mark.parametrize("more", [{}, {"sort": {"k": -1}}, {"filter": {"k": {"$gte": 0}}}, {"projection": {"k": 0}}])
+@pytest.mark.extended_cases(4)
 def test_sorted_page_limited_by_bytes_is_read_through_the_index(shard_count: int, more: Body) -> None:
     documents = [{"k": number * 7 % 400, "text": "x" * 1000} for number in range(400)]
     pair = DatabasePair(documents, [{"name": "by_k", "fields": {"k": 1}}], shard_count)

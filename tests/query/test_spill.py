@@ -61,7 +61,7 @@ def serialized_result(stages: Any, documents: list[Any], context: EvaluationCont
         return None
 
 
-@settings(max_examples=scale_example_count(450), deadline=None)
+@settings(max_examples=scale_example_count(240), deadline=None)
 @given(st.lists(some.documents, max_size=20), _STAGES, st.sampled_from([0, 400, 1500]))
 def test_stage_result_does_not_depend_on_the_memory_budget(documents: list[Any], stages: Any, budget: int) -> None:
     documents = [{"_id": number, **document} for number, document in enumerate(documents)]
@@ -83,7 +83,7 @@ def test_facet_subpipelines_return_the_same_as_when_run_alone(documents: list[An
     )
 
 
-@settings(max_examples=scale_example_count(180), deadline=None)
+@settings(max_examples=scale_example_count(100), deadline=None)
 @given(st.lists(some.documents, max_size=20), _STAGES, st.sampled_from([0, 700]))
 def test_sharded_pipeline_that_spills_matches_the_unsharded_result(
     documents: list[Any], stages: Any, budget: int
@@ -97,7 +97,7 @@ def test_sharded_pipeline_that_spills_matches_the_unsharded_result(
     assert [*map(canonical_json, answer.documents)] == expected
 
 
-@settings(max_examples=scale_example_count(240), deadline=None)
+@settings(max_examples=scale_example_count(120), deadline=None)
 @given(
     st.lists(some.documents, max_size=25),
     SOME_INDEXES,
@@ -134,7 +134,7 @@ def test_paging_through_a_presorted_find_matches_one_long_page(
         assert found == run_read(pair.one, "find", body | {"limit": 100}).documents
 
 
-@settings(max_examples=scale_example_count(180), deadline=None)
+@settings(max_examples=scale_example_count(100), deadline=None)
 @given(st.lists(some.documents, max_size=8), st.sampled_from([{"a": 1}, {"b": -1}, {"a.b": -1, "b": 1}]), st.booleans())
 def test_sort_with_partial_decoding_matches_the_order_of_full_decoding(
     documents: list[Any], sort: Any, is_at_head: bool

@@ -81,7 +81,7 @@ def _random_near_condition(random, is_flat):
 
 
 @pytest.mark.usual_cases(2)
-@pytest.mark.parametrize("seed", [*range(8), *map(long_case, range(8, 16))])
+@pytest.mark.parametrize("seed", [*range(4), *map(long_case, range(4, 16))])
 def test_geospatial_search_matches_a_full_scan_while_the_index_lags(tmp_path, monkeypatch, seed):
     monkeypatch.setattr(geospatial, "BLOCK_ITEMS", 2)
     monkeypatch.setattr(geospatial, "BLOCKS_PER_STEP", 3)

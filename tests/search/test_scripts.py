@@ -42,8 +42,7 @@ def _index_titles(folder, specification, titles):
     return LaggingIndexMachine(folder, specification, [{"_id": id_, "t": title} for id_, title in enumerate(titles)])
 
 
-@pytest.mark.usual_cases(2)
-@pytest.mark.parametrize("seed", [*range(4), *map(long_case, range(4, 10))])
+@pytest.mark.parametrize("seed", [0, 1, *map(long_case, range(2, 10))])
 def test_phrase_search_finds_exactly_the_documents_with_the_folded_substring(tmp_path, seed):
     random, folded, hit_count = Random(seed), {}, 0
     language = {"languages": {"t": "english"}} if seed % 2 else {}
@@ -80,6 +79,7 @@ def test_phrase_search_finds_exactly_the_documents_with_the_folded_substring(tmp
 
 @pytest.mark.usual_cases(2)
 @pytest.mark.parametrize("seed", range(8))
+@pytest.mark.extended_cases(1)
 def test_segments_and_unindexed_documents_have_the_same_text_scores(tmp_path, seed):
     pieces = [
         "高血压",

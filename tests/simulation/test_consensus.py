@@ -10,7 +10,7 @@ from collections import Counter
 import pytest
 
 from raftdoc.simulation.consensus.run import run_seed
-from tests.support.long import extended_case, long_case
+from tests.support.long import long_case
 
 SEEDS = 48
 GROUPS = 4
@@ -29,7 +29,7 @@ PROGRAM = (
 )
 
 
-@pytest.mark.parametrize("group", [0, extended_case(1), extended_case(2), long_case(3)])
+@pytest.mark.parametrize("group", [0, *map(long_case, range(1, GROUPS))])
 def test_seeds_keep_every_invariant_and_recover(group: int) -> None:
     size = SEEDS // GROUPS
     results = [run_seed(seed) for seed in range(group * size, (group + 1) * size)]

@@ -10,6 +10,7 @@ from raftdoc.simulation.checkers.list_append import check_list_append
 from raftdoc.simulation.nodes import judge
 from raftdoc.simulation.nodes.plan import DRIVER_SEED_OFFSET, INTERACTIVE_SEED_PERIOD, MS, NodeRunPlan
 from raftdoc.simulation.nodes.run import run_seed
+from tests.support.long import long_case
 
 from .planting import InjectedBug, find_first_failing_seed
 
@@ -69,7 +70,7 @@ BUGS = (
 )
 
 
-@pytest.mark.parametrize("level", PLANS)
+@pytest.mark.parametrize("level", [long_case(level) if level == "setting" else level for level in PLANS])
 def test_transactions_keep_their_level_under_crashes_and_splits(level: str) -> None:
     faults = {"faults": ("crash", "lose_answers"), "fault_interval_ns": 400 * MS}
     plan = replace(PLANS[level], duration_ns=2_000 * MS, split_counts=(1, 2, 3), think_ns=400 * MS, **faults)

@@ -9,6 +9,7 @@ from raftdoc.simulation.checkers.filtered_writes import JOBS_KEY, USER_KEYS, che
 from raftdoc.simulation.checkers.verdict import CheckVerdict
 from raftdoc.simulation.nodes.plan import MS, random_filtered_write_plan
 from raftdoc.simulation.nodes.run import run_seed
+from tests.support.long import long_case
 
 from .planting import InjectedBug, find_first_failing_seed
 from .test_outputs import operation
@@ -45,7 +46,7 @@ def test_a_claim_must_take_the_job_with_the_lowest_rank() -> None:
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize("in_shards", [False, True])
+@pytest.mark.parametrize("in_shards", [long_case(False), True])
 def test_upserts_and_claims_are_linearizable_under_faults(in_shards: bool) -> None:
     result = run_seed(1, plan=replace(PLAN, has_filtered_writes_in_shards=in_shards))
     assert result.is_ok, result.verdict

@@ -11,6 +11,7 @@ from raftdoc.simulation.checkers.merges import MARKS, MERGE, PUSH, find_mark_err
 from raftdoc.simulation.history import EventType, Operation
 from raftdoc.simulation.nodes.plan import MS, NodeRunPlan, random_merge_plan
 from raftdoc.simulation.nodes.run import run_seed
+from tests.support.long import long_case
 
 from .planting import InjectedBug, find_first_failing_seed
 from .test_outputs import operation
@@ -72,7 +73,7 @@ def test_violated_merge_guarantee_is_illegal(why: str, history: list[Operation])
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize("has_shards", [False, True])
+@pytest.mark.parametrize("has_shards", [long_case(False), True])
 def test_merge_guarantees_hold_under_faults(has_shards: bool) -> None:
     result = run_seed(1, plan=plan(has_shards=has_shards))
     assert result.is_ok, result.verdict

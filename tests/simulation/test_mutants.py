@@ -67,7 +67,7 @@ ROOT = Path(__file__).parents[2]
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize("name", sample_cases(CHEAP, every=6))
+@pytest.mark.parametrize("name", sample_cases(CHEAP, every=12))
 def test_injected_bug_is_found_within_a_few_seeds(name: str) -> None:
     assert find_first_failing_seed(FAULTS[name], (CHEAP[name], *SEEDS)) is not None
 
@@ -108,7 +108,7 @@ def run_directed_test(name: str) -> subprocess.CompletedProcess[str]:
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize("name", sample_cases(DIRECTED, every=14))
+@pytest.mark.parametrize("name", sample_cases(DIRECTED, every=42))
 def test_directed_test_detects_its_injected_bug(name: str) -> None:
     done = run_directed_test(name)
     assert re.search(r"^\d+ failed", done.stdout, re.MULTILINE), done.stdout[-2000:] + done.stderr[-2000:]

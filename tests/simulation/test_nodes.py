@@ -14,10 +14,8 @@ import pytest
 from raftdoc.limits import KIB
 from raftdoc.simulation.nodes.plan import FAULTS, LARGE_WRITE_SEED_OFFSET, MS, SNAPSHOT_FAULTS, NodeRunPlan
 from raftdoc.simulation.nodes.run import run_seed
-from tests.support.long import long_case, sample_cases
+from tests.support.long import long_case
 
-SEEDS = 20
-GROUPS = 4
 STALLS = NodeRunPlan(
     election_timeout_ms=1000,
     heartbeat_interval_ms=100,
@@ -95,11 +93,9 @@ PROGRAM = "from raftdoc.simulation.nodes.run import run_seed\nprint(*(run_seed(s
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize("group", sample_cases(range(GROUPS), every=2))
-@pytest.mark.extended_cases(1)
-def test_seeds_keep_every_invariant_and_recover(group: int) -> None:
-    size = SEEDS // GROUPS
-    results = [run_seed(seed) for seed in range(group * size, (group + 1) * size)]
+@pytest.mark.parametrize("seeds", [range(2), *map(long_case, (range(2, 10), range(10, 15), range(15, 20)))], ids=str)
+def test_seeds_keep_every_invariant_and_recover(seeds: range) -> None:
+    results = [run_seed(seed) for seed in seeds]
     assert [(result.seed, result.verdict) for result in results if not result.is_ok] == []
     counters: Counter[str] = Counter()
     for result in results:
@@ -192,7 +188,7 @@ def test_trace_draws_a_column_per_node() -> None:
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize("seed", [0, 1, *map(long_case, (2, 3, 4, 5))])
+@pytest.mark.parametrize("seed", [0, *map(long_case, range(1, 6))])
 def test_sharded_databases_keep_every_invariant(seed: int) -> None:
     result = run_seed(seed, plan=WITH_PARTS)
     assert result.is_ok, result.verdict

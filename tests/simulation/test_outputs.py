@@ -15,6 +15,7 @@ from raftdoc.simulation.history import EventType, Operation
 from raftdoc.simulation.nodes.plan import MS, NodeRunPlan
 from raftdoc.simulation.nodes.run import run_seed
 from tests.database.writing_outputs import shrink_out_steps
+from tests.support.long import long_case
 
 SMALL = 10
 LARGE = ATOMIC_WRITES_MAX + 1
@@ -89,7 +90,7 @@ def test_violated_out_guarantee_is_illegal(why: str, history: list[Operation]) -
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize("has_shards", [False, True])
+@pytest.mark.parametrize("has_shards", [long_case(False), True])
 def test_large_outs_are_atomic_under_faults(monkeypatch: pytest.MonkeyPatch, has_shards: bool) -> None:
     # Shrink the step sizes, because results of the real size would take minutes.
     shrink_out_steps(monkeypatch, 3)

@@ -63,6 +63,7 @@ def test_list_checker_detects_an_injected_bug(bug: InjectedBug) -> None:
     assert "list-append: illegal" in caught.verdict
 
 
+@pytest.mark.long
 def test_list_checker_detects_an_injected_bug_with_shards() -> None:
     # Few seeds expose this bug. The search starts at one that did when last measured.
     caught = find_first_failing_seed(UNCHECKED_REFRESH, range(10, 40), plan=SHARDED)

@@ -12,7 +12,7 @@ from tests.support.long import long_case
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize("seed", [0, 1, *map(long_case, range(2, 20))])
+@pytest.mark.parametrize("seed", [0, *map(long_case, range(1, 20))])
 def test_clients_with_session_keys_pass_all_checks(monkeypatch: pytest.MonkeyPatch, seed: int) -> None:
     generate_uuid_key = Client._new_idempotency_key
 

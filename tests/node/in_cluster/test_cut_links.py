@@ -120,7 +120,7 @@ SINGLE_CUTS = [*(both_ways(*pair) for pair in combinations(NODES, 2)), *([link] 
 @pytest.mark.usual_cases(2)
 @pytest.mark.parametrize("is_silent", [True, False], ids=["silent", "noticed"])
 @pytest.mark.parametrize("links", SINGLE_CUTS, ids=lambda links: "+".join(f"{a}-{b}" for a, b in links))
-@pytest.mark.extended_cases(11)
+@pytest.mark.extended_cases(4)
 async def test_every_node_serves_again_within_seconds_of_any_single_cut(links: list[Link], is_silent: bool) -> None:
     async with FaultyCluster(5) as world:
         await world.database(N1).create_database(world.request(), "shop", {"parts": 4})

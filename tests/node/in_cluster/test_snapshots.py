@@ -25,9 +25,9 @@ DB, COLLECTION = "shop", "orders"
 FIRST_COPY = GroupKeys(GroupId(1), Incarnation(1))
 
 
-async def put(world: InProcessCluster, first: int, stop: int) -> None:
+async def put(world: InProcessCluster, first: int, stop: int, *, pad_bytes: int = 400) -> None:
     on = next(iter(world.processes))
-    items = [(f"d{n}", b'{"_id":"d%d","pad":"%b"}' % (n, b"x" * 400)) for n in range(first, stop)]
+    items = [(f"d{n}", b'{"_id":"d%d","pad":"%b"}' % (n, b"x" * pad_bytes)) for n in range(first, stop)]
     await world.database(on).create_documents(world.request(), DB, COLLECTION, items, atomic=False)
 
 
@@ -83,9 +83,10 @@ async def leave_behind(world: InProcessCluster) -> NodeId:
     await world.stop(away)
     first = 500
     while not all(replica.core.log.compacted_index > reached for replica in replicas(world)):
-        await put(world, first, first + 1000)
-        first += 1000
-        assert first < 40_000, "the log is kept for ever"
+        # The log is limited in bytes, and a few large documents fill it faster than many small ones.
+        await put(world, first, first + 100, pad_bytes=4400)
+        first += 100
+        assert first < 4400, "the log is kept for ever"
     return away
 
 
