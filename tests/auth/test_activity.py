@@ -11,6 +11,7 @@ import pytest
 from raftdoc.api.connection import Connection
 from raftdoc.api.server import HttpServer
 from tests.api.wire import Wire, request_bytes
+from tests.support.long import long_case
 
 from .conftest import PASSWORD, SendHttpRequest
 
@@ -51,7 +52,7 @@ async def test_a_read_on_another_node_is_cancelled(
 
 
 @pytest.mark.usual_cases(2)
-@pytest.mark.parametrize("id", ["n1-0", "n9-1", "n1-x", "n1", "-", "1"])
+@pytest.mark.parametrize("id", ["n1-0", "n9-1", "n1-x", "n1", long_case("-"), long_case("1")])
 async def test_cancelling_an_unknown_request_id_is_404(locked: SendHttpRequest, id: str) -> None:
     refused = await locked("DELETE", f"/v1/diagnostics/requests/{id}", by="ada")
     assert (refused.status, refused.code) == (404, "request_not_found")

@@ -16,6 +16,7 @@ from aiohttp import encode_basic_auth
 from raftdoc.access.grants import Grant, Verb
 from raftdoc.access.rights import Rights
 from raftdoc.api.server import HttpServer
+from raftdoc.database.outputs import replacing
 from raftdoc.database.outputs.outputs import PipelineOutputWriter
 from raftdoc.query.reads import by_index
 from raftdoc.query.reads.prepared import READ_KINDS
@@ -485,6 +486,8 @@ async def test_out_into_its_source_keeps_a_document_whose_owner_changes_concurre
 
     original = PipelineOutputWriter.write
     monkeypatch.setattr(PipelineOutputWriter, "write", write)
+    # The later attempts hold back the writes of `set_owner`, which makes each of them slow.
+    monkeypatch.setattr(replacing, "CONFLICTS_MAX", replacing.CONFLICTS_BEFORE_HOLD + 2)
     verbs = {"read": OWN, "write": {"filter": {"qty": {"$lt": 4}}}}
     grants = [{"database": "shop", "collection": "orders", "verbs": verbs}]
     assert (await bobs("PATCH", "/v1/users/bob", {"grants": grants}, by="ada")).status == 200

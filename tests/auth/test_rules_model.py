@@ -283,7 +283,7 @@ class Application:
         assert sorted(posts, key=lambda post: post["_id"]) == expected
 
 
-CASES = [(1, {}, 0), extended_case(4, {}, 1), extended_case(4, {"parts": 2}, 2)]
+CASES = [(1, {}, 0), long_case(4, {}, 1), extended_case(4, {"parts": 2}, 2)]
 CASES += [long_case(3 + seed % 2, {"parts": 3} if seed % 4 > 1 else {}, seed) for seed in range(3, 23)]
 
 

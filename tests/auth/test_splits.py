@@ -74,10 +74,12 @@ async def test_a_write_that_waits_for_a_split_cutover_keeps_its_row_filter(
 async def test_a_feed_applies_the_row_filter_to_changes_from_before_a_split(
     bobs: SendHttpRequest, world: InProcessCluster
 ) -> None:
-    async def poll(since: str) -> Any:
-        return (await bobs("GET", f"{ORDERS}/changes?since={since}", by="bob", Accept="application/json")).json()
+    async def poll(since: str, **headers: str) -> Any:
+        path = f"{ORDERS}/changes?since={since}"
+        return (await bobs("GET", path, by="bob", Accept="application/json", **headers)).json()
 
-    token, told = (await poll("now"))["token"], []
+    # A poll without changes returns only shortly before its deadline.
+    token, told = (await poll("now", Raftdoc_Timeout="2s"))["token"], []
     for parts in (3, 2):
         for number in (2, 3):
             await bobs("POST", ORDERS + "/update", TOUCH | {"filter": {"_id": str(number)}}, by="ada")

@@ -118,7 +118,7 @@ async def test_a_field_name_that_is_invalid_in_bson_is_omitted_from_events(
     world: InProcessCluster, orders: Any
 ) -> None:
     """Otherwise the stream would fail at that event, and again on every resume."""
-    async with await orders.watch() as stream:
+    async with await orders.watch(max_await_time_ms=10) as stream:
         assert await stream.try_next() is None
         body = b'{"_id":1,"a\\u0000":1,"b":[{"\\u0000":1,"c":"\\u0000"}]}'
         await world.database("n1").create_document(world.request(), "shop", "orders", 1, body)
@@ -128,7 +128,7 @@ async def test_a_field_name_that_is_invalid_in_bson_is_omitted_from_events(
 
 
 async def test_a_stream_resumes_after_any_token(orders: Any) -> None:
-    async with await orders.watch() as stream:
+    async with await orders.watch(max_await_time_ms=10) as stream:
         assert await stream.try_next() is None
         before = stream.resume_token
         await orders.insert_many([{"_id": number} for number in range(5)])

@@ -10,6 +10,7 @@ import pytest
 from raftdoc.client import transaction_reads
 from raftdoc.client.database import AsyncDatabase
 from raftdoc.client.transaction import AsyncTransaction
+from tests.support.long import long_case
 
 from .test_held_updates import TAKE, shop
 from .test_pending import counts
@@ -48,7 +49,7 @@ def random_filter(random: Random) -> dict[str, Any]:
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("seed", [0, long_case(1), long_case(2)])
 async def test_each_read_returns_what_it_would_without_a_transaction(shop: AsyncDatabase, seed: int) -> None:
     for name in ("plain", "held"):
         await shop[name].insert_many([{"_id": id, "a": id % 3, "e": id % 2} for id in range(8)])

@@ -24,6 +24,7 @@ from raftdoc.node.proposals import ProposalQueue
 from raftdoc.node.replica import Replica
 from raftdoc.node.wait_table import Hold
 from tests.database.world import InProcessCluster
+from tests.support.long import long_case
 
 from .drivers import connect_driver
 from .test_read_only_transactions import has_change_log
@@ -316,7 +317,7 @@ async def test_duplicate_that_follows_from_an_outdated_read_is_a_conflict_on_a_n
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize("node_count", [3, 5], ids=["all shards on each node", "some on other nodes"])
+@pytest.mark.parametrize("node_count", [long_case(3), 5], ids=["all shards on each node", "some on other nodes"])
 async def test_no_run_sees_part_of_a_transfer_between_busy_shards(node_count: int) -> None:
     async with InProcessCluster(node_count) as world, AsyncExitStack() as stack:
         drivers = [await stack.enter_async_context(connect_driver(world, id, GatewaySettings())) for id in world.ids]

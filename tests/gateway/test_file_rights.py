@@ -16,11 +16,14 @@ from raftdoc.access.grants import Grant, Verb
 from raftdoc.gateway.server import GatewayServer
 from raftdoc.limits import FILTER_VALUES_MAX
 from tests.database.world import InProcessCluster
+from tests.support.long import long_case
 
 from .users import PASSWORD, add_user
 
 OWN: Any = {"metadata.owner": "$user.name"}
 BOTH: Any = {Verb.READ: None, Verb.WRITE: None}
+BUCKETS = [("fs", {}), ("my.photos", {"parts": 3})]
+BUCKET_IDS = ["fs", "sharded photos"]
 
 
 class Bucket(NamedTuple):
@@ -65,7 +68,7 @@ def chunk(file: Any, n: int = 0, **fields: Any) -> dict[str, Any]:
     return {"files_id": file, "n": n, "data": b"zz", **fields}
 
 
-@pytest_asyncio.fixture(params=[("fs", {}), ("my.photos", {"parts": 3})], ids=["fs", "sharded photos"])
+@pytest_asyncio.fixture(params=BUCKETS, ids=BUCKET_IDS)
 async def users(request: Any, world: InProcessCluster, gateway: GatewayServer) -> AsyncIterator[Users]:
     """The administrator has stored the files `eves` and `bobs` for their owners, so the files have no claims."""
     name, options = request.param
@@ -83,6 +86,10 @@ async def users(request: Any, world: InProcessCluster, gateway: GatewayServer) -
         for owner in ("eve", "bob"):
             await buckets[0].upload(f"{owner}s", owner)
         yield Users(*buckets)
+
+
+sharded = pytest.mark.parametrize("users", [long_case(BUCKETS[0]), BUCKETS[1]], ids=BUCKET_IDS, indirect=True)
+"""For rules that do not depend on the number of shards. The unsharded case runs only with `--long`."""
 
 
 async def add_foreign_chunks(users: Users) -> list[str]:
@@ -189,6 +196,7 @@ async def test_out_neither_replaces_nor_adopts_the_chunks_of_other_users(users: 
     assert await bob.chunks.find_one({"files_id": "unfinished"}) is None
 
 
+@sharded
 async def test_owner_can_change_chunks_in_every_way(users: Users) -> None:
     bob, new = users.bob, {"$set": {"data": b"ok"}}
     id = (await bob.list_chunks())[0]["_id"]
@@ -215,6 +223,7 @@ async def test_owner_can_change_chunks_in_every_way(users: Users) -> None:
     assert await users.root.upkeep.distinct("files_id") == ["upserted"]
 
 
+@sharded
 async def test_driver_uploads_renames_aborts_and_deletes_without_leaving_anything(users: Users) -> None:
     root, eve, bob = users
     await bob.upload("report", "bob")
@@ -231,6 +240,7 @@ async def test_driver_uploads_renames_aborts_and_deletes_without_leaving_anythin
     assert await eve.download("report") == b"report"
 
 
+@sharded
 async def test_chunks_follow_their_file_to_a_new_owner(users: Users) -> None:
     root, eve, bob = users
     await eve.upload("gift", "eve")
@@ -269,6 +279,7 @@ async def test_change_stream_has_no_chunks(users: Users) -> None:
         assert (await stream.next())["documentKey"] == {"_id": "no chunk"}
 
 
+@sharded
 async def test_request_for_the_chunks_of_too_many_files_is_rejected(
     users: Users, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -282,6 +293,7 @@ async def test_request_for_the_chunks_of_too_many_files_is_rejected(
     assert await users.bob.download("third") == b"third"
 
 
+@sharded
 async def test_user_with_thousands_of_files_can_count_and_join_their_chunks(users: Users) -> None:
     root, _, bob = users
     ids = range(FILTER_VALUES_MAX + 1)
@@ -295,6 +307,7 @@ async def test_user_with_thousands_of_files_can_count_and_join_their_chunks(user
     assert len(joined["chunks"]) == 2
 
 
+@sharded
 async def test_check_for_any_chunk_looks_beyond_an_empty_file(users: Users) -> None:
     root, _, bob = users
     await root.chunks.delete_many({"files_id": "bobs"})
@@ -325,6 +338,7 @@ async def test_no_write_takes_the_name_of_another_users_file(users: Users) -> No
     assert await root.files.distinct("_id", {"filename": "bobs"}) == ["bobs"]
 
 
+@sharded
 async def test_own_names_free_names_and_files_without_a_name_stay_writable(users: Users) -> None:
     root, eve, bob = users
     await eve.driver.upload_from_stream("eves", b"second version", metadata={"owner": "eve"})

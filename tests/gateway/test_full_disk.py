@@ -10,6 +10,7 @@ import pytest_asyncio
 from pymongo import DeleteMany, DeleteOne
 from pymongo.errors import OperationFailure
 
+from raftdoc.node import ticker
 from tests.database.full_disks import set_free_space, world_with_reserve
 from tests.database.world import InProcessCluster
 
@@ -17,7 +18,9 @@ pytestmark = pytest.mark.extended
 
 
 @pytest_asyncio.fixture
-async def world() -> AsyncIterator[InProcessCluster]:
+async def world(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[InProcessCluster]:
+    # A node learns of a full disk from the next load report.
+    monkeypatch.setattr(ticker, "LOAD_REPORT_INTERVAL_NS", ticker.LOAD_REPORT_INTERVAL_NS // 20)
     async with world_with_reserve(1) as world:
         yield world
 

@@ -22,6 +22,7 @@ from raftdoc.client.options import CallOptions
 from raftdoc.client.transaction import AsyncTransaction
 from raftdoc.telemetry.metrics import Registry
 from tests.database.world import DEADLINE_S, InProcessCluster
+from tests.support.long import long_case
 
 from .users import PASSWORD, add_user
 
@@ -138,6 +139,7 @@ async def test_read_checks_stay_within_the_filter_size_limits(shop: AsyncDatabas
 
 
 @pytest.mark.extended
+@pytest.mark.parametrize("shop", [long_case({}), {"parts": 3}], ids=["one part", "three parts"], indirect=True)
 async def test_queries_between_many_updates_do_not_conflict_with_unrelated_writes(shop: AsyncDatabase) -> None:
     runs: list[None] = []
 

@@ -18,6 +18,7 @@ from raftdoc.gateway.settings import GatewaySettings
 from raftdoc.query.plans import insertion_order
 from tests.database.resharding.shop import NAME, ShopFixture
 from tests.database.world import InProcessCluster
+from tests.support.long import long_case
 
 from .drivers import collect_ids, run_gateway
 
@@ -123,6 +124,8 @@ async def test_first_match_in_a_new_collection_conflicts_with_an_older_document(
             await session.commit_transaction()
 
 
+@pytest.mark.extended
+@pytest.mark.parametrize("shop", [long_case(1), 3], indirect=True)
 async def test_large_writes_keep_the_order_of_the_remaining_documents(shop: Any) -> None:
     ids = Random(1).sample(range(10**6), 5000)
     await shop.c.insert_many([{"_id": id, "odd": id % 2} for id in ids], ordered=False)

@@ -11,6 +11,7 @@ from pymongo.errors import OperationFailure
 
 from raftdoc.limits import FILTER_VALUES_MAX
 from tests.database.world import InProcessCluster
+from tests.support.long import long_case
 
 OTHER, *IDS = (ObjectId(f"{number:024x}") for number in range(FILTER_VALUES_MAX + 1000))
 STORED = [IDS[0], IDS[2000], IDS[-1]]
@@ -43,6 +44,7 @@ async def test_writes_with_a_long_id_list_change_only_the_listed_documents(order
 
 
 @pytest.mark.extended
+@pytest.mark.parametrize("orders", [{}, long_case({"parts": 3})], ids=["one part", "three parts"], indirect=True)
 async def test_an_update_takes_many_branches_cases_and_paths(orders: Any) -> None:
     cases = [{"case": {"$eq": ["$_id", id]}, "then": {"$literal": number}} for number, id in enumerate(IDS)]
     branches = {"$or": [{"_id": id, "refs": OTHER} for id in IDS]}

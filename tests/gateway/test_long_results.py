@@ -35,6 +35,7 @@ from raftdoc.query.reads.prepared import PreparedRead
 from raftdoc.query.reads.requests import parse_aggregate
 from raftdoc.telemetry.metrics import Registry
 from tests.database.world import InProcessCluster
+from tests.support.long import long_case
 
 Body = dict[str, Any]
 COUNT = 300
@@ -318,7 +319,7 @@ async def test_find_on_a_view_returns_each_document_once_while_the_view_shrinks(
     assert sorted(seen) == [*range(COUNT)]
 
 
-@pytest.mark.parametrize("announced", [40, 79, 100, COUNT - 1])
+@pytest.mark.parametrize("announced", [40, 79, long_case(100), COUNT - 1])
 async def test_find_on_a_view_continues_past_its_retained_result_unless_documents_shifted(
     shop: ShopCluster, announced: int
 ) -> None:

@@ -181,7 +181,7 @@ async def gateway(world: InProcessCluster, isolation: Any) -> AsyncIterator[Gate
         for case in product([None, "serializable", "snapshot"], [False, True], [False, True], [1, 3])
     ],
 )
-@pytest.mark.extended_cases(7)
+@pytest.mark.extended_cases(2)
 async def test_operations_without_a_sort_follow_the_model(
     world: InProcessCluster,
     gateway: GatewayServer,

@@ -20,6 +20,7 @@ from raftdoc.query.reads.answers import make_aggregate_work
 from raftdoc.query.reads.prepared import PreparedRead
 from raftdoc.query.reads.requests import parse_aggregate
 from tests.database.world import InProcessCluster
+from tests.support.long import long_case
 
 from .test_serial_order import FAILED, CollectionCall, own, read_all_documents, run_step, run_transaction
 
@@ -87,6 +88,7 @@ async def count_attempts(own: AsyncClient, driver: Any, read: CollectionCall, in
 
 
 @pytest.mark.extended
+@pytest.mark.parametrize("own", [{}, long_case({"parts": 3})], ids=["one part", "three parts"], indirect=True)
 async def test_only_writes_to_joined_documents_or_within_the_limit_conflict(own: AsyncClient, client: Any) -> None:
     await own["shop"]["shelves"].insert_many([{"_id": 1}, {"_id": 2}])
     await own["shop"]["books"].insert_many(BOOKS)
@@ -205,6 +207,7 @@ async def run_seed_and_compare(own: AsyncClient, driver: Any, seed: int) -> None
 
 
 @pytest.mark.extended
+@pytest.mark.parametrize("own", [long_case({}), {"parts": 3}], ids=["one part", "three parts"], indirect=True)
 async def test_transaction_with_a_narrowed_read_set_matches_serial_execution(own: AsyncClient, client: Any) -> None:
     for name in ("left", "right"):
         documents = [{"_id": id, **random_document(Random(f"{name}{id}"))} for id in range(5)]

@@ -28,6 +28,7 @@ from raftdoc.statemachine import draft
 from raftdoc.statemachine.changes import rewind
 from tests.database.world import InProcessCluster
 from tests.simulation.histories import operation
+from tests.support.long import long_case
 
 from .drivers import connect_driver
 from .test_serial_order import own
@@ -367,7 +368,7 @@ async def create_empty_lists(driver: Any) -> None:
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize("options", [{}, {"parts": 2}], ids=["one shard", "two shards"])
+@pytest.mark.parametrize("options", [long_case({}), {"parts": 2}], ids=["one shard", "two shards"])
 async def test_concurrent_transactions_are_isolated_while_a_leader_is_lost(options: dict[str, Any]) -> None:
     async with InProcessCluster(3) as world, AsyncExitStack() as stack:
         await world.database("n1").create_database(world.request(), "shop", options)

@@ -20,6 +20,7 @@ from raftdoc.errors import AccessDenied, LoginRequired, NotFound
 from raftdoc.gateway.server import GatewayServer
 from raftdoc.gateway.writes import statements
 from tests.database.world import InProcessCluster
+from tests.support.long import long_case
 
 from .wire import WireClient
 
@@ -44,12 +45,11 @@ def summarize_response(answer: dict[str, Any]) -> tuple[int, int, list[Any], lis
 
 
 @pytest.mark.usual_cases(1)
-@pytest.mark.parametrize("ordered", [True, False])
-@pytest.mark.parametrize("options", [{}, {"parts": 2}], ids=["one part", "two parts"])
+@pytest.mark.parametrize(("parts", "ordered"), [(1, True), (1, False), (2, True), long_case(2, False)])
 async def test_batched_statements_match_running_them_one_by_one(
-    world: InProcessCluster, gateway: GatewayServer, client: Any, options: Any, ordered: bool
+    world: InProcessCluster, gateway: GatewayServer, client: Any, parts: int, ordered: bool
 ) -> None:
-    await world.database("n1").create_database(world.request(), "shop", options)
+    await world.database("n1").create_database(world.request(), "shop", {"parts": parts} if parts > 1 else {})
     wire, random = await WireClient.open(gateway.port), Random(1)
     for name in ("bulk", "alone"):
         await client.shop[name].create_index("code", unique=True)

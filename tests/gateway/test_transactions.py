@@ -31,6 +31,7 @@ from raftdoc.statemachine.outcome import Outcome
 from raftdoc.statemachine.transactions import transaction_limits
 from raftdoc.telemetry.metrics import Registry
 from tests.database.world import InProcessCluster
+from tests.support.long import long_case
 
 from .users import PASSWORD, add_user
 from .wire import WireClient
@@ -1134,7 +1135,7 @@ async def test_error_for_a_few_oversized_documents_also_names_the_byte_limit(
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize("parts", [1, 3])
+@pytest.mark.parametrize("parts", [long_case(1), 3])
 async def test_a_migration_may_be_larger_than_an_atomic_bulk(client: Any, world: InProcessCluster, parts: int) -> None:
     await world.database("n1").create_database(world.request(), "shop", {"parts": parts})
     documents, count = client.shop.documents, transaction_limits.SMALL_LIMITS.write_count + 1

@@ -24,6 +24,7 @@ from raftdoc.gateway.settings import GatewaySettings
 from raftdoc.gateway.transactions import held_writes
 from raftdoc.telemetry.metrics import Registry
 from tests.database.world import InProcessCluster
+from tests.support.long import long_case
 
 from .users import PASSWORD, add_user
 from .wire import WireClient
@@ -104,6 +105,10 @@ async def world(request: Any) -> AsyncIterator[InProcessCluster]:
         yield world
 
 
+sharded = pytest.mark.parametrize("world", [long_case(1), 3], ids=["one part", "three parts"], indirect=True)
+"""For rules that do not depend on the number of shards. The unsharded case runs only with `--long`."""
+
+
 @pytest_asyncio.fixture
 async def programs(world: InProcessCluster, client: Any) -> AsyncIterator[list[WireSession]]:
     """Return two sessions, on the nodes that do not keep the holds on `ink`."""
@@ -181,6 +186,7 @@ async def test_second_transaction_claiming_a_unique_value_is_rejected_at_its_wri
 
 
 @pytest.mark.usual_cases(1)
+@sharded
 async def test_a_long_transaction_still_notices_that_its_first_read_is_outdated(programs: list[WireSession]) -> None:
     one, other = programs
     assert await one.begin({"find": "stock"}) == DONE
@@ -191,6 +197,7 @@ async def test_a_long_transaction_still_notices_that_its_first_read_is_outdated(
 
 
 @pytest.mark.usual_cases(1)
+@sharded
 async def test_first_query_of_a_transaction_may_be_a_later_statement_of_a_command(
     world: InProcessCluster, programs: list[WireSession]
 ) -> None:
@@ -207,6 +214,7 @@ async def test_first_query_of_a_transaction_may_be_a_later_statement_of_a_comman
 
 
 @pytest.mark.usual_cases(1)
+@sharded
 async def test_transactions_that_write_different_documents_are_both_committed(programs: list[WireSession]) -> None:
     one, other = programs
     assert await one.begin(update_command("ink")) == await other.begin(update_command("pen")) == DONE
@@ -269,6 +277,7 @@ async def test_session_retrying_on_another_node_does_not_conflict_with_itself(pr
     assert await other.begin(update_command("ink")) == await other.commit() == DONE
 
 
+@sharded
 async def test_transaction_on_a_dead_node_blocks_no_other_writer(
     world: InProcessCluster, programs: list[WireSession]
 ) -> None:
@@ -295,6 +304,7 @@ async def test_commit_detects_a_conflict_after_its_holds_are_lost(
 
 
 @pytest.mark.usual_cases(1)
+@sharded
 async def test_change_hidden_by_a_grant_causes_no_write_conflict(
     world: InProcessCluster, client: Any, gateway: GatewayServer
 ) -> None:
@@ -339,6 +349,7 @@ async def test_transaction_that_repeats_a_query_while_its_database_is_renamed_ca
 
 @pytest.mark.usual_cases(1)
 @pytest.mark.usefixtures("serializable")
+@sharded
 async def test_error_that_is_caused_by_an_outdated_read_is_reported_as_a_conflict(programs: list[WireSession]) -> None:
     one, other = programs
     for failing in (insert_command("pen"), {"find": "stock", "filter": {"$expr": {"$divide": ["$qty", 0]}}}):
@@ -363,6 +374,7 @@ async def test_conflict_that_a_full_wait_table_misses_is_detected_at_commit(
 
 
 @pytest.mark.usual_cases(1)
+@sharded
 async def test_unique_values_over_the_limit_of_holds_are_checked_at_commit(
     world: InProcessCluster, programs: list[WireSession], client: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
