@@ -9,7 +9,6 @@ import shutil
 import signal
 import socket
 import subprocess
-import sys
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -19,6 +18,7 @@ from raftdoc.cli.dev import PEER_PORT_OFFSET
 from raftdoc.cli.main import main
 from raftdoc.client.control import call
 from tests.cli.dev_process import READY_TIMEOUT_S, DevProcess, is_alive, reserve_ports, wait_until
+from tests.support.forked import run_forked
 from tests.support.long import long_case
 
 pytestmark = pytest.mark.processes
@@ -47,30 +47,20 @@ def test_example_commands_printed_with_tls_work_unchanged(tmp_path: Path) -> Non
             )
             assert ended.returncode == 0, (line, ended.stdout, ended.stderr)
         url, ca = dev.urls[0].replace("http:", "https:"), str(tmp_path / "dev data" / "certs" / "ca.crt")
-        assert run_raftdoc("status", "--url", url, "--tls-ca", ca).returncode == 0
+        assert run_forked("status", "--url", url, "--tls-ca", ca).returncode == 0
         exported = re.findall(r"^ *export (\w+)=(.*)$", dev.stdout, re.MULTILINE)
-        assert (
-            run_raftdoc("status", environment={name: shlex.split(value)[0] for name, value in exported}).returncode == 0
-        )
+        with pytest.MonkeyPatch.context() as patch:
+            for name, value in exported:
+                patch.setenv(name, shlex.split(value)[0])
+            assert run_forked("status").returncode == 0
         load = ("--seconds", "1", "--connections", "2", "--keys", "100")
-        assert run_raftdoc("bench", "--url", url, "--tls-ca", ca, "--workload", "get", *load).returncode == 0
-        untrusted = run_raftdoc("status", "--url", url)
+        assert run_forked("bench", "--url", url, "--tls-ca", ca, "--workload", "get", *load).returncode == 0
+        untrusted = run_forked("status", "--url", url)
         assert untrusted.returncode == os.EX_UNAVAILABLE
         assert "give the file of this CA as tls_ca=, --tls-ca or RAFTDOC_TLS_CA" in untrusted.stderr
         assert "is the cluster running" not in untrusted.stderr
     with DevProcess("--data", str(tmp_path / "dev data"), node_count=1) as dev:
         assert "it speaks plain HTTP" in dev.wait_until_ready().stderr
-
-
-def run_raftdoc(*arguments: str, environment: dict[str, str] | None = None) -> subprocess.CompletedProcess[str]:
-    return subprocess.run(
-        [sys.executable, "-m", "raftdoc", *arguments],
-        capture_output=True,
-        text=True,
-        check=False,
-        timeout=READY_TIMEOUT_S,
-        env=os.environ | (environment or {}),
-    )
 
 
 def test_all_nodes_are_ready_when_dev_reports_ready(cluster: DevProcess) -> None:
@@ -88,7 +78,7 @@ def test_status_shows_every_node_and_a_leader_of_every_group(cluster: DevProcess
         lambda: all(group["leader"] for group in call("GET", f"{cluster.urls[1]}/v1/cluster").json()["groups"]),
         "the second node to hear of all leaders",
     )
-    ended = run_raftdoc("status", "--url", cluster.urls[1])
+    ended = run_forked("status", "--url", cluster.urls[1])
     assert ended.returncode == 0, ended.stderr
     for word in ("n1", "n2", "n3", *cluster.urls, "(catalog)", "shop"):
         assert word in ended.stdout
@@ -98,7 +88,7 @@ def test_status_shows_every_node_and_a_leader_of_every_group(cluster: DevProcess
 @pytest.mark.extended
 @pytest.mark.parametrize("workload", [long_case("put"), long_case("get"), "mixed", "bulk"])
 def test_bench_reports_rate_latency_fsyncs_and_file_system(cluster: DevProcess, workload: str) -> None:
-    ended = run_raftdoc(
+    ended = run_forked(
         *("bench", "--url", cluster.urls[2], "--workload", workload, "--seconds", "1"),
         *("--connections", "4", "--keys", "100", "--batch", "50"),
     )
@@ -111,7 +101,7 @@ def test_bench_reports_rate_latency_fsyncs_and_file_system(cluster: DevProcess, 
 @pytest.mark.extended
 @pytest.mark.skipif(not Path("/dev/full").exists(), reason="this system has no /dev/full")
 def test_bench_prints_report_even_if_plot_cannot_be_written(cluster: DevProcess) -> None:
-    ended = run_raftdoc(
+    ended = run_forked(
         *("bench", "--url", cluster.urls[2], "--seconds", "1"),
         *("--connections", "4", "--keys", "100", "--plot", "/dev/full"),
     )
@@ -122,7 +112,7 @@ def test_bench_prints_report_even_if_plot_cannot_be_written(cluster: DevProcess)
 
 @pytest.mark.extended
 def test_bench_mixed_scan_reports_reads_with_and_without_scans(cluster: DevProcess) -> None:
-    ended = run_raftdoc(
+    ended = run_forked(
         *("bench", "--url", cluster.urls[2], "--workload", "mixed-scan", "--seconds", "2"),
         *("--connections", "4", "--keys", "500", "--scans", "2"),
     )
@@ -168,7 +158,7 @@ def test_cluster_restarts_on_new_ports_with_current_membership(tmp_path: Path) -
         first.wait_until_ready()
         assert "level=warning" not in first.stderr
         assert call("PUT", f"{first.urls[0]}/v1/dbs/shop").status == 201
-        removed = run_raftdoc("cluster", "remove", "n3", "--url", first.urls[0])
+        removed = run_forked("cluster", "remove", "n3", "--url", first.urls[0])
         assert removed.returncode == 0, removed.stderr
         assert first.stop() == 0
 

@@ -22,6 +22,7 @@ from raftdoc.testing import LocalCluster
 from raftdoc.tools.progress import Progress
 from raftdoc.tools.transfer.export_folder import Selection, export_folder
 from tests.cli.dev_process import READY_TIMEOUT_S, wait_until
+from tests.support.forked import run_forked
 
 pytestmark = [pytest.mark.processes, pytest.mark.one_node]
 DATABASE = "files"
@@ -37,6 +38,9 @@ def client(raftdoc_cluster: LocalCluster) -> Iterator[Client]:
 
 
 def run_raftdoc(cluster: LocalCluster, command: str, *arguments: str) -> subprocess.CompletedProcess[str]:
+    # An export to a folder starts worker processes, which a forked command cannot do.
+    if command != "export" or not any(argument.endswith("/") for argument in arguments):
+        return run_forked(command, "--url", cluster.urls[0], *arguments)
     line = [sys.executable, "-m", "raftdoc", command, "--url", cluster.urls[0], *arguments]
     return subprocess.run(line, capture_output=True, text=True, timeout=READY_TIMEOUT_S, check=False)
 

@@ -94,7 +94,8 @@ def test_commands_are_authenticated_from_login_until_logout(ada: Terminal) -> No
 def test_import_and_export_workers_use_the_stored_login(ada: Terminal) -> None:
     (ada.home / "new.ndjson").write_text('{"_id": "1"}\n{"_id": "2"}\n')
     assert ada.run("import", "shop", "new", "new.ndjson").output == "2 created\n"
-    exported = ada.run("export", "shop", "new", "new/")
+    # With `given`, the command runs in a new interpreter. A forked one could not start the workers.
+    exported = ada.run("export", "shop", "new", "new/", given="")
     assert (exported.code, exported.output[:11]) == (0, "2 documents"), exported.errors
 
 
