@@ -11,6 +11,8 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.long import long_case
+
 from .source_tree import PACKAGE, PURE_PACKAGES, REPOSITORY, product_sources
 
 FORBIDDEN_IN_PURE_LAYERS = (
@@ -21,6 +23,7 @@ FORBIDDEN_IN_PURE_LAYERS = (
     "raftdoc.storage.rocksdb",
     "raftdoc.storage.log",
 )
+PURE_FOLDERS = [name for name in PURE_PACKAGES if (PACKAGE / name).is_dir()]
 
 
 def test_import_linter_contracts_hold() -> None:
@@ -29,10 +32,14 @@ def test_import_linter_contracts_hold() -> None:
     assert run.returncode == 0, run.stdout + run.stderr
 
 
-@pytest.mark.parametrize("package", [name for name in PURE_PACKAGES if (PACKAGE / name).is_dir()])
-def test_importing_a_pure_layer_loads_no_io_modules(package: str) -> None:
+@pytest.mark.parametrize(
+    "packages", [pytest.param(PURE_FOLDERS, id="all"), *(long_case([name], id=name) for name in PURE_FOLDERS)]
+)
+def test_importing_a_pure_layer_loads_no_io_modules(packages: list[str]) -> None:
+    """One interpreter checks all layers together. The long cases show which layer loads the module."""
     modules = ", ".join(
         f"raftdoc.{package}" + ("" if path.stem == "__init__" else f".{path.stem}")
+        for package in packages
         for path in sorted((PACKAGE / package).glob("*.py"))
     )
     program = f"import sys, {modules}\nprint(*sorted(set({FORBIDDEN_IN_PURE_LAYERS!r}) & set(sys.modules)))"

@@ -28,6 +28,12 @@ PATIENCE_MS = 120_000
 """The timeout for anything that a test waits for. It is generous, because the machine may be heavily loaded."""
 CONTEXT: dict[str, Any] = {"viewport": {"width": 1600, "height": 900}, "reduced_motion": "reduce"}
 """Animations are disabled, so that tests see final colours instead of transitions."""
+FAST_POLLING = r"""{
+    const original = setTimeout;
+    const isPolling = () => /\b(poll|loadAndPoll) \(/.test(new Error().stack);
+    window.setTimeout = (run, ms, ...rest) => original(run, isPolling() ? ms / 10 : ms, ...rest);
+}"""
+"""Shortens only the timers that `poll` and `loadAndPoll` set, so that no request times out earlier."""
 
 
 @pytest.fixture(scope="module")
@@ -64,6 +70,10 @@ class BrowserTab:
     def _on_request(self, request: Any) -> None:
         if not request.url.startswith((self.url, "blob:", "data:")):
             self.faults.append(f"asked {request.url}")
+
+    def speed_up_polling(self) -> None:
+        """Make the page refresh ten times as often. Call this before the first `open_page`."""
+        self.page.add_init_script(FAST_POLLING)
 
     def open_page(self, address: str) -> Page:
         """Open an address such as `data/shop/orders`, and wait until the previous page is gone."""

@@ -42,6 +42,12 @@ def delete_document(page: Page) -> None:
     page.get_by_role("dialog").get_by_role("button", name="Delete").click()
 
 
+def stub_import_preview(page: Page) -> None:
+    """Respond to the dry run of an import with a fixed summary. The node would start a process to parse the file."""
+    summary = {"documents": 1, "notes": [], "columns": [], "first": {}}
+    page.route(re.compile(r"/import\?.*dry_run"), lambda route: route.fulfill(headers=OF_A_NODE, json=summary))
+
+
 def hold_first_request(page: Page, pattern: str | re.Pattern[str]) -> list[Any]:
     """Hold the first matching request and append it to the returned list. Later requests pass through."""
     held: list[Any] = []
@@ -496,6 +502,7 @@ def test_stopped_import_warns_that_its_documents_may_be_there(
     look: BrowserTab, raftdoc_database: Any, goods: Any
 ) -> None:
     page = look.open_page(f"data/{raftdoc_database.name}/goods")
+    stub_import_preview(page)
     expect(page.get_by_role("button", name="ink")).to_be_visible()
     drop = """() => { const lines = Array.from({length: 3000}, (_, n) => `{"_id":${n}}`).join("\\n");
         const data = new DataTransfer(); data.items.add(new File([lines], "many.ndjson"));
@@ -517,6 +524,7 @@ def test_a_write_that_an_administrator_has_cancelled_is_not_sent_again(
 ) -> None:
     cancelled = {"code": "cancelled", "outcome": "not_applied" if was_lost else "unknown", "detail": "Not wanted."}
     page = look.open_page(f"data/{raftdoc_database.name}/goods")
+    stub_import_preview(page)
     page.route(IMPORT, lambda route: route.fulfill(status=409, json=cancelled), times=1)
     if was_lost:
         page.route(IMPORT, lambda route: route.fulfill(status=502), times=1)
@@ -535,6 +543,7 @@ def test_import_reports_documents_with_an_unknown_outcome(look: BrowserTab, raft
     """A user who imported them again would create duplicates."""
     unknown = {"code": "key_expired", "outcome": "unknown", "detail": "Nobody knows."}
     page = look.open_page(f"data/{raftdoc_database.name}/goods")
+    stub_import_preview(page)
     page.route(IMPORT, lambda route: route.fulfill(status=422, json=unknown))
     with page.expect_file_chooser() as chooser:
         page.get_by_role("button", name="Import").click()
@@ -565,6 +574,7 @@ def build_failed_import(status: int, error: dict[str, Any], lines: list[int], cr
 
 
 def import_one_document(page: Page) -> None:
+    stub_import_preview(page)
     with page.expect_file_chooser() as chooser:
         page.get_by_role("button", name="Import").click()
     chooser.value.set_files({"name": "cap.ndjson", "mimeType": "application/x-ndjson", "buffer": b'{"name": "Cap"}'})
@@ -577,6 +587,7 @@ def result_of_import(page: Page) -> str:
 
 
 def import_a_table(page: Page, text: str) -> str:
+    stub_import_preview(page)
     with page.expect_file_chooser() as chooser:
         page.get_by_role("button", name="Import").click()
     chooser.value.set_files({"name": "goods.csv", "mimeType": "text/csv", "buffer": text.encode()})
@@ -774,6 +785,7 @@ def test_a_schema_is_removed_when_its_field_is_emptied(look: BrowserTab, raftdoc
 
 @pytest.mark.extended
 def test_an_index_is_created_and_deleted(look: BrowserTab, raftdoc_database: Any, goods: Any) -> None:
+    look.speed_up_polling()
     page = look.open_page(f"data/{raftdoc_database.name}/goods?tab=indexes")
     page.get_by_role("button", name="New index").click()
     page.get_by_label("Fields").fill("name, -stock")

@@ -30,6 +30,7 @@ def test_missing_index_of_a_slow_query_is_suggested_and_created(look: BrowserTab
     page.get_by_role("button", name="Set").click()
     expect(page.get_by_text("Requests that took 1 ms or longer")).to_be_visible()
     list(things.find({"kind": "k7"}))
+    page.reload()  # Faster than waiting for the next poll.
     slow = page.locator(".slow > li").filter(has_text='"k7"').first
     expect(slow).to_contain_text("It read the whole collection: 5,000 documents")
     slow.get_by_role("button", name="Why, and what helps").click()
@@ -59,6 +60,7 @@ def test_a_request_in_progress_is_cancelled(
     upload.putrequest("PUT", f"/v1/dbs/{raftdoc_database.name}/files/film")
     upload.putheader("Content-Length", "10")
     upload.endheaders(b"begin")
+    look.speed_up_polling()
     page = look.open_page("operations/requests")
     row = page.locator("tr").filter(has_text=raftdoc_database.name)
     expect(row).to_contain_text("put file")
@@ -121,6 +123,7 @@ def test_the_slow_log_claims_no_full_scan_and_no_shards_without_evidence(look: B
 
 def test_the_usage_of_a_database_is_shown(look: BrowserTab, raftdoc_database: Any) -> None:
     raftdoc_database.collection("things").insert_many([{} for _ in range(1234)])
+    look.speed_up_polling()
     page = look.open_page("operations/usage")
     page.get_by_role("button", name="Total").click()
     expect(page.locator("tr").filter(has_text=raftdoc_database.name).locator("td").nth(3)).to_have_text("1,234")
@@ -130,6 +133,7 @@ def test_a_search_index_is_not_shown_as_having_no_entries(look: BrowserTab, raft
     products = raftdoc_database.collection("products")
     products.insert_many([{"name": f"product {n}"} for n in range(400)])
     products.create_index({"name": "text"})
+    look.speed_up_polling()
     row = look.open_page("operations/indexes").locator("tr").filter(has_text=raftdoc_database.name)
     expect(row.locator("td").nth(1)).to_have_text("–")
 

@@ -16,6 +16,7 @@ def test_each_kind_of_search_index_is_made_and_searched(look: BrowserTab, raftdo
     places = raftdoc_database["places"]
     places.insert_many([{"_id": "a", "t": "cafe beside shops", "at": [0, 1]}, {"_id": "b", "t": "Cafés", "at": [1, 0]}])
     address = f"data/{raftdoc_database.name}/places?tab="
+    look.speed_up_polling()
     expect(look.open_page(f"{address}search").get_by_text("A search needs an index")).to_be_visible()
     page = look.open_page(f"{address}indexes")
     for kind, field in (("text", "t"), ("search", "t"), ("vector", "at"), ("2dsphere", "at"), ("2d", "at")):

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from .conftest import BrowserTab, expect
+from .test_data import stub_import_preview
 
 if TYPE_CHECKING:
     from playwright.sync_api import Page, Route
@@ -238,6 +239,7 @@ def test_a_document_that_is_not_found_may_only_be_hidden(look: BrowserTab, raftd
 
 
 def choose_import_file(page: Page, text: str) -> None:
+    stub_import_preview(page)
     with page.expect_file_chooser() as chooser:
         press(page, "Import")
     chooser.value.set_files({"name": "a.ndjson", "mimeType": "application/x-ndjson", "buffer": text.encode()})

@@ -101,6 +101,7 @@ def test_node_joins_with_the_displayed_command_and_can_be_removed(
     browser: Browser, cluster: LocalCluster, tmp_path: Path
 ) -> None:
     look = open_tab(browser, cluster.urls[0])
+    look.speed_up_polling()
     page = look.open_page("members")
     page.get_by_role("button", name="Add a node").click()
     command = page.get_by_label("The command that starts the node").input_value()
@@ -469,6 +470,7 @@ def test_cluster_view_is_marked_stale_when_the_node_lags_behind_the_catalog(look
 
 
 def test_page_shows_a_stale_warning_while_refresh_fails(look: BrowserTab) -> None:
+    look.speed_up_polling()
     page = look.open_page("members")
     expect(page.get_by_role("region", name="Nodes")).to_be_visible()
     problem = {"code": "no_leader", "status": 503, "detail": "the catalog has no leader"}
