@@ -19,7 +19,8 @@ from .comparison import ComparedRead
 from .program import VISIBLE, RandomProgram
 
 DOCUMENT_COUNT = 200
-STEP_COUNT = 250
+STEP_COUNT = 125
+LONG_STEP_COUNT = 250
 PASSWORD = "only-for-this-test"
 SEEDS = [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(1, 10))]
 
@@ -54,10 +55,15 @@ def servers(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ComparedServer
             yield ComparedServers(http, raftdoc, mongodb, port)
 
 
-def run_and_check(program: RandomProgram) -> None:
-    program.run(DOCUMENT_COUNT, STEP_COUNT)
+@pytest.fixture
+def step_count(pytestconfig: pytest.Config) -> int:
+    return LONG_STEP_COUNT if pytestconfig.getoption("--long") else STEP_COUNT
+
+
+def run_and_check(program: RandomProgram, step_count: int) -> None:
+    program.run(DOCUMENT_COUNT, step_count)
     assert not program.differences, "\n".join(program.differences)
-    assert program.counts["results"] > STEP_COUNT / 4, f"too many reads were empty or failed: {program.counts}"
+    assert program.counts["results"] > step_count / 4, f"too many reads were empty or failed: {program.counts}"
 
 
 @pytest.mark.extended
@@ -66,22 +72,24 @@ def run_and_check(program: RandomProgram) -> None:
 @pytest.mark.parametrize("options", [{}, {"parts": 3}], ids=["unsharded", "sharded"])
 @pytest.mark.extended_cases(1)
 def test_random_program_gets_the_results_of_mongodb(
-    servers: ComparedServers, options: dict[str, int], seed: int
+    servers: ComparedServers, options: dict[str, int], seed: int, step_count: int
 ) -> None:
     name = f"shop_{len(options)}_{seed}"
     servers.http.create_database(name, options)
-    run_and_check(RandomProgram(seed + 100 * len(options), servers.raftdoc[name], servers.mongodb[name]))
+    run_and_check(RandomProgram(seed + 100 * len(options), servers.raftdoc[name], servers.mongodb[name]), step_count)
 
 
 @pytest.mark.extended
 @pytest.mark.processes
 @pytest.mark.parametrize("seed", SEEDS)
-def test_documents_that_a_row_filter_hides_leave_no_trace_in_results(servers: ComparedServers, seed: int) -> None:
+def test_documents_that_a_row_filter_hides_leave_no_trace_in_results(
+    servers: ComparedServers, seed: int, step_count: int
+) -> None:
     name = f"filtered_{seed}"
     grant = {"database": name, "collection": "*", "verbs": {"read": {"filter": VISIBLE}}}
     servers.http.create_user(name, PASSWORD, grants=[grant])
     with connect(f"mongodb://{name}:{PASSWORD}@127.0.0.1:{servers.port}") as reader:
-        run_and_check(RandomProgram(seed + 200, servers.raftdoc[name], servers.mongodb[name], reader[name]))
+        run_and_check(RandomProgram(seed + 200, servers.raftdoc[name], servers.mongodb[name], reader[name]), step_count)
 
 
 @pytest.mark.parametrize(

@@ -13,6 +13,7 @@ import aiohttp
 import pytest
 
 from tests.integration.processes import DOCS, FAST, PATIENT, Cluster, NodeProcess, wait_until
+from tests.support.long import long_case
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(300)]
 
@@ -97,10 +98,11 @@ async def read_etags(cluster: Cluster, node: NodeProcess, ids: Iterable[str]) ->
 
 
 @pytest.mark.extended
-async def test_leader_killed_under_load_loses_and_duplicates_no_acknowledged_write(tmp_path: Path) -> None:
+@pytest.mark.parametrize("rounds", [1, long_case(3)])
+async def test_leader_killed_under_load_loses_and_duplicates_no_acknowledged_write(tmp_path: Path, rounds: int) -> None:
     async with Cluster.plan(tmp_path, extra=FAST) as cluster:
         await cluster.create_database("shop")
-        for number in range(3):
+        for number in range(rounds):
             await run_failover_round(cluster, f"round{number}")
 
 

@@ -43,7 +43,7 @@ def mongo(dev: DevProcess) -> Iterator[MongoClient[Any]]:
     client.close()
 
 
-@pytest.mark.parametrize("options", [{}, {"parts": 3}], ids=["one part", "parts"])
+@pytest.mark.parametrize("options", [long_case({}), {"parts": 3}], ids=["one part", "parts"])
 def test_gridfs_drivers_and_http_clients_share_the_same_files(
     dev: DevProcess, mongo: MongoClient[Any], options: dict[str, Any]
 ) -> None:

@@ -5,14 +5,14 @@ from __future__ import annotations
 import asyncio
 import shutil
 import subprocess
-import sys
 from pathlib import Path
+from tempfile import TemporaryDirectory
 
 import pytest
 
 from raftdoc.client.control import call
 from tests.integration.processes import DOCS, FAST, Cluster, NodeProcess
-from tests.support.forked import run_forked
+from tests.support.forked import ForkedCommand, run_forked
 
 pytestmark = [pytest.mark.extended, pytest.mark.processes, pytest.mark.timeout(300)]
 
@@ -22,13 +22,13 @@ REMOVED = 78
 
 async def run_cluster_command(*arguments: str) -> tuple[int, str]:
     """Run `raftdoc cluster ...`, and return its exit code and combined output."""
-    process = await asyncio.create_subprocess_exec(
-        sys.executable, "-m", "raftdoc", "cluster", *arguments, stdout=subprocess.PIPE, stderr=subprocess.STDOUT
-    )
-    async with asyncio.timeout(RUN_TIMEOUT_S):
-        output, _ = await process.communicate()
-    assert process.returncode is not None
-    return process.returncode, output.decode()
+    with TemporaryDirectory() as folder:
+        output = Path(folder, "output")
+        command = ForkedCommand(["cluster", *arguments], output)
+        try:
+            return await asyncio.to_thread(command.wait, RUN_TIMEOUT_S), output.read_text()
+        finally:
+            command.kill()
 
 
 async def start_joining_node(cluster: Cluster, via: NodeProcess, id: str = "") -> NodeProcess:

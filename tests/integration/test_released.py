@@ -22,7 +22,7 @@ from raftdoc import Client
 from raftdoc.levels import CLUSTER_VERSION_MAX, CLUSTER_VERSION_MIN, CLUSTER_VERSIONS, SERVED_VERSION_MIN
 from tests.integration import released_data
 from tests.integration.processes import PATIENT, Cluster, free_port
-from tests.support.long import sample_cases
+from tests.support.long import long_case, sample_cases
 from tests.support.releases import COMMITS, ROOT, release_or_skip
 
 pytestmark = [pytest.mark.extended, pytest.mark.processes]
@@ -170,9 +170,11 @@ def breaking_changes(old: dict[str, Any], new: dict[str, Any]) -> Iterator[str]:
             yield from (f"{name} now requires {each}" for each in now if now[each] and not before.get(each))
 
 
-def test_public_names_flags_routes_and_error_codes_of_every_release_still_exist() -> None:
+@pytest.mark.parametrize("releases", [[*COMMITS][-1:], long_case([*COMMITS][:-1])], ids=["latest", "earlier"])
+def test_public_names_flags_routes_and_error_codes_of_every_release_still_exist(releases: list[str]) -> None:
+    """The latest release passed this test, so its public names include the names of all earlier releases."""
     current = read_public_surface(ROOT)
-    for release in COMMITS:
+    for release in releases:
         old = read_public_surface(release_or_skip(release))
         # No manual has shown this method, or its class.
         old["python"].pop("raftdoc.client.cursor.QueryOptions.resolve_id_alias", None)

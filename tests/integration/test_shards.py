@@ -15,7 +15,7 @@ pytestmark = [pytest.mark.processes, pytest.mark.timeout(300)]
 SHARD_COUNT = 4
 
 
-@pytest.mark.extended
+@pytest.mark.long
 async def test_writes_to_all_shards_survive_a_node_failure(tmp_path: Path) -> None:
     async with Cluster.plan(tmp_path, extra=FAST) as cluster:
         first = cluster.nodes[0]

@@ -25,6 +25,7 @@ from raftdoc.tools.backup.definitions import definition_of, find_definitions
 from raftdoc.tools.backup.manifest import MANIFEST_FILE, Manifest, format_time, without_internal_index
 from raftdoc.tools.backup.target import Folder
 from tests.support.forked import ForkedCluster
+from tests.support.long import long_case
 
 pytestmark = [pytest.mark.extended, pytest.mark.processes, pytest.mark.timeout(60)]
 
@@ -92,7 +93,7 @@ def _change_a_definition(cluster: LocalCluster, shop: Database, random: Random) 
         random.choice(changes)()
 
 
-@pytest.mark.parametrize("seed", range(2))
+@pytest.mark.parametrize("seed", [0, long_case(1)])
 def test_definitions_at_every_position_equal_those_of_the_source(
     cluster: LocalCluster, client: Client, backup: Run, tmp_path: Path, seed: int
 ) -> None:

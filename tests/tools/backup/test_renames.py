@@ -134,7 +134,7 @@ def restore_documents(archive: BackupArchive, time_ms: int) -> tuple[dict[str, d
 
 @pytest.mark.extended
 @pytest.mark.parametrize("seed", sample_cases(range(30), every=6, others=extended_case))
-@pytest.mark.extended_cases(10)
+@pytest.mark.extended_cases(3)
 def test_each_restore_point_has_the_collection_names_and_documents_of_its_time(tmp_path: Path, seed: int) -> None:
     random = Random(seed)
     shop, archive = RandomDatabaseModel(random, Folder(tmp_path)), BackupArchive(Folder(tmp_path), "shop")

@@ -37,8 +37,10 @@ def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 @pytest.fixture(scope="module")
-def cluster(folder: Path) -> Iterator[LocalCluster]:
-    with ForkedCluster(settings={"backup-folder": str(folder)}) as cluster:
+def cluster(folder: Path, pytestconfig: pytest.Config) -> Iterator[LocalCluster]:
+    # Each shard has its own log and leader even on a single node, so replication is left to `--long`.
+    nodes = 3 if pytestconfig.getoption("--long") else 1
+    with ForkedCluster(nodes, settings={"backup-folder": str(folder)}) as cluster:
         yield cluster
 
 

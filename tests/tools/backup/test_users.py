@@ -5,9 +5,7 @@ Users and schedules are stored with the backups, and are restored only on reques
 
 from __future__ import annotations
 
-import os
 import subprocess
-import sys
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -21,6 +19,7 @@ from raftdoc.tools.backup.access import read_access_at
 from raftdoc.tools.backup.destinations import open_destination
 from raftdoc.tools.backup.manifest import format_time
 from tests.support.certificates import Certificates
+from tests.support.forked import run_forked
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(300)]
 
@@ -78,9 +77,10 @@ def test_a_locked_cluster_is_backed_up_with_its_users(
 
     def run(action: str, *arguments: str, token: str = "") -> subprocess.CompletedProcess[str]:
         given = [f"--url={urls[0]}", f"--tls-ca={certificates.ca}", f"--key-file={key}"]
-        command = [sys.executable, "-m", "raftdoc", "backup", action, *given, *arguments]
-        environment = {**os.environ, "XDG_CONFIG_HOME": str(folder.parent), "RAFTDOC_TOKEN": token}
-        return subprocess.run(command, env=environment, capture_output=True, text=True, check=False)
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setenv("XDG_CONFIG_HOME", str(folder.parent))
+            patch.setenv("RAFTDOC_TOKEN", token)
+            return run_forked("backup", action, *given, *arguments)
 
     with Client(urls, tls_ca=certificates.ca) as client:
         client.create_user("ada", password=ADA["password"], roles=["root"])

@@ -12,6 +12,7 @@ from bson import DatetimeMS, Decimal128
 from pymongo import MongoClient
 from pymongo.database import Database
 
+from tests.support.long import long_case
 from tests.support.mongodb_servers import find_program_or_skip
 from tests.tools.mongodb.servers import CommandProcess, RunningNode, contents
 
@@ -59,7 +60,7 @@ def mongodb(replica_set: str) -> Iterator[MongoClient[Any]]:
         yield client
 
 
-@pytest.mark.parametrize("is_archive", [False, True])
+@pytest.mark.parametrize("is_archive", [False, long_case(True)])
 def test_a_dump_of_raftdoc_is_restored_with_all_measurements(
     node: RunningNode, replica_set: str, mongodb: MongoClient[Any], tmp_path: Path, *, is_archive: bool
 ) -> None:

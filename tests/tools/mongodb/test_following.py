@@ -865,6 +865,7 @@ def write_at_random(mongodb: FakeMongoDB, random: Random, numbers: count[int]) -
 
 
 @pytest.mark.parametrize("seed", [0, *map(extended_case, range(1, 8))])
+@pytest.mark.extended_cases(2)
 async def test_a_copy_under_random_writes_and_interruptions_equals_its_source(scene: CopyScenario, seed: int) -> None:
     def disturb(request: str, _: str) -> None:
         if budget and random.random() < 0.25:

@@ -29,7 +29,7 @@ from raftdoc.tools.shell.prompt import ShellCompleter, expected_word, history, r
 from raftdoc.tools.shell.runner import run_all, run_command
 from raftdoc.tools.shell.session import COMMANDS, COMPLETION_S_MAX, ShellSession, dbs, run_line
 from raftdoc.tools.shell.words import Json, has_open_bracket, split_line
-from tests.support.forked import ForkedCluster
+from tests.support.forked import ForkedCluster, run_forked
 
 VALUES = st.recursive(
     st.none() | st.booleans() | st.integers() | st.text(max_size=5),
@@ -315,8 +315,11 @@ def run_raftdoc(*words: str) -> subprocess.CompletedProcess[str]:
 
 def run_shell(cluster: LocalCluster, *lines: str, text: str | None = None) -> subprocess.CompletedProcess[str]:
     flags = [part for line in lines for part in ("-c", line)]
-    command = [sys.executable, "-m", "raftdoc", "shell", "--url", cluster.urls[0], *flags]
-    return subprocess.run(command, capture_output=True, text=True, input=text or "", timeout=60, check=False)
+    words = ["shell", "--url", cluster.urls[0], *flags]
+    if text is None:
+        return run_forked(*words)
+    command = [sys.executable, "-m", "raftdoc", *words]
+    return subprocess.run(command, capture_output=True, text=True, input=text, timeout=60, check=False)
 
 
 @pytest.mark.extended
