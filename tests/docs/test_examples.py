@@ -45,10 +45,11 @@ SLOW_PAGES = (
     "docs/guide/files.md",
     "docs/guide/import-export.md",
     "docs/guide/shell.md",
+    "docs/operate/backup.md",
     "docs/operate/copy.md",
 )
 """These pages are slow because their examples start a process for each command."""
-LONG_PAGES = ("docs/guide/one-customer.md", "docs/operate/backup.md")
+LONG_PAGES = ("docs/guide/one-customer.md",)
 PAGES = sorted(
     path.relative_to(REPOSITORY).as_posix()
     for folder in ("guide", "operate")

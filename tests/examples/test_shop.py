@@ -24,7 +24,7 @@ pytestmark = [pytest.mark.processes, pytest.mark.one_node]
 RUN = Path(__file__).parents[2] / "examples" / "shop" / "run.py"
 
 
-@pytest.mark.long
+@pytest.mark.extended
 def test_no_order_is_lost_doubled_or_oversold_and_each_is_packed_once() -> None:
     command = [sys.executable, str(RUN), "--seconds", "6", "--port", "0"]
     done = subprocess.run(command, capture_output=True, text=True, timeout=110, check=False)

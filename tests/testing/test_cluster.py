@@ -20,7 +20,7 @@ PATIENCE_S = 60
 """With the long election timeout of these tests, electing a new leader takes up to six seconds, or twice that."""
 
 
-@pytest.mark.long
+@pytest.mark.extended
 def test_a_write_survives_the_death_of_a_node(raftdoc_cluster: LocalCluster) -> None:
     with Client(raftdoc_cluster.urls) as client:
         docs = client.create_database("survives").collection("c").with_options(timeout_s=PATIENCE_S)
