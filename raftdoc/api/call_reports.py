@@ -13,6 +13,7 @@ from raftdoc.api.protocol.exchange import Call
 from raftdoc.cluster.diagnostics.activity import NOT_CANCELLABLE_MESSAGE, InFlightRequest
 from raftdoc.cluster.diagnostics.slow import QUERY_BYTES_MAX, SlowLog
 from raftdoc.errors import Conflict
+from raftdoc.routing.requests import cancel_request
 from raftdoc.telemetry.tracing import trace_id_of
 
 LIST_REQUESTS_OPERATION: Final = "list_requests"
@@ -45,7 +46,7 @@ class InFlightCalls:
                 # Let a waiting stream end itself: a client would treat a truncated stream as a failure, and resume it.
                 # Only a second cancellation truncates it.
                 ends_itself = call.route.is_change or (call.is_resting and not call.request.is_cancelled)
-                call.request.cancel()
+                cancel_request(call)
                 if not ends_itself:
                     future.cancel()
                 return True

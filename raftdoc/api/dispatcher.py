@@ -10,7 +10,6 @@ import asyncio
 import contextlib
 import logging
 from collections.abc import Awaitable, Callable, Sequence
-from dataclasses import replace
 from functools import partial
 from http import HTTPStatus
 from typing import Any, Final
@@ -111,10 +110,11 @@ from raftdoc.limits import (
     QUERY_BODY_BYTES_MAX,
     REQUEST_TIMEOUT_MS_MAX,
 )
+from raftdoc.node.admission import Slot
 from raftdoc.node.tenants import DELAYED_NS_MIN, HTTP_REQUEST_COST_NS, WRITE_COST_NS
 from raftdoc.routing.cancellation import CANCELLED_MESSAGE
 from raftdoc.routing.fast_path import DeferredResult, maybe_await
-from raftdoc.routing.requests import Request
+from raftdoc.routing.requests import Request, RequestReport
 from raftdoc.transport.pause_detector import CLIENT_GONE_DETAIL
 
 log = logging.getLogger("raftdoc.api")
@@ -205,8 +205,10 @@ class Dispatcher:
     ) -> None:
         """Respond to a request exactly once, either now or later: to `responder`, or else on its channel."""
         now_ns = self._now_ns()
-        call = Call(message, payload, channel, now_ns, Request(now_ns + self._timeout_ns))
-        call.request.deadline_max_ns = now_ns + TIMEOUT_NS_MAX
+        request = Request(
+            now_ns + self._timeout_ns, RequestReport(), deadline_max_ns=now_ns + TIMEOUT_NS_MAX, slot=Slot()
+        )
+        call = Call(message, payload, channel, now_ns, request)
         if responder is not None:
             call.responder = responder
         self._advance(call, None, _return_unchanged)
@@ -214,7 +216,7 @@ class Dispatcher:
     def reject_malformed(self, message: RequestHead, channel: Channel, error: RaftdocError) -> None:
         """Respond with an error to bytes that are not a valid request."""
         now_ns = self._now_ns()
-        call = Call(message, NO_BODY, channel, now_ns, Request(now_ns))
+        call = Call(message, NO_BODY, channel, now_ns, Request(now_ns, RequestReport()))
         self._respond(call, self._build_error_response(call, error))
 
     def _advance(self, call: Call, future: asyncio.Future[Any] | None, finish: Callable[[Any], Reply]) -> None:
@@ -255,7 +257,7 @@ class Dispatcher:
             self._respond(call, self._build_error_response(call, Cancelled(CANCELLED_MESSAGE)))
             return
         # Either the server is stopping, so the outcome is unknown, or the client of a read has disconnected.
-        self._admission.finish(call.request)
+        self._admission.finish(call.request.slot)
         if self._audit is not None:
             self._audit.record_unknown_outcome(call)
         if call.request.span is not None:
@@ -281,8 +283,8 @@ class Dispatcher:
 
     def _respond(self, call: Call, reply: Reply) -> None:
         # The lines of a batch or bulk are executed while its response is streamed, so it keeps its slot until then.
-        if call.request.queue is not None and (type(reply) is Response or call.route.body is not BodyKind.LINES):
-            self._admission.finish(call.request, has_timed_out=reply.status == TIMEOUT_STATUS)
+        if call.request.slot.queue is not None and (type(reply) is Response or call.route.body is not BodyKind.LINES):
+            self._admission.finish(call.request.slot, has_timed_out=reply.status == TIMEOUT_STATUS)
         length = reply.length if type(reply) is StreamedResponse else None
         if length is None:
             reply = self._apply_client_preferences(call, reply)
@@ -296,20 +298,20 @@ class Dispatcher:
         rights_index = self._authenticator.catalog_index_of_rights(call.request.caller) if is_users_read else 0
         state = format_state_headers(call.request, self._renamed_at, rights_index) + call.snapshot_header
         state += format_rights_header(call.request) if rights_index and call.message.method == "POST" else ""
-        has_hopped = call.request.leader not in (None, self._node) and call.route.scope_length > 1
+        has_hopped = call.request.report.leader not in (None, self._node) and call.route.scope_length > 1
         state += self._format_shard_key_header(*call.parameters[:2]) if has_hopped else ""
         fields = f"{fields}{state}X-Request-Id: {call.request_id or self._assign_request_id(call)}\r\n"
         if self._audit is not None:
             self._audit.record_response(call, status)
         took_ns = self._now_ns() - call.started_ns
         self._metrics.record_response(call.route.id, status, took_ns)
-        if took_ns >= self._slow.after_ns and not call.request.has_only_queued:
+        if took_ns >= self._slow.after_ns and not call.request.slot.has_only_queued:
             record_slow_call(self._slow, call, status, took_ns)
         span = call.request.span
         if span is not None and (isinstance(content, bytes) or EVENT_STREAM in call.route.media):
             # A feed never ends, so its span covers only its start.
             end_with_status(span, status)
-            call.request.span = span = None
+            call.request = call.request._replace(span=None)
         if call.account is None and call.route.scope_length and status < HTTPStatus.BAD_REQUEST:
             received_bytes = int(call.fields.get(b"content-length", len(call.body)))
             call.account = self._database.tenants.count_late_request(
@@ -355,7 +357,7 @@ class Dispatcher:
 
     def _on_stream_done(self, call: Call, task: asyncio.Task[None]) -> None:
         del self.waiting[task]
-        self._admission.finish(call.request)
+        self._admission.finish(call.request.slot)
         if task.cancelled():
             call.responder.abort()
         elif isinstance(error := task.exception(), RaftdocError) and not isinstance(error, Fatal):
@@ -395,7 +397,7 @@ class Dispatcher:
             return self._handle_unrouted_method(call, resource.methods)
         call.route = route
         if self._tracer is not None:
-            call.request.span = start_call_span(self._tracer, call)
+            call.request = call.request._replace(span=start_call_span(self._tracer, call))
         if query:
             call.query = read_query(query, route.query)
         if not known.takes_fast_path:
@@ -419,12 +421,12 @@ class Dispatcher:
         return path, query
 
     def _apply_request_options(self, call: Call, terms: RequestOptions) -> None:
-        request = call.request
         if terms.timeout_ms is not None:
-            request.deadline_ns = request.deadline_max_ns = call.started_ns + terms.timeout_ms * NS_PER_MS
-        request.consistency = terms.consistency
-        request.max_staleness_ms = terms.max_staleness_ms
-        request.min_index = terms.min_index
+            deadline_ns = call.started_ns + terms.timeout_ms * NS_PER_MS
+            call.request = call.request._replace(deadline_ns=deadline_ns, deadline_max_ns=deadline_ns)
+        call.request = call.request._replace(
+            consistency=terms.consistency, max_staleness_ms=terms.max_staleness_ms, min_index=terms.min_index
+        )
 
     def _authenticate(self, call: Call, known: CachedHeader) -> HandlerResult:
         """Authenticate the caller, check its privileges, and continue with the call."""
@@ -433,7 +435,8 @@ class Dispatcher:
         if admitted is not None and admitted[0] == call.fields.get(b"authorization"):
             caller = admitted[1]
             if self._authenticator.is_still_valid(caller, call.started_ns):
-                call.request.caller = caller  # set first, so that the audit log names a denied caller
+                # Set the caller first, so that the audit log names a denied caller.
+                call.request = call.request._replace(caller=caller)
                 check_rights(caller, call.route, call.parameters)
                 return self._accept_request(call)
             proven = caller.identity
@@ -477,7 +480,7 @@ class Dispatcher:
         if caller is None:
             self._origin_checks.check(call)
         else:
-            call.request.caller = caller
+            call.request = call.request._replace(caller=caller)
             try:
                 call.channel.on_login(caller.account)
             except TooManyConnections:
@@ -498,7 +501,8 @@ class Dispatcher:
             raise OverBudget(call.channel.over_limit.detail)
         if caller is not None and caller.issuer:
             # Anyone may be able to sign up at an issuer, so its users can only shorten the default timeout.
-            call.request.deadline_ns = min(call.request.deadline_ns, call.started_ns + self._timeout_ns)
+            deadline_ns = min(call.request.deadline_ns, call.started_ns + self._timeout_ns)
+            call.request = call.request._replace(deadline_ns=deadline_ns)
         database = call.parameters[0] if route.scope_length else ""
         if database in self._database_rates or (
             caller is not None
@@ -513,7 +517,7 @@ class Dispatcher:
         if self._audit is not None:
             self._audit.check_log_writable(route)
         if tenant is not None and (route.lane or tenant.backlog is not None):
-            call.request.departure = call.channel.departure if route.lane else None
+            call.request.slot.departure = call.channel.departure if route.lane else None
             cost_ns = WRITE_COST_NS if route.is_write else HTTP_REQUEST_COST_NS
             # The writes that wait for a turn may fill their lane. Anyone can send a ticket, so it has a lane too.
             has_turn = route.id == "commit_transaction" and parse_turn_ticket(call.header(b"prefer"))
@@ -526,7 +530,8 @@ class Dispatcher:
     async def _accept_request_when_due(self, call: Call, route: Route, due: Awaitable[None]) -> Reply:
         await due
         # Safety: the rights may have changed during the wait.
-        call.request.caller = caller = self._authenticator.renew_caller(call.request.caller)
+        caller = self._authenticator.renew_caller(call.request.caller)
+        call.request = call.request._replace(caller=caller)
         if caller is not None:
             check_rights(caller, route, call.parameters)
         proceed = self._run_pre_body_checks if call.payload.is_awaiting_data else self._check_body_and_handle
@@ -539,14 +544,14 @@ class Dispatcher:
         if is_unwanted and call.message.header.codings:
             return self._accept_request_after(call, route, partial(wait_for_body_start, call, self._now_ns))
         if route.has_database and waits_for_continue(call):
-            # Use a copy of the request, because the handler decides which database the real one is bound to.
+            # Only check that the database exists. The handler decides which one the request is bound to.
             database = validate_database_name(call.parameters[0])
             return self._accept_request_after(
-                call, route, partial(self._database.bind_to_database, replace(call.request), database)
+                call, route, partial(self._database.bind_to_database, call.request, database)
             )
         return self._check_body_and_handle(call, route)
 
-    async def _accept_request_after(self, call: Call, route: Route, step: Callable[[], Awaitable[None]]) -> Reply:
+    async def _accept_request_after(self, call: Call, route: Route, step: Callable[[], Awaitable[object]]) -> Reply:
         await step()
         return await maybe_await(self._check_body_and_handle(call, route))
 
@@ -599,7 +604,7 @@ class Dispatcher:
 
     def _handle_with_body(self, call: Call, route: Route) -> HandlerResult:
         if len(call.body) >= MIB:
-            call.request.extend_timeout_for_size(len(call.body))
+            call.request = call.request.extended_for_size(len(call.body))
         if route.body is BodyKind.READ and len(call.body) > (limit := self._other_bytes_max[BodyKind.OBJECT]):
             if b'"pending"' not in call.body:
                 raise TooLarge("a query without pending writes", limit=limit, came=len(call.body))
@@ -615,15 +620,15 @@ class Dispatcher:
             raise Unavailable(CLIENT_GONE_DETAIL)
         restore = call.fields.get(b"raftdoc-restore")
         if restore is not None:
-            call.request.attempt = parse_restore_attempt(restore, route.id)
+            call.request = call.request._replace(attempt=parse_restore_attempt(restore, route.id))
         if not route.has_database:
             return route.handler(call)
         if b"raftdoc-collection" in call.fields:
             if call.fields[b"raftdoc-collection"] != b"existing":
                 raise InvalidRequest("the only value of Raftdoc-Collection is existing")
-            call.request.required_collection = validate_collection_name(call.parameters[1])
+            call.request = call.request._replace(required_collection=validate_collection_name(call.parameters[1]))
         caller, may_be_restoring = call.request.caller, restore is None and self._may_be_unfinished(call.parameters[0])
-        binding = self._database.lookups.bind(call.request) if caller and caller.rights.has_lookups else None
+        binding = self._database.lookups.bind(call) if caller and caller.rights.has_lookups else None
         if binding is not None or may_be_restoring:
             return self._handle_later(call, route, binding, may_be_restoring)
         return route.handler(call)
@@ -676,8 +681,8 @@ class Dispatcher:
         if isinstance(error, NotFound) and error.what == "database":
             # Safety: report the catalog's index. Otherwise the session's next stale read could find the database again,
             # on a lagging node.
-            call.request.indexes = tuple(
-                {**dict(call.request.indexes), CATALOG_GROUP: self._database.catalog_index()}.items()
+            call.request.report.indexes = tuple(
+                {**dict(call.request.report.indexes), CATALOG_GROUP: self._database.catalog_index()}.items()
             )
         if call.url_terms is not None and (signer := call.request.caller) is not None:
             # Errors about rights and quotas name the caller, which the holder of a signed URL must not learn.

@@ -307,7 +307,7 @@ class Accounts:
         except Conflict as error:
             error.detail = f"there is a token {name}: delete it, or choose another name"
             raise
-        outcome = request.catalog_outcome
+        outcome = request.report.catalog_outcome
         if request.idempotency is not None and outcome is not None and outcome.replayed:
             expires_ms = self._get_replayed_token(name, hash, outcome, change).expires_ms
         return token, change._replace(expires_ms=expires_ms)

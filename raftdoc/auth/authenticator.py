@@ -39,7 +39,7 @@ from raftdoc.platform.threads import wait_despite_cancellation
 from raftdoc.primitives.shared_budget import SharedBudget
 from raftdoc.routing.callers import INVALID_TOKEN_MESSAGE, CallerResolver
 from raftdoc.routing.directory import ClusterDirectory
-from raftdoc.routing.requests import Request
+from raftdoc.routing.requests import Request, RequestReport
 from raftdoc.routing.router import Router
 from raftdoc.statemachine.catalog.access_records import AccessState, expand_roles
 
@@ -298,7 +298,7 @@ class Authenticator:
 
     def build_internal_request(self, timeout_ms: int) -> Request:
         """Return a request on behalf of the node itself, which even a locked cluster accepts."""
-        return Request(self._now_ns() + timeout_ms * NS_PER_MS, caller=self._callers.node_caller())
+        return Request(self._now_ns() + timeout_ms * NS_PER_MS, RequestReport(), caller=self._callers.node_caller())
 
     def _cluster_token_keys(self) -> tuple[bytes, ...]:
         """Return the keys that can sign a cluster token. This node signs with the first.

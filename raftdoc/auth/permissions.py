@@ -8,7 +8,6 @@ the new document.
 from __future__ import annotations
 
 from collections.abc import Container, Iterator
-from dataclasses import replace
 from functools import partial
 from hashlib import blake2b
 from typing import Any, Final
@@ -100,7 +99,7 @@ def row_filter_of(request: Request, database: str, collection: str) -> Filter | 
 def replaceable_filter_of(request: Request, database: str, collection: str) -> JsonValue:
     """Like `grant_filter_of` for `write`, for an `$out`. The narrow verbs do not allow one."""
     if (caller := request.caller) is not None:
-        request = replace(request, caller=caller.with_rights(caller.rights.without_narrow_verbs()))
+        request = request._replace(caller=caller.with_rights(caller.rights.without_narrow_verbs()))
     return grant_filter_of(request, Verb.WRITE, database, collection)
 
 

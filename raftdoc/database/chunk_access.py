@@ -394,10 +394,11 @@ class _Bucket:
             read = replace(read, query=resume_query_after(read.query, page.after))
 
     async def _dispatch(self, kind: RpcKind[Any], *arguments: Any, is_past: bool = False) -> Any:
-        own = self._access.dispatcher.internal_subrequest(self._request)
-        own.at = self._request.at if is_past else ()
+        own = self._access.dispatcher.internal_subrequest(self._request)._replace(
+            at=self._request.at if is_past else ()
+        )
         if self._is_stale:
-            own.consistency, own.min_index = "stale", self._request.min_index
+            own = own._replace(consistency="stale", min_index=self._request.min_index)
         return await self._access.dispatcher.dispatch(kind, own, self._database, *arguments)
 
 
@@ -422,7 +423,7 @@ def _rights_of(request: Request) -> Rights:
 
 def _add_filters(request: Request, filters: Mapping[tuple[Verb, str, str], Any]) -> Request:
     assert request.caller is not None
-    return replace(request, caller=request.caller.with_rights(request.caller.rights.with_file_filters(filters)))
+    return request._replace(caller=request.caller.with_rights(request.caller.rights.with_file_filters(filters)))
 
 
 def _owner_record_id(file: JsonValue) -> str:

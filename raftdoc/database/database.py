@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from dataclasses import replace
 from functools import partial
 
 from raftdoc.access.quotas import QuotaChange
@@ -148,11 +147,9 @@ class Database(DocumentStore):
     ) -> tuple[Outcome, DatabaseInfo]:
         """Change the settings of a database with `write`, and return the outcome and the updated description."""
         outcome = await write(request, name)
-        request.min_index = request.indexes
         with mark_errors_applied():
-            # Use a copy of the request: the description's index token covers only the catalog, but a session needs the
-            # write's.
-            return outcome, await self.database_info(replace(request), name)
+            # Use a fork: the description's index token covers only the catalog, but a session needs the write's.
+            return outcome, await self.database_info(request.fork()._replace(min_index=request.report.indexes), name)
 
     def connected_peers(self) -> list[NodeId]:
         """Return the nodes that respond, and to which this node has an open connection on every lane."""

@@ -42,8 +42,9 @@ class DefaultCollations:
         )
 
     async def _fetch_default(self, request: Request, database: str, collection: str) -> dict[str, Any] | None:
-        step = self._dispatcher.internal_subrequest(request)
-        step.consistency, step.min_index = request.consistency, request.min_index
+        step = self._dispatcher.internal_subrequest(request)._replace(
+            consistency=request.consistency, min_index=request.min_index
+        )
         with suppress(NotFound):
             for info in await self._dispatcher.dispatch(rpcs.COLLECTIONS, step, database, collection):
                 collation: dict[str, Any] | None = info.options.get("collation")

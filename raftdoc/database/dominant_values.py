@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
 from typing import Final
 
 import orjson
@@ -32,7 +31,7 @@ async def find_dominant_value(
     Return None after an error too. The report is needed most when shards fail, and it still names the shard.
     """
     try:
-        found = await store.list_collections(replace(request, shard=shard), database)
+        found = await store.list_collections(request.for_shard(shard), database)
         keyed = [
             info
             for info in found
@@ -44,7 +43,7 @@ async def find_dominant_value(
         field = largest.options["shard_key"]
         pipeline = [{"$sample": {"size": SAMPLE_SIZE}}, {"$sortByCount": f"${field}"}]
         work = PreparedRead.from_request(parse_aggregate({"pipeline": pipeline}), make_aggregate_work)
-        result = await store.run_query(replace(request, shard=shard), database, largest.name, work, max_time_ms=None)
+        result = await store.run_query(request.for_shard(shard), database, largest.name, work, max_time_ms=None)
     except RaftdocError:
         return None
     rows = [*map(orjson.loads, result.documents)]

@@ -1,7 +1,7 @@
 """Past states of a database: snapshots for repeated reads, and the mapping of operation times to log positions.
 
     snapshot = await history.snapshot(request, "shop")
-    request.at = snapshot.indexes                       the request's queries now see that state, on any node
+    request = request._replace(at=snapshot.indexes)     the request's queries now see that state, on any node
 
 A snapshot is just one log index per group. A replica reconstructs that state by undoing the changes logged since then
 (see `statemachine.changes.rewind`). So a snapshot survives the loss of any node and does not have to be closed. For a
@@ -79,7 +79,7 @@ class DatabaseHistory:
     async def _take_snapshot(self, request: Request, database: str) -> HistorySnapshot:
         groups, step = await self._get_groups(request, database), request.subrequest()
         if len(groups) > 1:
-            step.barriers = None
+            step = step._replace(barriers=None)
         look = partial(self._dispatcher.dispatch_to_groups, groups, rpcs.GROUP_STATE, step, database)
         states = await look()
         indexes = [index for index, _, _ in states]

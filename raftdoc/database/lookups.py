@@ -36,7 +36,7 @@ from raftdoc.query.values.collation import specification_of
 from raftdoc.routing.directory import database_machine
 from raftdoc.routing.fan_out import fan_out
 from raftdoc.routing.placement import to_query_shards
-from raftdoc.routing.requests import Request
+from raftdoc.routing.requests import Request, RequestOwner
 from raftdoc.statemachine.shards.service import Distribution
 
 log = logging.getLogger("raftdoc.database")
@@ -81,29 +81,29 @@ class LookupBinder:
         """The latest bound rights, by the unbound ones."""
         self._cached_bytes = 0
 
-    def bind(self, request: Request) -> Awaitable[None] | None:
-        """Give the request's caller the current results of its lookups. Return an awaitable if that takes time.
+    def bind(self, owner: RequestOwner) -> Awaitable[None] | None:
+        """Give an owner's caller the current results of its lookups. Return an awaitable if that takes time.
 
         Raises:
             Unavailable, DeadlineExceeded: a lookup cannot be run now.
         """
-        caller = request.caller
+        caller = owner.request.caller
         if caller is None or not caller.rights.has_lookups:
             return None
-        if request.consistency == "stale":
+        if owner.request.consistency == "stale":
             # Safety: a new member must not read an old state, with documents that had left the room before it joined.
-            request.consistency, request.max_staleness_ms = "linearizable", None
+            owner.request = owner.request._replace(consistency="linearizable", max_staleness_ms=None)
         unbound = caller.rights.unbound or caller.rights
         entry = self._cache.get(unbound)
         if entry is None or not self._is_current_under_lease(entry):
-            return self._bind_after_barriers(request, unbound, entry)
-        request.caller = caller.with_rights(entry.rights)
+            return self._bind_after_barriers(owner, unbound, entry)
+        owner.request = owner.request._replace(caller=caller.with_rights(entry.rights))
         return None
 
-    async def renew(self, request: Request) -> None:
+    async def renew(self, owner: RequestOwner) -> None:
         """Give a long-running request its caller's current rights. Raises like `bind` and `CallerResolver.refresh`."""
-        request.caller = self._store.access.renew_caller(request.caller)
-        if (binding := self.bind(request)) is not None:
+        owner.request = owner.request._replace(caller=self._store.access.renew_caller(owner.request.caller))
+        if (binding := self.bind(owner)) is not None:
             await binding
 
     def _is_current_under_lease(self, entry: _Entry) -> bool:
@@ -124,8 +124,8 @@ class LookupBinder:
                     return False
         return True
 
-    async def _bind_after_barriers(self, request: Request, unbound: Rights, known: _Entry | None) -> None:
-        old = {} if known is None else known.rights.bindings
+    async def _bind_after_barriers(self, owner: RequestOwner, unbound: Rights, known: _Entry | None) -> None:
+        request, old = owner.request, {} if known is None else known.rights.bindings
         bindings, positions = dict(old or dict.fromkeys(unbound.list_lookups(), b"[]")), {}
         for database in dict.fromkeys([lookup.database for lookup in bindings]):
             lookups = [lookup for lookup in bindings if lookup.database == database]
@@ -144,7 +144,7 @@ class LookupBinder:
         rights = (unbound if known is None else known.rights).with_bindings(bindings)
         self._add_to_cache(unbound, _Entry(rights, positions))
         assert request.caller is not None
-        request.caller = request.caller.with_rights(rights)
+        owner.request = owner.request._replace(caller=request.caller.with_rights(rights))
 
     def _get_layout(self, database: str, sources: Sequence[str]) -> _Layout:
         if (record := self._directory.database_record(database)) is None:

@@ -10,7 +10,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Sequence
 from contextlib import AbstractContextManager, closing, suppress
-from dataclasses import replace
 
 from raftdoc.cluster.services import NodeServices
 from raftdoc.database import rpcs
@@ -130,9 +129,9 @@ class MetadataReads:
         `only` selects a single collection.
         """
         if shards and request.consistency == "snapshot":
-            return await self._get_sizes_at_snapshot(replace(request), database, shards, only)
+            return await self._get_sizes_at_snapshot(request.fork(), database, shards, only)
         # Use a copy of the request, so that the response reports the catalog's index and not those of the shards.
-        reading = replace(request, deadline_ns=min(request.deadline_ns, self._now_ns() + DESCRIPTION_WAIT_NS))
+        reading = request.fork()._replace(deadline_ns=min(request.deadline_ns, self._now_ns() + DESCRIPTION_WAIT_NS))
         lookups = [
             self._dispatcher.dispatch_to_group(shard.group, rpcs.COLLECTIONS, reading, database, only)
             for shard in shards
@@ -145,14 +144,14 @@ class MetadataReads:
                 found.append(shard)
                 continue
             found.append(_with_sizes(shard, infos))
-        request.merge_staleness(reading)
+        request.report.merge_staleness(reading.report)
         return tuple(found)
 
     async def _get_sizes_at_snapshot(
         self, request: Request, database: str, shards: Sequence[ShardInfo], only: str | None
     ) -> tuple[ShardInfo, ...]:
         _, *in_shards = await self._snapshots.read_each_group(rpcs.COLLECTIONS, request, database, only)
-        if shards[0].group not in dict(request.indexes):
+        if shards[0].group not in dict(request.report.indexes):
             # The snapshot belongs to another database that has taken over the name. This error restarts the description
             # there.
             raise NotFound("database", database)

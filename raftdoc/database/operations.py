@@ -67,5 +67,4 @@ class OperationLookup:
             raise NotFound("operation", id)
         # Safety: bind the request, because another database may take over the name and have an operation with the same
         # key.
-        request.bound_to = record
-        return await self._dispatcher.dispatch(OPERATION_PROGRESS, request, record.name, id)
+        return await self._dispatcher.dispatch(OPERATION_PROGRESS, request._replace(bound_to=record), record.name, id)

@@ -47,9 +47,8 @@ class QueryReadSet:
     def __init__(
         self, store: DocumentStore, request: Request, database: str, collection: str, read: ReadRequest[Any]
     ) -> None:
-        """Prepare the request for a query that is about to run."""
+        """The query has to run with `self.request`, which collects what it reads."""
         self._store = store
-        self._request = request
         self._database = database
         self._collection = collection
         self._read = read
@@ -57,14 +56,13 @@ class QueryReadSet:
         # strings may equal the ones that were looked up.
         self._is_binary = not is_collated(read.body) and "exact_filter" not in read.body
         needs_joins = self._is_binary or uses_synonyms(read.body.get("pipeline"))
-        self._joined = request.joined_reads = JoinedReads() if needs_joins else None
-        request.is_validated = True
+        self._joined = JoinedReads() if needs_joins else None
         # Fix the current time, so that a second query evaluates the filter in the same way.
-        request.now_ms = request.now_ms or store.wall_ms()
+        now_ms = request.now_ms or store.wall_ms()
+        self.request = request._replace(joined_reads=self._joined, is_validated=True, now_ms=now_ms)
 
     async def compute(self, answer: object, limit: int | None = None) -> list[ReadSetEntry]:
         """Return the read set, given the query's first response. See `find_result_prefix` for `limit`."""
-        self._request.joined_reads = None
         if self._joined is None:
             return [*derive_read_set(self._collection, self._read.body)]
         joined = self._joined.filters()
@@ -90,7 +88,7 @@ class QueryReadSet:
     async def _is_in_insertion_order(self, prefix: ResultPrefix) -> bool:
         if prefix.sort is not None and prefix.sort.fields and not prefix.sort.is_natural:
             return False
-        return await self._store.has_read_ordered_collection(self._request, self._database, self._collection)
+        return await self._store.has_read_ordered_collection(self.request, self._database, self._collection)
 
     async def _get_boundary_document(self, prefix: ResultPrefix, answer: object) -> bytes | None:
         """Return the document at which the limit stopped the read, or None if it did not or the document is unknown."""
@@ -115,12 +113,11 @@ class QueryReadSet:
         read = await self._store.aside_if_large(0, _parse_if_deterministic, body, is_brief=can_run_inline(body))
         if read is None:
             return None
-        step = self._request.subrequest()
         # Force a new read barrier: the first query may have run on another replica that is ahead of the local one.
-        step.barriers = None
+        step = self.request.subrequest()._replace(barriers=None)
         work = PreparedRead.from_request(replace(read, pending=self._read.pending), make_find_work)
         page = await self._store.run_without_views(step, self._database, self._collection, work, max_time_ms=None)
-        is_same_database = not dict(step.indexes).keys().isdisjoint(dict(self._request.indexes))
+        is_same_database = not dict(step.report.indexes).keys().isdisjoint(dict(self.request.report.indexes))
         return page.documents[0] if page.documents and is_same_database else None
 
 

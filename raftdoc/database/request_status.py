@@ -140,7 +140,7 @@ class RequestStatusLookup:
         replica = await self._reads.find_replica(request, database)
         if database_machine(replica).split_participation.layout < next_layout:
             replica = await self._router.read_barrier(replica.group, request.deadline_ns)
-        request.indexes = ((replica.group, replica.machine.applied_index),)
+        request.report.indexes = ((replica.group, replica.machine.applied_index),)
         return replica
 
     async def get_operation(self, request: Request, database: str, id: str) -> OperationInfo:

@@ -34,8 +34,7 @@ def build_rpc_handlers(the: DatabaseComponents) -> dict[RpcKind[Any], RpcHandler
 
     def with_route(query: Handler) -> Handler:
         def handle(request: Request, database: str, route: ShardRoute, *arguments: Any) -> Any:
-            request.route = route
-            return query(request, database, *arguments)
+            return query(request._replace(route=route), database, *arguments)
 
         return handle
 

@@ -193,8 +193,8 @@ class DocumentStore:
     ) -> list[Outcome]:
         """Insert documents, and return one outcome per item, in order. A failed item does not raise."""
         bulk = InsertBulk(database, collection, items, BulkMode.ATOMIC if atomic else BulkMode.UNORDERED)
-        write = partial(self.components.split_aware_bulks.write, request, bulk)
-        return (await self._retries.repeat(request, database, write, binds=True)).results
+        write = self.components.split_aware_bulks.write
+        return (await self._retries.run_bound(lambda bound, _: write(bound, bulk), request, database)).results
 
     async def write_bulk(
         self,
@@ -207,14 +207,14 @@ class DocumentStore:
         bytes_max: int,
     ) -> BulkResult[StepResult]:
         """Execute the operations, in one or more commands. A failed operation does not raise."""
-        request.is_deletion = all(item.step[0] == StepKind.DELETE for item in items)
+        request = request._replace(is_deletion=all(item.step[0] == StepKind.DELETE for item in items))
 
-        def write() -> Awaitable[BulkResult[StepResult]]:
+        def write(request: Request, database: str) -> Awaitable[BulkResult[StepResult]]:
             permitted = restrict_items_to_rights(request, database, collection, items)
             bulk = OperationBulk(database, collection, permitted, mode, bytes_max)
             return self.components.split_aware_bulks.write(request, bulk)
 
-        return await self._retries.repeat(request, database, write, binds=True)
+        return await self._retries.run_bound(write, request, database)
 
     async def commit_transaction(
         self,
@@ -237,14 +237,17 @@ class DocumentStore:
             RaftdocError: a write was rejected, and nothing was applied.
         """
         commit = partial(self.components.transactions.commit, bytes_max=bytes_max, answer=answer, session=session)
-        send = partial(self._retries.run, commit, request, database, checks, writes)
-        return await (send() if turn is None else self.turns.commit(turn, request, checks, writes, send))
+        if turn is None:
+            return await self._retries.run(commit, request, database, checks, writes)
+        return await self.turns.commit(turn, request, checks, writes, partial(self._retries.run, commit))
 
     async def get_or_store_value(self, request: Request, database: str, value: str) -> str:
         """Store `value` under the request's key unless one is already stored. Return the stored value."""
         assert request.idempotency is not None
         command = commands.store_request_value(value, request.idempotency)
-        request.shard = (await self._placements.fetch_record(database, deadline_ns=request.deadline_ns)).group
+        request = request._replace(
+            shard=(await self._placements.fetch_record(database, deadline_ns=request.deadline_ns)).group
+        )
         return str((await self.components.writes.write(request, database, command)).data["value"])
 
     async def reject_write(self, request: Request, database: str, error: RaftdocError) -> None:
@@ -322,6 +325,9 @@ class DocumentStore:
         except IsView:
             if not isinstance(work, PreparedRead) or work.value.kind not in VIEWED_KINDS:
                 raise
+        if work.value.kind == "find":
+            # Safety: ignore the `$$NOW` of a cursor, which would show documents that the view has hidden since.
+            request = request._replace(now_ms=None)
         run = partial(self.run_without_views, request, database, max_time_ms=max_time_ms)
         found: ResultT = await self.views.read(run, request, database, collection, work)
         return found
@@ -362,14 +368,14 @@ class DocumentStore:
                 )
                 work = replace(work, value=work.value._replace(pending=pending))
         if isinstance(work, PreparedRead):
-            request.last_read = collection, work.value.body.get("pipeline")
+            request.report.last_read = collection, work.value.body.get("pipeline")
         found: ResultT = await self._dispatcher.dispatch(rpcs.QUERY, request, database, collection, work, max_time_ms)
         return found
 
     async def await_change(self, request: Request, until_ns: int) -> None:
         """Wait until the group that served a read may have changed, or until `until_ns`."""
         await asyncio.sleep(max(0, min(REPOLL_INTERVAL_NS_MIN, until_ns - self.now_ns())) / NS_PER_S)
-        for group, index in request.indexes[:1]:
+        for group, index in request.report.indexes[:1]:
             if (replica := self._directory.group_replica(group)) is None:
                 await asyncio.sleep(max(0, min(REMOTE_REPOLL_DELAY_NS, until_ns - self.now_ns())) / NS_PER_S)
                 continue
@@ -488,7 +494,7 @@ class DocumentStore:
         step = request.for_shard(record.group) if record.parts else request
         await self.components.writes.write(step, database, commands.set_order(name, numbers), collection=name)
         if step is not request:
-            request.merge_metadata(step)
+            request.report.merge(step.report)
 
     async def drop_collection(self, request: Request, database: str, name: str) -> Outcome:
         command = commands.drop_collection(name, idempotency=request.idempotency)
@@ -525,15 +531,14 @@ class DocumentStore:
 
         A missing collection counts too: a transaction may read it in the order that it will have after the commit.
         """
-        for group, index in request.indexes:
+        for group, index in request.report.indexes:
             # Fast path: a local replica that has reached the state of the read knows the collection.
             if group != CATALOG_GROUP and (replica := self._directory.group_replica(group)) is not None:
                 machine = database_machine(replica)
                 if machine.applied_index >= index and (known := machine.keeps_insertion_order(name)) is not None:
                     return known
+        # This passes a new read barrier: the read may have run on a replica that is ahead of the local one.
         step = self.build_internal_request(request)
-        # Force a new read barrier: the read may have run on a replica that is ahead of the local one.
-        step.barriers = None
         with suppress(NotFound):
             return all(
                 keeps_insertion_order(each.options) for each in await self.list_collections(step, database, name)
@@ -606,15 +611,15 @@ class DocumentStore:
         """Return the index up to which this node has applied the catalog's log."""
         return self._node.replicas[CATALOG_GROUP].machine.applied_index
 
-    async def bind_to_database(self, request: Request, database: str) -> None:
-        """Bind a request to the database that currently has this name.
+    async def bind_to_database(self, request: Request, database: str) -> Request:
+        """Return the request, bound to the database that currently has this name.
 
         Later steps then cannot reach another database that takes over the name.
 
         Raises:
             NotFound: no database has the name now.
         """
-        request.bound_to = await self._placements.fetch_record(database, deadline_ns=request.deadline_ns)
+        return request._replace(bound_to=await self._placements.fetch_record(database, deadline_ns=request.deadline_ns))
 
     def primary_shard_of(self, database: str) -> GroupId | None:
         """Return a database's primary shard according to this node.
@@ -736,6 +741,6 @@ async def find_request_status(store: DocumentStore, request: Request, database: 
     with suppress_missing("request"):
         request_status = await store.get_transaction_status(own, database, key)
         request_status.check_not_discarded()
-        request.merge_metadata(own)
+        request.report.merge(own.report)
         return request_status
     return None

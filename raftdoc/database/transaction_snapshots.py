@@ -97,10 +97,9 @@ class TransactionSnapshots:
 
     async def begin_read(
         self, phase: ReadPhase, request: Request, read: FirstRead, earlier: Sequence[TransactionRead]
-    ) -> None:
-        """Prepare a request for the next read. Call `finish_read` after recording its checks."""
+    ) -> Request:
+        """Return the request for the next read. Call `finish_read` after recording its checks."""
         first = phase.first = phase.first or read
-        request.is_validated = True
         database, is_by_id = first[0], read[2]
         if phase.needs_snapshot and not phase.read_count:
             await self.enable_change_log(request, database)
@@ -114,12 +113,12 @@ class TransactionSnapshots:
                     self.forecasts.record_outage(first)
             elif not phase.read_count:
                 phase.snapshot = await self.take_from_local_shards(request, database)
-        request.at = phase.snapshot if phase.is_frozen else request.at
+        return request._replace(at=phase.snapshot if phase.is_frozen else request.at, is_validated=True)
 
     async def finish_read(
         self, phase: ReadPhase, request: Request, latest: Sequence[TransactionRead], reads: Sequence[TransactionRead]
     ) -> bool:
-        """Return whether the `latest` of the `reads` may stand. If not, repeat the request, which now has an `at`."""
+        """Return whether the `latest` of the `reads` may stand. If not, begin the read again: it then has an `at`."""
         assert phase.first is not None
         database = phase.first[0]
         phase.read_count += 1
@@ -133,7 +132,7 @@ class TransactionSnapshots:
                 phase.snapshot = refreshed
             else:
                 phase.is_frozen = phase.is_outdated = True
-                request.at, request.indexes, request.oldest = phase.snapshot, (), ()
+                request.report.indexes = request.report.oldest = ()
         return not phase.is_frozen
 
     def end_phase(self, phase: ReadPhase) -> None:
@@ -150,12 +149,12 @@ class TransactionSnapshots:
     def adopt(self, request: Request, database: str) -> Snapshot:
         """Return the state that has just served a read as a snapshot, or () if no local replica served it."""
         replica = self._directory.database_replica(database)
-        is_one_state = request.oldest in ((), request.indexes)
-        if replica is None or not is_one_state or [*dict(request.indexes)] != [replica.group]:
+        is_one_state = request.report.oldest in ((), request.report.indexes)
+        if replica is None or not is_one_state or [*dict(request.report.indexes)] != [replica.group]:
             return ()
         if database_machine(replica).is_plain:
             self._queries.earlier_states.cache_current_state(replica)
-        return request.indexes
+        return request.report.indexes
 
     async def take_from_local_shards(self, request: Request, database: str) -> Snapshot:
         """Return a snapshot of the present without holding back writes or using the change log, or () if there is none.
@@ -193,7 +192,7 @@ class TransactionSnapshots:
 
         `checks` describe the read. Also return False if finding out would take over a millisecond.
         """
-        at, served, oldest = dict(snapshot), dict(request.indexes), dict(request.oldest)
+        at, served, oldest = dict(snapshot), dict(request.report.indexes), dict(request.report.oldest)
         if not served or not served.keys() <= at.keys():
             return False
         with suppress(Compacted, NotFound, Resharded):
@@ -235,10 +234,8 @@ class TransactionSnapshots:
         return ()
 
     def _build_short_request(self, request: Request) -> Request:
-        step = request.subrequest()
-        step.at, step.barriers = (), None
-        step.deadline_ns = min(step.deadline_ns, self._reads.now_ns() + REFRESH_NS_MAX)
-        return step
+        deadline_ns = min(request.deadline_ns, self._reads.now_ns() + REFRESH_NS_MAX)
+        return request.subrequest()._replace(at=(), barriers=None, deadline_ns=deadline_ns)
 
     async def _refresh_here(self, request: Request, database: str, checks: Sequence[TransactionCheck]) -> Snapshot:
         checks = await self._committer.restrict_checks(request, database, checks)

@@ -291,7 +291,7 @@ class CommandDispatcher:
     def _authorize_and_run(self, command: MongoCommand, row: CommandSpec, is_admitted: bool = False) -> CommandResult:
         command.session.command = command
         if command.name in CANCELLABLE_WRITE_COMMANDS:
-            command.request.cancellation = Cancellation()
+            command.request = command.request._replace(cancellation=Cancellation())
         self._check_rights(command, row)
         caller, rates = command.request.caller, self._database_rates
         if (rates and (command.database in rates or command.database == ADMIN_DATABASE)) or (caller and caller.quota):
@@ -310,14 +310,15 @@ class CommandDispatcher:
             # A transaction is always validated, because its writes are committed together, including those that did not
             # request the bypass.
             is_asked = is_true(command.body["bypassDocumentValidation"])
-            command.request.validates = not is_asked or command.is_in_transaction
+            command.request = command.request._replace(validates=not is_asked or command.is_in_transaction)
         if "$readPreference" in command.body and self._may_read_stale(command):
-            command.request.consistency = "stale"
-            command.request.max_staleness_ms = max_staleness_ms_of(command.body)
+            command.request = command.request._replace(
+                consistency="stale", max_staleness_ms=max_staleness_ms_of(command.body)
+            )
         self.times.begin_command(command)
         # A command of a transaction binds its lookups later, when it has its place among the transaction's commands.
         has_lookups = caller is not None and caller.rights.has_lookups and not command.is_in_transaction
-        binding = self._database.lookups.bind(command.request) if has_lookups else None
+        binding = self._database.lookups.bind(command) if has_lookups else None
         if binding is not None or self._database.may_be_restoring(command.database):
             return self._run_later(command, row, binding)
         return self._invoke_handler(command, row)
@@ -332,7 +333,7 @@ class CommandDispatcher:
         """Run a stale read. If the replica is too stale, read the newest state instead."""
         with suppress(StalenessNotMet):
             return await maybe_await(self._handle_when_admitted(command, row))
-        command.request.consistency, command.request.max_staleness_ms = "linearizable", None
+        command.request = command.request._replace(consistency="linearizable", max_staleness_ms=None)
         return await maybe_await(row.handle(command))
 
     def _try_admit(self, command: MongoCommand) -> bool:
@@ -377,18 +378,16 @@ class CommandDispatcher:
 
     def _handle_when_admitted(self, command: MongoCommand, row: CommandSpec) -> CommandResult:
         """Run the handler of a command, once `node.admission` lets it start."""
-        body, lane = command.body, ""
+        body, slot, lane = command.body, command.request.slot, ""
         # Safety: a client with `w=0` would not learn of a rejection, and may leave before its write has begun.
         if command.name in QUEUED_COMMANDS and command.is_answered:
             if command.session.admit_guest is not None:
                 command.session.admit_guest()
             command.session.has_used_documents = True
             # Later statements and reruns have their own lanes. The requests in the others may be waiting for them.
-            is_later = command.is_in_transaction and (
-                command.request.continues_transaction or not body.get("startTransaction")
-            )
+            is_later = command.is_in_transaction and (slot.continues_transaction or not body.get("startTransaction"))
             lane = f"{command.name} of a transaction" if is_later else command.name
-            command.request.departure, command.request.continues_transaction = command.session.departure, is_later
+            slot.departure, slot.continues_transaction = command.session.departure, is_later
         # A read through the gateway costs about as much as a write over HTTP.
         due = self._database.admission.admit(command.request, lane, WRITE_COST_NS)
         return row.handle(command) if due is None else self._handle_after(due, command, row)
@@ -532,7 +531,7 @@ class CommandDispatcher:
             return
         database, collection = _namespace_of(command)
         transaction.check_database(database)
-        if command.request.caller is not None and (binding := self._database.lookups.bind(command.request)):
+        if command.request.caller is not None and (binding := self._database.lookups.bind(command)):
             await command.ensure_task()
             await binding
             transaction.check_open()
@@ -540,9 +539,9 @@ class CommandDispatcher:
             await command.ensure_task()
             transaction.caller = transaction.caller or command.request.caller
             await begin_run(self._database, transaction, command)
-            command.request.continues_transaction = transaction.lost is not None
+            command.request.slot.continues_transaction = transaction.lost is not None
             await self._commits.prepare_transaction(command, transaction, collection)
-        transaction.check_same_rights(command.request)
+        transaction.check_same_rights(command)
         if "pipeline" in command.body and has_write_stage(command.body["pipeline"]):
             raise CommandRefused(
                 "$out and $merge cannot be in a multi-document transaction.", NOT_SUPPORTED_IN_TRANSACTION
@@ -596,9 +595,9 @@ class CommandDispatcher:
             command.session.lockout = f"the login of {caller.name} has ended: {error.detail}"
             raise
         # After a wait in a queue, the command already has the results of its lookups.
-        command.request.caller = (
-            caller.with_bindings_of(command.request.caller) if caller.rights.has_lookups else caller
-        )
+        bound = caller.with_bindings_of(command.request.caller) if caller.rights.has_lookups else caller
+        if bound is not command.request.caller:
+            command.request = command.request._replace(caller=bound)
         if row is self._rows["aggregate"] and command.database == ADMIN_DATABASE and is_cluster_stream(command.body):
             # The stream checks the rights in each database.
             return

@@ -19,6 +19,7 @@ from raftdoc.gateway.request.command import ConnectionSession, MongoCommand
 from raftdoc.gateway.request.hints import effective_sort
 from raftdoc.node.tenants import DELAYED_NS_MIN
 from raftdoc.routing.cancellation import report_cancellation
+from raftdoc.routing.requests import cancel_request
 from raftdoc.telemetry.tracing import trace_id_of
 
 QUERY_FIELDS: Final = ("filter", "pipeline")
@@ -65,7 +66,7 @@ class InFlightCommands:
             if command is not None and command.started_ns == started_ns:
                 if connection.work is None and command.request.cancellation is None:
                     raise Conflict(NOT_CANCELLABLE_MESSAGE)
-                command.request.cancel()
+                cancel_request(command)
                 if connection.work is not None:
                     # Let the task take its first step, because its command may already hold a lock.
                     connection.work.get_loop().call_soon(connection.work.cancel)
@@ -83,7 +84,7 @@ class InFlightCommands:
         took_ns = now_ns - command.started_ns
         if took_ns >= DELAYED_NS_MIN and command.account is not None:
             command.account.count_if_delayed(took_ns)
-        is_slow = took_ns >= self._slow.after_ns and not command.request.has_only_queued
+        is_slow = took_ns >= self._slow.after_ns and not command.request.slot.has_only_queued
         if self._profiler.should_record(command.database, is_slow=is_slow) and _is_profiled(command):
             self._profiler.record_command(
                 _describe_request(command), took_ns, answer.get("code", 0), _to_http_query(command, PROFILER_OPTIONS)

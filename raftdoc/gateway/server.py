@@ -363,8 +363,8 @@ class GatewayServer:
         self._commands.value += 1
         now_ns = self._now_ns()
         command = connection.session.command
-        if command is not None and command.request.queue is not None:
-            self._database.admission.finish(command.request, has_timed_out=body.get("code") == MAX_TIME_EXPIRED)
+        if command is not None and command.request.slot.queue is not None:
+            self._database.admission.finish(command.request.slot, has_timed_out=body.get("code") == MAX_TIME_EXPIRED)
         if command is not None and command.account is None and body.get("ok"):
             tenants = self._database.tenants
             command.account = tenants.count_late_request(command.database, command.request.caller, command.size)
@@ -410,7 +410,7 @@ class GatewayServer:
 
     def _end_without_response(self, session: ConnectionSession) -> None:
         if session.command is not None:
-            self._database.admission.finish(session.command.request)
+            self._database.admission.finish(session.command.request.slot)
         if session.span is not None:
             end_command_span(session, None)
 

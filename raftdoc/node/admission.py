@@ -6,7 +6,7 @@ its caller departs, or if it has waited too long. HTTP, the gateway and the RPC 
 
     due = admission.admit(request, "update", cost_ns)    # None if the request may start now
     ...
-    admission.finish(request)                            # however the request ends, also while it waits
+    admission.finish(request.slot)                       # however the request ends, also while it waits
 
 Rejecting a request costs a quarter as much as a small write, and accepting its connection as much again. So both are
 rationed under overload. Further rejections are delayed, which slows down callers that retry immediately, and further
@@ -76,19 +76,41 @@ RETRY_AFTER_MS_MAX: Final = 2000
 CALLER_LEFT_DETAIL: Final = "the client has left while its request was waiting to start"
 
 
+@dataclass(slots=True, eq=False)
+class Slot:
+    """The place of a client's request in a lane. Its server sets the first two fields before it calls `admit`."""
+
+    departure: asyncio.Future[None] | None = None
+    """Done once the caller has left. Only a request that has one may be queued on a peer, or dropped."""
+    continues_transaction: bool = False
+    """True for a transaction's later statements, and for its reruns. Only the node that received them queues them."""
+    queue: RequestQueue | None = None
+    """Set while the request has the slot or waits for it."""
+    queued_ns: int = 0
+    started_ns: int = 0
+
+    @property
+    def has_only_queued(self) -> bool:
+        """Whether the request has waited, but never started. The slow log omits these: they would evict all others."""
+        return self.queued_ns > 0 and not self.started_ns
+
+
+NO_SLOT: Final = Slot()
+"""Stands for the slot of all requests that never enter a lane. It must stay unchanged."""
+
+
 class AdmittedRequest(Protocol):
     """The fields of `routing.requests.Request` that admission uses."""
 
-    deadline_ns: int
-    span: Span | None
-    departure: asyncio.Future[None] | None
-    queue: RequestQueue | None
-    queued_ns: int
-    started_ns: int
+    @property
+    def deadline_ns(self) -> int: ...
+    @property
+    def span(self) -> Span | None: ...
+    @property
+    def slot(self) -> Slot: ...
 
 
 class _Waiter(NamedTuple):
-    request: AdmittedRequest
     due: asyncio.Future[None]
     timer: asyncio.TimerHandle
     on_departure: Callable[[object], None]
@@ -101,8 +123,8 @@ class RequestQueue:
     tenant: Tenant
     operation: str
     lane: Lane = field(default_factory=Lane)
-    waiters: OrderedDict[int, _Waiter] = field(default_factory=OrderedDict)
-    """By the `id` of their request, oldest first."""
+    waiters: OrderedDict[Slot, _Waiter] = field(default_factory=OrderedDict)
+    """Oldest first."""
     is_full: bool = False
     """True if the waiters lack slots, so that a new request must not overtake them. Otherwise they start shortly."""
     since_ns: int = 0
@@ -151,7 +173,8 @@ class RequestAdmission:
         tenant = CURRENT_TENANT.get()
         if tenant is None:
             return None
-        if operation and request.queue is None:
+        if operation and (slot := request.slot).queue is None:
+            assert slot is not NO_SLOT, operation
             queue = self._queues.get((tenant, operation))
             if queue is None:
                 queue = self._queues[tenant, operation] = RequestQueue(tenant, operation)
@@ -159,7 +182,7 @@ class RequestAdmission:
             if queue.is_full or lane.running_count >= lane.limit or now_ns > self._lagging_after_ns:
                 return self._wait(request, tenant, self._enqueue(queue, request, now_ns), cost_ns)
             lane.running_count += 1
-            request.queue, request.started_ns = queue, now_ns
+            slot.queue, slot.started_ns = queue, now_ns
         if tenant.backlog is None or tenant.backlog.try_spend(cost_ns):
             return None
         return self._wait(request, tenant, None, cost_ns)
@@ -176,21 +199,21 @@ class RequestAdmission:
             with child_span(request.span, "fair_share"):
                 await tenant.backlog.wait(cost_ns)
 
-    def finish(self, request: AdmittedRequest, *, has_timed_out: bool = False) -> None:
-        """Release the slot of a request, or its place in the queue. This does nothing if it has neither."""
-        if (queue := request.queue) is None:
+    def finish(self, slot: Slot, *, has_timed_out: bool = False) -> None:
+        """Release a slot, or leave the queue for it. This does nothing if that has been done already."""
+        if (queue := slot.queue) is None:
             return
-        request.queue, now_ns = None, self._now_ns()
-        has_left = request.departure is not None and request.departure.done()
+        slot.queue, now_ns = None, self._now_ns()
+        has_left = slot.departure is not None and slot.departure.done()
         is_wasted = has_left or has_timed_out
-        if id(request) not in queue.waiters:
-            took_ns = now_ns - request.started_ns
+        if slot not in queue.waiters:
+            took_ns = now_ns - slot.started_ns
             queue.lane.on_finished(took_ns, is_wasted=is_wasted, is_saturated=self._limiting_ticks > 0)
         else:
-            self._remove_waiter(queue, request, now_ns).due.cancel()
+            self._remove_waiter(queue, slot, now_ns).due.cancel()
             self._metrics.abandoned_requests.value += has_left
-        if request.queued_ns:
-            queue.lane.on_queued_request_ended(now_ns - request.queued_ns, is_wasted=is_wasted)
+        if slot.queued_ns:
+            queue.lane.on_queued_request_ended(now_ns - slot.queued_ns, is_wasted=is_wasted)
         if queue.waiters:
             self._schedule_starts()
 
@@ -236,24 +259,24 @@ class RequestAdmission:
         return sorted(recent, key=lambda queue: -queue.rejected_count)[:REJECTING_LISTED_MAX]
 
     def _enqueue(self, queue: RequestQueue, request: AdmittedRequest, now_ns: int) -> Awaitable[None]:
-        lane, left_ns = queue.lane, request.deadline_ns - now_ns
-        if request.departure is not None and request.departure.done():
+        slot, lane, left_ns = request.slot, queue.lane, request.deadline_ns - now_ns
+        if slot.departure is not None and slot.departure.done():
             self._metrics.abandoned_requests.value += 1
             raise Unavailable(CALLER_LEFT_DETAIL)
         if not queue.waiters:
             queue.since_ns = queue.advanced_ns = now_ns
         if lane.should_reject(len(queue.waiters), now_ns - queue.since_ns, left_ns):
             if not self._rejections_left:
-                request.queued_ns = now_ns
+                slot.queued_ns = now_ns
                 return self._reject_later(queue, left_ns * 3 // 4)
             self._rejections_left -= 1
             raise self._count_rejection(queue, now_ns)
-        timer = self._loop.call_later(lane.wait_ns_max(left_ns) / NS_PER_S, self._reject_waiter, queue, request)
-        waiter = _Waiter(request, self._loop.create_future(), timer, partial(self._on_departure, request))
-        if request.departure is not None:
-            request.departure.add_done_callback(waiter.on_departure)
-        request.queue, request.queued_ns = queue, now_ns
-        queue.waiters[id(request)] = waiter
+        timer = self._loop.call_later(lane.wait_ns_max(left_ns) / NS_PER_S, self._reject_waiter, queue, slot)
+        waiter = _Waiter(self._loop.create_future(), timer, partial(self._on_departure, slot))
+        if slot.departure is not None:
+            slot.departure.add_done_callback(waiter.on_departure)
+        slot.queue, slot.queued_ns = queue, now_ns
+        queue.waiters[slot] = waiter
         queue.is_full |= lane.running_count >= lane.limit
         self._waiting[queue] = None
         self._schedule_starts()
@@ -293,35 +316,35 @@ class RequestAdmission:
                 self._schedule_starts()
                 break
             for queue in ready:
-                request = next(iter(queue.waiters.values())).request
-                if now_ns - request.queued_ns > queue.lane.patience_ns:
-                    self._reject_waiter(queue, request)
+                slot = next(iter(queue.waiters))
+                if now_ns - slot.queued_ns > queue.lane.patience_ns:
+                    self._reject_waiter(queue, slot)
                     continue
                 queue.lane.running_count += 1
-                request.started_ns = queue.advanced_ns = now_ns
-                _wake(self._remove_waiter(queue, request, now_ns), None)
+                slot.started_ns = queue.advanced_ns = now_ns
+                _wake(self._remove_waiter(queue, slot, now_ns), None)
                 count += 1
         for queue in self._waiting:
             queue.is_full = queue.lane.running_count >= queue.lane.limit
 
-    def _reject_waiter(self, queue: RequestQueue, request: AdmittedRequest) -> None:
-        now_ns, request.queue = self._now_ns(), None
-        _wake(self._remove_waiter(queue, request, now_ns), self._count_rejection(queue, now_ns))
+    def _reject_waiter(self, queue: RequestQueue, slot: Slot) -> None:
+        now_ns, slot.queue = self._now_ns(), None
+        _wake(self._remove_waiter(queue, slot, now_ns), self._count_rejection(queue, now_ns))
 
-    def _on_departure(self, request: AdmittedRequest, _: object) -> None:
-        if request.queue is not None and id(request) in request.queue.waiters:
-            _wake(request.queue.waiters[id(request)], Unavailable(CALLER_LEFT_DETAIL))
-            self.finish(request)
+    def _on_departure(self, slot: Slot, _: object) -> None:
+        if slot.queue is not None and slot in slot.queue.waiters:
+            _wake(slot.queue.waiters[slot], Unavailable(CALLER_LEFT_DETAIL))
+            self.finish(slot)
 
-    def _remove_waiter(self, queue: RequestQueue, request: AdmittedRequest, now_ns: int) -> _Waiter:
-        waiter = queue.waiters.pop(id(request))
+    def _remove_waiter(self, queue: RequestQueue, slot: Slot, now_ns: int) -> _Waiter:
+        waiter = queue.waiters.pop(slot)
         waiter.timer.cancel()
-        if request.departure is not None:
-            request.departure.remove_done_callback(waiter.on_departure)
+        if slot.departure is not None:
+            slot.departure.remove_done_callback(waiter.on_departure)
         if not queue.waiters:
             queue.is_full = False
             del self._waiting[queue]
-        self._metrics.queue_delay.observe((now_ns - request.queued_ns) / NS_PER_S)
+        self._metrics.queue_delay.observe((now_ns - slot.queued_ns) / NS_PER_S)
         return waiter
 
     def _count_rejection(self, queue: RequestQueue, now_ns: int) -> OverBudget:

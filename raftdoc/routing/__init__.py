@@ -1,6 +1,6 @@
 """Routes a request to a node that can execute it.
 
-    requests       the context of a request: deadline, consistency, caller, idempotency key
+    requests       the immutable context of a request (caller, deadline, options), and its report
     directory      this node's view of the catalog: which groups a database has, and where their replicas are
     leaders        finds the leader of a group, and the replicas that are nearer
     placement      decides which shard has a document

@@ -130,7 +130,6 @@ class CallerResolver:
             return
         if not now.rights.is_same_as(before.rights):
             raise Unavailable(f"the rights of {now.name} have changed since this came in", retry_after_ms=100)
-        request.caller = now
 
 
 def _resolve_external_user(access: AccessState, identity: Identity) -> Caller:

@@ -22,6 +22,7 @@ from functools import partial
 from random import Random
 from typing import Any, NamedTuple, TypeAlias
 
+from raftdoc.access.caller import Caller
 from raftdoc.errors import (
     NoLeader,
     NotFound,
@@ -44,7 +45,7 @@ from raftdoc.routing.fan_out import fan_out
 from raftdoc.routing.fast_path import maybe_await
 from raftdoc.routing.leaders import LeaderTracker
 from raftdoc.routing.placement import Placement, PlacementResolver
-from raftdoc.routing.requests import Request
+from raftdoc.routing.requests import Request, RequestReport
 from raftdoc.routing.retries import RoutingRetries
 from raftdoc.routing.router import Router
 from raftdoc.routing.rpc.attempts import RpcAttempts, should_try_next_node
@@ -124,7 +125,7 @@ class RpcDispatcher:
 
     def internal_request(self, deadline_ns: int) -> Request:
         """Return a request that the node makes on its own behalf, with its own rights."""
-        return Request(deadline_ns, caller=self._callers.node_caller())
+        return Request(deadline_ns, RequestReport(), caller=self._callers.node_caller())
 
     def internal_subrequest(self, request: Request) -> Request:
         """Return a request with the node's own rights that serves another request.
@@ -132,7 +133,11 @@ class RpcDispatcher:
         It is bound to the same database.
         """
         return Request(
-            request.deadline_ns, caller=self._callers.node_caller(), bound_to=request.bound_to, span=request.span
+            request.deadline_ns,
+            RequestReport(),
+            caller=self._callers.node_caller(),
+            bound_to=request.bound_to,
+            span=request.span,
         )
 
     def dispatch(
@@ -145,8 +150,8 @@ class RpcDispatcher:
             OutcomeUnknown: a write was sent, but its response was lost. It is not retried.
             RaftdocError: whatever the operation raises, on whichever node it ran.
         """
-        attempt = partial(self.dispatch_once, kind, request, database, *arguments)
-        return self._retries.repeat(request, database, attempt, binds=kind.is_write)
+        run = self._retries.run_bound if kind.is_write else self._retries.run
+        return run(partial(self.dispatch_once, kind), request, database, *arguments)
 
     async def dispatch_once(self, kind: RpcKind[Result], request: Request, database: str, *arguments: Any) -> Result:
         """Like `dispatch`, for a caller that runs the loop of `RoutingRetries` itself."""
@@ -180,12 +185,12 @@ class RpcDispatcher:
         self, group: GroupId, kind: RpcKind[Result], request: Request, database: str, *arguments: Any
     ) -> Result:
         """Run an operation in one group of a sharded database, and return its result. Raises like `dispatch`."""
-        subrequest = request.for_shard(group)
+        subrequest = request.for_shard(group).with_shard_span()
         try:
-            with subrequest.trace_shard():
+            with subrequest.span or NO_SPAN:
                 return await self._dispatch_with_retries(kind, subrequest, database, arguments)
         finally:
-            request.merge_metadata(subrequest)
+            request.report.merge(subrequest.report)
 
     async def dispatch_to_primary(
         self, kind: RpcKind[Result], request: Request, database: str, *arguments: Any
@@ -195,13 +200,13 @@ class RpcDispatcher:
         Raises like `dispatch`.
         """
 
-        async def attempt() -> Result:
+        async def attempt(request: Request, database: str) -> Result:
             record = await self._placements.fetch_record(database, deadline_ns=request.deadline_ns)
             if record.parts:
                 return await self.dispatch_to_group(record.group, kind, request, database, *arguments)
             return await self._dispatch_with_retries(kind, request, database, arguments)
 
-        return await self._retries.repeat(request, database, attempt, binds=kind.is_write)
+        return await (self._retries.run_bound if kind.is_write else self._retries.run)(attempt, request, database)
 
     async def dispatch_to_leader(
         self, group: GroupId, kind: RpcKind[Result], request: Request, database: str, *arguments: Any
@@ -212,9 +217,9 @@ class RpcDispatcher:
         """
         leader = self._leaders.best_guess(group)
         if leader is not None and leader != self._me and self._is_up(leader):
-            subrequest = request.for_shard(group)
+            subrequest = request.for_shard(group).with_shard_span()
             try:
-                with subrequest.trace_shard():
+                with subrequest.span or NO_SPAN:
                     return await self._call_peer(subrequest, kind, database, arguments, leader, group)
             except RaftdocError as error:
                 if isinstance(error, NotLeader) and error.leader is not None:
@@ -222,7 +227,7 @@ class RpcDispatcher:
                 if not should_try_next_node(error):
                     raise
             finally:
-                request.merge_metadata(subrequest)
+                request.report.merge(subrequest.report)
         return await self.dispatch_to_group(group, kind, request, database, *arguments)
 
     async def dispatch_to_replica(
@@ -234,9 +239,9 @@ class RpcDispatcher:
             NoLeader: the node cannot be reached.
             RaftdocError: whatever the operation raises there.
         """
-        subrequest = request.for_shard(group)
+        subrequest = request.for_shard(group).with_shard_span()
         try:
-            with subrequest.trace_shard():
+            with subrequest.span or NO_SPAN:
                 if node == self._me:
                     result: Result = await self._here[kind.name](subrequest, database, *arguments)
                     return result
@@ -244,7 +249,7 @@ class RpcDispatcher:
                     raise NoLeader(f"{node} cannot be reached now")
                 return await self._call_peer(subrequest, kind, database, arguments, node, group)
         finally:
-            request.merge_metadata(subrequest)
+            request.report.merge(subrequest.report)
 
     async def dispatch_to_groups(
         self, groups: Iterable[GroupId], kind: RpcKind[Result], request: Request, database: str, *arguments: Any
@@ -278,7 +283,7 @@ class RpcDispatcher:
         If the database was split in between, even a peer's request reads the new shards. The peer cannot restart it,
         because its write is applied.
         """
-        request.min_index = request.indexes
+        request = request._replace(min_index=request.report.indexes)
         try:
             return await self.dispatch(kind, request, database, *arguments)
         except (Resharded, OnePartOnly):
@@ -383,7 +388,7 @@ class RpcDispatcher:
         )
         parent = span.pack() if span else b""
         is_divided = self._is_routed_to_split_shard(request, database)
-        is_beginning = request.departure is not None and not request.continues_transaction
+        is_beginning = request.departure is not None and not request.slot.continues_transaction
         is_queued = kind.is_queued and is_beginning
         operation = encode_call(
             kind, database, arguments, request, is_divided=is_divided, parent=parent, is_queued=is_queued
@@ -403,8 +408,8 @@ class RpcDispatcher:
         try:
             return decode_response(kind, answer, request)
         finally:
-            if request.leader is not None:
-                self._leaders.record_hint(group, request.leader)
+            if request.report.leader is not None:
+                self._leaders.record_hint(group, request.report.leader)
 
     def _is_routed_to_split_shard(self, request: Request, database: str) -> bool:
         """Return whether a request is routed to a shard of a database that started as a single group."""
@@ -422,8 +427,8 @@ class RpcDispatcher:
         """
         tenant = self._tenants.begin_request(call.database, PEER_CALL_COST_NS)
         if call.kind.is_of_node:
-            self._resolve_caller(call)
-            return self._for_peers[call.kind.name](call.request, *call.kind.decode_arguments(call.arguments))
+            request = call.request._replace(caller=self._resolve_caller(call))
+            return self._for_peers[call.kind.name](request, *call.kind.decode_arguments(call.arguments))
         # A call to a shard may be one share of a request that has begun, and so is not queued.
         is_queued = call.is_queued and self._directory.database_replica(call.database) is not None
         if is_queued and (due := self._admission.admit(call.request, call.kind.name, PEER_CALL_COST_NS)):
@@ -441,30 +446,30 @@ class RpcDispatcher:
         is_served = owner is not None and owner.name == call.database and owner.state == "open"
         if owner is None or not is_served or self._directory.group_replica(group) is None:
             raise self._not_hosted_error(group)
-        call.request.shard = group
-        call.request.bound_to = owner if call.kind.is_write else None
-        call.request.is_undivided = not call.is_divided and (not owner.parts or owner.was_unsharded)
-        self._resolve_caller(call)
+        request = call.request._replace(
+            shard=group,
+            bound_to=owner if call.kind.is_write else None,
+            is_undivided=not call.is_divided and (not owner.parts or owner.was_unsharded),
+            caller=self._resolve_caller(call),
+        )
         if tenant is not None:
-            tenant.begin_user_request(call.request.caller, PEER_CALL_COST_NS)
+            tenant.begin_user_request(request.caller, PEER_CALL_COST_NS)
         if call.byte_count > QUERY_PARSED_AT_ONCE_BYTES_MAX:
-            return self._serve_large_peer_call(call)
-        arguments = call.kind.decode_arguments(call.arguments)
-        return self._for_peers[call.kind.name](call.request, call.database, *arguments)
+            return self._serve_large_peer_call(call, request)
+        return self._for_peers[call.kind.name](request, call.database, *call.kind.decode_arguments(call.arguments))
 
-    def _resolve_caller(self, call: RpcCall) -> None:
+    def _resolve_caller(self, call: RpcCall) -> Caller | None:
         if call.sender is None:
             # A node that still believes the cluster to be open sends no caller.
-            call.request.caller = self._callers.refresh(None)
-            return
+            return self._callers.refresh(None)
         identity, number, bindings = call.sender
         caller = self._callers.resolve(identity, number)
-        call.request.caller = caller.with_rights(caller.rights.with_bindings(bindings)) if bindings else caller
+        return caller.with_rights(caller.rights.with_bindings(bindings)) if bindings else caller
 
-    async def _serve_large_peer_call(self, call: RpcCall) -> Any:
+    async def _serve_large_peer_call(self, call: RpcCall, request: Request) -> Any:
         """Run an operation whose arguments are too large to decode on the event loop."""
         arguments = await wait_despite_cancellation(self._beside.run_query(call.kind.decode_arguments, call.arguments))
-        return await self._here[call.kind.name](call.request, call.database, *arguments)
+        return await self._here[call.kind.name](request, call.database, *arguments)
 
     def _not_hosted_error(self, group: GroupId) -> NotHosted:
         record = self._directory.group_record(group)

@@ -1,19 +1,30 @@
-"""The context of a request: its deadline, consistency, caller and idempotency key, and where it may run."""
+"""The context of a request: who asks, until when, and with which options.
+
+A `Request` is immutable. A function that needs other options derives a request and passes it down, so its caller never
+sees the change. The results of the work travel up in the request's `RequestReport`.
+
+    request._replace(consistency="stale")    the same work with other options: it shares the report
+    request.fork()                           the same options, and an empty report
+    request.for_shard(group)                 a fork that runs in one group
+    request.subrequest()                     a fork for a step: no idempotency key, and linearizable reads
+
+The caller of a fork merges its report if the client should get it. A `RequestOwner`, such as a call of the HTTP API,
+replaces its request when the caller is renewed or the deadline moves. So do not keep `owner.request` in a variable or
+a closure across such a change.
+"""
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
-from contextlib import AbstractContextManager
-from dataclasses import dataclass, field, fields
-from operator import attrgetter
-from typing import Any, Final, Literal, NamedTuple
+from dataclasses import dataclass
+from typing import Any, Final, Literal, NamedTuple, Protocol
 
 from raftdoc.access.caller import Caller
 from raftdoc.errors import NoLeader, NotFound
 from raftdoc.ids import REVISION_ORDINAL_BITS, GroupId, Index, NodeId
 from raftdoc.limits import MIB, NS_PER_MS, REQUEST_TIMEOUT_MS_PER_MIB
-from raftdoc.node.admission import RequestQueue
+from raftdoc.node.admission import NO_SLOT, Slot
 from raftdoc.query.context import QueryBudget
 from raftdoc.query.joined_reads import JoinedReads
 from raftdoc.query.sharded.share import Scatter
@@ -23,7 +34,7 @@ from raftdoc.statemachine.commands.bindings import Route
 from raftdoc.statemachine.operation_time import operation_time
 from raftdoc.statemachine.outcome import Idempotency, Outcome
 from raftdoc.statemachine.shards.service import Distribution
-from raftdoc.telemetry.tracing import GROUP_ATTRIBUTE, NO_SPAN, Span
+from raftdoc.telemetry.tracing import GROUP_ATTRIBUTE, Span
 
 Consistency = Literal["linearizable", "stale", "snapshot"]
 """`snapshot` is linearizable, and in a sharded database also reads all shards at one point in time."""
@@ -96,11 +107,8 @@ class LatestWriteTime:
 
 
 @dataclass(slots=True, kw_only=True)
-class ResponseMetadata:
-    """The state that served a request, for the headers of its response. A request that spans groups merges several.
-
-    The database fills these fields in as it works.
-    """
+class RequestReport:
+    """What the database reports besides a result: the state that served a request, and what diagnostics show."""
 
     group: GroupId | None = None
     """The group that served the request. None if no group has yet, or if more than one did."""
@@ -115,9 +123,21 @@ class ResponseMetadata:
     staleness_ms: int | None = None
     violations: tuple[int, str] | None = None
     """How many documents were written despite violating the schema, and a description of the first violation."""
+    key_begun_ms: int = 0
+    """The `Idempotency.begun_ms` of the shares, if the primary shard has registered the key for a divided write."""
+    is_key_registered: bool = False
+    """True if the primary shard turned out to know the key from an earlier attempt: see `Request.has_fresh_key`."""
+    catalog_outcome: Outcome | None = None
+    """The outcome of a change of access, backup schedules or members: see `Router.change_catalog`."""
+    work: QueryBudget | None = None
+    """The budget of the request's latest query on this node. Diagnostics read its costs."""
+    last_read: tuple[str, list[Any] | None] | None = None
+    """The collection and pipeline of the latest query, with views expanded. Diagnostics check rights on them."""
+    scatter: Scatter | None = None
+    """Set if a query or an update by filter was sent to all shards. Diagnostics report it."""
 
-    def merge_metadata(self, other: ResponseMetadata) -> None:
-        """Merge in the metadata of a subrequest for one group."""
+    def merge(self, other: RequestReport) -> None:
+        """Merge in the state that served a fork, and its violations."""
         is_first = not self.indexes
         self.group, self.leader = (other.group, other.leader) if is_first else (None, None)
         reached, oldest = dict(self.indexes), dict(self.oldest)
@@ -130,16 +150,16 @@ class ResponseMetadata:
         if other.violations is not None:
             self.add_violations(*other.violations)
 
-    def merge_all_metadata(self, others: Sequence[ResponseMetadata]) -> None:
-        """Like `merge_metadata`, but for the subrequests of several groups that have been read."""
+    def merge_all(self, others: Sequence[RequestReport]) -> None:
+        """Like `merge`, but for the forks of several groups that have been read."""
         if len(others) > 1:
             indexes = tuple([index for other in others for index in other.indexes])
             oldest = tuple([index for other in others for index in other.oldest or other.indexes])
             staleness = [other.staleness_ms for other in others if other.staleness_ms is not None]
-            merged = ResponseMetadata(indexes=indexes, oldest=oldest, staleness_ms=max(staleness, default=None))
-            self.merge_metadata(merged)
+            merged = RequestReport(indexes=indexes, oldest=oldest, staleness_ms=max(staleness, default=None))
+            self.merge(merged)
         elif others:
-            self.merge_metadata(others[0])
+            self.merge(others[0])
 
     def merge_outcome_index(self, group: GroupId, outcome: Outcome) -> None:
         """Make the response's token include the log entry that produced an outcome in a group."""
@@ -147,9 +167,9 @@ class ResponseMetadata:
 
     def merge_log_index(self, group: GroupId, index: Index) -> None:
         """Make the response's token include an entry of a group."""
-        self.merge_metadata(ResponseMetadata(group=group, indexes=((group, index),)))
+        self.merge(RequestReport(group=group, indexes=((group, index),)))
 
-    def merge_staleness(self, other: ResponseMetadata) -> None:
+    def merge_staleness(self, other: RequestReport) -> None:
         if other.staleness_ms is not None:
             self.staleness_ms = max(other.staleness_ms, self.staleness_ms or 0)
 
@@ -158,21 +178,24 @@ class ResponseMetadata:
         self.violations = before + count, first
 
 
-@dataclass(slots=True)
-class Request(ResponseMetadata):
+class Request(NamedTuple):
     """One caller's request, with a single deadline across all its hops.
 
-    It inherits its metadata instead of referring to it, so that a copy shares none, and a request is one allocation.
+    It is a tuple because a frozen dataclass takes five times as long to build, and four times as long to derive.
     """
 
     deadline_ns: int
     """On the node's monotonic clock (`Clock.now_ns`)."""
+    report: RequestReport
     consistency: Consistency = "linearizable"
     max_staleness_ms: int | None = None
     min_index: tuple[tuple[GroupId, Index], ...] = ()
     idempotency: Idempotency | None = None
     is_key_fresh: bool = False
-    """True if the idempotency key was generated for this request, so no other request will ever use it."""
+    """True if the idempotency key was generated for this request, so no other request will ever use it.
+
+    Code that decides where a key is recorded uses `has_fresh_key`.
+    """
     key_scope: Literal["primary", "one_shard", "all_groups"] = "primary"
     """Where a transaction without checks and writes records its idempotency key in a sharded database.
 
@@ -241,35 +264,19 @@ class Request(ResponseMetadata):
     validates: bool = True
     """False if the request asks to bypass schemas and validators (see `auth.permissions`)."""
     deadline_max_ns: int = 0
-    """The latest time to which `extend_timeout_for_size` may extend the deadline. By default, it cannot extend it."""
+    """The latest time to which `extended_for_size` may extend the deadline. By default, it cannot extend it."""
     allowed_ns: int = 0
-    """The time that `extend_timeout_for_size` has granted."""
+    """The time that `extended_for_size` has granted."""
     span: Span | None = None
     """The parent for the spans of the request's steps. None if the request is not traced."""
     hold_ticket: str = ""
     """Lets the request's commands pass its own holds on documents: see `node.wait_table`."""
-    departure: asyncio.Future[None] | None = None
-    """Done once the caller has left. Only a request that has one may be queued or dropped: see `node.admission`."""
-    driver_command: Request | None = None
-    """In a step of a driver's write, the request of the whole command, which has the slot."""
-    continues_transaction: bool = field(default=False, kw_only=True)
-    """True for a transaction's later statements, and for its reruns. Only the node that received them queues them."""
-    queue: RequestQueue | None = field(default=None, init=False, kw_only=True)
-    """Set while the request has a slot or waits for one. No copy inherits it, so the slot is released only once.
-
-    `node.admission` owns this field and the next two.
-    """
-    queued_ns: int = field(default=0, kw_only=True)
-    started_ns: int = field(default=0, kw_only=True)
-
-    work: QueryBudget | None = None
-    """The budget of the request's latest query on this node. Diagnostics read its costs."""
-    last_read: tuple[str, list[Any] | None] | None = None
-    """The collection and pipeline of the latest query, with views expanded. Diagnostics check rights on them."""
-    scatter: Scatter | None = field(default=None, kw_only=True)
-    """Set if a query or an update by filter was sent to all shards. Diagnostics report it."""
-    catalog_outcome: Outcome | None = None
-    """The outcome of a change of access, backup schedules or members: see `Router.change_catalog`."""
+    slot: Slot = NO_SLOT
+    """The place of the client's request in its lane, which all derived requests share: see `node.admission`."""
+    is_later_step: bool = False
+    """True if other work of the client's request may precede this. It is then neither queued again nor dropped."""
+    command_report: RequestReport | None = None
+    """In a statement of a driver's write, the report of the whole command, which diagnostics read."""
 
     @property
     def user(self) -> str:
@@ -282,36 +289,36 @@ class Request(ResponseMetadata):
         return self.user
 
     @property
+    def has_fresh_key(self) -> bool:
+        """Whether a shard may decide the idempotency key alone, without a registration in the primary shard."""
+        return self.is_key_fresh and not self.report.is_key_registered
+
+    @property
+    def departure(self) -> asyncio.Future[None] | None:
+        """Done once the client has left. None if the request must continue even then."""
+        return None if self.is_later_step else self.slot.departure
+
+    @property
     def is_cancelled(self) -> bool:
         """Whether an administrator has cancelled the request. A client that disconnects does not count."""
         return self.cancellation is not None and self.cancellation.is_requested
 
-    @property
-    def has_only_queued(self) -> bool:
-        """Whether the request has waited, but never started. The slow log omits these: they would evict all others."""
-        return self.queued_ns > 0 and not self.started_ns
-
     def record_scatter(self, collection: str, asked_count: int, shard_count: int, distribution: Distribution) -> None:
-        """If all shards of a collection are asked, record that in the request that diagnostics see."""
+        """If all shards of a collection are asked, record that in the report that diagnostics see."""
         if asked_count == shard_count > 1:
-            (self.driver_command or self).scatter = Scatter(collection, shard_count, distribution.shard_key)
+            (self.command_report or self.report).scatter = Scatter(collection, shard_count, distribution.shard_key)
 
     def min_index_of(self, group: GroupId) -> Index:
         """Return the index that the session token requires of a group, or 0."""
         return max((index for named, index in self.min_index if named == group), default=Index(0))
 
-    def extend_timeout_for_size(self, byte_count: int) -> None:
-        """Extend a default timeout for a large body or document. Only the largest size seen counts."""
+    def extended_for_size(self, byte_count: int) -> Request:
+        """Return the request with a default timeout extended for a large body or document. The largest size counts."""
         more_ns = byte_count // MIB * REQUEST_TIMEOUT_MS_PER_MIB * NS_PER_MS - self.allowed_ns
-        if more_ns > 0 and self.deadline_max_ns > self.deadline_ns:
-            self.allowed_ns += more_ns
-            self.deadline_ns = min(self.deadline_ns + more_ns, self.deadline_max_ns)
-
-    def cancel(self) -> None:
-        """End the request before its next step."""
-        if self.cancellation is None:
-            self.cancellation = Cancellation()
-        self.cancellation.cancel()
+        if more_ns <= 0 or self.deadline_max_ns <= self.deadline_ns:
+            return self
+        deadline_ns = min(self.deadline_ns + more_ns, self.deadline_max_ns)
+        return self._replace(deadline_ns=deadline_ns, allowed_ns=self.allowed_ns + more_ns)
 
     def check_not_cancelled(self) -> None:
         """Raise Cancelled if the request was cancelled: no further step may begin."""
@@ -328,6 +335,7 @@ class Request(ResponseMetadata):
         """Return a request for one step of this request. It has no idempotency key, and reads linearizably."""
         return Request(
             self.deadline_ns,
+            RequestReport(),
             caller=self.caller,
             bound_to=self.bound_to,
             cancellation=self.cancellation,
@@ -340,22 +348,34 @@ class Request(ResponseMetadata):
             allowed_ns=self.allowed_ns,
             span=self.span,
             hold_ticket=self.hold_ticket,
-            driver_command=self.driver_command,
+            slot=self.slot,
+            is_later_step=True,
+            command_report=self.command_report,
         )
 
+    def fork(self) -> Request:
+        """Return a copy of the request with an empty report."""
+        return self._replace(report=RequestReport(), is_key_fresh=self.has_fresh_key)
+
     def for_shard(self, group: GroupId) -> Request:
-        """Return a copy of the request for one group of a sharded database, with empty metadata."""
-        # Not `replace`, which visits each field in Python. A sharded write makes over a dozen copies.
-        copy = Request(*_get_own_fields(self))
-        copy.shard = group
-        return copy
+        """Return a fork for one group of a sharded database."""
+        return self._replace(report=RequestReport(), is_key_fresh=self.has_fresh_key, shard=group)
 
-    def trace_shard(self) -> AbstractContextManager[object]:
-        """Start a span for a request from `for_shard`, as the parent of its further steps. It ends with the block."""
-        if self.span is not None and self.shard is not None:
-            self.span = self.span.start_child("shard", {GROUP_ATTRIBUTE: self.shard})
-            return self.span or NO_SPAN
-        return NO_SPAN
+    def with_shard_span(self) -> Request:
+        """Return a request from `for_shard` with a span of its own, if it is traced. The caller ends that span."""
+        if self.span is None or self.shard is None:
+            return self
+        return self._replace(span=self.span.start_child("shard", {GROUP_ATTRIBUTE: self.shard}))
 
 
-_get_own_fields: Final = attrgetter(*[each.name for each in fields(Request) if not each.kw_only])
+class RequestOwner(Protocol):
+    """Something that runs for a client, and replaces its request when the caller or the deadline changes."""
+
+    request: Request
+
+
+def cancel_request(owner: RequestOwner) -> None:
+    """End the request of an owner before its next step."""
+    cancellation = owner.request.cancellation or Cancellation()
+    owner.request = owner.request._replace(cancellation=cancellation)
+    cancellation.cancel()

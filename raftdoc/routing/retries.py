@@ -17,7 +17,6 @@ command, and `dispatcher` tries another node.
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Coroutine
-from functools import partial
 from typing import Any, Concatenate, Final, ParamSpec, TypeAlias, TypeVar
 
 from raftdoc.errors import KeyExpired, Moved, NotFound, OnePartOnly, RaftdocError, Resharded
@@ -45,32 +44,36 @@ class RoutingRetries:
         self, operation: Operation[P, T], request: Request, database: str, /, *args: P.args, **kwargs: P.kwargs
     ) -> Coroutine[Any, Any, T]:
         """Run an operation, and repeat it if its database was split, or was replaced by another with the same name."""
-        return self.repeat(request, database, partial(operation, request, database, *args, **kwargs))
+        return self._repeat(operation, request, database, args, kwargs, binds=False)
 
     def run_bound(
         self, operation: Operation[P, T], request: Request, database: str, /, *args: P.args, **kwargs: P.kwargs
     ) -> Coroutine[Any, Any, T]:
-        """Like `run`, for a write with several steps. Each attempt stays in the database in which it began.
+        """Like `run`, for a write with several steps. The operation gets a request that is bound to one database.
 
         Safety: a later database with this name does not know the idempotency keys of the earlier steps.
         """
-        return self.repeat(request, database, partial(operation, request, database, *args, **kwargs), binds=True)
+        return self._repeat(operation, request, database, args, kwargs, binds=request.bound_to is None)
 
-    async def repeat(
-        self, request: Request, database: str, attempt: Callable[[], Awaitable[T]], *, binds: bool = False
+    async def _repeat(
+        self,
+        operation: Callable[..., Awaitable[T]],
+        request: Request,
+        database: str,
+        args: tuple[object, ...],
+        kwargs: dict[str, object],
+        *,
+        binds: bool,
     ) -> T:
-        """Run the loop of `run`, or with `binds` the loop of `run_bound`."""
         # Only the node that routes the whole request can start it again.
-        is_whole = request.shard is None and not request.is_forwarded
-        binds, was_replaced = binds and request.bound_to is None, False
+        is_whole, was_replaced = request.shard is None and not request.is_forwarded, False
         while True:
             known = self._directory.database_record(database)
             try:
                 if binds:
-                    request.bound_to = known or await self._placements.fetch_record(
-                        database, deadline_ns=request.deadline_ns
-                    )
-                return await attempt()
+                    record = known or await self._placements.fetch_record(database, deadline_ns=request.deadline_ns)
+                    request = request._replace(bound_to=record)
+                return await operation(request, database, *args, **kwargs)
             except ROUTING_ERRORS as error:
                 if not is_whole:
                     raise
@@ -78,9 +81,6 @@ class RoutingRetries:
                     was_replaced = True
                 elif not await self._was_split(request, database, known, error):
                     raise
-            finally:
-                if binds:
-                    request.bound_to = None
 
     async def recover(self, request: Request, database: str, known: DatabaseRecord | None, error: RaftdocError) -> bool:
         """Recover from the error of an attempt made outside the loop. Return whether the operation may be repeated.

@@ -13,7 +13,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from dataclasses import replace
 from functools import partial
 from random import Random
 from typing import NamedTuple, TypeAlias
@@ -395,11 +394,11 @@ class Router:
             Cancelled: an administrator has cancelled the request.
             Unavailable: the client has left.
         """
-        self._node.admission.finish(request.driver_command or request)
+        self._node.admission.finish(request.slot)
         request.check_not_cancelled()
         if request.departure is not None and request.departure.done():
             raise Unavailable(CALLER_LEFT_DETAIL)
-        return replace(request, hold_ticket=request.hold_ticket or WAITER_TICKET)
+        return request._replace(hold_ticket=request.hold_ticket or WAITER_TICKET)
 
     async def _supply(
         self,
@@ -496,9 +495,9 @@ class Router:
             self._node.tenants.count_documents(group, request.caller, 0, count)
 
     def record_violations(self, request: Request, outcome: Outcome) -> None:
-        """Record the schema violations of a command's outcome in the request and in the metrics."""
+        """Record the schema violations of a command's outcome in the request's report and in the metrics."""
         if outcome.violations is not None:
-            request.add_violations(*outcome.violations)
+            request.report.add_violations(*outcome.violations)
             self._node.metrics.violations.value += outcome.violations[0]
 
     def new_idempotency_key(self, group: GroupId) -> Idempotency:
@@ -514,9 +513,9 @@ class Router:
         return request.idempotency or self.new_idempotency_key(CATALOG_GROUP)
 
     async def change_catalog(self, request: Request, command: bytes) -> Outcome:
-        """Write a catalog command that has an idempotency key, and note its outcome in the request."""
+        """Write a catalog command that has an idempotency key, and note its outcome in the request's report."""
         outcome = await self.write(CATALOG_GROUP, command, request.deadline_ns, has_key=True, request=request)
-        request.catalog_outcome = outcome
+        request.report.catalog_outcome = outcome
         return outcome
 
     async def replay_catalog_change(self, request: Request) -> Outcome | None:
@@ -528,8 +527,8 @@ class Router:
         if (key := request.idempotency) is None:
             return None
         time_ms = self._node.time_lower_bound_ms()
-        request.catalog_outcome = self._directory.catalog.look_up_outcome(key.key, key.fingerprint, time_ms)
-        return request.catalog_outcome
+        request.report.catalog_outcome = self._directory.catalog.look_up_outcome(key.key, key.fingerprint, time_ms)
+        return request.report.catalog_outcome
 
     async def read_barrier(self, group: GroupId, deadline_ns: int) -> Replica:
         """Return this node's replica once its state can serve a linearizable read that arrived before this call."""
@@ -583,9 +582,9 @@ class Router:
     async def catalog_barrier(self, request: Request) -> None:
         """Wait until this node's catalog can serve a linearizable read, and record that state in the request."""
         replica = await self.read_barrier(CATALOG_GROUP, request.deadline_ns)
-        request.group = CATALOG_GROUP
-        request.leader = replica.core.leader
-        request.indexes = ((CATALOG_GROUP, replica.machine.applied_index),)
+        request.report.group = CATALOG_GROUP
+        request.report.leader = replica.core.leader
+        request.report.indexes = ((CATALOG_GROUP, replica.machine.applied_index),)
 
     async def wait_for_replica(self, group: GroupId, deadline_ns: int) -> Replica:
         """Wait until this node has created its replica of a group that the catalog places here, and return it."""

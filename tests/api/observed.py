@@ -9,7 +9,7 @@ from functools import partial
 from typing import Any
 
 from raftdoc.database.database import Database
-from raftdoc.routing.requests import Request
+from raftdoc.routing.requests import Request, RequestReport
 
 OBSERVED = frozenset(
     {
@@ -56,7 +56,7 @@ class ObservedDatabase:
 
     def request(self) -> Request:
         """Return a `Request` for calling the database directly, without HTTP."""
-        return Request(self.now_ns() + 60_000_000_000)
+        return Request(self.now_ns() + 60_000_000_000, RequestReport())
 
     def transform_results(self, name: str, change: Callable[[Request, Any], Any]) -> None:
         """Pass each result of a method through `change`, to simulate states that a single node never reaches."""

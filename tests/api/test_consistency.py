@@ -28,7 +28,7 @@ def stub_read_indexes(database: ObservedDatabase, indexes: Any, oldest: Any = ()
     """Make every document read report the given log indexes of several groups."""
 
     def report(request: Request, found: object) -> object:
-        request.group, request.indexes, request.oldest = None, indexes, oldest
+        request.report.group, request.report.indexes, request.report.oldest = None, indexes, oldest
         return found
 
     database.transform_results("get_document", report)
@@ -83,7 +83,7 @@ async def test_reads_are_linearizable_by_default(shop: Api, database: ObservedDa
         assert database.requests[-1].consistency == "linearizable"
     answer = await shop("GET", f"{DOCS}/1", Raftdoc_Consistency="stale")
     assert database.requests[-1].consistency == "stale"
-    assert answer["Raftdoc-Staleness"] == f"{database.requests[-1].staleness_ms}ms"
+    assert answer["Raftdoc-Staleness"] == f"{database.requests[-1].report.staleness_ms}ms"
 
 
 async def test_snapshot_consistency_is_accepted_for_reads_and_rejected_for_writes(

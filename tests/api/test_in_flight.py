@@ -88,7 +88,7 @@ async def test_cancelled_write_whose_body_times_out_is_not_retryable(shop: Api, 
     assert (await wire.read_response()).status == 100
     (call,) = server.dispatcher.waiting.values()
     assert server.dispatcher.in_flight.cancel(call.started_ns)
-    call.request.deadline_ns = call.started_ns
+    call.request = call.request._replace(deadline_ns=call.started_ns)
     # This byte decompresses to nothing, so the node waits for more input, now with the new deadline.
     await wire.send(body[:1])
     problem = (await wire.read_response()).json()
@@ -108,7 +108,7 @@ async def test_bulk_stops_parsing_when_cancelled_or_past_its_deadline(
     if code == "cancelled":
         assert server.dispatcher.in_flight.cancel(call.started_ns)
     else:
-        call.request.deadline_ns = call.started_ns
+        call.request = call.request._replace(deadline_ns=call.started_ns)
     problem = (await writing).json()
     assert (problem["code"], problem["outcome"]) == (code, "not_applied")
 

@@ -25,8 +25,9 @@ from raftdoc.gateway.server import GatewayServer
 from raftdoc.gateway.settings import GatewaySettings
 from raftdoc.limits import NS_PER_S
 from raftdoc.node import admission
+from raftdoc.node.admission import Slot
 from raftdoc.node.lanes import USUAL_LIMIT
-from raftdoc.routing.requests import Request
+from raftdoc.routing.requests import Request, RequestReport
 from raftdoc.telemetry.metrics import Registry
 from raftdoc.transport import client_listener
 from tests.database.world import InProcessCluster
@@ -77,12 +78,12 @@ class Overload:
         # The tick is in the future, so that no pause of this process counts as a lagging event loop.
         node.admission.tick(node.clock.now_ns() + 60 * NS_PER_S, 0)
         node.tenants.begin_request("shop", 0)
-        requests = [Request(1 << 62) for _ in operations]
+        requests = [Request(1 << 62, RequestReport(), slot=Slot()) for _ in operations]
         assert not any(node.admission.admit(*each, 0) for each in zip(requests, operations, strict=True))
         yield
         node.tenants.thread_job_count -= 1
         for request in requests:
-            node.admission.finish(request)
+            node.admission.finish(request.slot)
 
     async def is_applied(self):
         await wait_until(lambda: not self.node.admission.count_requests())
@@ -100,7 +101,7 @@ async def overload(request, monkeypatch):
         via = next((id for id in world.ids if id not in replicas), "n1")
         # A write tells the forwarding node which node leads.
         await world.database(via).create_collection(creating := world.request(), "shop", "orders", {})
-        host = creating.leader
+        host = creating.report.leader
         overload = Overload(world, exits, via, host)
         for server in (overload.http, overload.gateway):
             await server.start("127.0.0.1", 0)

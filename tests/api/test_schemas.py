@@ -51,7 +51,7 @@ async def test_an_accepted_write_that_violates_the_schema_gets_a_violation_heade
     violations: tuple[int, str]
 
     def add_violations(request: Request, outcome: object) -> object:
-        request.violations = violations
+        request.report.violations = violations
         return outcome
 
     database.transform_results("put_document", add_violations)

@@ -78,7 +78,7 @@ async def test_a_token_revoked_after_admission_cannot_change_the_backup_schedule
     database, request = world.database("n1"), world.request()
     secret = (await locked("PUT", "/v1/tokens/ci", {}, by="ada")).json()["token"]
     caller = database.access.authenticate(Credential(secret=secret), "127.0.0.1", request.deadline_ns)
-    request.caller = caller if isinstance(caller, Caller) or caller is None else await caller
+    request = request._replace(caller=caller if isinstance(caller, Caller) or caller is None else await caller)
     assert (await locked("DELETE", "/v1/tokens/ci", by="ada")).status == 200
     with pytest.raises(LoginRequired):
         await database.backups.set(request, "shop", "s3://elsewhere", {})

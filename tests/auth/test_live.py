@@ -37,9 +37,11 @@ async def tasks(locked: SendHttpRequest) -> None:
 
 async def follow(world: InProcessCluster, token: str) -> AsyncGenerator[Any, None]:
     database, request = world.database("n1"), world.request()
-    request.caller = await maybe_await(
-        database.access.authenticate(
-            parse_credential({b"authorization": f"Bearer {token}".encode()}, ""), "", request.deadline_ns
+    request = request._replace(
+        caller=await maybe_await(
+            database.access.authenticate(
+                parse_credential({b"authorization": f"Bearer {token}".encode()}, ""), "", request.deadline_ns
+            )
         )
     )
     return database.live.follow(request, "shop", parse_live_request(BODY))

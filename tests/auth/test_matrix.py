@@ -54,7 +54,7 @@ async def crowd(locked: SendHttpRequest, world: InProcessCluster) -> Callable[[s
         ).status == 201
     node, request = world.database("n1"), world.request()
     admitted = node.access.authenticate(Credential("ada", PASSWORD), "", request.deadline_ns)
-    request.caller = await admitted if isinstance(admitted, Awaitable) else admitted
+    request = request._replace(caller=await admitted if isinstance(admitted, Awaitable) else admitted)
     expired, _ = await node.accounts.add_token(request, "old", "ada", roles=None, expires_ms=1)
     return lambda name: {"nobody": "", "expired": expired, "wrong": expired[:-1]}.get(name, name)
 

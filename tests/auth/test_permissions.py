@@ -18,7 +18,7 @@ from raftdoc.document import id_key
 from raftdoc.errors import AccessDenied, InvalidRequest
 from raftdoc.query.filters.filter import parse_filter
 from raftdoc.query.spec_size import SHORT_QUERY_LIMITS
-from raftdoc.routing.requests import Request
+from raftdoc.routing.requests import Request, RequestReport
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.documents import update_steps
 from raftdoc.statemachine.documents.update_steps import ChangeKind, StepResult, encode_results
@@ -45,7 +45,7 @@ def grant(database: str, collection: str, **rights: ModelRight) -> Grant:
 
 
 def build_request(*grants: Grant) -> Request:
-    return Request(0, caller=Caller(Identity("bob", "password"), Rights("bob", grants), 1))
+    return Request(0, RequestReport(), caller=Caller(Identity("bob", "password"), Rights("bob", grants), 1))
 
 
 def requests_for_all_rights() -> Iterator[tuple[Request, ModelRight, ModelRight]]:
@@ -53,7 +53,7 @@ def requests_for_all_rights() -> Iterator[tuple[Request, ModelRight, ModelRight]
 
     The first request has no caller, as in an open cluster.
     """
-    yield Request(0), WHOLE, WHOLE
+    yield Request(0, RequestReport()), WHOLE, WHOLE
     for read, write in product(RIGHTS, repeat=2):
         yield build_request(grant("shop", "orders", read=read, write=write)), read, write
 
@@ -229,7 +229,7 @@ def test_a_json_patch_with_a_test_op_applies_only_to_readable_documents() -> Non
 
 def test_no_unneeded_or_duplicate_row_filter_is_added() -> None:
     command = commands.delete("orders", 1)
-    assert permissions.add_write_guards(Request(0), "shop", command) == command
+    assert permissions.add_write_guards(Request(0, RequestReport()), "shop", command) == command
     assert permissions.write_filter_digest(None) == "0" * 8
     request = build_request(grant("shop", "orders", read=MINE, write=MINE))
     assert permissions.restrict_to_writable(request, "shop", "orders", {}, reveals=True, **UPSERT) == {
@@ -245,15 +245,14 @@ def test_the_command_of_a_caller_without_filters_is_not_decoded() -> None:
 
 def test_bypassing_validation_requires_the_schema_right() -> None:
     writer, owner = (build_request(grant("shop", "orders", write=WHOLE, schema=each)) for each in (NOTHING, WHOLE))
-    for request, collection in product([Request(0), writer, owner], ["orders", "notes"]):
-        request.validates = True
-        assert permissions.should_validate_schema(request, "shop", collection)
-        request.validates = False
+    for request, collection in product([Request(0, RequestReport()), writer, owner], ["orders", "notes"]):
+        assert permissions.should_validate_schema(request._replace(validates=True), "shop", collection)
+        bypassing = request._replace(validates=False)
         if request.caller is None or (request is owner and collection == "orders"):
-            assert not permissions.should_validate_schema(request, "shop", collection)
+            assert not permissions.should_validate_schema(bypassing, "shop", collection)
         else:
             with pytest.raises(AccessDenied, match="the right alter"):
-                permissions.should_validate_schema(request, "shop", collection)
+                permissions.should_validate_schema(bypassing, "shop", collection)
 
 
 @pytest.mark.parametrize("chunks", [WHOLE, OPEN])

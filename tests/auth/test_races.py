@@ -24,8 +24,7 @@ async def test_deleting_a_token_spares_another_users_token_that_reused_its_name(
     async def list_then_replace_token(accounts: Accounts, request: Request) -> Any:
         monkeypatch.setattr(Accounts, "list_tokens", tokens)
         found = await tokens(accounts, request)
-        own = world.request()
-        own.caller = request.caller
+        own = world.request()._replace(caller=request.caller)
         await accounts.drop_token(own, "ci")
         await accounts.add_token(own, "ci", "ada", roles=None, expires_ms=None)
         return found
@@ -49,8 +48,7 @@ async def test_the_old_password_cannot_undo_a_new_one_that_is_not_committed_yet(
     async def set_user_concurrently(
         accounts: Accounts, request: Request, name: str, _: UserChange, **terms: Any
     ) -> Any:
-        own = world.request()
-        own.caller = accounts._router._callers.node_caller()
+        own = world.request()._replace(caller=accounts._router._callers.node_caller())
         first = asyncio.create_task(set_user(accounts, own, name, reset, **terms))
         second = asyncio.create_task(set_user(accounts, request, name, late, **terms))
         await first

@@ -241,7 +241,9 @@ class Application:
     async def open_live(self, user: str, stack: AsyncExitStack) -> LiveReader:
         database, request = self.world.database(self.random.choice(self.world.ids)), self.world.request()
         credential = parse_credential({b"authorization": f"Bearer {self.tokens[user]}".encode()}, "")
-        request.caller = await maybe_await(database.access.authenticate(credential, "", request.deadline_ns))
+        request = request._replace(
+            caller=await maybe_await(database.access.authenticate(credential, "", request.deadline_ns))
+        )
         queries = parse_live_request({"queries": {"all": {"collection": "posts", "sort": {"_id": 1}}}})
         reader = LiveReader(await stack.enter_async_context(aclosing(database.live.follow(request, "chat", queries))))
         await reader.read_state()

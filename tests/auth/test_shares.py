@@ -30,7 +30,7 @@ from raftdoc.primitives.shared_budget import add_reserve
 from raftdoc.query.context import QueryBudget
 from raftdoc.query.reads.paging import RemainingRows
 from raftdoc.query.spool import Spool
-from raftdoc.routing.requests import Request
+from raftdoc.routing.requests import Request, RequestReport
 from raftdoc.statemachine.idempotency.records import IdempotencyLimits
 from raftdoc.storage.spill import DiskSpillStore
 from raftdoc.telemetry.metrics import Registry
@@ -117,7 +117,9 @@ async def test_retained_results(world: InProcessCluster, monkeypatch: pytest.Mon
         budget = QueryBudget()
         with database.open_spill(user) as budget.spill:
             rows = RemainingRows(Spool(budget))
-        return partial(database.results.close, database.results.add_rows(Request(0, caller=caller_of(user)), rows))
+        return partial(
+            database.results.close, database.results.add_rows(Request(0, RequestReport(), caller=caller_of(user)), rows)
+        )
 
     await check_shares(take)
     await check_shares(take, shares=EXTERNAL_SHARES)
@@ -140,7 +142,7 @@ async def test_uploads(world: InProcessCluster, monkeypatch: pytest.MonkeyPatch)
 
     async def take(user: str) -> Release:
         request, started = world.request(), asyncio.get_running_loop().create_future()
-        request.caller = caller_of(user)
+        request = request._replace(caller=caller_of(user))
 
         async def stall() -> AsyncIterator[bytes]:
             started.set_result(None)

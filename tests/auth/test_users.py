@@ -358,7 +358,7 @@ async def test_a_streaming_read_stops_when_its_caller_is_revoked(
     assert (await locked("PUT", "/v1/dbs/shop/files/a", content, by="ada")).status == 201
     database, request = world.database("n1"), world.request()
     admitted = database.access.authenticate(Credential("bob", PASSWORD), "", request.deadline_ns)
-    request.caller = admitted if isinstance(admitted, Caller) else await admitted
+    request = request._replace(caller=admitted if isinstance(admitted, Caller) else await admitted)
     pieces = database.files.read(request, "shop", await database.files.get(request, "shop", "a"))
     assert len(await anext(pieces)) == CHUNK_BYTES
     # The next chunk may already have been prefetched.

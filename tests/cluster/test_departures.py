@@ -131,7 +131,7 @@ async def test_read_waiting_for_min_index_moves_to_another_node_when_the_replica
         assert replica is not None
         request = world.request(timeout_ms=60_000)
         # Wait for an index after the log entries that the move itself appends.
-        request.min_index = ((replica.group, Index(replica.machine.applied_index + 10)),)
+        request = request._replace(min_index=((replica.group, Index(replica.machine.applied_index + 10)),))
         read = asyncio.ensure_future(world.database(N3).get_document(request, DB, COLLECTION, "b"))
         await drain(world, N3)
         for _ in range(10):

@@ -15,7 +15,7 @@ from raftdoc.query.plans.counters import QueryCounters
 from raftdoc.query.reads.answers import make_aggregate_work, make_find_work
 from raftdoc.query.reads.prepared import PreparedRead
 from raftdoc.query.reads.requests import parse_aggregate, parse_find
-from raftdoc.routing.requests import Request
+from raftdoc.routing.requests import Request, RequestReport
 from raftdoc.routing.rpc.encoding import _encode_costs
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.database_machine import DatabaseMachine
@@ -146,7 +146,7 @@ async def test_index_use_is_counted_when_a_query_sorts_the_ids_of_an_index_range
             assert stats.index_name == "n_1"
             assert [index["use_count"] for index in await indexes_of(world)] == [count]
             # The slow log and the list of running requests show these costs.
-            costs = request.work.costs
+            costs = request.report.work.costs
             assert (costs.plan.index_name, costs.keys_examined) == ("n_1", stats.keys_examined)
 
 
@@ -197,11 +197,13 @@ async def indexes_of(world: InProcessCluster) -> list[dict[str, Any]]:
 
 
 def test_documents_read_for_joins_count_towards_the_costs_of_a_request() -> None:
-    request = Request(deadline_ns=0, work=QueryBudget(costs=QueryCounters(documents_examined=7), joined_count=420_000))
+    request = Request(
+        0, RequestReport(work=QueryBudget(costs=QueryCounters(documents_examined=7), joined_count=420_000))
+    )
     doing = InFlightRequest("aggregate_documents", "127.0.0.1", "shop", "orders", 1, request)
     assert doing.describe(NodeId("n1"), 0)["docs_examined"] == 420_007
     # They are also counted in the response to the node that forwarded the request.
-    assert _encode_costs(request) == (420_007, 0, None)
+    assert _encode_costs(request.report) == (420_007, 0, None)
 
 
 async def test_hung_disk_is_reported_as_a_critical_finding() -> None:

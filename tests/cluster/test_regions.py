@@ -146,8 +146,7 @@ async def test_split_that_was_planned_for_an_earlier_placement_starts_only_when_
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     async def split() -> None:
-        request = world.request()
-        request.idempotency = Idempotency("split", b"f" * 16, 60_000)
+        request = world.request()._replace(idempotency=Idempotency("split", b"f" * 16, 60_000))
         await world.database("n1").set_shard_count(request, DB, 2)
 
     async with InProcessCluster(4, localities=("eu", "eu", "us", "us")) as world:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Sequence
-from dataclasses import replace
 from typing import Any
 
 import orjson
@@ -80,6 +79,6 @@ class RegionalCluster(InProcessCluster):
     async def get(self, id: str, *, on: str, **terms: Any) -> tuple[int | None, float]:
         """Return the value of a document, and the virtual time that the read took."""
         loop = asyncio.get_running_loop()
-        started_s, request = loop.time(), replace(self.request(), **terms)
+        started_s, request = loop.time(), self.request()._replace(**terms)
         found = await maybe_await(self.database(on).get_document(request, "shop", "orders", id))
         return None if found is None else orjson.loads(found.body)["v"], loop.time() - started_s

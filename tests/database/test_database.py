@@ -48,8 +48,7 @@ async def put(world: InProcessCluster, on: str, id: str, value: int, **options: 
 
 
 async def get(world: InProcessCluster, on: str, id: str, consistency: str = "linearizable") -> StoredDocument | None:
-    request = world.request()
-    request.consistency = consistency  # type: ignore[assignment]
+    request = world.request()._replace(consistency=consistency)  # type: ignore[arg-type]
     return await read(world, on, id, request)
 
 
@@ -250,8 +249,7 @@ async def test_a_stale_read_is_local_and_respects_max_staleness() -> None:
         await put(world, "n1", "x", 1)
         leader = await world.wait_for_leader(DB)
         follower = next(id for id in world.ids if id != leader)
-        request = world.request()
-        request.consistency, request.max_staleness_ms = "stale", 2000
+        request = world.request()._replace(consistency="stale", max_staleness_ms=2000)
         await get(world, follower, "x")
         node, replica = world.node(follower), world.processes[follower].directory.database_replica(DB)
         assert replica is not None
@@ -260,13 +258,12 @@ async def test_a_stale_read_is_local_and_respects_max_staleness() -> None:
             lambda: node.staleness.staleness_ms(replica, node.clock.now_ns()) is not None,
         )
         await world.database(follower).list_documents(request, DB, COLLECTION, after=None, limit=10)
-        assert request.staleness_ms is not None
+        assert request.report.staleness_ms is not None
         for other in world.ids:
             if other != follower:
                 world.hub.cut(follower, other)
         assert await get(world, follower, "x", "stale") is not None
-        bounded = world.request()
-        bounded.consistency, bounded.max_staleness_ms = "stale", 50
+        bounded = world.request()._replace(consistency="stale", max_staleness_ms=50)
         await world.wait_until(
             "the bound has passed",
             lambda: (node.staleness.staleness_ms(replica, node.clock.now_ns()) or 0) > 50,
@@ -284,8 +281,7 @@ async def test_min_index_gives_read_your_writes_on_a_stale_node() -> None:
             await world.database("n1").put_document(
                 write, DB, COLLECTION, "x", body, if_match=None, if_none_match=False
             )
-            read = world.request()
-            read.consistency, read.min_index = "stale", write.indexes
+            read = world.request()._replace(consistency="stale", min_index=write.report.indexes)
             page = await world.database(world.ids[value % 3]).list_documents(read, DB, COLLECTION, after=None, limit=1)
             assert page.documents[0].body == body
 
@@ -299,12 +295,10 @@ async def test_the_token_of_a_delete_or_drop_covers_that_write() -> None:
         database = world.database(follower)
         deletion, drop = world.request(), world.request()
         await database.delete_document(deletion, DB, COLLECTION, "x", if_match=None)
-        request = world.request()
-        request.consistency, request.min_index = "stale", deletion.indexes
+        request = world.request()._replace(consistency="stale", min_index=deletion.report.indexes)
         assert await read(world, follower, "x", request) is None
         await database.drop_collection(drop, DB, COLLECTION)
-        request = world.request()
-        request.consistency, request.min_index = "stale", drop.indexes
+        request = world.request()._replace(consistency="stale", min_index=drop.report.indexes)
         assert await database.list_collections(request, DB) == []
 
 
@@ -317,9 +311,8 @@ async def test_the_token_of_a_duplicate_key_error_makes_the_document_visible_to_
         refused, items = world.request(), [("x", b'{"_id":"x"}')]
         with pytest.raises(DuplicateKey):
             await world.database("n1").create_documents(refused, DB, COLLECTION, items, atomic=True)
-        assert refused.indexes
-        request = world.request()
-        request.consistency, request.min_index = "stale", refused.indexes
+        assert refused.report.indexes
+        request = world.request()._replace(consistency="stale", min_index=refused.report.indexes)
         assert await read(world, follower, "x", request) is not None
 
 

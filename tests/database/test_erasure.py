@@ -21,7 +21,7 @@ from raftdoc.query import spill
 from raftdoc.query.context import QueryBudget
 from raftdoc.query.reads.paging import RemainingRows
 from raftdoc.query.spool import Spool
-from raftdoc.routing.requests import Request
+from raftdoc.routing.requests import Request, RequestReport
 from raftdoc.statemachine.indexes.records import ERASED_FAILURE_MESSAGE
 from raftdoc.storage.data_directory import ErasureRecord
 from raftdoc.storage.log.log import LogRecord, PendingWrite, SharedLog
@@ -91,7 +91,7 @@ async def test_temporary_files_of_cursors_are_closed_only_if_the_data_must_leave
         budget = QueryBudget()
         with database.open_spill("") as budget.spill:
             rows = RemainingRows(Spool(budget))
-        database.results.add_rows(Request(0, group=group), rows)
+        database.results.add_rows(Request(0, RequestReport(group=group)), rows)
         await database.change_placement(world.request(), "shop", {"regions": (region,)})
         await database.drain_member(world.request(), N1, undo=False)
         await world.wait_until("it has moved", lambda: group not in world.node(N1).replicas, 60)

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import threading
 from collections.abc import AsyncIterator
-from dataclasses import replace
 from typing import Any
 
 import orjson
@@ -67,7 +66,7 @@ def places(world: InProcessCluster, monkeypatch: pytest.MonkeyPatch) -> set[str]
 
 def request_as_user(world: InProcessCluster, name: str) -> Request:
     rights = Rights(name, [Grant("shop", "c", {Verb.READ: {"of": name}, Verb.WRITE: {"of": name}})])
-    return replace(world.request(), caller=Caller(Identity(name, "password"), rights, 0))
+    return world.request()._replace(caller=Caller(Identity(name, "password"), rights, 0))
 
 
 async def start_waiting_feed(world: InProcessCluster) -> asyncio.Future[FeedBatch]:

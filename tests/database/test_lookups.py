@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 from contextlib import suppress
+from types import SimpleNamespace
 from typing import Any
 
 import orjson
@@ -26,6 +27,11 @@ from tests.support.long import extended_case, long_case
 
 JOINED = {"room": {"$inLookup": {"from": "members", "field": "room", "filter": {"_id": "$user.name"}}}}
 GRANTS = parse_grants([{"database": "shop", "collection": "orders", "verbs": {"read": {"filter": JOINED}}}])
+
+
+async def renew_caller(database: Any, request: Any) -> Any:
+    await database.lookups.renew(owner := SimpleNamespace(request=request))
+    return owner.request
 
 
 class Chat(ShopFixture):
@@ -58,9 +64,9 @@ class Chat(ShopFixture):
         while True:
             await let_pass(0.04)
             request, phase = self.world.request(timeout_ms=300), self.phase
-            request.caller, request.consistency = caller, "stale"
+            request = request._replace(caller=caller, consistency="stale")
             with suppress(*TRANSIENT_ERRORS):
-                await database.lookups.renew(request)
+                request = await renew_caller(database, request)
                 found = await database.run_query(request, "shop", "orders", query, max_time_ms=None)
                 if phase is not None and phase == self.phase:
                     assert [orjson.loads(each)["_id"] for each in found.documents] == ["open"] * phase[0], node
@@ -126,8 +132,7 @@ async def test_lookup_checks_only_the_shard_of_its_matches_and_follows_a_replace
         async def look_up() -> list[Any]:
             results = []
             for node in world.ids:
-                request = request_of(world, "bob", node)
-                await world.database(node).lookups.renew(request)
+                request = await renew_caller(world.database(node), request_of(world, "bob", node))
                 results += map(orjson.loads, request.caller.rights.bindings.values())
             return results
 
@@ -157,8 +162,7 @@ async def test_lookup_by_id_follows_a_source_whose_distribution_the_node_has_evi
 
         async def look_up_and_evict() -> Any:
             chat.database.components.placements._distributions.clear()
-            request = request_of(world, "bob", world.ids[0])
-            await chat.database.lookups.renew(request)
+            request = await renew_caller(chat.database, request_of(world, "bob", world.ids[0]))
             return orjson.loads(*request.caller.rights.bindings.values())
 
         for options in [{"whole": True}, {"shard_key": "team"}, {}]:

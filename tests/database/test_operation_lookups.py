@@ -54,8 +54,10 @@ async def test_a_node_with_an_old_catalog_transfers_the_leadership_of_a_new_grou
         await create_with_operations(world, "shop", 1, 1)
         read = world.request()
         await world.database("n1").list_collections(read, "shop")
-        assert read.group is not None
-        transfer = world.database("n3").transfer_leader(read.group, read.leader, world.request().deadline_ns)
+        assert read.report.group is not None
+        transfer = world.database("n3").transfer_leader(
+            read.report.group, read.report.leader, world.request().deadline_ns
+        )
         asking = asyncio.ensure_future(transfer)
         await asyncio.sleep(0)
         world.hub.heal()

@@ -61,9 +61,7 @@ def caller_of(world: InProcessCluster, user: str) -> Caller:
 
 
 def request_of(world: InProcessCluster, user: str) -> Request:
-    request = world.request()
-    request.caller = caller_of(world, user)
-    return request
+    return world.request()._replace(caller=caller_of(world, user))
 
 
 async def findings_of(world: InProcessCluster) -> dict[str, str]:

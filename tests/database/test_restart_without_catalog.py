@@ -51,8 +51,7 @@ async def test_requests_wait_until_the_catalog_has_applied_a_recovery(consistenc
         await create_shop_and_stop(cluster)
         set_term_of_recovery(cluster)
         database = (await cluster.start(N1)).database
-        request = cluster.request()
-        request.consistency = consistency
+        request = cluster.request()._replace(consistency=consistency)
         with pytest.raises(RaftdocError):
             await database.check_not_restoring(request, "shop")
         await cluster.start(NodeId("n2"))
@@ -71,8 +70,7 @@ async def test_closed_database_is_rejected_by_a_survivor_that_does_not_know_it_y
         set_term_of_recovery(cluster)
         process = await cluster.start(N1)
         assert "shop" not in process.directory.catalog.databases
-        request = cluster.request(timeout_ms=60_000)
-        request.consistency = consistency
+        request = cluster.request(timeout_ms=60_000)._replace(consistency=consistency)
         check = asyncio.create_task(process.database.check_not_restoring(request, "shop"))
         await asyncio.sleep(0)
         for id in cluster.ids[1:]:

@@ -32,7 +32,7 @@ from raftdoc.node.log_writer import LogWriteTicket
 from raftdoc.node.node import Node
 from raftdoc.query.spill import MemorySpillStore
 from raftdoc.routing.callers import CallerResolver
-from raftdoc.routing.requests import Request
+from raftdoc.routing.requests import Request, RequestReport
 from raftdoc.routing.router import Router
 from raftdoc.search.installed import installed_libraries
 from raftdoc.statemachine.catalog.machine import NodeRecord
@@ -333,7 +333,7 @@ class InProcessCluster:
 
     def request(self, *, timeout_ms: int = 5000, key: str | None = None, print_of: bytes = b"") -> Request:
         idempotency = None if key is None else Idempotency(key, print_of.ljust(16, b"\0"))
-        return Request(self._clock.now_ns() + timeout_ms * NS_PER_MS, idempotency=idempotency)
+        return Request(self._clock.now_ns() + timeout_ms * NS_PER_MS, RequestReport(), idempotency=idempotency)
 
     async def wait_until(self, what: str, condition: Callable[[], object], timeout_s: float = DEADLINE_S) -> None:
         loop = asyncio.get_running_loop()

@@ -57,8 +57,8 @@ def shrink_out_steps(monkeypatch: pytest.MonkeyPatch, count: int) -> None:
     monkeypatch.setattr("raftdoc.database.outputs.replacing.LARGE_LIMITS", LARGE_LIMITS._replace(write_count=count))
 
 
-def pipeline_returning(texts: list[bytes]) -> Callable[[], Awaitable[list[bytes]]]:
-    async def pipeline() -> list[bytes]:
+def pipeline_returning(texts: list[bytes]) -> Callable[[object], Awaitable[list[bytes]]]:
+    async def pipeline(_: object) -> list[bytes]:
         return texts
 
     return pipeline

@@ -23,7 +23,7 @@ from raftdoc.errors import NoLeader, NotFound, RaftdocError
 from raftdoc.ids import BootId, ClusterId, GroupId, Index, NodeId, StoreId
 from raftdoc.query.plans.position_token import CursorPosition
 from raftdoc.query.reads.answers import FindResult, ReadStats
-from raftdoc.routing.requests import PinnedSnapshotHolder, Request, SnapshotPin
+from raftdoc.routing.requests import PinnedSnapshotHolder, Request, RequestReport, SnapshotPin
 from raftdoc.routing.rpc.encoding import RpcKind, decode_call, decode_response, encode_call, encode_response
 from raftdoc.statemachine.outcome import CollectionInfo, StoredDocument
 from raftdoc.transport.handshake import (
@@ -91,7 +91,7 @@ def seeds() -> list[bytes]:
         WELCOME,
         *(encode_handshake(example_value(c)) for c in HANDSHAKE_NUMBERS.values()),
     ]
-    request = Request(0, min_index=((GroupId(1), Index(2)),))
+    request = Request(0, RequestReport(), min_index=((GroupId(1), Index(2)),))
     calls = [
         (rpcs.GET, ("c", 1)),
         (
@@ -181,6 +181,6 @@ def check_call(data: bytes) -> None:
 
 def check_response(data: bytes) -> None:
     try:
-        decode_response(KINDS[sum(data[:1]) % len(KINDS)], data[1:], Request(0))
+        decode_response(KINDS[sum(data[:1]) % len(KINDS)], data[1:], Request(0, RequestReport()))
     except RaftdocError as error:
         assert isinstance(error.detail, str), vars(error)  # noqa: PT017  # An answer need not be an error.

@@ -67,7 +67,7 @@ def seen(gateway: GatewayServer, monkeypatch: pytest.MonkeyPatch) -> list[str]:
         texts.append(text)
         for doing, _can_end in gateway._in_flight.list_requests():
             if doing.operation in ("update", "aggregate"):
-                doing.request.cancel()
+                doing.request.cancellation.cancel()
         return True
 
     monkeypatch.setattr(Pattern, "matches", cancel)

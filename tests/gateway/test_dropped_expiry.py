@@ -50,6 +50,5 @@ async def test_listing_indexes_completes_an_interrupted_ttl_index_drop(world: In
 
 
 async def test_a_stale_index_listing_does_not_complete_the_drop(world: InProcessCluster) -> None:
-    request = world.request()
-    request.consistency = "stale"
+    request = world.request()._replace(consistency="stale")
     assert (await world.database("n1").list_indexes(request, "shop", "orders"), indexes_left(world)) == ([], 2)

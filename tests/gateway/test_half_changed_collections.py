@@ -61,8 +61,7 @@ async def test_no_shard_has_documents_of_a_collection_that_is_not_listed(world: 
 
 async def test_stale_collection_listing_writes_nothing(world: InProcessCluster, orders: Any) -> None:
     await drop_on_primary_shard(world)
-    request = world.request()
-    request.consistency = "stale"
+    request = world.request()._replace(consistency="stale")
     assert await world.database("n1").list_collections(request, "shop") == []
     assert await orders.find_one({"_id": 1}) is not None
 

@@ -209,9 +209,9 @@ async def test_cached_result_requires_the_original_rights_and_expires(
     shop: ShopCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def request_as(name: str) -> Any:
-        request = shop.world.request()
-        request.caller = Caller(Identity(name, "password"), Rights(name, (Grant("shop", "*", {Verb.READ: None}),)), 1)
-        return request
+        return shop.world.request()._replace(
+            caller=Caller(Identity(name, "password"), Rights(name, (Grant("shop", "*", {Verb.READ: None}),)), 1)
+        )
 
     database, paging = shop.world.database(shop.host_node_id()), Paging(10, 10_000)
     asked = PreparedRead.from_request(parse_aggregate({"pipeline": []}), make_aggregate_work).with_paging(paging)

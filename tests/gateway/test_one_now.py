@@ -18,7 +18,7 @@ from raftdoc.api.server import HttpServer
 from raftdoc.api.settings import HttpSettings
 from raftdoc.database.rpcs import GET
 from raftdoc.node.node import Node
-from raftdoc.routing.requests import Request
+from raftdoc.routing.requests import Request, RequestReport
 from raftdoc.routing.rpc.encoding import decode_call, encode_call
 from raftdoc.telemetry.metrics import Registry
 from tests.database.world import InProcessCluster
@@ -94,7 +94,7 @@ async def test_all_pages_of_an_http_query_use_the_same_now(world: InProcessClust
 
 
 def test_request_time_is_forwarded_to_other_nodes() -> None:
-    call = encode_call(GET, "shop", ("orders", "a"), Request(0, now_ms=7))
+    call = encode_call(GET, "shop", ("orders", "a"), Request(0, RequestReport(), now_ms=7))
     assert decode_call(call, {GET.name: GET}, 0).request.now_ms == 7
 
 

@@ -233,7 +233,7 @@ async def test_node_without_a_replica_receives_the_read_set_of_a_join() -> None:
         read, request = parse_aggregate({"pipeline": [{"$lookup": BY_FIELDS}]}), world.request()
         read_set = QueryReadSet(database, request, "shop", "shelves", read)
         work = PreparedRead.from_request(read, make_aggregate_work)
-        answer = await database.run_query(request, "shop", "shelves", work, max_time_ms=None)
+        answer = await database.run_query(read_set.request, "shop", "shelves", work, max_time_ms=None)
         assert await read_set.compute(answer) == [("shelves", {}), ("books", {"shelf": {"$in": [1]}})]
 
 

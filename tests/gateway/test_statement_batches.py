@@ -87,7 +87,7 @@ async def test_statements_without_an_index_share_one_scan(world: InProcessCluste
     first, *rest = [UpdateSpec(filter={"row": n, "seat": n}, update={"$set": {"sold": True}}) for n in range(10)]
     request, spec = world.request(), replace(first, following=tuple(rest))
     changed = await world.database("n1").change_documents(request, "shop", "orders", spec)
-    assert (len(changed.following), request.work.costs.documents_examined) == (9, 100)
+    assert (len(changed.following), request.report.work.costs.documents_examined) == (9, 100)
 
 
 async def test_every_index_that_a_statement_reads_counts_as_used(world: InProcessCluster, orders: Any) -> None:

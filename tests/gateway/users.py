@@ -15,7 +15,7 @@ def admin_request(world: InProcessCluster) -> Request:
     database, request = world.database("n1"), world.request()
     if not database.access.is_open:
         keys = database.access.get_scram_keys("ada", "")
-        request.caller = database.access.finish_login("ada", keys, "", is_right=True)
+        request = request._replace(caller=database.access.finish_login("ada", keys, "", is_right=True))
     return request
 
 

@@ -11,11 +11,11 @@ import pytest
 from raftdoc.errors import OverBudget, Unavailable
 from raftdoc.ids import GroupId
 from raftdoc.limits import NS_PER_MS, NS_PER_S, TICK_INTERVAL_MS
-from raftdoc.node.admission import BUSY_LAG_NS_MIN, STARTS_PER_ITERATION_MAX, RequestAdmission
+from raftdoc.node.admission import BUSY_LAG_NS_MIN, STARTS_PER_ITERATION_MAX, RequestAdmission, Slot
 from raftdoc.node.lanes import USUAL_LIMIT, Lane
 from raftdoc.node.metrics import NodeMetrics
 from raftdoc.node.tenants import CpuLedger
-from raftdoc.routing.requests import Request
+from raftdoc.routing.requests import Request, RequestReport
 from raftdoc.simulation.nodes.event_loop import VirtualLoop
 from raftdoc.telemetry.metrics import Registry
 from tests.database.virtual_time import let_pass
@@ -76,13 +76,15 @@ class ModelNode:
         except Unavailable:
             return "dropped"
         finally:
-            self.admission.finish(request)
+            self.admission.finish(request.slot)
         return "completed"
 
     async def call(self, cpu_s, *, operation="update", wait_s=0, timeout_s=DEFAULT_TIMEOUT_S, states_timeout=False):
         """Send one request, and return how it ended for its caller."""
         deadline_s = timeout_s if states_timeout else max(timeout_s, DEFAULT_TIMEOUT_S)
-        request = Request(self.now_ns() + int(deadline_s * NS_PER_S), departure=self.loop.create_future())
+        request = Request(
+            self.now_ns() + int(deadline_s * NS_PER_S), RequestReport(), slot=Slot(self.loop.create_future())
+        )
         timer = self.loop.call_later(timeout_s, request.departure.cancel)
         result = await self._serve(request, operation, cpu_s, wait_s)
         timer.cancel()
@@ -239,11 +241,15 @@ def test_lagging_event_loop_starts_a_bounded_number_of_requests_per_iteration():
         await node.repeat(500, 0.5, 0, wait_s=0.1)
         node.loop.advance_time(200 * NS_PER_MS)
         node.ledger.begin_request("shop", 0)
-        requests = [Request(node.now_ns() + NS_PER_S) for _ in range(3 * STARTS_PER_ITERATION_MAX)]
+        requests = [
+            Request(node.now_ns() + NS_PER_S, RequestReport(), slot=Slot()) for _ in range(3 * STARTS_PER_ITERATION_MAX)
+        ]
         waits = [node.admission.admit(request, "update", 0) for request in requests]
         started_counts = []
         for _ in range(4):
-            started_counts.append(sum(bool(request.started_ns) for request in requests) // STARTS_PER_ITERATION_MAX)
+            started_counts.append(
+                sum(bool(request.slot.started_ns) for request in requests) // STARTS_PER_ITERATION_MAX
+            )
             await asyncio.sleep(0)
         assert started_counts == [0, 1, 2, 3]
         await asyncio.gather(*waits)

@@ -43,14 +43,14 @@ async def test_cancelled_update_stops_on_the_nodes_that_execute_it(parts: int, m
         here = next(
             id for id in world.ids if parts > 1 or world.processes[id].directory.database_replica("shop") is None
         )
-        request = world.request()
-        request.cancellation = cancellation = Cancellation()
+        cancellation = Cancellation()
+        request = world.request()._replace(cancellation=cancellation)
         send = MultiUpdate._send_chunk
 
         async def send_and_cancel(self: MultiUpdate, *arguments: Any) -> Any:
             sent = await send(self, *arguments)
             cancellation.cancel()
-            own = self._request.cancellation
+            own = self._task.request.cancellation
             assert own is not None
             async with asyncio.timeout(30):
                 while not own.is_requested:  # noqa: ASYNC110  # no event signals this condition
@@ -70,8 +70,7 @@ async def test_cancelled_update_stops_on_the_nodes_that_execute_it(parts: int, m
 async def test_cancelled_bulk_starts_no_more_chunks() -> None:
     async with InProcessCluster(1) as world:
         await create_filled_database(world, 1)
-        request = world.request()
-        request.cancellation = Cancellation()
+        request = world.request()._replace(cancellation=Cancellation())
         request.cancellation.cancel()
         items = [(f"p{n}", orjson.dumps({"_id": f"p{n}", "done": True})) for n in range(COUNT)]
         with pytest.raises(Cancelled):
@@ -82,8 +81,7 @@ async def test_cancelled_bulk_starts_no_more_chunks() -> None:
 async def test_cancelled_update_stops_searching_for_its_document() -> None:
     async with InProcessCluster(1) as world:
         await create_filled_database(world, 1)
-        request = world.request()
-        request.cancellation = Cancellation()
+        request = world.request()._replace(cancellation=Cancellation())
         request.cancellation.cancel()
         # A filter with an expression runs in a thread, in time slices.
         wanted = UpdateSpec(filter={"$expr": {"$eq": ["$done", "never"]}}, update={"$set": {"done": True}})

@@ -74,11 +74,11 @@ async def test_documents_are_written_and_read_by_their_ids(elsewhere: NonReplica
     request = elsewhere.request()
     made = await elsewhere.put("a", 1, request)
     assert made.created
-    ((group, index),) = request.indexes
+    ((group, index),) = request.report.indexes
     read = elsewhere.request()
     assert await elsewhere.get("a", read) == {"_id": "a", "n": 1}
-    assert (read.group, read.indexes[0][0], read.indexes[0][1] >= index) == (group, group, True)
-    assert read.leader in elsewhere.world.ids
+    assert (read.report.group, read.report.indexes[0][0], read.report.indexes[0][1] >= index) == (group, group, True)
+    assert read.report.leader in elsewhere.world.ids
     assert await elsewhere.get("none") is None
     with pytest.raises(PreconditionFailed):
         await elsewhere.put("a", 2, if_none_match=True)
@@ -192,8 +192,7 @@ async def test_forwarded_read_fails_over_when_the_leader_dies(elsewhere: NonRepl
 
 
 async def test_forwarded_rpc_is_not_forwarded_again(elsewhere: NonReplicaNode) -> None:
-    request = elsewhere.request()
-    request.is_forwarded = True
+    request = elsewhere.request()._replace(is_forwarded=True)
     with pytest.raises(NotHosted):
         await elsewhere.database.list_collections(request, "shop")
 
@@ -262,8 +261,7 @@ async def test_node_whose_replica_is_catching_up_forwards_requests() -> None:
         assert process.node.replicas[group].machine.applied_index == 0
         elsewhere = NonReplicaNode(world, new)
         for consistency in ("linearizable", "stale"):
-            request = world.request()
-            request.consistency = consistency
+            request = world.request()._replace(consistency=consistency)
             assert await elsewhere.get("a", request) == {"_id": "a", "n": 1}
         await elsewhere.put("b", 2)
         assert await elsewhere.get("b") == {"_id": "b", "n": 2}
@@ -297,8 +295,7 @@ async def test_new_replica_becomes_a_voter_only_after_applying_the_log(caplog: p
         )
         assert copy.machine.applied_index == 0
         for consistency in ("stale", "linearizable"):
-            request = world.request()
-            request.consistency = consistency
+            request = world.request()._replace(consistency=consistency)
             assert await NonReplicaNode(world, new).get("a", request) == {"_id": "a", "n": 1}
         copy.is_working_out = False
         process.node.schedule_replica(copy)
@@ -312,7 +309,7 @@ async def test_reads_move_away_from_a_former_leader_whose_disk_is_full(
     world, request = elsewhere.world, elsewhere.request()
     await elsewhere.put("a", 1)
     await elsewhere.get("a", request)
-    ((group, _),), full = request.indexes, request.leader
+    ((group, _),), full = request.report.indexes, request.report.leader
     assert full is not None
     world.members[full].files.capacity_bytes = 0
     known = world.processes[elsewhere.node].leaders

@@ -69,8 +69,9 @@ async def test_node_with_a_hung_disk_returns_the_token_that_the_others_stored(
         await accounts.set_user(world.request(), "ada", ada, must_exist=False)
         world.processes[hung].persister.is_stuck = volume == "log"
         world.members[hung].engine.busy_writes = sys.maxsize if volume == "state" else 0
-        request = world.request()
-        request.caller = CallerResolver(world.processes[hung].directory, world.node(hung).clock.wall_ms).node_caller()
+        request = world.request()._replace(
+            caller=CallerResolver(world.processes[hung].directory, world.node(hung).clock.wall_ms).node_caller()
+        )
         try:
             token, change = await accounts.add_token(request, "web", "ada", roles=None, expires_ms=None)
         finally:
@@ -105,9 +106,9 @@ async def test_full_disk_node_does_not_report_a_possibly_missed_token_as_invalid
         await fill_disk_of_n3(world)
         request = world.request()
         await gate.refresh_access_state(request.deadline_ns)
-        request.caller = CallerResolver(
-            world.processes[NodeId("n3")].directory, world.node("n3").clock.wall_ms
-        ).node_caller()
+        request = request._replace(
+            caller=CallerResolver(world.processes[NodeId("n3")].directory, world.node("n3").clock.wall_ms).node_caller()
+        )
         token, _ = await world.database("n3").accounts.add_token(request, "web", "ada", roles=None, expires_ms=None)
         assert token is not None
         with pytest.raises(Unavailable, match="the disk of this node is full"):

@@ -37,8 +37,7 @@ async def test_a_snapshot_is_read_after_a_thousand_snapshots_have_failed(monkeyp
         await database.create_database(world.request(), "bank", {"parts": 2})
         await database.create_collection(world.request(), "bank", "accounts", {})
         monkeypatch.setattr(coordinator.SnapshotCoordinator, "_hold_writes", fail)
-        request = world.request(timeout_ms=60_000)
-        request.consistency = "snapshot"
+        request = world.request(timeout_ms=60_000)._replace(consistency="snapshot")
         parse, make = READ_KINDS["find"]
         await database.run_query(
             request, "bank", "accounts", PreparedRead.from_request(parse({}), make), max_time_ms=None

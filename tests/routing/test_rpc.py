@@ -43,7 +43,7 @@ from raftdoc.limits import (
     NS_PER_S,
 )
 from raftdoc.node.clock import SystemClock
-from raftdoc.routing.requests import Request
+from raftdoc.routing.requests import Request, RequestReport
 from raftdoc.routing.rpc import client as rpc_client
 from raftdoc.routing.rpc import server as rpc_server
 from raftdoc.routing.rpc.attempts import RpcAttempts, should_try_next_node
@@ -67,7 +67,9 @@ def test_arrays_in_the_json_of_a_result_arrive_as_lists() -> None:
     """The gateway converts dates and similar types only in lists, so drivers got `{"$date": ...}` from some nodes."""
 
     def round_trip(kind: RpcKind[Any], result: object) -> Any:
-        return decode_response(kind, encode_response(kind, Request(0), result), Request(0))
+        return decode_response(
+            kind, encode_response(kind, Request(0, RequestReport()), result), Request(0, RequestReport())
+        )
 
     days: Any = [{"$date": "2020-01-01T00:00:00Z"}]
     info = CollectionInfo("orders", 1, 0, 0, 0, {"schema": {"properties": {"day": {"enum": days}}}})
@@ -246,8 +248,8 @@ class RpcPair:
     async def call_remote(
         self, kind: Any = COLLECTIONS, *arguments: Any, request: Request | None = None, s: float = 5
     ) -> Any:
-        request = request or Request(0)
-        request.deadline_ns = self.here.clock.now_ns() + int(s * NS_PER_S)
+        request = request or Request(0, RequestReport())
+        request = request._replace(deadline_ns=self.here.clock.now_ns() + int(s * NS_PER_S))
         operation = encode_call(kind, "shop", arguments, request)
         terms = {"is_write": kind.is_write, "is_patient": kind.is_patient, "user": request.user}
         answer = await self.caller.call(NodeId("there"), GROUP, operation, request.deadline_ns, **terms)
@@ -264,7 +266,7 @@ async def test_undecodable_rpc_fails_without_affecting_other_calls(operation: by
     deadline_ns = pair.here.clock.now_ns() + 5 * NS_PER_S
     answer = await pair.caller.call(NodeId("there"), GROUP, operation, deadline_ns, is_write=True)
     with pytest.raises(RaftdocError, match="cannot read the RPC") as raised:
-        decode_response(CHANGE_BY_FILTER, answer, Request(0))
+        decode_response(CHANGE_BY_FILTER, answer, Request(0, RequestReport()))
     assert raised.value.outcome == "not_applied"
     assert await pair.call_remote() == []
 
@@ -272,13 +274,14 @@ async def test_undecodable_rpc_fails_without_affecting_other_calls(operation: by
 @pytest.mark.parametrize(("kind", "outcome"), [(GET, "not_applied"), (CHANGE_BY_FILTER, "unknown")])
 def test_undecodable_response_gives_a_write_an_unknown_outcome(kind: RpcKind[Any], outcome: str) -> None:
     with pytest.raises(RaftdocError, match="cannot read the answer") as raised:
-        decode_response(kind, encode_response(GET, Request(0), 1), Request(0))
+        decode_response(kind, encode_response(GET, Request(0, RequestReport()), 1), Request(0, RequestReport()))
     assert raised.value.outcome == outcome
 
 
 async def test_request_options_and_response_metadata_are_carried_over_rpc() -> None:
     asked = Request(
         0,
+        RequestReport(),
         consistency="stale",
         max_staleness_ms=50,
         min_index=((GROUP, Index(9)),),
@@ -294,12 +297,22 @@ async def test_request_options_and_response_metadata_are_carried_over_rpc() -> N
             ["c", {"$oid": "x"}],
         )
         assert 0 < got.deadline_ns - SystemClock().now_ns() < 5 * NS_PER_S
-        got.group, got.leader, got.staleness_ms, got.indexes = group, NodeId("n2"), 12, ((group, Index(11)),)
+        got.report.group, got.report.leader, got.report.staleness_ms, got.report.indexes = (
+            group,
+            NodeId("n2"),
+            12,
+            ((group, Index(11)),),
+        )
         return StoredDocument(5, 6, b"{}")
 
     pair = RpcPair(perform)
     assert await pair.call_remote(GET, "c", {"$oid": "x"}, request=asked) == StoredDocument(5, 6, b"{}")
-    assert (asked.group, asked.leader, asked.staleness_ms, asked.indexes) == (GROUP, "n2", 12, ((GROUP, Index(11)),))
+    assert (asked.report.group, asked.report.leader, asked.report.staleness_ms, asked.report.indexes) == (
+        GROUP,
+        "n2",
+        12,
+        ((GROUP, Index(11)),),
+    )
 
 
 async def test_long_response_arrives_in_bounded_pieces() -> None:
@@ -373,7 +386,7 @@ async def test_the_feeds_of_one_user_leave_capacity_for_another(side: Any, monke
         await asyncio.Event().wait()
 
     def follow(user: str) -> asyncio.Future[Any]:
-        request = Request(0, caller=Caller(Identity(user, "password"), Rights(user, ()), 0))
+        request = Request(0, RequestReport(), caller=Caller(Identity(user, "password"), Rights(user, ()), 0))
         feed = FOLLOW, FeedScope(FeedScopeParameters()), FeedPosition(0), 60_000
         return asyncio.ensure_future(pair.call_remote(*feed, request=request, s=60))
 

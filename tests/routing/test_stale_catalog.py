@@ -77,6 +77,5 @@ async def test_a_stale_read_needs_no_leader_although_its_database_is_named_like_
         for id in world.ids[1:]:
             await world.kill(id)
         await world.wait_until("no node leads", lambda: world.database("n1").catalog_leader()[0] is None)
-        request = world.request()
-        request.consistency = "stale"
+        request = world.request()._replace(consistency="stale")
         await world.database("n1").check_not_restoring(request, "shop.restoring")

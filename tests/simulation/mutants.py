@@ -278,8 +278,8 @@ NODES = (
     InjectedBug(
         "a part that answers a query as of an earlier state",
         "raftdoc.database.shards.queries",
-        "own = Request(request.deadline_ns, request.consistency, ",
-        'own = Request(request.deadline_ns, "stale", ',
+        "RequestReport(), request.consistency, ",
+        'RequestReport(), "stale", ',
         test="database/shards/test_shards.py::test_a_query_waits_for_a_shard_that_lags_on_its_node",
     ),
     InjectedBug(

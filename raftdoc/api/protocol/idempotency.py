@@ -31,8 +31,10 @@ def attach_idempotency_key(call: Call, retention_ms: int) -> None:
     if key is not None:
         fingerprint = begin_fingerprint(call)
         fingerprint.update(call.body)
-        call.request.idempotency = Idempotency(key, fingerprint.digest(), retention_ms, owner=call.request.key_owner)
-        call.request.is_key_fresh = is_key_fresh(call.fields)
+        call.request = call.request._replace(
+            idempotency=Idempotency(key, fingerprint.digest(), retention_ms, owner=call.request.key_owner),
+            is_key_fresh=is_key_fresh(call.fields),
+        )
 
 
 def exclude_from_fingerprint(call: Call, body: dict[str, Any], secret: str) -> None:
@@ -44,4 +46,4 @@ def exclude_from_fingerprint(call: Call, body: dict[str, Any], secret: str) -> N
     if key is not None and secret in body:
         fingerprint = begin_fingerprint(call)
         fingerprint.update(encode_json({name: value for name, value in body.items() if name != secret}))
-        call.request.idempotency = key._replace(fingerprint=fingerprint.digest())
+        call.request = call.request._replace(idempotency=key._replace(fingerprint=fingerprint.digest()))

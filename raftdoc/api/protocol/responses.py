@@ -52,12 +52,12 @@ def format_state_headers(request: Request, renamed_at: Callable[[GroupId], Index
 
     For `rights_index`, see `Authenticator.catalog_index_of_rights`.
     """
-    indexes = request.indexes
+    indexes = request.report.indexes
     if not indexes:
         return ""
-    if request.oldest and request.oldest != indexes:
+    if request.report.oldest and request.report.oldest != indexes:
         # A group that was read more than once appears twice: with the newest state and with the oldest.
-        indexes = (*indexes, *[each for each in request.oldest if each not in indexes])
+        indexes = (*indexes, *[each for each in request.report.oldest if each not in indexes])
     group, index = indexes[-1]
     at = renamed_at(group) if len(indexes) == 1 else max(renamed_at(each) or 0 for each, _ in indexes)
     # Safety: include the catalog index of the database's last rename. Otherwise a node that has missed the rename would
@@ -65,14 +65,14 @@ def format_state_headers(request: Request, renamed_at: Callable[[GroupId], Index
     catalog = f",{CATALOG_GROUP}:{max(at or 0, rights_index)}" if at or rights_index else ""
     if len(indexes) == 1:
         fields = f"Raftdoc-Index: {group}:{index}{catalog}\r\n"
-        if request.leader is not None:
-            fields += f"Raftdoc-Leader: {request.leader}\r\n"
+        if request.report.leader is not None:
+            fields += f"Raftdoc-Leader: {request.report.leader}\r\n"
     else:
         fields = "Raftdoc-Index: " + ",".join(f"{group}:{index}" for group, index in indexes) + f"{catalog}\r\n"
-    if request.staleness_ms is not None and request.staleness_ms != UNKNOWN_AGE_MS:
-        fields += f"Raftdoc-Staleness: {request.staleness_ms}ms\r\n"
-    if request.violations is not None:
-        count, first = request.violations
+    if request.report.staleness_ms is not None and request.report.staleness_ms != UNKNOWN_AGE_MS:
+        fields += f"Raftdoc-Staleness: {request.report.staleness_ms}ms\r\n"
+    if request.report.violations is not None:
+        count, first = request.report.violations
         # Escape the message, because field names may contain any character.
         shown = _NOT_PRINTABLE.sub(lambda found: f"\\u{ord(found[0]):04x}", first)
         fields += f"Raftdoc-Violation: {shown}{f'; {count} documents break rules' if count > 1 else ''}\r\n"
@@ -96,14 +96,14 @@ def format_replay_headers(call: Call, outcome: Replayable) -> str:
         return ""
     fields = ""
     if outcome.time_ms:
-        expires_ms = (key.begun_ms or outcome.time_ms) + key.retention_ms
+        expires_ms = (call.request.report.key_begun_ms or outcome.time_ms) + key.retention_ms
         fields = f"Idempotency-Expires: {http_date(expires_ms // 1000)}\r\n"
     return fields + "Idempotency-Replayed: true\r\n" if outcome.replayed else fields
 
 
 def format_catalog_replay_headers(call: Call) -> str:
     """Return the idempotency header lines for a change of access, backup schedules or members."""
-    outcome = call.request.catalog_outcome
+    outcome = call.request.report.catalog_outcome
     return "" if outcome is None else format_replay_headers(call, outcome)
 
 

@@ -63,7 +63,7 @@ from raftdoc.errors import (
 from raftdoc.limits import BODY_DEPTH_MAX, MIB
 from raftdoc.node.tenants import HTTP_REQUEST_COST_NS, yield_to_others
 from raftdoc.routing.fingerprints import Fingerprint
-from raftdoc.routing.requests import Request
+from raftdoc.routing.requests import Request, RequestReport
 from raftdoc.statemachine.documents.update_steps import BulkMode, StepResult
 from raftdoc.statemachine.outcome import Idempotency, Outcome, StoredDocument
 from raftdoc.telemetry.tracing import Span, Tracer
@@ -169,7 +169,13 @@ class BatchRoutes:
 
         def new_request(span: Span | None = None) -> Request:
             request = call.request
-            return Request(request.deadline_ns, caller=request.caller, is_key_fresh=is_fresh, span=span or request.span)
+            return Request(
+                request.deadline_ns,
+                RequestReport(),
+                caller=request.caller,
+                is_key_fresh=is_fresh,
+                span=span or request.span,
+            )
 
         def start_single_line(number: int) -> None:
             request = new_request(results.spans.get(number))
@@ -230,12 +236,11 @@ class BatchRoutes:
         self, call: Call, database: str, reads: deque[tuple[int, BatchLine]], results: ResultLines, deadline_ns: int
     ) -> None:
         """Start the next reads, with the caller's current privileges."""
-        current, failure = Request(deadline_ns, caller=call.request.caller), None
+        call.request, failure = call.request._replace(deadline_ns=deadline_ns), None
         try:
-            await self._database.lookups.renew(current)
+            await self._database.lookups.renew(call)
         except (LoginRequired, *TRANSIENT_ERRORS) as error:
             failure = _format_error_line(error)
-        call.request.caller = current.caller
         for _ in range(LINES_STARTED_PER_YIELD):
             if not (reads and results.can_start_read):
                 return
@@ -245,7 +250,9 @@ class BatchRoutes:
                 put(failure)
             else:
                 span = results.spans.get(number, call.request.span)
-                self._start_line(Request(deadline_ns, caller=call.request.caller, span=span), database, line, put)
+                self._start_line(
+                    Request(deadline_ns, RequestReport(), caller=call.request.caller, span=span), database, line, put
+                )
 
     async def _receive_lines(self, call: Call) -> list[BatchLine]:
         """Read and parse all lines. Nothing is executed until the last line is known to be valid."""
@@ -343,8 +350,10 @@ class BatchRoutes:
     def _start_line(self, request: Request, database: str, line: BatchLine, put: Callable[[bytes], None]) -> None:
         """Start the operation of a line. `put` is called with its result, immediately or later."""
         if line.key is not None:
-            request.idempotency = Idempotency(
-                line.key, line.fingerprint, self._settings.idempotency_retention_ms, owner=request.key_owner
+            request = request._replace(
+                idempotency=Idempotency(
+                    line.key, line.fingerprint, self._settings.idempotency_retention_ms, owner=request.key_owner
+                )
             )
         try:
             begun, finish = self._start_operation(request, database, line)
@@ -503,7 +512,7 @@ def _format_document_line(id: DocumentId, document: StoredDocument | None) -> by
 
 
 def _format_write_line(request: Request, id: DocumentId, outcome: Outcome) -> bytes:
-    return _format_put_line(id, outcome, request.violations)
+    return _format_put_line(id, outcome, request.report.violations)
 
 
 def _format_put_line(id: DocumentId, outcome: Outcome, violations: tuple[int, str] | None) -> bytes:
@@ -515,7 +524,7 @@ def _format_put_line(id: DocumentId, outcome: Outcome, violations: tuple[int, st
 
 def _format_item_line(request: Request, collection: str, item: BulkItem, bulk: BulkResult[StepResult]) -> bytes:
     (result,) = bulk.results
-    more = _optional_result_fields(request.violations, is_replayed=bulk.replayed)
+    more = _optional_result_fields(request.report.violations, is_replayed=bulk.replayed)
     return orjson.dumps(result_line(collection, item, result) | more)[1:]
 
 

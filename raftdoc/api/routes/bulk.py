@@ -135,7 +135,7 @@ class InsertRoutes:
         lines = NdjsonParser(
             settings, self._build_line_parser(identify), self._parser, call.request.deadline_ns, is_atomic=is_atomic
         )
-        call.request.cancellation = None if is_atomic else Cancellation()
+        call.request = call.request._replace(cancellation=None if is_atomic else Cancellation())
         items = await receive_lines(call, lines, identify, settings, self._now_ns)
         database, collection = validate_namespace(call.parameters)
         outcomes = await self._database.create_documents(call.request, database, collection, items, atomic=is_atomic)

@@ -125,7 +125,7 @@ class BulkWriteRoutes:
         media_type(call.fields, (NDJSON,))
         accepted_media(call.fields, (NDJSON,))
         identify = LineIdAssigner(call, self._ids)
-        call.request.cancellation = None if mode == BulkMode.ATOMIC else Cancellation()
+        call.request = call.request._replace(cancellation=None if mode == BulkMode.ATOMIC else Cancellation())
         items = await self._receive_items(call, mode, identify)
         database, collection = validate_namespace(call.parameters)
         bytes_max = self._settings.document_bytes_max

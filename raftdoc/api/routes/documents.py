@@ -25,6 +25,7 @@ from raftdoc.errors import InvalidId, InvalidName, NotFound
 from raftdoc.limits import PACKED_BYTES_MIN
 from raftdoc.query.updates.shapes import OPERATORS
 from raftdoc.routing.fast_path import map_result, maybe_await
+from raftdoc.routing.requests import Request
 from raftdoc.statemachine.outcome import Outcome, StoredDocument
 from raftdoc.statemachine.transactions.checks import revision_check
 
@@ -106,8 +107,8 @@ class DocumentRoutes:
         def checks_of(found: StoredDocument | None) -> list[TransactionCheck]:
             return [TransactionCheck(collection, id, revision_check(id_key(id), found.revision if found else 0))]
 
-        def read() -> Awaitable[StoredDocument | None]:
-            return maybe_await(self._database.get_document(call.request, database, collection, id))
+        def read(request: Request) -> Awaitable[StoredDocument | None]:
+            return maybe_await(self._database.get_document(request, database, collection, id))
 
         return self._build_get_response(call, await read_and_compare(self._database, call, snapshot, read, checks_of))
 

@@ -92,10 +92,10 @@ class DryRunRoutes:
         errors=(409, 410, 422),
     )
     async def compute_writes(self, call: Call) -> Reply:
-        (name, collection), database, request = validate_namespace(call.parameters), self._database, call.request
-        spec, search = await self._parser.parse(self._parse_body, call.body, request.deadline_ns)
+        (name, collection), database = validate_namespace(call.parameters), self._database
+        spec, search = await self._parser.parse(self._parse_body, call.body, call.request.deadline_ns)
         # The search and the update must see the same `$$NOW`.
-        request.now_ms = database.wall_ms()
+        call.request = request = call.request._replace(now_ms=database.wall_ms())
         plan = await database.build_update_plan(request, name, collection, spec)
         parse_search = partial(
             self._queries.parse_with_pending, partial(requests.parse_find, is_last_page=not spec.multi)

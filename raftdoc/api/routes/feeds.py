@@ -55,7 +55,7 @@ from raftdoc.document import JsonValue
 from raftdoc.errors import AccessDenied, Fatal, InvalidCursor, InvalidRequest, RaftdocError
 from raftdoc.limits import MIB, NS_PER_MS, NS_PER_S
 from raftdoc.routing.cancellation import report_cancellation
-from raftdoc.routing.requests import Request
+from raftdoc.routing.requests import Request, RequestReport
 from raftdoc.statemachine.changes.log import decode_transaction_tag
 from raftdoc.statemachine.documents.guards import check_size_with_grants
 
@@ -409,7 +409,7 @@ class FeedRoutes:
             deadline_ns = self._database.now_ns() + (IDLE_TOKEN_INTERVAL_MS + self._timeout_ms) * NS_PER_MS
             try:
                 call.request.check_not_cancelled()
-                request = Request(deadline_ns, caller=await self._recheck_privileges(call, feed))
+                request = Request(deadline_ns, RequestReport(), caller=await self._recheck_privileges(call, feed))
                 work = self._wait_for_batch(request, feed, since, wait_ms)
                 result = await report_cancellation(
                     self._await_batch_unless_stopping(work), lambda: call.request.is_cancelled
@@ -446,9 +446,9 @@ class FeedRoutes:
         Raises:
             LoginRequired, AccessDenied: the reader may no longer follow this feed.
         """
-        current = Request(self._database.now_ns() + self._timeout_ms * NS_PER_MS, caller=call.request.caller)
-        await self._database.lookups.renew(current)
-        caller = call.request.caller = current.caller
+        call.request = call.request._replace(deadline_ns=self._database.now_ns() + self._timeout_ms * NS_PER_MS)
+        await self._database.lookups.renew(call)
+        caller = call.request.caller
         if caller is not None:
             check_rights(caller, call.route, call.parameters)
         if TokenHolder.for_reader(feed.database, self._row_filter(call, *call.parameters)) != feed.holder:

@@ -252,7 +252,7 @@ class FileRoutes:
     )
     async def put_file(self, call: Call) -> Reply:
         database, name = validate_database_name(call.parameters[0]), call.parameters[1]
-        call.request.cancellation = Cancellation()
+        call.request = call.request._replace(cancellation=Cancellation())
         reject_trailing_digests(call.message.header.fields)
         wanted = parse_digests(_read_file_headers(call))
         packed = sha256() if wanted and b"content-encoding" in call.fields else None
@@ -268,6 +268,7 @@ class FileRoutes:
             check=partial(_verify_digests, wanted, packed),
             identify=self._idempotency_factory(call),
             check_awaited=partial(self._check_not_abandoned, call, call.request.deadline_ns),
+            owner=call,
         )
         assert written.file is not None, name
         fields = f"ETag: {_format_etag(written.file)}\r\n{format_replay_headers(call, written)}"
@@ -343,9 +344,9 @@ class FileRoutes:
         patience_ns = call.request.deadline_ns - call.started_ns
         pieces = read_body_chunks(call, bytes_max, now_ns, note_packed=None if packed is None else packed.update)
         while True:
-            call.request.deadline_ns = now_ns() + patience_ns
+            call.request = call.request._replace(deadline_ns=now_ns() + patience_ns)
             piece = await anext(pieces, None)
-            call.request.deadline_ns = now_ns() + patience_ns
+            call.request = call.request._replace(deadline_ns=now_ns() + patience_ns)
             call.request.check_not_cancelled()
             if piece is None:
                 return
@@ -364,15 +365,14 @@ class FileRoutes:
         key = idempotency_key(call.fields)
         if key is None:
             return None
-        call.request.is_key_fresh = is_key_fresh(call.fields)
+        call.request = call.request._replace(is_key_fresh=is_key_fresh(call.fields))
 
         def build_idempotency(sha256: bytes) -> Idempotency:
             fingerprint = begin_fingerprint(call)
             fingerprint.update(sha256)
-            call.request.idempotency = Idempotency(
-                key, fingerprint.digest(), self._retention_ms, owner=call.request.key_owner
-            )
-            return call.request.idempotency
+            idempotency = Idempotency(key, fingerprint.digest(), self._retention_ms, owner=call.request.key_owner)
+            call.request = call.request._replace(idempotency=idempotency)
+            return idempotency
 
         return build_idempotency
 

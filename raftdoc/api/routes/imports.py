@@ -162,13 +162,12 @@ class ImportRoutes:
             self._owners.remove(owner)
 
     async def _import_file(self, call: Call, database: str, collection: str) -> Response:
-        request, settings = call.request, self._settings
+        settings = self._settings
         is_upsert = read_flag(call.query, "upsert", default=False)
         is_dry_run = read_flag(call.query, "dry_run", default=False)
         # The size of the body says little about the work, because the file may be compressed.
-        request.extend_timeout_for_size(settings.bulk_bytes_max)
-        request.cancellation = Cancellation()
-        await self._database.bind_to_database(request.subrequest(), database)
+        call.request = call.request.extended_for_size(settings.bulk_bytes_max)._replace(cancellation=Cancellation())
+        await self._database.bind_to_database(call.request, database)
         output = io.BytesIO(await self._parse_file(call, is_dry_run=is_dry_run))
         summary = output.readline()
         _raise_if_unreadable(summary)
@@ -176,13 +175,13 @@ class ImportRoutes:
             return Response(200, JSON_HEADER, summary)
         rows = await self._read_rows(call, output, is_upsert=is_upsert)
         # Safety: the rights may have changed during the upload, or during the wait for the parser.
-        await self._database.lookups.renew(request)
-        if request.caller is not None:
-            check_rights(request.caller, call.route, call.parameters)
+        await self._database.lookups.renew(call)
+        if call.request.caller is not None:
+            check_rights(call.request.caller, call.route, call.parameters)
         await self._check_id_types(call, rows)
         items = [row.item for row in rows]
         bulk = await self._database.write_bulk(
-            request, database, collection, items, mode=BulkMode.UNORDERED, bytes_max=settings.document_bytes_max
+            call.request, database, collection, items, mode=BulkMode.UNORDERED, bytes_max=settings.document_bytes_max
         )
         body = orjson.loads(summary) | await _count_results(collection, rows, bulk.results)
         headers = JSON_HEADER + format_replay_headers(call, bulk)
@@ -221,7 +220,7 @@ class ImportRoutes:
 
     async def _read_rows(self, call: Call, output: io.BytesIO, *, is_upsert: bool) -> list[_Row]:
         """Return the documents in the child's output, and set the idempotency key of the request."""
-        request, settings = call.request, self._settings
+        settings = self._settings
         identify, fingerprint, slices = LineIdAssigner(call, self._ids), begin_fingerprint(call), TimeSlicer()
         parse = partial(parse_document, bytes_max=settings.document_bytes_max)
         rows: list[_Row] = []
@@ -230,7 +229,7 @@ class ImportRoutes:
             # Safety: hash the documents, not the file. If a node of another release reads the file differently, the
             # retry must be rejected instead of continuing with other documents.
             fingerprint.update(text)
-            parsed = await self._parser.parse(parse, text, request.deadline_ns)
+            parsed = await self._parser.parse(parse, text, call.request.deadline_ns)
             id_, body = identify(parsed, len(rows))
             step = insert_step(id_, body)
             if is_upsert and parsed.id is not None:
@@ -240,8 +239,10 @@ class ImportRoutes:
                 await slices.start_next_slice()
         if (key := idempotency_key(call.fields)) is not None:
             retention_ms = settings.idempotency_retention_ms
-            request.idempotency = Idempotency(key, fingerprint.digest(), retention_ms, owner=request.key_owner)
-            request.is_key_fresh = is_key_fresh(call.fields)
+            call.request = call.request._replace(
+                idempotency=Idempotency(key, fingerprint.digest(), retention_ms, owner=call.request.key_owner),
+                is_key_fresh=is_key_fresh(call.fields),
+            )
         return rows
 
     async def _check_id_types(self, call: Call, rows: Sequence[_Row]) -> None:

@@ -42,6 +42,7 @@ from raftdoc.database.live.queries import NamedQueries, parse_known_tags, parse_
 from raftdoc.database.live.streams import LiveState
 from raftdoc.errors import Fatal, RaftdocError
 from raftdoc.limits import BODY_DEPTH_MAX, KIB, LIVE_QUERIES_MAX, QUERY_PARSED_AT_ONCE_BYTES_MAX
+from raftdoc.routing.cancellation import Cancellation
 
 PIECE_BYTES: Final = 64 * KIB
 """A state is written in pieces of about this size, so a slow client holds no copy of a result that streams share."""
@@ -111,7 +112,9 @@ class LiveRoutes:
         ),
     )
     async def follow_queries(self, call: Call) -> Reply:
-        database, request = validate_database_name(call.parameters[0]), call.request
+        # The stream keeps the request, so it needs the cancellation before an administrator uses it.
+        call.request = request = call.request._replace(cancellation=call.request.cancellation or Cancellation())
+        database = validate_database_name(call.parameters[0])
         queries, tags = await self._parser.parse(
             _parse_body, call.body, request.deadline_ns, at_once_bytes=QUERY_PARSED_AT_ONCE_BYTES_MAX
         )
@@ -121,11 +124,11 @@ class LiveRoutes:
             async with aclosing(states):
                 while (only := await anext(states)) is None:
                     continue
-            request.indexes = only.snapshot
+            request.report.indexes = only.snapshot
             return StreamedResponse(200, JSON_HEADER, _stream_pieces(_format_state(only)))
         # Wait for the first state, so that a missing database or leader gets an error status.
         first = await anext(states)
-        request.indexes = () if first is None else first.snapshot
+        request.report.indexes = () if first is None else first.snapshot
         return StreamedResponse(200, EVENT_STREAM_HEADERS, _stream_events(call, first, states))
 
 

@@ -292,8 +292,10 @@ async def receive_lines(
         fingerprint.update(b"ids in the order of the lines")
     key = idempotency_key(call.fields)
     if key is not None:
-        call.request.idempotency = Idempotency(
-            key, fingerprint.digest(), settings.idempotency_retention_ms, owner=call.request.key_owner
+        call.request = call.request._replace(
+            idempotency=Idempotency(
+                key, fingerprint.digest(), settings.idempotency_retention_ms, owner=call.request.key_owner
+            ),
+            is_key_fresh=is_key_fresh(call.fields),
         )
-        call.request.is_key_fresh = is_key_fresh(call.fields)
     return items

@@ -93,13 +93,14 @@ from raftdoc.query.plans.position_token import decode_position
 from raftdoc.query.reads import answers, requests
 from raftdoc.query.reads.answers import FindResult, ReadStats, ValuesResult
 from raftdoc.query.reads.find import FindQuery
-from raftdoc.query.reads.paging import NO_LIMIT, Paging
+from raftdoc.query.reads.paging import NO_LIMIT, PageBookmark, Paging
 from raftdoc.query.reads.prepared import PreparedRead, needs_default_collation
 from raftdoc.query.reads.requests import AggregateQuery, ReadRequest
 from raftdoc.query.reads.selection import Selection
 from raftdoc.read_sets.dependencies import derive_read_set, uses_synonyms
 from raftdoc.routing.cancellation import Cancellation, report_cancellation
 from raftdoc.routing.fast_path import MaybeAwaitable, map_result
+from raftdoc.routing.requests import Request
 from raftdoc.statemachine.transactions.checks import unchanged_check
 
 JsonObject: TypeAlias = dict[str, Any]
@@ -407,7 +408,7 @@ class QueryRoutes:
         request = await self._parse_request(call, requests.parse_explain)
         answer = await self._run_query(call, request, answers.make_explain_work)
         disclosure = ReadSources.from_request(call.request, *call.parameters).disclosure(call.request.caller)
-        members = answer.members | describe_scatter(call.request.scatter, call.parameters[1], request.body)
+        members = answer.members | describe_scatter(call.request.report.scatter, call.parameters[1], request.body)
         return self._build_values_response(call, answer._replace(members=redact(members, disclosure)))
 
     @POST(
@@ -517,15 +518,22 @@ class QueryRoutes:
 
     async def _iter_stored_pages(self, call: Call, first: FindResult) -> AsyncGenerator[Sequence[bytes], None]:
         """Yield the pages of a stored result. Each page gets the full timeout, however slowly the client reads."""
-        request, span_ns = call.request, call.request.deadline_ns - call.started_ns
-        async with aclosing(self._database.results.iter_pages(request, first)) as pages:
-            while (page := await report_cancellation(anext(pages, None), lambda: request.is_cancelled)) is not None:
+        results, page, span_ns = self._database.results, first, call.request.deadline_ns - call.started_ns
+        try:
+            while True:
                 call.is_resting = True
-                yield page
+                yield page.documents
                 call.is_resting = False
                 # The caller's privileges may have changed in the meantime.
-                request.deadline_ns = self._database.now_ns() + span_ns
-                await self._database.lookups.renew(request)
+                call.request = call.request._replace(deadline_ns=self._database.now_ns() + span_ns)
+                await self._database.lookups.renew(call)
+                if not isinstance(page.rest, PageBookmark):
+                    return
+                call.request.check_not_cancelled()
+                reading = results.read_page(call.request.subrequest(), page.rest, STREAMING_PAGE_SIZE)
+                page = await report_cancellation(reading, lambda: call.request.is_cancelled)
+        finally:
+            results.close(first.rest)
 
     async def _run_writing_pipeline(
         self, call: Call, request: ReadRequest[AggregateQuery], output: OutputStage
@@ -541,7 +549,7 @@ class QueryRoutes:
         # From here on the call is a write, and diagnostics and the audit log treat it as one.
         call.route = replace(call.route, is_write=True, is_change=True, needs=READ_WRITE)
         call.to = f"{output.database}.{output.collection}"
-        call.request.cancellation = Cancellation()
+        call.request = call.request._replace(cancellation=Cancellation())
         if self._audit is not None and self._audit.should_audit(READ_WRITE, is_change=True):
             self._audit.check_writable()
         outputs, bytes_max = self._database.outputs, self._bytes_max
@@ -549,10 +557,11 @@ class QueryRoutes:
         stats = ReadStats(0, 0, None)
         if call.request.consistency == "stale":
             # Safety: never read stale data here, because old documents would overwrite acknowledged writes.
-            call.request.consistency, call.request.max_staleness_ms = "linearizable", None
+            call.request = call.request._replace(consistency="linearizable", max_staleness_ms=None)
 
-        async def run_pipeline() -> FindResult:
+        async def run_pipeline(writing: Request) -> FindResult:
             nonlocal stats
+            call.request = writing
             answer = await self._run_query(call, request, answers.make_aggregate_work, STREAMING_PAGE_SIZE)
             stats = answer.stats
             # The write continues even if the client disconnects.
@@ -597,7 +606,7 @@ class QueryRoutes:
         query = requests.with_page_bytes(request.query, self._database.page_bytes_max)
         begin = Continuation() if request.cursor is None else self._open_cursor(scope, request.cursor)
         now_ms = (begin.now_ms or call.request.now_ms or self._database.wall_ms()) if _uses_now(request) else None
-        call.request.now_ms = now_ms
+        call.request = call.request._replace(now_ms=now_ms)
         page = await self._fetch_page(call, request, query, begin, query.limit)
         return page, self._seal_cursor(scope, page, now_ms)
 
@@ -650,7 +659,7 @@ class QueryRoutes:
             try:
                 call.request.check_not_cancelled()
                 # The caller's privileges may have changed in the meantime.
-                await self._database.lookups.renew(call.request)
+                await self._database.lookups.renew(call)
                 following = self._fetch_page(call, request, query, Continuation.from_page(page), query.limit - count)
                 page = await report_cancellation(following, lambda: call.request.is_cancelled)
             except Fatal:
@@ -731,7 +740,9 @@ class QueryRoutes:
         if request.body.get("max_docs_examined") is not None and not _can_see_stats(call):
             detail = f"you may read some documents of {collection} only, and max_docs_examined would tell of the others"
             raise AccessDenied(detail)
-        asked, call.request.at = PreparedRead.from_request(request, work), request.at
+        asked = PreparedRead.from_request(request, work)
+        if request.at:
+            call.request = call.request._replace(at=request.at)
         is_of_transaction = _is_transaction_read(call)
         is_first = request.cursor is None and call.read_set is None
         preference = PREFERS_SNAPSHOT.search(call.message.header.fields.get(b"prefer", b""))
@@ -742,24 +753,22 @@ class QueryRoutes:
             call.read_projection = find_read_projection(request)
         # Safety: in a transaction, do not expand views or apply default collations. The client could not tell which of
         # its pending writes underlie a view, or match under a collation.
-        run = partial(
+        query = partial(
             self._database.run_as_given if is_of_transaction else self._database.run_query,
-            call.request,
-            validate_database_name(database),
-            validate_collection_name(collection),
-            asked if paging is None else asked.with_paging(paging),
+            database=validate_database_name(database),
+            collection=validate_collection_name(collection),
+            work=asked if paging is None else asked.with_paging(paging),
             max_time_ms=request.max_time_ms,
         )
-        if tells_read_set:
-            run = partial(self._run_with_read_set, call, request, run)
+        run = partial(self._run_with_read_set, call, request, query) if tells_read_set else query
         # Safety: a default collation could match more documents than the filter that is compared.
         is_comparable = is_of_transaction or not needs_default_collation(request.kind, request.body)
         if preference is None or request.at or not is_comparable:
-            return run()
+            return run(call.request)
         return self._run_and_compare(call, request, run, preference[1])
 
     async def _run_and_compare(
-        self, call: Call, request: ReadRequest[Any], run: Callable[[], Awaitable[T]], snapshot: bytes | None
+        self, call: Call, request: ReadRequest[Any], run: Callable[[Request], Awaitable[T]], snapshot: bytes | None
     ) -> T:
         def checks_of(_: object) -> list[TransactionCheck] | None:
             # Use the wide read set, because it must also cover the pages that the client has not read yet.
@@ -773,10 +782,12 @@ class QueryRoutes:
         await self._database.transaction_snapshots.enable_change_log(call.request, call.parameters[0])
         return await read_and_compare(self._database, call, snapshot, run, checks_of)
 
-    async def _run_with_read_set(self, call: Call, request: ReadRequest[Any], run: Callable[[], Awaitable[T]]) -> T:
+    async def _run_with_read_set(
+        self, call: Call, request: ReadRequest[Any], run: Callable[[Request], Awaitable[T]], reading: Request
+    ) -> T:
         database, collection = validate_namespace(call.parameters)
-        read_set = QueryReadSet(self._database, call.request, database, collection, request)
-        answer = await run()
+        read_set = QueryReadSet(self._database, reading, database, collection, request)
+        answer = await run(read_set.request)
         call.read_set = await read_set.compute(answer, request.query.limit if request.kind == "find" else None)
         return answer
 

@@ -16,6 +16,7 @@ from raftdoc.database.statements.commits import TransactionCheck
 from raftdoc.database.transaction_snapshots import Snapshot
 from raftdoc.errors import NotFound
 from raftdoc.ids import CATALOG_GROUP
+from raftdoc.routing.requests import Request
 
 T = TypeVar("T")
 
@@ -38,7 +39,7 @@ async def read_and_compare(
     database: Database,
     call: Call,
     token: bytes | None,
-    read: Callable[[], Awaitable[T]],
+    read: Callable[[Request], Awaitable[T]],
     checks_of: Callable[[T | None], list[TransactionCheck] | None],
 ) -> T:
     """Run a read, and set its `Raftdoc-Snapshot` header. Without a `token`, it is the first read of a transaction.
@@ -46,7 +47,7 @@ async def read_and_compare(
     `checks_of` describes a result, which is None for a missing collection. It returns None if it cannot.
     """
     name, snapshots = call.parameters[0], database.transaction_snapshots
-    call.request.is_validated = True
+    call.request = call.request._replace(is_validated=True)
     known = None if token is None else parse_snapshot("snapshot", token)
     if token is None:
         known = await snapshots.take_from_local_shards(call.request, name) or None
@@ -69,7 +70,7 @@ async def read_and_compare(
         call.snapshot_header = f"Raftdoc-Snapshot: {verdict or 'none'}\r\n"
 
     try:
-        result = await read()
+        result = await read(call.request)
     except NotFound as error:
         if error.what == "collection":
             report(None)

@@ -200,7 +200,7 @@ class TransactionRoutes:
             )
         ):
             raise Conflict("no snapshot is known in which all checks hold")
-        call.request.indexes = at
+        call.request.report.indexes = at
         rights_index = self._database.access.catalog_index_of_rights(call.request.caller)
         return json_response({"at": format_snapshot(at, rights_index)})
 

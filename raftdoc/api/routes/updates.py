@@ -186,7 +186,7 @@ class UpdateRoutes:
 
     def _change_documents(self, call: Call, spec: UpdateSpec, finish: Any) -> HandlerResult:
         database, collection = validate_namespace(call.parameters)
-        call.request.cancellation = Cancellation()
+        call.request = call.request._replace(cancellation=Cancellation())
         return map_result(self._database.change_documents(call.request, database, collection, spec), finish, call)
 
     def _new_id(self, call: Call) -> DocumentId:

@@ -41,7 +41,7 @@ class InFlightRequest(NamedTuple):
 
     def describe(self, node: NodeId, started_ms: int) -> dict[str, Any]:
         """Return an unredacted record of the request. The costs are null until it has read something on this node."""
-        caller, work = self.request.caller, self.request.work
+        caller, work = self.request.caller, self.request.report.work
         costs = None if work is None else work.costs
         joined_count = 0 if work is None else work.joined_count
         return {

@@ -139,8 +139,8 @@ class ClusterHealth:
         for group in groups:
             if group.database is not None and group.part is not None:
                 databases[group.database].append(group)
-        sampling, found = request.subrequest(), []
-        sampling.deadline_ns = min(request.deadline_ns, self._node.clock.now_ns() + SAMPLING_NS_MAX)
+        deadline_ns = min(request.deadline_ns, self._node.clock.now_ns() + SAMPLING_NS_MAX)
+        sampling, found = request.subrequest()._replace(deadline_ns=deadline_ns), []
         for name, shards in databases.items():
             loads = {each.id: load for each in shards if (load := self._node.loads.group_load(each.id)) is not None}
             if len(loads) == len(shards) and (uneven := find_uneven_shard(shards, loads)):

@@ -65,7 +65,7 @@ class DiagnosticsFanOut:
     ) -> NodeReplies:
         """Query the given nodes about a topic, concurrently. With `is_long`, only the request's deadline applies."""
         deadline_ns = min(request.deadline_ns, self._clock.now_ns() + RESPONSE_TIMEOUT_MS * NS_PER_MS)
-        subrequest = request if is_long else replace(request, deadline_ns=deadline_ns)
+        subrequest = request if is_long else request.fork()._replace(deadline_ns=deadline_ns)
         calls = [self._query_node(node, subrequest, topic, arguments) for node in nodes]
         answers, unreachable = {}, []
         for node, answer in zip(nodes, await asyncio.gather(*calls, return_exceptions=True), strict=True):
@@ -79,7 +79,7 @@ class DiagnosticsFanOut:
 
     async def _query_node(self, node: NodeId, request: Request, topic: str, arguments: tuple[Any, ...]) -> Any:
         try:
-            return await self._dispatcher.dispatch_to_node(node, DIAGNOSE, replace(request), topic, arguments)
+            return await self._dispatcher.dispatch_to_node(node, DIAGNOSE, request.fork(), topic, arguments)
         except NoLeader:
             if request.caller is None or topic not in self.topics or not self.topics[topic].is_same_for_all:
                 raise
@@ -87,7 +87,9 @@ class DiagnosticsFanOut:
         # still be able to report on its disk. This node has already authorized the caller, so it retries with the
         # cluster's own identity.
         own = replace(request.caller, identity=Identity(CLUSTER_USER, "secret"), number=0)
-        return await self._dispatcher.dispatch_to_node(node, DIAGNOSE, replace(request, caller=own), topic, arguments)
+        return await self._dispatcher.dispatch_to_node(
+            node, DIAGNOSE, request.fork()._replace(caller=own), topic, arguments
+        )
 
     async def diagnose_locally(self, request: Request, topic: str, arguments: list[Any]) -> Any:
         """Answer a diagnostics query about this node.

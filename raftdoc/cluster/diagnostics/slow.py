@@ -89,10 +89,10 @@ class SlowLog:
         if query is not None and len(encode_json(query)) > QUERY_BYTES_MAX:
             query = None
         slow = self.build_entry(doing, took_ns, query, has_succeeded=status < HTTPStatus.BAD_REQUEST)
-        work = doing.request.work
+        work = doing.request.report.work
         plan = None if work is None or work.costs is None else work.costs.plan
         slow.record.update(status=status, request_id=request_id, plan=None if plan is None else plan.describe())
-        slow.record.update(describe_scatter(doing.request.scatter, doing.collection, query))
+        slow.record.update(describe_scatter(doing.request.report.scatter, doing.collection, query))
         if trace_id is not None:
             slow.record["trace_id"] = trace_id
         self._estimate_scan(slow.record["plan"], doing)
@@ -127,7 +127,7 @@ class SlowLog:
         if plan is None or plan["access"] != "scan" or plan["estimated_keys"] or doing.database is None:
             return
         machine = primary_machine(self._directory, doing.database)
-        name = doing.collection if doing.request.last_read is None else doing.request.last_read[0]
+        name = doing.collection if doing.request.report.last_read is None else doing.request.report.last_read[0]
         if machine is not None and name is not None and machine.has_collection(name):
             plan["estimated_keys"] = machine.collection(name).document_count
 

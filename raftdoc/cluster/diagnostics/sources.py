@@ -31,9 +31,9 @@ class ReadSources(NamedTuple):
     @classmethod
     def from_request(cls, request: Request, database: str | None, collection: str | None) -> ReadSources:
         """Return the sources of the request's most recent query. Its plan and costs depend only on these."""
-        if request.last_read is None:
+        if request.report.last_read is None:
             return cls(database, collection, frozenset())
-        source, pipeline = request.last_read
+        source, pipeline = request.report.last_read
         return cls(database, collection, frozenset([source, *iter_joined_collections(pipeline or [])]))
 
     def with_query(

@@ -42,9 +42,9 @@ class RestoreService:
             if takes_over:
                 # One log entry can hold the notes of two attempts, so the entry's index alone does not order them.
                 position = make_revision(Index(noted.entry_index), noted.data)
-                request.attempt = None
-                await self._write_to_groups(request, database, commands.set_fence(attempt, noted.time_ms, position))
-                request.attempt = attempt
+                fence = commands.set_fence(attempt, noted.time_ms, position)
+                await self._write_to_groups(request._replace(attempt=None), database, fence)
+                request = request._replace(attempt=attempt)
             if above is not None:
                 await self._write_to_groups(request, database, commands.begin_restore(above))
         except RaftdocError as error:

@@ -10,7 +10,6 @@ key, continues after a rejected item.
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
-from dataclasses import replace
 from functools import partial
 from typing import Final
 
@@ -92,7 +91,7 @@ class CrossShardBulks:
         for position, chunk in enumerate(chunks):
             key, left, number = chunk_key(request.idempotency, position, whole), chunk, 0
             while left:
-                subrequest = replace(request, idempotency=key, indexes=(), violations=None)
+                subrequest = request.fork()._replace(idempotency=key)
                 try:
                     request.check_not_cancelled()
                     send = partial(self._write_chunk, subrequest, bulk, left)
@@ -104,7 +103,7 @@ class CrossShardBulks:
                         error, len(left) if mode.is_ordered else len(items) - len(results)
                     )
                     return BulkResult(results + failed, False, time_ms)
-                request.merge_metadata(subrequest)
+                request.report.merge(subrequest.report)
                 step_results = decode_results(outcome.data["results"])
                 done = count_steps_before_deferral(step_results)
                 results += step_results[:done]

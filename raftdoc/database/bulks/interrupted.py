@@ -8,7 +8,6 @@ bulk with a derived key.
 from __future__ import annotations
 
 from collections.abc import Awaitable, Sequence
-from dataclasses import replace
 from functools import partial
 from typing import Any, Final
 
@@ -64,18 +63,18 @@ class SplitAwareBulks:
 
     def write(self, request: Request, bulk: Bulk[Any, R]) -> Awaitable[BulkResult[R]]:
         """Write the items and return their results: see `GroupBulks.write`."""
-        return self._write_items(bulk, request, range(len(bulk.items)))
+        return self._write_items(request, bulk.database, bulk, range(len(bulk.items)))
 
     async def _replay_decision(self, request: Request, bulk: OperationBulk) -> BulkResult[StepResult]:
         """Have the primary shard replay its decision about an atomic bulk."""
         record = await self._placements.fetch_record(bulk.database, deadline_ns=request.deadline_ns)
         return await self._write_to_group(bulk, request, record.group)
 
-    async def _write_items(self, bulk: Bulk[Any, R], request: Request, lines: Sequence[int]) -> BulkResult[R]:
-        known = await self._placements.fetch_record(bulk.database, deadline_ns=request.deadline_ns)
-        done, earlier = await self._predecessors.run_write(
-            request, bulk.database, partial(self._attempt_write, bulk, request, lines)
-        )
+    async def _write_items(
+        self, request: Request, database: str, bulk: Bulk[Any, R], lines: Sequence[int]
+    ) -> BulkResult[R]:
+        known = await self._placements.fetch_record(database, deadline_ns=request.deadline_ns)
+        done, earlier = await self._predecessors.run_write(request, database, partial(self._attempt_write, bulk, lines))
         codes = (
             PRIMARY_INTERRUPTED_CODES
             if (not known.parts if earlier is None else earlier.is_on_primary)
@@ -109,9 +108,9 @@ class SplitAwareBulks:
 
         Only the idempotency records of the retired shards show which items were applied before the split.
         """
-        violations = request.violations
-        done = await self._retries.repeat(request, bulk.database, partial(self._write_items, bulk, request, lines))
-        request.violations = request.violations or violations
+        violations = request.report.violations
+        done = await self._retries.run(self._write_items, request, bulk.database, bulk, lines)
+        request.report.violations = request.report.violations or violations
         return done._replace(replayed=done.replayed and first.replayed)
 
     async def _write_remainder(
@@ -126,14 +125,14 @@ class SplitAwareBulks:
                 key=remainder_key(key.key, earlier.layout),
                 fingerprint=digest[:USER_HASH_OFFSET] + key.fingerprint[USER_HASH_OFFSET:],
             )
-        step = replace(request, idempotency=key, indexes=(), violations=None)
+        step = request.fork()._replace(idempotency=key)
         try:
-            return await self._retries.repeat(step, bulk.database, partial(self._write_items, bulk, step, lines))
+            return await self._retries.run(self._write_items, step, bulk.database, bulk, lines)
         finally:
-            request.merge_metadata(step)
+            request.report.merge(step.report)
 
     async def _attempt_write(
-        self, bulk: Bulk[Any, R], request: Request, lines: Sequence[int], earlier: PreSplitAttempt | None
+        self, bulk: Bulk[Any, R], lines: Sequence[int], request: Request, earlier: PreSplitAttempt | None
     ) -> tuple[BulkResult[R], PreSplitAttempt | None]:
         """Write the items to the current shards, or to the old groups of an earlier attempt.
 
@@ -173,7 +172,7 @@ class SplitAwareBulks:
         try:
             return await self._group.write(step, bulk)
         finally:
-            request.merge_metadata(step)
+            request.report.merge(step.report)
 
     async def _divide_among_old_shards(
         self, bulk: Bulk[Any, R], request: Request, lines: Sequence[int], earlier: PreSplitAttempt

@@ -95,7 +95,8 @@ class _BulkJob:
         if self._window_factor == 1 or (key is None and not self._is_sequential):
             return await send(chunks)
         # The state machine chains the chunks by their idempotency records, so they need a key.
-        self._request.idempotency = key or self._writes.new_idempotency_key(self._request, bulk.database)
+        request = self._request
+        self._request = request._replace(idempotency=key or self._writes.new_idempotency_key(request, bulk.database))
         sizes = [sum(bulk.byte_counts(chunk)) for chunk in chunks]
         self._ahead = ChunksAhead(partial(self._send_ahead, chunks), sizes, CHUNKS_IN_FLIGHT * self._window_factor)
         try:
@@ -108,7 +109,7 @@ class _BulkJob:
             return sent
         finally:
             self._ahead.cancel()
-            self._request.idempotency = key
+            self._request = request
 
     async def _send_ahead(self, chunks: list[Sequence[Any]], position: int) -> Outcome:
         request, bulk = self._request, self._bulk

@@ -16,7 +16,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Mapping, Sequence
-from dataclasses import replace
 from functools import partial
 from graphlib import CycleError, TopologicalSorter
 from typing import Any, TypeVar
@@ -43,6 +42,7 @@ from raftdoc.statemachine.documents.update_steps import BulkMode, WriteStep
 from raftdoc.statemachine.outcome import MultiCommandRequest
 from raftdoc.statemachine.shards.bindings import IdUse, list_id_uses
 from raftdoc.statemachine.shards.service import DEFAULT_DISTRIBUTION, Distribution
+from raftdoc.telemetry.tracing import NO_SPAN
 
 T = TypeVar("T")
 
@@ -107,11 +107,11 @@ class ShardedBulks:
             if key is None or not await self._primary.is_registered_for(request, bulk.database, bulk.collection):
                 raise
         # No old shard has a record, or the bulk would have been sent there. So all of it is left for the new ones.
-        rest = replace(request, idempotency=key._replace(key=remainder_key(key.key, 0)), is_key_fresh=False)
+        rest = request.fork()._replace(idempotency=key._replace(key=remainder_key(key.key, 0)), is_key_fresh=False)
         try:
             return await bulk.run_as_operations(self._joined.write, rest)
         finally:
-            request.merge_metadata(rest)
+            request.report.merge(rest.report)
 
     async def _write_shares(
         self, request: Request, bulk: Bulk[Any, R], ids: Sequence[DocumentId], bodies: Sequence[bytes]
@@ -154,7 +154,8 @@ class ShardedBulks:
                 return await self._primary.run_following_redirects(request, database, collection, again, moved, ids=ids)
 
         async def write_traced_share(subrequest: Request, positions: Sequence[int]) -> BulkResult[R]:
-            with subrequest.trace_shard():
+            subrequest = subrequest.with_shard_span()
+            with subrequest.span or NO_SPAN:
                 return await write_share_with_retry(subrequest, positions)
 
         async def write_to_groups() -> list[tuple[Sequence[int], BulkResult[R] | RaftdocError]]:
@@ -168,20 +169,18 @@ class ShardedBulks:
             if len(ids) > 1 and mode != BulkMode.ATOMIC and not distribution.is_whole:
                 # Safety: register even a fresh key, because only the state machine knows whether one command will be
                 # enough.
-                registering = replace(request, is_key_fresh=False)
-            if record := await self._primary.register_key_for_shares(
-                registering, database, collection, whole, distribution
-            ):
-                request.idempotency = record.key_for_shares
-            subrequests = {group: request.for_shard(group) for group in pieces}
-            for subrequest in subrequests.values():
-                subrequest.routes = routes
+                registering = request._replace(is_key_fresh=False)
+            record = await self._primary.register_key_for_shares(registering, database, collection, whole, distribution)
+            share = request._replace(
+                idempotency=record.key_for_shares if record else request.idempotency, routes=routes
+            )
+            subrequests = {group: share.for_shard(group) for group in pieces}
             answers: dict[GroupId, BulkResult[R] | BaseException] = {}
             for concurrent in _plan_shard_rounds(self._directory, collection, pieces, ids, bodies):
                 acts = [write_traced_share(subrequests[group], pieces[group]) for group in concurrent]
                 answers.update(zip(concurrent, await asyncio.gather(*acts, return_exceptions=True), strict=True))
             for subrequest in subrequests.values():
-                request.merge_metadata(subrequest)
+                request.report.merge(subrequest.report)
             return list(zip(pieces.values(), _raise_if_all_failed([answers[group] for group in pieces]), strict=True))
 
         return await self._primary.run_following_redirects(request, database, collection, write_to_groups, ids=ids)

@@ -99,7 +99,7 @@ class DocumentSizeEstimator:
 
     def _brief_request(self, request: Request) -> Request:
         """Return a request for a stale read that leaves most of the time to the write."""
-        subrequest, now_ns = self._dispatcher.internal_subrequest(request), self._reads.now_ns()
-        subrequest.deadline_ns = now_ns + min(WAIT_NS_MAX, (request.deadline_ns - now_ns) // 2)
-        subrequest.consistency, subrequest.asks_once = "stale", True
-        return subrequest
+        now_ns = self._reads.now_ns()
+        deadline_ns = now_ns + min(WAIT_NS_MAX, (request.deadline_ns - now_ns) // 2)
+        own = self._dispatcher.internal_subrequest(request)
+        return own._replace(deadline_ns=deadline_ns, consistency="stale", asks_once=True)

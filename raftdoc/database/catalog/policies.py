@@ -8,7 +8,7 @@ from raftdoc.errors import InvalidRequest, NotFound
 from raftdoc.ids import CATALOG_GROUP, GroupId
 from raftdoc.placement import NO_POLICY, PlacementPolicy, PolicyChange, check_policy, explain_unmet_policy
 from raftdoc.routing.outcomes import check_outcome, mark_errors_applied
-from raftdoc.routing.requests import Request
+from raftdoc.routing.requests import Request, RequestReport
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.outcome import Outcome
 
@@ -69,7 +69,10 @@ class PlacementPolicies:
     async def _write(self, request: Request, group: GroupId, change: PolicyChange) -> Outcome:
         command = commands.change_policy(group, change, idempotency=request.idempotency)
         # `request` may be bound to a database, and the router would then reject a write to the catalog's group.
-        sender, has_key = Request(request.deadline_ns, caller=request.caller), request.idempotency is not None
+        sender, has_key = (
+            Request(request.deadline_ns, RequestReport(), caller=request.caller),
+            request.idempotency is not None,
+        )
         outcome = await self._router.write(CATALOG_GROUP, command, request.deadline_ns, has_key=has_key, request=sender)
-        request.merge_outcome_index(CATALOG_GROUP, outcome)
+        request.report.merge_outcome_index(CATALOG_GROUP, outcome)
         return outcome

@@ -111,7 +111,9 @@ class DatabaseRenamer:
         read = self._dispatcher.internal_request(deadline_ns)
         await self._dispatcher.dispatch_to_group(group, COLLECTIONS, read, name)
         return await self._status.wait_for_nodes(
-            lambda: tuple(node for node in self._find_lagging_replicas(group, index) if read.leader in (None, node)),
+            lambda: tuple(
+                node for node in self._find_lagging_replicas(group, index) if read.report.leader in (None, node)
+            ),
             deadline_ns,
         )
 

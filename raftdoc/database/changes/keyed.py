@@ -123,7 +123,7 @@ class KeyedFeeds:
         if since[0].position < entry_end_position(aligned) or any(watermarks):
             return None
         scope = scope.for_shards(len(record.parts), extract_watermarks(token) if own.watermark else ())
-        request.asks_once, wait_ms = True, max(0, until_ns - self._now_ns()) // NS_PER_MS
+        request, wait_ms = request._replace(asks_once=True), max(0, until_ns - self._now_ns()) // NS_PER_MS
         try:
             found = await self._dispatcher.dispatch_to_group(
                 record.parts[number - 1], FOLLOW_ALIGNED, request, record.name, scope, own, wait_ms, aligned

@@ -6,8 +6,6 @@ stores its idempotency key, and is then propagated to the other shards.
 
 from __future__ import annotations
 
-from dataclasses import replace
-
 from raftdoc.cluster.services import NodeServices
 from raftdoc.database.descriptions import DESCRIPTION_WAIT_NS
 from raftdoc.database.rpcs import CHANGE_LOG_INFO
@@ -32,12 +30,12 @@ class ChangeLogSettings:
     async def get_info(self, request: Request, database: str) -> ChangesInfo | None:
         """Return the current settings, or None if the database's group is not responding."""
         # Use a copy of the request, so that the response reports the catalog's index and not this group's.
-        subrequest = replace(request, deadline_ns=min(request.deadline_ns, self._now_ns() + DESCRIPTION_WAIT_NS))
+        subrequest = request.fork()._replace(deadline_ns=min(request.deadline_ns, self._now_ns() + DESCRIPTION_WAIT_NS))
         try:
             info = await self._dispatcher.dispatch(CHANGE_LOG_INFO, subrequest, database)
         except TRANSIENT_ERRORS:
             return None
-        request.merge_staleness(subrequest)
+        request.report.merge_staleness(subrequest.report)
         return info
 
     async def enable(self, request: Request, database: str, *, old: bool | None, keep_ms: int | None) -> Outcome:
@@ -63,7 +61,7 @@ class ChangeLogSettings:
         record = await self._placements.fetch_record(database, deadline_ns=request.deadline_ns)
         on_primary = request.for_shard(record.group)
         outcome = await self._writes.write(on_primary, database, command)
-        request.merge_metadata(on_primary)
+        request.report.merge(on_primary.report)
         try:
             await self._primary.propagate_to_shards(record, request.deadline_ns)
         except RaftdocError as error:

@@ -93,7 +93,7 @@ class ShardedFeeds:
         self, request: Request, record: DatabaseRecord, scope: FeedScope, since: FeedStart, until_ns: int
     ) -> FeedBatch:
         """Return the next batch from the current shards."""
-        database = record.name
+        database, request = record.name, request._replace(asks_once=False)
         _check_end_covers_groups(scope, (record.group, *record.parts))
         groups, marks = (record.group, *record.parts), _watermarks_of(since)
         shard_scope = scope.for_shards(len(record.parts), marks)
@@ -137,8 +137,9 @@ class ShardedFeeds:
             reached, first = joined.reached, None
             heard: dict[int, FeedBatch] = {}
             if not missing and not joined.is_waiting:
+                waiting = request._replace(asks_once=not needs_all)
                 heard = await self._wait_for_events(
-                    request, database, shard_scope, groups, reached, left_ns // NS_PER_MS
+                    waiting, database, shard_scope, groups, reached, left_ns // NS_PER_MS
                 )
                 reached = _skip_examined_changes(reached, heard, epoch)
             if not any(each.batch.events for each in heard.values()):
@@ -235,7 +236,7 @@ class ShardedFeeds:
         if waiting:
             later = FeedScope(scope.subject._replace(is_put_off=True))
             scopes = [later if number in waiting else scope for number in range(len(groups))]
-        request.asks_once = not needs_all
+        request = request._replace(asks_once=not needs_all)
         refusals: list[RaftdocError] = []
 
         async def read_group_batch(group: GroupId, its_scope: FeedScope, each: FeedStart) -> FeedBatch:

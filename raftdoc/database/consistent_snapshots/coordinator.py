@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Iterable, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from typing import Any, Final, TypeVar
 
 from raftdoc.cluster.services import NodeServices
@@ -132,7 +132,7 @@ class SnapshotCoordinator:
         attempt = 0
         while True:
             snapshot = await self.take(request, database)
-            subrequest = replace(request, snapshot=snapshot)
+            subrequest = request.fork()._replace(snapshot=snapshot)
             try:
                 found = await act(subrequest)
             except _ShardCollectionsDiffer:
@@ -140,12 +140,12 @@ class SnapshotCoordinator:
                 await self._router.back_off(attempt, request.deadline_ns, reason)
             except RaftdocError as error:
                 if not should_try_next_node(error):
-                    request.merge_metadata(subrequest)
+                    request.report.merge(subrequest.report)
                     raise
                 # The results of this attempt are discarded, so do not merge its indexes into the request.
                 await self._router.back_off(attempt, request.deadline_ns, error)
             else:
-                request.merge_metadata(subrequest)
+                request.report.merge(subrequest.report)
                 return found
             finally:
                 self.release_pins(request, database, snapshot)
@@ -190,7 +190,7 @@ class SnapshotCoordinator:
         primary = request.snapshot.pinned[0]
         # Use a copy of the request, because the response does not depend on the primary shard's documents.
         if not await self._dispatcher.dispatch_to_replica(
-            primary.node, primary.group, rpcs.ARE_COLLECTIONS_IN_SYNC, replace(request), database
+            primary.node, primary.group, rpcs.ARE_COLLECTIONS_IN_SYNC, request.fork(), database
         ):
             raise _ShardCollectionsDiffer
 
@@ -242,7 +242,9 @@ class SnapshotCoordinator:
         After an outage, the first request in the queue is always about to expire. If each attempt ended with that
         request, a steady stream of readers would never get a snapshot again.
         """
-        subrequest = replace(request, deadline_ns=request.deadline_ns + ATTEMPT_MS_MAX * NS_PER_MS, cancellation=None)
+        subrequest = request.fork()._replace(
+            deadline_ns=request.deadline_ns + ATTEMPT_MS_MAX * NS_PER_MS, cancellation=None
+        )
         try:
             await self._attempt_snapshot(subrequest, database, primary, line)
         except RaftdocError as error:
@@ -341,14 +343,14 @@ class SnapshotCoordinator:
 
         Return a copy of the request whose deadline is limited to `wait_ms`.
         """
-        subrequest = replace(request, deadline_ns=min(request.deadline_ns, self._now_ns() + wait_ms * NS_PER_MS))
+        subrequest = request.fork()._replace(deadline_ns=min(request.deadline_ns, self._now_ns() + wait_ms * NS_PER_MS))
         ask = self._dispatcher.dispatch_to_leader
         await fan_out(ask(group, rpcs.HOLD_WRITES, subrequest, database, *terms) for group in groups)
         return subrequest
 
     async def _release_holds(self, request: Request, database: str, groups: Iterable[GroupId], name: str) -> None:
         """End the holds of an abandoned snapshot. Its pinned states expire on their own."""
-        subrequest = replace(request, deadline_ns=self._now_ns() + RELEASE_TIMEOUT_MS * NS_PER_MS)
+        subrequest = request.fork()._replace(deadline_ns=self._now_ns() + RELEASE_TIMEOUT_MS * NS_PER_MS)
         sent = [
             self._dispatcher.dispatch_to_leader(group, rpcs.RELEASE_PINS, subrequest, database, name, None)
             for group in groups
@@ -358,7 +360,7 @@ class SnapshotCoordinator:
     async def _send_release_pins(
         self, request: Request, database: str, pinned: Iterable[PinnedSnapshotHolder], name: str, ticket: int
     ) -> None:
-        subrequest = replace(request, deadline_ns=self._now_ns() + RELEASE_TIMEOUT_MS * NS_PER_MS)
+        subrequest = request.fork()._replace(deadline_ns=self._now_ns() + RELEASE_TIMEOUT_MS * NS_PER_MS)
         sent = [
             self._dispatcher.dispatch_to_replica(
                 each.node, each.group, rpcs.RELEASE_PINS, subrequest, database, name, ticket

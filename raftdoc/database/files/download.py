@@ -10,7 +10,6 @@ from __future__ import annotations
 import asyncio
 import hashlib
 from collections.abc import AsyncIterator
-from dataclasses import replace
 from typing import Final, NamedTuple
 
 from raftdoc.access.grants import Verb
@@ -23,7 +22,7 @@ from raftdoc.document.value import id_from_stored_value
 from raftdoc.errors import AccessDenied, Unavailable
 from raftdoc.limits import MIB
 from raftdoc.query.values.numbers import as_exact_integer
-from raftdoc.routing.requests import Consistency, Request
+from raftdoc.routing.requests import Consistency, Request, RequestReport
 
 CHECKED_BYTES_PER_QUERY: Final = 16 * MIB
 CHECKED_CHUNKS_PER_QUERY: Final = 1000
@@ -158,7 +157,7 @@ class Download:
         request = self._build_chunk_request(consistency)
         if not self._has_chunk_filter():
             # The reader was allowed to read the file, which may have been replaced since. No other file has this id.
-            request = replace(self._store.build_internal_request(request), consistency=consistency)
+            request = self._store.build_internal_request(request)._replace(consistency=consistency)
         stored = await get_document_or_none(self._store, request, self._database, CHUNKS, id)
         data = None if stored is None else extract_chunk_data(self._file.id, n, stored.body)
         return _Chunk(id, data) if data else None
@@ -196,6 +195,6 @@ class Download:
             LoginRequired, AccessDenied: the reader is no longer allowed to read files.
         """
         self._caller = self._store.access.renew_caller(self._caller)
-        request = Request(self._store.now_ns() + self._patience_ns, consistency, caller=self._caller)
+        request = Request(self._store.now_ns() + self._patience_ns, RequestReport(), consistency, caller=self._caller)
         check_rights(request, Verb.READ, self._database)
         return request

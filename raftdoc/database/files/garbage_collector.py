@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from dataclasses import replace
 from typing import Any, Final
 
 import orjson
@@ -33,7 +32,7 @@ from raftdoc.primitives.type_tags import OBJECT_ID_TAG
 from raftdoc.query.expressions.calendar import tagged_date
 from raftdoc.routing.callers import CallerResolver
 from raftdoc.routing.directory import database_machine
-from raftdoc.routing.requests import Request
+from raftdoc.routing.requests import Request, RequestReport
 from raftdoc.statemachine.catalog.machine import DatabaseRecord
 from raftdoc.statemachine.database_machine import DatabaseMachine
 from raftdoc.statemachine.shards.service import distribution_from_dict
@@ -184,14 +183,14 @@ class ChunkGarbageCollector:
         """Delete the chunks of a file while the marker chunk `last` still exists, and delete `last` at the end."""
         request, database = self._build_internal_request(record), record.name
         while True:
-            found = await find_chunk_ids(self._store, replace(request), database, file, CHUNKS_PER_BATCH)
+            found = await find_chunk_ids(self._store, request.fork(), database, file, CHUNKS_PER_BATCH)
             # Safety: if the marker chunk still exists after the search, the search cannot have found chunks of a new
             # upload.
-            if await get_document_or_none(self._store, replace(request), database, CHUNKS, last) is None:
+            if await get_document_or_none(self._store, request.fork(), database, CHUNKS, last) is None:
                 return
             others = [id for id in found if id != last]
             gone = {"_id": {"$in": others or [last]}, "files_id": {"$eq": file}}
-            await self._delete_chunks(replace(request), database, gone)
+            await self._delete_chunks(request.fork(), database, gone)
             if not others:
                 return
 
@@ -208,7 +207,10 @@ class ChunkGarbageCollector:
         chunks of a file that this database has deleted.
         """
         return Request(
-            self._store.now_ns() + FILE_BUDGET_MS * NS_PER_MS, caller=self._callers.node_caller(), bound_to=record
+            self._store.now_ns() + FILE_BUDGET_MS * NS_PER_MS,
+            RequestReport(),
+            caller=self._callers.node_caller(),
+            bound_to=record,
         )
 
 

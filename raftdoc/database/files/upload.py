@@ -12,7 +12,6 @@ import hashlib
 from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager, nullcontext, suppress
-from dataclasses import replace
 from functools import partial
 from typing import Final, TypeAlias
 from weakref import WeakValueDictionary
@@ -60,7 +59,7 @@ from raftdoc.limits import (
     NS_PER_S,
 )
 from raftdoc.primitives.shared_budget import SharedBudget
-from raftdoc.routing.requests import Request
+from raftdoc.routing.requests import Request, RequestOwner
 from raftdoc.statemachine.outcome import Idempotency, Outcome
 
 BUFFERED_CHUNKS_MAX: Final = 2
@@ -107,8 +106,9 @@ class FileUploader:
         check: Callable[[bytes], None] | None = None,
         identify: IdempotencyFactory | None = None,
         check_awaited: Callable[[], None] | None = None,
+        owner: RequestOwner | None = None,
     ) -> FileWriteResult:
-        """Store a new version of a file. The caller extends the request's deadline with each piece.
+        """Store a new version of a file. The upload adopts the deadline of `owner`, which extends it with each piece.
 
         `check` receives the SHA-256 of the contents, and raises if it differs from the digest that the client declared.
         `check_awaited` runs before each commit attempt, and raises if the client has stopped waiting.
@@ -126,7 +126,7 @@ class FileUploader:
             raise OverBudget(f"this node takes {FILE_UPLOADS_MAX} uploads at a time")
         self._counts.take(user, 1)
         starts = self._starts.setdefault(database, asyncio.Semaphore(FILE_STARTS_MAX))
-        upload = _Upload(self._store, self._versions, self._slots, starts, request, database)
+        upload = _Upload(self._store, self._versions, self._slots, starts, request, database, owner)
         is_done = False
         try:
             await self._check_before_body(request, database, name, media_type, condition, identify)
@@ -140,7 +140,7 @@ class FileUploader:
             except QuotaExceeded:
                 if (
                     identify is None
-                    or (done := await self._find_result(request, database, name, upload, pieces, identify)) is None
+                    or (done := await self._find_result(database, name, upload, pieces, identify)) is None
                 ):
                     raise
                 return done
@@ -155,7 +155,7 @@ class FileUploader:
                 )
                 own = partial(upload.build_final_writes, check_awaited)
                 written = await self._versions.replace_or_delete(
-                    request, database, name, file, condition, own=own, key=key
+                    upload.request, database, name, file, condition, own=own, key=key
                 )
             is_done = written.file == file
             return written
@@ -166,7 +166,6 @@ class FileUploader:
 
     async def _find_result(
         self,
-        request: Request,
         database: str,
         name: str,
         upload: _Upload,
@@ -177,12 +176,13 @@ class FileUploader:
 
         The request's fingerprint covers the whole body, so the rest of it is read if the key is known.
         """
-        looking = self._versions.build_step_request(request)
+        looking = self._versions.build_step_request(upload.request)
         if await find_request_status(self._store, looking, database, identify(b"").key) is None:
             return None
         async for piece in rest:
             upload.sha256.update(piece)
-        _, done = await self._versions.find_earlier_attempts(request, database, name, identify(upload.sha256.digest()))
+        key = identify(upload.sha256.digest())
+        _, done = await self._versions.find_earlier_attempts(upload.request, database, name, key)
         return done
 
     async def _check_before_body(
@@ -203,7 +203,7 @@ class FileUploader:
             if condition is not None:
                 looking = self._versions.build_step_request(request)
                 present = await self._versions.find_newest(looking, database, name)
-                request.merge_metadata(looking)
+                request.report.merge(looking.report)
                 condition(present)
         except (AccessDenied, PreconditionFailed):
             key = None if identify is None else identify(b"").key
@@ -224,12 +224,14 @@ class _Upload:
         starts: asyncio.Semaphore,
         request: Request,
         database: str,
+        owner: RequestOwner | None,
     ) -> None:
         self._store = store
         self._versions = versions
         self._slots = slots
         self._starts = starts
         self._request = request
+        self._owner = owner
         self._database = database
         self.id = versions.generate_id()
         self.length = 0
@@ -244,6 +246,13 @@ class _Upload:
         """The revision of the deletion note in `fs.upkeep`, or None if it has not been written yet."""
         self._noted_ms = 0
         self._is_ended = False
+
+    @property
+    def request(self) -> Request:
+        """The request with its current deadline. It is bound to the database once chunks are stored."""
+        if self._owner is None:
+            return self._request
+        return self._request._replace(deadline_ns=self._owner.request.deadline_ns)
 
     @property
     def buffered_bytes(self) -> int:
@@ -262,7 +271,7 @@ class _Upload:
         # overwrite its next upload.
         try:
             async with asyncio.timeout(
-                (self._request.deadline_ns - self._store.now_ns()) * QUEUE_WAIT_FRACTION / NS_PER_S
+                (self.request.deadline_ns - self._store.now_ns()) * QUEUE_WAIT_FRACTION / NS_PER_S
             ):
                 await starts.acquire()
         except TimeoutError:
@@ -316,12 +325,13 @@ class _Upload:
         # Free the chunks: the tasks' exceptions hold frames, which hold this upload.
         self._sent.clear()
         if self._revision is not None:
-            self._request = replace(self._request, deadline_ns=self._store.now_ns() + ABORT_TIMEOUT_NS)
+            self._request = self._request.fork()._replace(deadline_ns=self._store.now_ns() + ABORT_TIMEOUT_NS)
+            self._owner = None
             with suppress(RaftdocError):
                 # Safety: only a changed note proves that the final transaction has not committed, and never will.
                 await self._write_deletion_note(LATE_WRITE_WINDOW_MS)
                 chunks = UpdateSpec(filter={"files_id": {"$eq": id_to_json_value(self.id)}}, is_delete=True, multi=True)
-                request = self._store.build_internal_request(self._request)
+                request = self._store.build_internal_request(self.request)
                 await self._store.change_documents(request, self._database, CHUNKS, chunks)
 
     async def _check_not_dropped(self) -> None:
@@ -333,7 +343,7 @@ class _Upload:
         ids = [chunk_id(self.id, n) for n in range(min(self._count, CHUNKS_IN_FLIGHT_MAX))]
         body = {"filter": {"_id": {"$in": ids}}, "projection": {"_id": 1}}
         # Use an internal request: the caller may be allowed to write chunks but not to read them.
-        request = self._store.build_internal_request(self._request)
+        request = self._store.build_internal_request(self.request)
         found, _ = await find_first_page(self._store, request, self._database, CHUNKS, body)
         if len(found) < len(ids):
             # If the garbage collector deleted the chunks, this raises the more accurate error.
@@ -347,10 +357,10 @@ class _Upload:
             if len(self._held) <= BUFFERED_CHUNKS_MAX:
                 return
             async with self.acquire_start_slot(self._starts):
-                await self._versions.ensure_collections(self._request, self._database)
+                await self._versions.ensure_collections(self.request, self._database)
                 # Safety: bind the request to this database. If another database had the name for a while, the chunks
                 # written during that time would be missing.
-                await self._store.bind_to_database(self._request, self._database)
+                self._request = await self._store.bind_to_database(self.request, self._database)
                 await self._write_deletion_note(FILE_KEPT_MS)
                 held, self._held = self._held, []
                 for n, chunk in enumerate(held):
@@ -375,9 +385,9 @@ class _Upload:
         before = self._revision
         try:
             put = partial(self._put_document, UPKEEP, self.id, note, if_match=before, if_none_match=before is None)
-            self._revision = (await self._versions.run_with_retries(self._request, put)).revision
+            self._revision = (await self._versions.run_with_retries(self.request, put)).revision
         except PreconditionFailed:
-            request = self._versions.build_request_for(self._request, UPKEEP)
+            request = self._versions.build_request_for(self.request, UPKEEP)
             stored = await get_document_or_none(self._store, request, self._database, UPKEEP, self.id)
             if stored is None or stored.body != note:
                 raise DeadlineExceeded("the upload stood still for so long that it was given up") from None
@@ -395,12 +405,12 @@ class _Upload:
     async def _store_chunk(self, n: int, data: bytes) -> None:
         document = encode_chunk_document(self.id, n, data)
         put = partial(self._put_document, CHUNKS, chunk_id(self.id, n), document, if_match=None, if_none_match=False)
-        await self._versions.run_with_retries(self._request, put)
+        await self._versions.run_with_retries(self.request, put)
 
     def _put_document(
         self, collection: str, id: DocumentId, document: bytes, *, if_match: int | None, if_none_match: bool
     ) -> Awaitable[Outcome]:
-        step = self._versions.build_request_for(self._request, collection)
+        step = self._versions.build_request_for(self.request, collection)
         return self._store.put_document(
             step, self._database, collection, id, document, if_match=if_match, if_none_match=if_none_match
         )

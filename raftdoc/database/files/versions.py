@@ -10,7 +10,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
-from dataclasses import replace
 from functools import partial
 from random import Random
 from typing import Any, Final, NamedTuple, TypeAlias, TypeVar
@@ -224,7 +223,7 @@ class FileVersions:
             PreconditionFailed: see `FilePrecondition`.
             AccessDenied: the caller may not replace or delete one of the versions.
         """
-        once = partial(self._attempt_change, request, database, name, file, condition, own)
+        once = partial(self._attempt_change, database, name, file, condition, own)
         # Safety: stay in one database. Another database that takes over the name can have an identical sentinel
         # document but different versions of the file.
         return await self._store.components.retries.run_bound(self._retry_change, request, database, name, key, once)
@@ -235,7 +234,7 @@ class FileVersions:
         database: str,
         name: str,
         key: Idempotency | None,
-        once: Callable[[Idempotency | None], Awaitable[FileWriteResult]],
+        once: Callable[[Request, Idempotency | None], Awaitable[FileWriteResult]],
     ) -> FileWriteResult:
         """Retry a change until it succeeds or is rejected. `once` runs one attempt with the given idempotency key."""
         attempt = 0
@@ -244,7 +243,7 @@ class FileVersions:
             if done is not None:
                 return done
             try:
-                return await once(keyed)
+                return await once(request, keyed)
             except (PreconditionFailed, NotFound, AccessDenied) as error:
                 if error.outcome != "not_applied":
                     # Safety: do not continue. The next lookup could fail as `not_applied`, and the whole change would
@@ -259,7 +258,7 @@ class FileVersions:
                 # Safety: record the rejection under the key. Otherwise a delayed attempt could delete a file that the
                 # caller stores after this response.
                 await self._store.reject_write(
-                    replace(self.build_step_request(request), idempotency=keyed), database, error
+                    self.build_step_request(request)._replace(idempotency=keyed), database, error
                 )
                 await self._sleep_backoff(request, attempt, error)
             except _ConcurrentFileChange as overtaken:
@@ -294,7 +293,7 @@ class FileVersions:
             # Safety: read to obtain an index token. Without one, the session could still find the file on a lagging
             # node.
             await self._find_versions(looking, database, name, 1)
-            request.merge_metadata(looking)
+            request.report.merge(looking.report)
             check_outcome(request_status.outcome._replace(replayed=True), {})
         if not request_status.outcome.is_ok:
             number = int(request_status.key.removeprefix(key.key).removeprefix(DERIVED_KEY_SEPARATOR) or 0)
@@ -302,25 +301,25 @@ class FileVersions:
         # Commit an empty transaction with the key. It is either replayed as the original transaction or rejected. If
         # the key has just expired, it takes the original's place.
         subrequest, kept = (
-            replace(self.build_step_request(request), idempotency=key._replace(key=request_status.key)),
+            self.build_step_request(request)._replace(idempotency=key._replace(key=request_status.key)),
             request_status.outcome.data["answer"],
         )
         result = await self._store.commit_transaction(
             subrequest, database, [], [], bytes_max=DOCUMENT_BYTES_MAX, answer=kept
         )
-        request.merge_metadata(subrequest)
+        request.report.merge(subrequest.report)
         answer = orjson.loads(kept)
         file = None if answer["file"] is None else parse_file_document(answer["file"])
         return None, FileWriteResult(file, answer["is_new"], True, result.time_ms)
 
     async def _attempt_change(
         self,
-        request: Request,
         database: str,
         name: str,
         file: StoredFile | None,
         condition: FilePrecondition | None,
         own: ExtraWritesProvider | None,
+        request: Request,
         key: Idempotency | None,
     ) -> FileWriteResult:
         number = xxh3_64_intdigest(name.encode()) % SENTINEL_DOCUMENT_COUNT
@@ -330,7 +329,7 @@ class FileVersions:
         looking = self.build_step_request(request)
         present, is_more = await self._find_versions(looking, database, name, VERSIONS_MAX + 1)
         # If the change is rejected, its index token then refers to the state that had these versions.
-        request.merge_metadata(looking)
+        request.report.merge(looking.report)
         if is_more:
             # Safety: all versions have to be removed. A remaining one would reappear in place of a deleted file.
             raise _too_many_versions_error(name)
@@ -357,7 +356,7 @@ class FileVersions:
         )
         # Safety: the key is not marked as fresh, so the primary shard decides the transaction. Other shards do not know
         # the outcomes of other attempts.
-        subrequest = replace(self.build_step_request(request), idempotency=key, internal_collection=UPKEEP)
+        subrequest = self.build_step_request(request)._replace(idempotency=key, internal_collection=UPKEEP)
         try:
             done = await self._store.commit_transaction(
                 subrequest, database, [], writes, bytes_max=DOCUMENT_BYTES_MAX, answer=answer if key else None
@@ -371,8 +370,8 @@ class FileVersions:
                 raise
             raise _ConcurrentFileChange(error) from None
         # Report only the commit's indexes, which are later than those of the read of the versions.
-        request.indexes = request.oldest = ()
-        request.merge_metadata(subrequest)
+        request.report.indexes = request.report.oldest = ()
+        request.report.merge(subrequest.report)
         if done.replayed and key is not None:
             # The commit was retried after a lost response, or a copy of this request ran concurrently.
             with mark_errors_applied():
@@ -444,7 +443,7 @@ class FileVersions:
             if not file.length:
                 return []
             first = chunk_id(file.id, 0)
-            if await get_document_or_none(self._store, replace(request), database, CHUNKS, first) is not None:
+            if await get_document_or_none(self._store, request.fork(), database, CHUNKS, first) is not None:
                 return [first]
         return await find_chunk_ids(self._store, request, database, file.id, 1)
 
@@ -506,7 +505,7 @@ class FileVersions:
 
     def build_step_request(self, request: Request) -> Request:
         """Return a request for one step of an upload. It is not cancellable: only reading the body can be cancelled."""
-        return replace(request.subrequest(), cancellation=None)
+        return request.subrequest()._replace(cancellation=None)
 
     def build_request_for(self, request: Request, collection: str) -> Request:
         """Return a request for a step that uses one collection. For `fs.upkeep`, it has the node's own rights."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from contextlib import suppress
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from hashlib import sha256
 from typing import Any, Final, TypeAlias
 
@@ -100,7 +100,7 @@ async def evaluate(
             # Without a read set, writes do not repeat the query, so it does not hold up the others of its stream.
             evaluation.read_set = DEFINITIONS
     # Safety: other nodes look up the caller's rights themselves, and may find newer ones than the query's key has.
-    has_run_here = request.work is not None and not isinstance(request.work.costs, RemoteCosts)
+    has_run_here = request.report.work is not None and not isinstance(request.report.work.costs, RemoteCosts)
     if request.caller is not None and not has_run_here and not evaluation.is_personal:
         evaluation.is_personal = not await _are_rights_unchanged(store, request.caller)
     return evaluation
@@ -121,6 +121,8 @@ def _build_scope(collection: str | None, filter: Any) -> FeedScope:
 
 
 async def _run(store: DocumentStore, request: Request, database: str, query: LiveQuery, evaluation: Evaluation) -> None:
+    # All attempts see the same `$$NOW`.
+    request = request._replace(now_ms=store.wall_ms(), is_validated=True)
     with suppress_missing("collection"):
         try:
             await _run_directly(store, request, database, query, evaluation)
@@ -131,7 +133,7 @@ async def _run(store: DocumentStore, request: Request, database: str, query: Liv
             evaluation.documents = _take_documents(store, answer)
         return
     # If the query reads a view, the last read has the view's stages too.
-    if request.last_read is not None and has_generating_stage(request.last_read[1] or []):
+    if request.report.last_read is not None and has_generating_stage(request.report.last_read[1] or []):
         await _run_without_input(store, request, database, query, evaluation)
 
 
@@ -152,7 +154,7 @@ async def _run_without_input(
     is_find = read.kind == "find"
     stages = find_to_pipeline(read.body, read.query.skip, read.query.limit) if is_find else read.body["pipeline"]
     _, body = await store.views.expand_views(request, database, query.collection, stages, read.body.get("collation"))
-    step = replace(request, deadline_ns=store.now_ns() + LIVE_RUN_MS_MAX * NS_PER_MS)
+    step = request.fork()._replace(deadline_ns=store.now_ns() + LIVE_RUN_MS_MAX * NS_PER_MS)
     answer = await run_without_input(store, step, database, body, RESULT_PAGING, run_on)
     evaluation.documents = _take_documents(store, answer)
 
@@ -161,7 +163,9 @@ async def _run_directly(
     store: DocumentStore, request: Request, database: str, query: LiveQuery, evaluation: Evaluation
 ) -> None:
     read_set = QueryReadSet(store, request, database, query.collection, query.read)
-    answer = await store.run_as_given(request, database, query.collection, query.work, max_time_ms=LIVE_RUN_MS_MAX)
+    answer = await store.run_as_given(
+        read_set.request, database, query.collection, query.work, max_time_ms=LIVE_RUN_MS_MAX
+    )
     documents = _take_documents(store, answer)
     if evaluation.cover is not WHOLE_DATABASE:
         limit = query.read.query.limit if query.read.kind == "find" else None
@@ -173,12 +177,12 @@ async def _run_indirectly(
     store: DocumentStore, request: Request, database: str, query: LiveQuery, evaluation: Evaluation
 ) -> FindResult:
     """Run a query that reads a view, takes the default collation of its collection, or stands in for another."""
-    request.joined_reads, evaluation.is_personal = None, True
+    evaluation.is_personal = True
     try:
         return await store.run_query(request, database, query.collection, query.work, max_time_ms=LIVE_RUN_MS_MAX)
     finally:
         # An error, such as a missing source collection, also depends on what the views have expanded to.
-        collection, pipeline = request.last_read or (query.collection, None)
+        collection, pipeline = request.report.last_read or (query.collection, None)
         body = query.read.body if pipeline is None else {"pipeline": pipeline}
         entries = [(name, drop_string_conditions(filter)) for name, filter in derive_read_set(collection, body)]
         cover = WHOLE_DATABASE if uses_synonyms(pipeline) else _restrict_to_rights(request, database, entries)

@@ -26,7 +26,7 @@ from raftdoc.errors import (
 )
 from raftdoc.limits import LIVE_RUN_MS_MAX, NS_PER_MS, NS_PER_S
 from raftdoc.routing.pacing import Throttle
-from raftdoc.routing.requests import Request
+from raftdoc.routing.requests import Request, RequestReport
 from raftdoc.telemetry.metrics import Counter
 
 STEP_TIMEOUT_NS: Final = 3 * NS_PER_S
@@ -183,10 +183,13 @@ class RunTable:
                 self._resources.run_count.value += 1
                 started_ns = self._now_ns()
                 request = Request(
-                    started_ns + LIVE_RUN_MS_MAX * NS_PER_MS + STEP_TIMEOUT_NS, caller=run.caller, at=snapshot
+                    started_ns + LIVE_RUN_MS_MAX * NS_PER_MS + STEP_TIMEOUT_NS,
+                    RequestReport(),
+                    caller=run.caller,
+                    at=snapshot,
                 )
                 if wanted.query.is_lookup:
-                    request.caller = self._store.components.callers.node_caller()
+                    request = request._replace(caller=self._store.components.callers.node_caller())
                 evaluation = await evaluate(self._store, request, self._database, wanted.query, wanted.cover)
                 await self._watch_read_set(run, evaluation, is_brief=wanted.query.work.can_run_inline)
                 self._charge_memory(run, evaluation)

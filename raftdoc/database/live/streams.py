@@ -23,7 +23,7 @@ from raftdoc.errors import AccessDenied, Compacted, NotFound, NotHosted, Raftdoc
 from raftdoc.ids import GroupId, Index
 from raftdoc.limits import NS_PER_MS, NS_PER_S
 from raftdoc.routing.pacing import Throttle
-from raftdoc.routing.requests import Request
+from raftdoc.routing.requests import Request, RequestReport
 from raftdoc.telemetry.metrics import Registry
 
 HEARTBEAT_NS: Final = 2 * NS_PER_S
@@ -153,17 +153,18 @@ class _Stream:
 
     async def _renew_caller(self) -> None:
         """Raise if the stream must end. Otherwise note any change of the caller's rights."""
-        request, access = self._request, self._store.access
-        request.check_not_cancelled()
+        access = self._store.access
+        self._request.check_not_cancelled()
         # A node that is cut off only from the catalog's leader would miss a revocation.
-        request.deadline_ns = self._now_ns() + HEARTBEAT_NS
+        request = self._request._replace(deadline_ns=self._now_ns() + HEARTBEAT_NS)
         await access.refresh_for_request(request)
         if self._hub is not None and (error := self._hub.error) is not None:
             if self._hub.shard is None or not isinstance(error, Resharded | NotFound | NotHosted):
                 raise error.copy()
             # The shard has been replaced. The hub of the whole database finds out by what.
             self._avoid_shard()
-        earlier, request.caller = request.caller, access.renew_caller(request.caller)
+        earlier = request.caller
+        self._request = request = request._replace(caller=access.renew_caller(earlier))
         if request.caller is not earlier and not has_same_rights(request.caller, earlier):
             self._is_resolved = False
             if request.caller is not None and not request.caller.rights.can_see(self._database):
@@ -259,7 +260,7 @@ class _Stream:
             if isinstance(lookup, Lookup):
                 found = run.task.result()
                 bindings[lookup] = read_lookup_result(lookup, found.documents, found.error)
-        self._request.caller = caller.with_rights(caller.rights.with_bindings(bindings))
+        self._request = self._request._replace(caller=caller.with_rights(caller.rights.with_bindings(bindings)))
         return self._request.caller is caller
 
     def _can_show_round(self) -> bool:
@@ -312,7 +313,7 @@ class _Stream:
 
 def _want_lookup(lookup: Lookup) -> WantedQuery:
     query = build_lookup_query(lookup)
-    cover = derive_cover(Request(0), lookup.database, lookup.source, query.read.body)
+    cover = derive_cover(Request(0, RequestReport()), lookup.database, lookup.source, query.read.body)
     return WantedQuery(lookup, query, cover, build_scopes(cover))
 
 

@@ -8,7 +8,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable
 from contextlib import suppress
-from dataclasses import replace
 from typing import Final, TypeVar
 
 from raftdoc.database.store import DocumentStore
@@ -64,14 +63,14 @@ class OutputLease:
             DeadlineExceeded, Cancelled: the request ended while waiting.
         """
         with mark_errors_not_applied():
-            await self._retries.repeat(self._request, self._database, self._acquire)
+            await self._retries.run(self._acquire, self._request, self._database)
 
     def fence_request(self, step: Request) -> Request:
         """Return a request that can write only under this lease.
 
         It is also bound to this database, because another database may have the same epoch.
         """
-        return replace(step, bound_to=self._record, lease=(self._holder[0], self.epoch))
+        return step._replace(bound_to=self._record, lease=(self._holder[0], self.epoch))
 
     async def renew_if_needed(self) -> None:
         """Renew the lease if needed, so that most of its duration is left for the next step.
@@ -116,10 +115,10 @@ class OutputLease:
             with suppress(RaftdocError):
                 await self._renew(attempt, 0, deadline_ns)
 
-    async def _acquire(self) -> None:
-        deadline_ns, collection = self._request.deadline_ns, self._holder[0]
-        record = await self._placements.fetch_record(self._database, deadline_ns=deadline_ns)
-        self._request.check_bound_database(self._database, record.group)
+    async def _acquire(self, request: Request, database: str) -> None:
+        deadline_ns, collection = request.deadline_ns, self._holder[0]
+        record = await self._placements.fetch_record(database, deadline_ns=deadline_ns)
+        request.check_bound_database(database, record.group)
         while True:
             await self._acquire_for_record(record)
             command = commands.raise_lease_epoch(collection, self.epoch)
@@ -127,8 +126,8 @@ class OutputLease:
             highest = max([outcome.data["epoch"] for outcome in outcomes], default=self.epoch)
             if highest == self.epoch:
                 # Check again: this node may have learned of a rename while it was waiting.
-                named = await self._placements.fetch_record(self._database, deadline_ns=deadline_ns)
-                self._request.check_bound_database(self._database, named.group)
+                named = await self._placements.fetch_record(database, deadline_ns=deadline_ns)
+                request.check_bound_database(database, named.group)
                 return
             # A shard has a higher epoch: another request has superseded this one, or a recovery has rolled the primary
             # shard back.

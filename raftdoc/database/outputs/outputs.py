@@ -33,7 +33,8 @@ from raftdoc.query.spill import RequestSpillFiles
 from raftdoc.routing.outcomes import mark_errors_not_applied
 from raftdoc.routing.requests import Request
 
-PipelineRunner = Callable[[], Awaitable[FindResult | Sequence[bytes]]]
+PipelineRunner = Callable[[Request], Awaitable[FindResult | Sequence[bytes]]]
+"""Takes the request of the write, which has its `$$NOW` and is bound to its database."""
 """Runs the pipeline. Returns either the first page of the result, possibly with a bookmark, or all of its documents."""
 
 MERGE_STEP_DOCUMENTS_MAX: Final = 1000
@@ -83,15 +84,17 @@ class PipelineOutputWriter:
             DuplicateKey, UpdateRefused: a document exists or is missing, and the stage says to fail in that case.
             RaftdocError: the pipeline or a write failed. The error's outcome says whether other writes were applied.
         """
+        # Fix the time now: the pipeline, `whenMatched` and the target's validator must see the same `$$NOW`.
+        request = request._replace(now_ms=request.now_ms or self._store.wall_ms())
         while True:
             # Safety: bind the request, so that data read from one database cannot replace documents in a later database
             # with the same name.
             try:
-                await self._store.bind_to_database(request, output.database)
+                request = await self._store.bind_to_database(request, output.database)
             except NotFound as error:
                 # Run the pipeline so that its errors are reported first, because the gateway responds to this error by
                 # creating the database.
-                self._close_result(await pipeline())
+                self._close_result(await pipeline(request))
                 error.pointer = output.pointer
                 raise
             bound = request.bound_to
@@ -124,7 +127,7 @@ class PipelineOutputWriter:
             nonlocal is_reading
             while True:
                 is_reading = True
-                documents = await pipeline()
+                documents = await pipeline(request)
                 if self._last_rename_index(request) != renamed_at:
                     # Safety: the database was renamed. Even if it has its name back, the pipeline may have read another
                     # database, or none.
@@ -143,8 +146,6 @@ class PipelineOutputWriter:
                         await self._create_ordered_target(request, output)
                     return made
 
-        # Fix the time now: the pipeline, `whenMatched` and the target's validator must see the same `$$NOW`.
-        request.now_ms = request.now_ms or self._store.wall_ms()
         try:
             if output.name == "$merge":
                 permitted = await self._store.chunk_access.for_filter(

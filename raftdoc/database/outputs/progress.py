@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
 from contextlib import asynccontextmanager, contextmanager
-from dataclasses import replace
 from typing import Final, NamedTuple
 
 import orjson
@@ -140,15 +139,14 @@ class OutputProgress:
     def build_internal_request(self) -> Request:
         """Return the request for a step that runs with the node's own rights. It stays bound to the same database."""
         step = self.build_step_request()
-        step.caller = self._store.build_internal_request(step).caller
-        return step
+        return step._replace(caller=self._store.build_internal_request(step).caller)
 
     @contextmanager
     def unkeyed_write_request(self) -> Iterator[Request]:
         """Yield the request for a write without a step key, then merge its indexes into the client's request."""
         subrequest = self.build_step_request()
         yield subrequest
-        self.request.merge_metadata(subrequest)
+        self.request.report.merge(subrequest.report)
 
     async def find_earlier_result(self) -> OutputResult | None:
         """Return the result of an earlier request with the same key, or None if no such request completed.
@@ -248,7 +246,7 @@ class OutputProgress:
         written = self.written + write_count
         # Do not treat the key as fresh, even if the client generated it for this request: another attempt may write in
         # other shards.
-        subrequest = replace(self.build_step_request(), idempotency=key)
+        subrequest = self.build_step_request()._replace(idempotency=key)
         answer = {"place": sort_key.hex(), "written": written, "attempt": self._attempt}
         try:
             is_replayed = await commit(subrequest, encode_json(answer | notes))
@@ -261,7 +259,7 @@ class OutputProgress:
             # The replayed rejection may belong to different writes under the same key.
             await self.refresh_including_last_step()
             return False
-        self.request.merge_metadata(subrequest)
+        self.request.report.merge(subrequest.report)
         if not is_replayed:
             self.sort_key, self.written = sort_key, written
             return True
@@ -316,11 +314,11 @@ class OutputProgress:
 
     async def _commit_empty_transaction(self, key: Idempotency, answer: bytes | None = None) -> OutputResult:
         """Commit an empty transaction with a key. If the key was used, the original result or rejection is replayed."""
-        subrequest = replace(self.build_step_request(), idempotency=key)
+        subrequest = self.build_step_request()._replace(idempotency=key)
         done = await self._store.commit_transaction(
             subrequest, self._output.database, [], [], bytes_max=self._bytes_max, answer=answer
         )
-        self.request.merge_metadata(subrequest)
+        self.request.report.merge(subrequest.report)
         return OutputResult(done.replayed, done.time_ms)
 
     async def _idempotency_for_step(self, number: int) -> Idempotency | None:

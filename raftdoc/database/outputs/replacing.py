@@ -91,6 +91,7 @@ class OutStageExecutor:
             try:
                 if conflict_count >= CONFLICTS_BEFORE_HOLD:
                     await reservation.reserve_collection(groups)
+                    progress.request = reservation.request
                 watches = await self._switch.watch_target()
                 groups = list(watches)
                 if (made := await self._prepare_result(make)) is not None:

@@ -125,7 +125,7 @@ class StagingCollection:
         # Use an internal request: `$out` does not require the right to drop collections, and a cancellation must not
         # prevent the drop.
         request = self._store.build_internal_request(self._progress.build_step_request())
-        request.deadline_ns = max(request.deadline_ns, self._store.now_ns() + DROP_TIMEOUT_NS_MIN)
+        request = request._replace(deadline_ns=max(request.deadline_ns, self._store.now_ns() + DROP_TIMEOUT_NS_MIN))
         try:
             with suppress_missing("collection"):
                 await self._store.drop_collection(request, self._output.database, name)

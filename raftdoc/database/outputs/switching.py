@@ -12,7 +12,6 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
-from dataclasses import replace
 from functools import partial
 from typing import Final, NamedTuple, TypeVar
 
@@ -96,11 +95,11 @@ class CollectionSwitch:
     async def _run_on_record(self, act: Callable[[DatabaseRecord, Request], Awaitable[T]], request: Request) -> T:
         """Run an operation on the database's current groups, and again if a split replaces them."""
 
-        async def run() -> T:
-            return await act(await placements.fetch_record(self._database, deadline_ns=request.deadline_ns), request)
+        async def run(request: Request, database: str) -> T:
+            return await act(await placements.fetch_record(database, deadline_ns=request.deadline_ns), request)
 
         placements = self._components.placements
-        return await self._components.retries.repeat(request, self._database, run)
+        return await self._components.retries.run(run, request, self._database)
 
     async def _fill(self, name: str, made: OutputDocuments) -> tuple[int, bool]:
         """Create and fill the staging collection. Return its id, and whether it is stored in the primary shard."""
@@ -110,7 +109,7 @@ class CollectionSwitch:
         if (writable := self._target.writable) is not None:
             async for page in self._target.iter_pages({"filter": {"$nor": [writable]}}):
                 # These documents may be older than the schema.
-                own = replace(self._progress.build_internal_request(), validates=False)
+                own = self._progress.build_internal_request()._replace(validates=False)
                 await self._write(own, name, [build_insert_item(text) async for text in iter_cooperatively(page)])
         async for batch in made.iter_batches():
             items = [each.build_put() async for each in iter_cooperatively(batch)]
@@ -119,23 +118,22 @@ class CollectionSwitch:
 
     async def _write(self, request: Request, name: str, items: list[BulkItem]) -> None:
         # A late write must not recreate the staging collection, because the janitor would not recognize it.
-        request = replace(await self._with_key(request), required_collection=name)
+        request = (await self._with_key(request))._replace(required_collection=name)
         try:
             await self._staging.write(request, name, items)
         except NotFound as error:
             if error.what != "collection":
                 raise
             raise TransactionConflict(f"{name} was dropped") from error
-        self._progress.request.merge_metadata(request)
+        self._progress.request.report.merge(request.report)
 
     async def _with_key(self, request: Request) -> Request:
         """Give a request a generated idempotency key unless it has one, so that it is retried after a failover."""
         if request.idempotency is not None:
             return request
         record = await self._components.placements.fetch_record(self._database, deadline_ns=request.deadline_ns)
-        return replace(
-            request, idempotency=self._components.router.new_idempotency_key(record.group), is_key_fresh=True
-        )
+        key = self._components.router.new_idempotency_key(record.group)
+        return request.fork()._replace(idempotency=key, is_key_fresh=True)
 
     async def _watch(self, record: DatabaseRecord, request: Request) -> dict[GroupId, Watch]:
         send = partial(self._send, request, commands.watch_collection(self._name))
@@ -155,7 +153,7 @@ class CollectionSwitch:
         step: Request,
     ) -> bool:
         """Commit the switch. Return whether another attempt had already used the step's key."""
-        request = replace((await self._with_key(step)).for_shard(record.group), is_undivided=not record.parts)
+        request = (await self._with_key(step)).for_shard(record.group)._replace(is_undivided=not record.parts)
         holders = (record.group,) if is_whole or not record.parts else record.parts
 
         async def send() -> Outcome:
@@ -172,7 +170,7 @@ class CollectionSwitch:
             return await self._components.writes.write(request, self._database, command, refusal=self._build_error)
 
         outcome = await self._components.primary.drop_or_rename(request, record, [name, self._name], send)
-        step.merge_metadata(request)
+        step.report.merge(request.report)
         return outcome.replayed and step.idempotency is not None
 
     def _build_error(self, outcome: Outcome) -> RaftdocError:
@@ -187,11 +185,11 @@ class CollectionSwitch:
     async def _log_replaced_documents(self, request: Request, group: GroupId) -> None:
         """Log the replaced documents in a group, so that a feed up to the response's index has all of them."""
         # The target is complete, so leave time for the response. The janitor logs the rest.
-        request = replace(request, deadline_ns=(self._store.now_ns() + request.deadline_ns) // 2)
+        request = request.fork()._replace(deadline_ns=(self._store.now_ns() + request.deadline_ns) // 2)
         with suppress(*TRANSIENT_ERRORS):
             while (outcome := await self._send(request, commands.sweep(LOGGED_PER_STEP), group)).created:
                 pass
-            self._progress.request.merge_outcome_index(group, outcome)
+            self._progress.request.report.merge_outcome_index(group, outcome)
 
     async def _send(self, request: Request, command: bytes, group: GroupId) -> Outcome:
         """Send a command that can safely be repeated."""

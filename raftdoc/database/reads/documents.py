@@ -450,7 +450,7 @@ class DocumentReads:
             detail = f"the snapshot is of another database than the one that is called {database} now"
             raise Compacted(0, 0, f"{detail}, or of the shards that it had before a split")
         self._record_read(request, replica)
-        request.indexes = ((replica.group, index),)
+        request.report.indexes = ((replica.group, index),)
         return replica, index
 
     async def lacks_commits(self, request: Request, replica: Replica) -> bool:
@@ -506,7 +506,7 @@ class DocumentReads:
             # with the same name stored it. Only that shard's leader knows. During a split, the token may already refer
             # to a new shard.
             if record.parts or record.resharding.split is not None:
-                is_stale, request.staleness_ms = False, 0
+                is_stale, request.report.staleness_ms = False, 0
         if is_stale:
             if replica.woke_ns is not None or replica.core.is_quiescent:
                 await self._refresh_staleness(request, replica)
@@ -636,10 +636,10 @@ class DocumentReads:
                 f"this node's data may be older than the {limit_ms} ms that the request allows; its age: {known}",
                 retry_after_ms=100,
             )
-        request.staleness_ms = UNKNOWN_AGE_MS if staleness_ms is None else staleness_ms
+        request.report.staleness_ms = UNKNOWN_AGE_MS if staleness_ms is None else staleness_ms
 
     def _record_read(self, request: Request, replica: Replica) -> None:
         replica.served_us += READ_COST_US
-        request.group = replica.group
-        request.leader = replica.core.leader
-        request.indexes = ((replica.group, replica.machine.applied_index),)
+        request.report.group = replica.group
+        request.report.leader = replica.core.leader
+        request.report.indexes = ((replica.group, replica.machine.applied_index),)

@@ -329,8 +329,8 @@ async def await_read_barriers(reads: DocumentReads, request: Request, database: 
     """Wait until local replicas have applied all that their groups had committed at the time of this call."""
 
     async def await_barrier(replica: Replica) -> None:
-        step = request.for_shard(replica.group)
-        step.barriers, step.deadline_ns = None, min(step.deadline_ns, reads.now_ns() + REFRESH_NS_MAX)
+        deadline_ns = min(request.deadline_ns, reads.now_ns() + REFRESH_NS_MAX)
+        step = request.for_shard(replica.group)._replace(barriers=None, deadline_ns=deadline_ns)
         await reads.read_barrier(step, database, lambda _: ())
 
     # The leaders come last, because under a lease they need no task and no wait.

@@ -157,7 +157,7 @@ class QueryRunner:
         spill = context.budget.spill = RequestSpillFiles(self.spill, request.user)
         try:
             context.reader = reader if caller is None else PermittedDocuments(reader, permitted, database)
-            request.work, context.budget.joined_reads = context.budget, request.joined_reads
+            request.report.work, context.budget.joined_reads = context.budget, request.joined_reads
             context.budget.on_loop = permitted is request and (
                 is_fast_path or (work.can_run_inline if isinstance(work, PreparedRead) else can_run_inline(body))
             )
@@ -176,13 +176,18 @@ class QueryRunner:
             answer = None
             try:
                 answer = await self.run_steps(
-                    steps, context.budget, deadline_ns, request.group, request.cancellation, is_fast_path=is_fast_path
+                    steps,
+                    context.budget,
+                    deadline_ns,
+                    request.report.group,
+                    request.cancellation,
+                    is_fast_path=is_fast_path,
                 )
             finally:
                 steps.close()
-                self._reads.record_examined(request, request.group, context.budget, answer)
-            if request.group is not None:
-                self.index_uses.record_query(request.group, documents, context.budget)
+                self._reads.record_examined(request, request.report.group, context.budget, answer)
+            if request.report.group is not None:
+                self.index_uses.record_query(request.report.group, documents, context.budget)
             if isinstance(answer, FindResult) and isinstance(answer.rest, RemainingRows):
                 spill.detach(answer.rest.spool.file)
             return answer

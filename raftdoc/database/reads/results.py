@@ -14,7 +14,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncGenerator, Coroutine, Set
 from contextlib import closing, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, Final, TypeVar
 
 from raftdoc.access.caller import check_same_rights
@@ -167,8 +167,8 @@ class QueryResultStore:
         if machine is None or (pinned is not None and pinned.replica.machine is not machine):
             return None
         if pinned is not None:
-            request.indexes = ((pinned.replica.group, pinned.source.applied_index),)
-        request.last_read = collection, work.value.body.get("pipeline")
+            request.report.indexes = ((pinned.replica.group, pinned.source.applied_index),)
+        request.report.last_read = collection, work.value.body.get("pipeline")
         query: Coroutine[Any, None, Any] = self.query_here(
             request, database, collection, work, max_time_ms, pinned or machine
         )
@@ -234,8 +234,7 @@ class QueryResultStore:
         if not self._admits(request.user):
             self._queries.close_files([rest.spool.file])
             raise OverBudget(f"this node is at its limit of {RESULTS_MAX} results that are read in pages")
-        state = Request(0, caller=request.caller, group=request.group, indexes=request.indexes, oldest=request.oldest)
-        state.staleness_ms = request.staleness_ms
+        state = Request(0, replace(request.report, work=None, last_read=None), caller=request.caller)
         # Use a random id, so that a bookmark from before a restart cannot refer to another result.
         result, now_ns = self._random.getrandbits(63), self._now_ns()
         self._kept[result] = _RetainedResult(
@@ -263,7 +262,7 @@ class QueryResultStore:
     def evict_files_of(self, groups: Set[GroupId]) -> None:
         """Evict the results that were read from these groups, and are in temporary files."""
         for result, kept in list(self._kept.items()):
-            read = {kept.request.group, *dict(kept.request.indexes)}
+            read = {kept.request.report.group, *dict(kept.request.report.indexes)}
             if kept.rest.spool.file.is_on_disk and not groups.isdisjoint(read):
                 self._evict(result)
 
@@ -303,15 +302,15 @@ class QueryResultStore:
         return FindResult(documents, after, stats, PageBookmark(self._me, result, offset))
 
     def _record_read(self, request: Request, kept: _RetainedResult, *, is_last: bool) -> None:
-        """Extend a result's lifetime, and record in the request which state the page is from."""
+        """Extend a result's lifetime, and record in the report which state the page is from."""
         kept.read_ns, kept.is_read_through = self._now_ns(), is_last
         kept.until_ns = kept.read_ns + (LINGER_S if is_last else IDLE_S_MAX) * NS_PER_S
-        state = kept.request
+        state = kept.request.report
         # Safety: a transaction checks for changes since this state. If the result was read from several states, use the
         # oldest.
-        request.group, request.indexes = state.group, state.oldest or state.indexes
+        request.report.group, request.report.indexes = state.group, state.oldest or state.indexes
         if state.staleness_ms is not None:
-            request.staleness_ms = state.staleness_ms + (kept.read_ns - kept.kept_ns) // NS_PER_MS
+            request.report.staleness_ms = state.staleness_ms + (kept.read_ns - kept.kept_ns) // NS_PER_MS
 
     async def close_here(self, _request: Request, result: int) -> None:
         self._evict(result)

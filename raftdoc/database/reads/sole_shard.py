@@ -134,7 +134,7 @@ def confine_joins(
     Raises:
         OnePartOnly: another shard could have documents that a join has looked up.
     """
-    budget = request.work
+    budget = request.report.work
     assert budget is not None, request.shard
     joined = budget.joined_reads = budget.joined_reads or JoinedReads()
     reader.joins_own_part = True

@@ -74,8 +74,9 @@ class ViewReader:
         names = [name for name in dict.fromkeys([collection, *iter_joined_collections(stages)]) if name]
         for name in names:
             readable = grant_filter_of(request, Verb.READ, database, name)
-            step = self._dispatcher.internal_subrequest(request)
-            step.consistency, step.min_index = request.consistency, request.min_index
+            step = self._dispatcher.internal_subrequest(request)._replace(
+                consistency=request.consistency, min_index=request.min_index
+            )
             for info in await self._dispatcher.dispatch(rpcs.COLLECTIONS, step, database, name):
                 if name == collection and collation is None:
                     collation = info.options.get("collation")
@@ -106,8 +107,6 @@ class ViewReader:
         reject_text_on_view(kind, read.query)
         if kind != "find":
             return await self._run(run, request, database, collection, read, request_to_pipeline(kind, body))
-        # Safety: ignore the `$$NOW` of a cursor, which would show documents that the view has hidden since.
-        request.now_ms = None
         if read.query.row_count > read.query.limit:
             ahead = run if read.query.ahead_ms is None else partial(run, max_time_ms=read.query.ahead_ms)
             run_page = partial(self._run, ahead, request, database, collection, read)

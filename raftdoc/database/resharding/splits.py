@@ -27,7 +27,7 @@ from raftdoc.placement.placement import place_new_groups
 from raftdoc.placement.read_replicas import predict_hosts
 from raftdoc.placement.splitting import recommend_shard_count
 from raftdoc.routing.outcomes import check_outcome
-from raftdoc.routing.requests import Request
+from raftdoc.routing.requests import Request, RequestReport
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.catalog.records import RESTORING_OPTION, DatabaseRecord
 from raftdoc.statemachine.commands.resharding import queue_split
@@ -209,8 +209,8 @@ class SplitService:
         return record
 
     async def _write_to_catalog(self, request: Request, database: str, command: bytes) -> Outcome:
-        sender = Request(request.deadline_ns, caller=request.caller)
+        sender = Request(request.deadline_ns, RequestReport(), caller=request.caller)
         has_key = request.idempotency is not None
         outcome = await self._router.write(CATALOG_GROUP, command, request.deadline_ns, has_key=has_key, request=sender)
-        request.merge_outcome_index(CATALOG_GROUP, outcome)
+        request.report.merge_outcome_index(CATALOG_GROUP, outcome)
         return check_outcome(outcome, {"database": database})

@@ -86,7 +86,7 @@ from raftdoc.read_sets.dependencies import own_collection_filter
 from raftdoc.routing.directory import database_machine
 from raftdoc.routing.fan_out import fan_out
 from raftdoc.routing.placement import to_query_shards
-from raftdoc.routing.requests import ConsistentSnapshot, Request, ResponseMetadata, ShardRoute
+from raftdoc.routing.requests import ConsistentSnapshot, Request, RequestReport, ShardRoute
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.catalog.records import DatabaseRecord
 from raftdoc.statemachine.claims.view import ValueClaim
@@ -160,20 +160,19 @@ class ShardedQueries:
         Raises:
             RaftdocError: any error from a shard or from the merge.
         """
-        subrequest = request
         if max_time_ms is not None:
             end_ns = self._reads.now_ns() + max_time_ms * NS_PER_MS
-            subrequest = replace(request, deadline_ns=min(request.deadline_ns, end_ns))
-        run = partial(self._run, subrequest, database, collection, work)
+            request = request._replace(deadline_ns=min(request.deadline_ns, end_ns))
+        run = partial(self._run, request, database, collection, work)
         try:
             if work.value.pending is not None:
-                return await self._run_with_pending(subrequest, database, collection, run, work.value.pending)
-            return await self._primary.run_following_redirects(subrequest, database, collection, run)
+                return await self._run_with_pending(request, database, collection, run, work.value.pending)
+            return await self._primary.run_following_redirects(request, database, collection, run)
         except NotFound as error:
             if error.what == "database":
                 # Safety: clear the indexes. The error does not describe the states that were read, and their database
                 # may get its name back.
-                subrequest.indexes = subrequest.oldest = ()
+                request.report.indexes = request.report.oldest = ()
             raise
         except QueryOverBudget as error:
             # Otherwise the frames would keep the shards' results alive until the garbage collector frees the error.
@@ -181,11 +180,8 @@ class ShardedQueries:
             raise
         finally:
             distribution = self._placements.distribution(database, collection)
-            if subrequest.indexes and needs_other_indexes(request, distribution, work):
-                self._record_unqueried_groups(subrequest, database, subrequest.indexes[-1][0], [collection])
-            if subrequest is not request:
-                request.merge_metadata(subrequest)
-                request.scatter = subrequest.scatter
+            if request.report.indexes and needs_other_indexes(request, distribution, work):
+                self._record_unqueried_groups(request, database, request.report.indexes[-1][0], [collection])
 
     async def _run_with_pending(
         self,
@@ -243,7 +239,7 @@ class ShardedQueries:
                 if claim and (group := await self._locate_value(request, record, collection, claim, filter)):
                     return await in_shard(group, ShardRoute(distribution, collection_id=claim.collection_id))
         if request.at and request.cover is not None:
-            request.at = await request.cover(None)
+            request = request._replace(at=await request.cover(None))
         if work.paging is not None:
             self._results.evict_if_full()
         context = ShardRequestContext(date_value(request.now_ms or self._reads.wall_ms()), self._reads.now_ns())
@@ -271,7 +267,7 @@ class ShardedQueries:
         # If no document has the value, any shard can produce the empty result.
         group = claim.owners[0] if claim.owners else claim.home
         if known.pop(group, None):
-            request.merge_metadata(ResponseMetadata(indexes=tuple(known.items())))
+            request.report.merge(RequestReport(indexes=tuple(known.items())))
         return group
 
     async def _run_in_shard(
@@ -296,7 +292,7 @@ class ShardedQueries:
                 raise OnePartOnly("a join needs documents from other shards")
             route = route._replace(joins_in_shard=not route.distribution.is_whole)
         if request.at and request.cover is not None:
-            request.at = await request.cover(group)
+            request = request._replace(at=await request.cover(group))
         if pending is not None:
             command, numbers = pending.for_group(group)
             work, route = (
@@ -411,12 +407,12 @@ class ShardedQueries:
             is_whole = self._placements.distribution(database, name).is_whole or not record.parts
             groups.update((record.group,) if is_whole else record.parts)
         kept = {each.group: Index(each.index) for each in (() if request.snapshot is None else request.snapshot.pinned)}
-        unread = groups.difference(dict(request.indexes))
+        unread = groups.difference(dict(request.report.indexes))
         known = [
             (group, index) for group in unread if (index := kept.get(group) or self._router.known_applied_index(group))
         ]
         if known:
-            request.merge_metadata(ResponseMetadata(indexes=tuple(known)))
+            request.report.merge(RequestReport(indexes=tuple(known)))
 
     async def _supply_join_documents(self, request: Request, reading: _ShardedRead, needed: JoinFetchRequest) -> None:
         """Fetch the documents that a join may read, and pass them to the merge."""
@@ -457,7 +453,7 @@ class ShardedQueries:
                 raise NotFound("database", database)
             reading = self._prepare_read(database, collection, shared, outer.spill, outer.pending)
             terms = split_query(shared, reading.shards).first
-            if request.scatter is None:
+            if request.report.scatter is None:
                 request.record_scatter(collection, len(terms), len(reading.groups), reading.distribution)
             answers = await self._query_shards(request, reading, terms)
             return list(answers.values())
@@ -658,20 +654,24 @@ class ShardedQueries:
             if group != request.shard and self._directory.group_replica(group) is None:
                 return None
             with child_span(request.span, "query_shard", group) as span:
-                own = Request(request.deadline_ns, request.consistency, request.max_staleness_ms, request.min_index)
-                own.shard, own.snapshot, own.barriers, own.span = group, request.snapshot, request.barriers, span
+                own = Request(
+                    request.deadline_ns, RequestReport(), request.consistency, request.max_staleness_ms
+                )._replace(
+                    min_index=request.min_index,
+                    shard=group,
+                    snapshot=request.snapshot,
+                    barriers=request.barriers,
+                    span=span,
+                )
                 self._directory.check_target(request, database, group)
                 if own.snapshot is not None:
                     async with self._open_pinned_reader(request, own, database, pending) as pinned:
-                        states.append(own)
+                        states.append(own.report)
                         return await execute_share(group, pinned, shard, terms)
-                states.append(own)
+                states.append(own.report)
                 if request.at:
-                    own.at, (writes, numbers) = request.at, pending or (None, None)
-                    own.caller, wanted = (
-                        request.caller,
-                        documents_needed_by(collection, shared.value.body, shared.query),
-                    )
+                    own, (writes, numbers) = own._replace(at=request.at, caller=request.caller), pending or (None, None)
+                    wanted = documents_needed_by(collection, shared.value.body, shared.query)
                     reader = await self._queries.open_snapshot_reader(own, database, wanted, writes, numbers)
                 elif pending is None:
                     reader = await self._reads.pin_view(own, database, DatabaseMachine.open_reader)
@@ -715,7 +715,7 @@ class ShardedQueries:
             asyncio.Lock(),
         )
         kept: list[PageBookmark] = []
-        states: list[Request] = []
+        states: list[RequestReport] = []
         try:
             if all(pending is None for *_, pending in shares) and all(map(self._is_led_here, shares)):
                 # Run sequentially: on the leader there is almost never anything to wait for.
@@ -726,7 +726,7 @@ class ShardedQueries:
                 self._results.close(bookmark)
             raise
         finally:
-            request.merge_all_metadata(states)
+            request.report.merge_all(states)
 
     async def _find_row_filter(
         self, request: Request, database: str, collection: str, body: dict[str, Any], pending: Sequence[bytes]

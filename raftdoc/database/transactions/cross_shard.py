@@ -22,7 +22,6 @@ import asyncio
 from collections import Counter
 from collections.abc import Awaitable, Callable, Collection, Container, Iterable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, nullcontext
-from dataclasses import replace
 from functools import partial
 from typing import Any, Final, NamedTuple
 
@@ -69,6 +68,7 @@ from raftdoc.statemachine.outcome import Outcome
 from raftdoc.statemachine.shards.bindings import list_id_uses
 from raftdoc.statemachine.shards.service import RESHARDED, Distribution, is_key_registration
 from raftdoc.statemachine.transactions.checks import Check, CheckKind, has_read_set, with_near_option
+from raftdoc.telemetry.tracing import NO_SPAN
 
 NOT_ATTEMPTED_CODE: Final = "kept"
 """The code for a transaction that was not attempted, because a shard may already have
@@ -165,7 +165,7 @@ class CrossShardTransactions:
                 )
             if outcome.code != Moved.code:
                 for group, vote in answers.items():
-                    request.merge_outcome_index(group, vote)
+                    request.report.merge_outcome_index(group, vote)
                     self._router.record_violations(request, redact_outcome(request, database, "", vote))
                 reject_replayed_registration(outcome)
                 if outcome.is_ok and not isinstance(outcome.data, dict):
@@ -256,7 +256,7 @@ class CrossShardTransactions:
     async def _record_in_primary(self, request: Request, database: str, command: bytes) -> Outcome:
         primary = (await self._placements.fetch_record(database, deadline_ns=request.deadline_ns)).group
         outcome = await self._send_command(request, database, primary, command, request.deadline_ns, waits=True)
-        request.merge_outcome_index(primary, outcome)
+        request.report.merge_outcome_index(primary, outcome)
         reject_replayed_registration(outcome)
         return outcome
 
@@ -278,7 +278,7 @@ class CrossShardTransactions:
         Raises:
             KeyExpired: another group has executed the transaction.
         """
-        if refusal.replayed and (request.is_key_fresh or group != primary):
+        if refusal.replayed and (request.has_fresh_key or group != primary):
             # The recorded rejection may be that of a retry that ran while a collection was missing.
             await self._primary.reject_if_applied_elsewhere(request, database, group)
         else:
@@ -303,8 +303,8 @@ class CrossShardTransactions:
         if claimer is not None:
             command = claimer.attach_permits(group, command)
         # Only a traced request needs a copy for the shard, to hold that shard's span.
-        step = request if request.span is None else request.for_shard(group)
-        with step.trace_shard():
+        step = request if request.span is None else request.for_shard(group).with_shard_span()
+        with step.span or NO_SPAN:
             return await self._router.write(group, command, deadline_ns, has_key=True, request=step, waits=waits)
 
     async def _commit_two_phase(
@@ -320,16 +320,21 @@ class CrossShardTransactions:
         undecided: Collection[str],
     ) -> TwoPhaseDecision:
         homes = sorted({home for each in located for home in each.list_undecided_homes()}) if located else []
-        request = replace(request, routes=tuple([each.route for each in located])) if located else request
+        request = request._replace(routes=tuple([each.route for each in located])) if located else request
         if homes and not undecided and (earlier := await self._register_in_homes(homes, request, database)):
             return earlier
         # Only the deciding entry determines a transaction's time, so do not record the entries of the votes.
-        voting = request if request.written is None else replace(request, written=None)
+        voting = request if request.written is None else request._replace(written=None)
         claimer = self._router.create_claimer(primary, request.deadline_ns)
-        key, ask = request.idempotency, partial(self._send_command, voting, database, claimer=claimer)
+        key, turn = request.idempotency, CommitTurn(self._turns, voting, database, {**participants})
+
+        def send(group: GroupId, command: bytes, deadline_ns: int) -> Awaitable[Outcome]:
+            return self._send_command(turn.request, database, group, command, deadline_ns, claimer)
+
+        ask: Callable[[GroupId, bytes, int], Awaitable[Outcome]] = send
         is_alone = len(participants) == 1 and primary not in participants and not any(results)
         registering = None
-        if is_alone and (key is None or (request.is_key_fresh and not undecided and not homes)):
+        if is_alone and (key is None or (request.has_fresh_key and not undecided and not homes)):
             decided = await self._commit_in_shard(request, database, participants, bytes_max, answer)
             if not is_key_registration(decided.outcome.data):
                 return decided
@@ -345,7 +350,6 @@ class CrossShardTransactions:
                 partial(_request_vote_during_registration, registering, primary, ask),
                 (NOT_ATTEMPTED_CODE,),
             )
-        turn = CommitTurn(self._turns, voting, database, {**participants})
         own = participants.pop(primary, ParticipantShare())
         own = own._replace(other_collections=[name for each in participants.values() for name in each.collections])
         decisive = key or self._router.new_idempotency_key(primary)

@@ -94,7 +94,7 @@ class PrecommitChecks:
         )
         if replica is None or (needs_leader and not replica.is_leader):
             return None
-        request.indexes = ((replica.group, replica.machine.applied_index),)
+        request.report.indexes = ((replica.group, replica.machine.applied_index),)
         shard_key = self._placements.shard_key(database, collection)
         fields = database_machine(replica).constrained_fields(collection, shard_key)
         return fields if fields is None or shard_key is None else [*fields, {shard_key}]
@@ -205,7 +205,7 @@ class PrecommitChecks:
         with closing(draft):
             outcome = await self._queries.apply_to_draft(draft, command)
         if outcome.is_ok:
-            request.merge_metadata(subrequest)
+            request.report.merge(subrequest.report)
         return outcome.is_ok
 
     async def find_key_holders(
@@ -313,8 +313,7 @@ class PrecommitChecks:
                 return True
         if not rpcs_sent:
             return False
-        own = self._dispatcher.internal_request(request.deadline_ns)
-        own.barriers = request.barriers
+        own = self._dispatcher.internal_request(request.deadline_ns)._replace(barriers=request.barriers)
         return await self._dispatcher.dispatch_to_group(group, ARE_READS_OUTDATED, own, database, rpcs_sent)
 
     async def _get_local_machine(self, request: Request, database: str, group: GroupId) -> DatabaseMachine | None:

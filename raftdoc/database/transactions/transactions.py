@@ -110,10 +110,10 @@ class TransactionCommitter:
             )
             checks = await self._adapt_checks_to_row_filter(request, database, checks)
 
-        request.is_deletion = has_only_deletes((write.collection, write.item.step) for write in writes)
-        request.is_check_only = not writes
+        is_deletion = has_only_deletes((write.collection, write.item.step) for write in writes)
+        request = request._replace(is_deletion=is_deletion, is_check_only=not writes)
 
-        async def send(earlier: PreSplitAttempt | None) -> Outcome:
+        async def send(request: Request, earlier: PreSplitAttempt | None) -> Outcome:
             # A fence from before a split may not have reached all groups.
             if earlier is not None and request.key_scope != "all_groups":
                 return await self._replay_earlier_outcome(request, database, earlier.group, refusal)
@@ -160,7 +160,7 @@ class TransactionCommitter:
                 step, database, commands.look_up_outcome(request.idempotency), refusal=refusal
             )
         finally:
-            request.merge_metadata(step)
+            request.report.merge(step.report)
 
     def _validate_and_restrict(
         self,

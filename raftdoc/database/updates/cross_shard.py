@@ -160,6 +160,7 @@ class ShardedSingleUpdates:
                     # The collection may have been recreated, and this node has just learned its new distribution.
                     if not self._spans_shards(database, collection, spec):
                         raise
+            request = self._updates.with_fixed_time(request, spec)
             plan = await self._updates.build_plan(request, database, collection, spec)
             attempts = _Attempts(self._updates.create_reservation(request, database, collection))
             # An update that has lost all its targets would lose an attempt without a reservation too.
@@ -200,8 +201,12 @@ class ShardedSingleUpdates:
                         continue
                     await self._check_not_applied_before_drop(request, database, error)
                     # An earlier attempt may have succeeded on another document, or before the collection was dropped.
-                    reject = partial(self._transactions.record_rejection, request, database, error, collection)
-                    outcome = await self._record_in_primary(request, database, collection, plan.spec, reject)
+                    reject = partial(
+                        self._transactions.record_rejection, database=database, error=error, collection=collection
+                    )
+                    outcome = await self._record_in_primary(
+                        attempts.reservation.request, database, collection, plan.spec, reject
+                    )
                 except DeadlineExceeded as error:
                     if attempts.failed_count:
                         add_contention_cause(error)
@@ -218,7 +223,7 @@ class ShardedSingleUpdates:
     async def _check_not_applied_before_drop(self, request: Request, database: str, rejection: RaftdocError) -> None:
         """Raise KeyExpired if the collection is gone, and the shard of a value of its key has executed the change."""
         is_gone = isinstance(rejection, NotFound) and rejection.what == "collection"
-        has_fresh_key = request.idempotency is not None and request.is_key_fresh
+        has_fresh_key = request.idempotency is not None and request.has_fresh_key
         if is_gone and has_fresh_key:
             primary = (await self._placements.fetch_record(database, deadline_ns=request.deadline_ns)).group
             await self._primary.reject_if_applied_elsewhere(request, database, primary)
@@ -227,6 +232,7 @@ class ShardedSingleUpdates:
         self, request: Request, database: str, collection: str, spec: UpdateSpec
     ) -> FilterUpdateResult:
         """Change all matching documents. If none matches, upsert a single document under a derived key."""
+        request = request._replace(now_ms=request.now_ms or self._reads.wall_ms())
         try:
             changed = await self._sharded.change(request, database, collection, spec)
         except NotFound as error:
@@ -236,7 +242,9 @@ class ShardedSingleUpdates:
         key = request.idempotency
         if changed.modified or changed.upserted_id is not None or (changed.matched and key is None):
             return changed
-        step = replace(request, idempotency=key and key._replace(key=_upsert_key(key.key)), is_key_fresh=False)
+        # The record of the insert expires together with those of the shards.
+        key = key and key._replace(key=_upsert_key(key.key), begun_ms=request.report.key_begun_ms or key.begun_ms)
+        step = request.fork()._replace(idempotency=key, is_key_fresh=False)
         try:
             if not changed.matched:
                 upsert = replace(spec, multi=False)
@@ -246,7 +254,7 @@ class ShardedSingleUpdates:
             await self._transactions.commit(step, database, [], [], bytes_max=spec.bytes_max, answer=None)
             return changed
         finally:
-            request.merge_metadata(step)
+            request.report.merge(step.report)
 
     async def _find_earlier_insert(
         self, request: Request, database: str, collection: str, spec: UpdateSpec
@@ -316,6 +324,7 @@ class ShardedSingleUpdates:
         if shared is not None and (id := await self._shared.find_target(shared, request.deadline_ns)) is not None:
             return await self._record_answer(request, database, collection, plan.spec, id)
         match = await self._search_shards(request, database, collection, plan, attempts)
+        request = attempts.reservation.request
         if match is None:
             return Outcome(PreconditionFailed.code)
         if match.found is not None or plan.spec.upsert:
@@ -401,7 +410,7 @@ class ShardedSingleUpdates:
         answer = None if target is None else encode_target(target)
         if request.idempotency is None:
             return Outcome(OK, data={"results": ()} if answer is None else {"results": (), "answer": answer})
-        record = partial(self._transactions.record_answer, request, database, collection, answer)
+        record = partial(self._transactions.record_answer, database=database, collection=collection, answer=answer)
         return await self._record_in_primary(request, database, collection, spec, record)
 
     async def _record_in_primary(
@@ -410,7 +419,7 @@ class ShardedSingleUpdates:
         database: str,
         collection: str,
         spec: UpdateSpec,
-        record: Callable[[], Awaitable[Outcome]],
+        record: Callable[[Request], Awaitable[Outcome]],
     ) -> Outcome:
         """Call `record`, which stores an outcome that involves no other shard."""
         if not self._spans_shards(database, collection, spec):
@@ -418,11 +427,8 @@ class ShardedSingleUpdates:
         # Safety: if a split has placed the collection since the search, another attempt may have run in the shard of
         # the filter's value. So the primary shard checks which shard key this attempt has assumed.
         shard_key = self._placements.shard_key(database, collection)
-        request.routes = () if shard_key is None else (Route(collection, shard_key, {}),)
-        try:
-            outcome = await record()
-        finally:
-            request.routes = ()
+        routes = () if shard_key is None else (Route(collection, shard_key, {}),)
+        outcome = await record(request._replace(routes=routes))
         if outcome.code != Moved.code or outcome.data == RESHARDED:
             return outcome
         self._placements.update_distribution(database, collection, Distribution(*outcome.data).to_moved())
@@ -488,7 +494,7 @@ def _can_target(request: Request, spec: UpdateSpec, plan: UpdatePlan) -> bool:
     """
     is_plain = isinstance(spec.filter, dict) and "_id" not in spec.filter and spec.collation is None
     is_guardable = is_plain and plan.can_be_guarded and plan.is_filter_cheap and not spec.is_delete
-    has_callers_key = request.idempotency is not None and not request.is_key_fresh
+    has_callers_key = request.idempotency is not None and not request.has_fresh_key
     return is_guardable and not has_callers_key
 
 

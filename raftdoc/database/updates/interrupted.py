@@ -85,50 +85,43 @@ class SplitAwareUpdates:
         self, request: Request, database: str, collection: str, spec: UpdateSpec
     ) -> Awaitable[FilterUpdateResult]:
         """Run an update or a deletion: see `UpdateService.change`."""
-        request.is_deletion = spec.is_delete
-        attempt: Callable[[], Awaitable[FilterUpdateResult]]
-        attempt = partial(self._run_step, request, database, collection, spec)
+        if spec.is_delete:
+            request = request._replace(is_deletion=True)
         if spec.multi:
-            return self._change_many(request, database, collection, spec, attempt)
+            return self._change_many(request, database, collection, spec)
+        attempt: Callable[[Request, str, str, UpdateSpec], Awaitable[FilterUpdateResult]] = self._run_step
         if isinstance(spec.filter, dict) and "_id" not in spec.filter:
-            attempt = partial(
-                run_targeted_update, self._run_step, self._reserve_collection, request, database, collection, spec
-            )
+            attempt = partial(run_targeted_update, self._run_step, self._reserve_collection)
         # Safety: bind all steps to one database. A later one with this name would not have the target.
-        return self._retries.repeat(request, database, attempt, binds=True)
+        return self._retries.run_bound(attempt, request, database, collection, spec)
 
     def _run_step(
         self, request: Request, database: str, collection: str, spec: UpdateSpec, is_retry: bool = False
     ) -> Awaitable[FilterUpdateResult]:
-        send = partial(self._retry_step if is_retry else self._send_or_replay, request, database, collection, spec)
+        send = partial(self._retry_step if is_retry else self._send_or_replay, database, collection, spec)
         return self._predecessors.run_write(request, database, send)
 
     async def _retry_step(
-        self, request: Request, database: str, collection: str, spec: UpdateSpec, earlier: PreSplitAttempt | None
+        self, database: str, collection: str, spec: UpdateSpec, request: Request, earlier: PreSplitAttempt | None
     ) -> FilterUpdateResult:
         """Replay a targeted update from any group, because a recreated collection may map the id to another one."""
         if earlier is None and (found := await self._primary.find_outcomes(request, database)):
             return await self._replay_earlier_result(request, database, collection, spec, next(iter(found)))
-        return await self._send_or_replay(request, database, collection, spec, earlier)
+        return await self._send_or_replay(database, collection, spec, request, earlier)
 
     async def _change_many(
-        self,
-        request: Request,
-        database: str,
-        collection: str,
-        spec: UpdateSpec,
-        attempt: Callable[[], Awaitable[FilterUpdateResult]],
+        self, request: Request, database: str, collection: str, spec: UpdateSpec
     ) -> FilterUpdateResult:
         """Run a multi-document change, and continue it in the new shards if a split interrupts it."""
         known = None
 
-        def attempt_in_layout() -> Awaitable[FilterUpdateResult]:
+        def attempt_in_layout(bound: Request, database: str) -> Awaitable[FilterUpdateResult]:
             nonlocal known
-            known = request.bound_to
-            return attempt()
+            known = bound.bound_to
+            return self._run_step(bound, database, collection, spec)
 
         try:
-            return await self._retries.repeat(request, database, attempt_in_layout, binds=True)
+            return await self._retries.run_bound(attempt_in_layout, request, database)
         except Resharded as interruption:
             if not interruption.progress:
                 raise
@@ -152,7 +145,7 @@ class SplitAwareUpdates:
         )
 
     def _send_or_replay(
-        self, request: Request, database: str, collection: str, spec: UpdateSpec, earlier: PreSplitAttempt | None
+        self, database: str, collection: str, spec: UpdateSpec, request: Request, earlier: PreSplitAttempt | None
     ) -> Awaitable[FilterUpdateResult]:
         if earlier is None:
             return self._dispatcher.dispatch_once(CHANGE_BY_FILTER, request, database, collection, spec)
@@ -167,7 +160,7 @@ class SplitAwareUpdates:
         if earlier.is_on_primary and (
             _has_only_inserted(spec, earlier) or await self._is_still_on_primary(request, database, collection)
         ):
-            return await self._send_or_replay(request, database, collection, spec, None)
+            return await self._send_or_replay(database, collection, spec, request, None)
         assert request.idempotency is not None
         changed, shares = FilterUpdateResult(), []
         for group in earlier.groups if spec.single_target_id is None else [earlier.group]:
@@ -202,7 +195,7 @@ class SplitAwareUpdates:
             command = commands.look_up_outcome(request.idempotency)
             outcome = await self._writes.write(step, database, command, collection=collection, document=spec.named)
         finally:
-            request.merge_metadata(step)
+            request.report.merge(step.report)
         return await build_single_result(self._queries, outcome, plan)
 
     async def _resume_in_new_shards(
@@ -259,12 +252,12 @@ class SplitAwareUpdates:
             for span, share in zip(shard_hash_ranges(len(shares)), shares, strict=True)
         ]
         key = request.idempotency and request.idempotency._replace(key=remainder_key(request.idempotency.key, layout))
-        step = replace(request, idempotency=key, layout=None, indexes=(), violations=None)
+        step = request.fork()._replace(idempotency=key, layout=None)
         rest = replace(spec, covered=(*spec.covered, *covered))
         try:
             return await self.change(step, database, collection, rest)
         finally:
-            request.merge_metadata(step)
+            request.report.merge(step.report)
 
 
 def _has_only_inserted(spec: UpdateSpec, earlier: PreSplitAttempt) -> bool:

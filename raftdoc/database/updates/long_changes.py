@@ -139,7 +139,7 @@ class ExpensiveUpdates:
         if seen is None:
             return self._propose(request, database, modification)
         if seen.byte_count > SINGLE_DECODE_BYTES_MAX:
-            request.extend_timeout_for_size(seen.byte_count)
+            request = request.extended_for_size(seen.byte_count)
             # If this change has to wait, drop the document: the running change will outdate it, and each waiter would
             # hold its own copy.
             is_behind = self._turns.is_busy((database, modification.collection, modification.step[1]))
@@ -183,8 +183,8 @@ class ExpensiveUpdates:
                 )
             if stored is None or modification.step[2] not in (None, stored.revision):
                 break
-            request.now_ms = self._reads.wall_ms()
-            result = await self._queries.run_in_thread(_precompute_modification, modification, stored, request.now_ms)
+            request = request._replace(now_ms=(now_ms := self._reads.wall_ms()))
+            result = await self._queries.run_in_thread(_precompute_modification, modification, stored, now_ms)
             if result is None:
                 break
             try:

@@ -73,7 +73,6 @@ ATOMIC_LOSSES_MAX: Final = 2
 class MultiUpdate:
     def __init__(self, task: UpdateTask) -> None:
         self._task = task
-        self._request = task.request
         self._database = task.database
         self._collection = task.collection
         self._plan = task.plan
@@ -99,8 +98,8 @@ class MultiUpdate:
             )
             error.changed_before = changed.modified
             if not self._plan.spec.is_share:
-                add_changed_count(error, self._request.idempotency)
-            elif changed.modified and self._request.idempotency is None:
+                add_changed_count(error, self._task.request.idempotency)
+            elif changed.modified and self._task.request.idempotency is None:
                 # Safety: without a key, another node that continued this share would change documents twice.
                 error.outcome = "unknown"
             if error is failure:
@@ -109,9 +108,9 @@ class MultiUpdate:
         if self._plan.spec.is_share or self._plan.spec.covered:
             return changed
         if changed.refused and not changed.modified:
-            raise build_all_rejected_error(changed, self._request.idempotency)
-        if self._request.idempotency is not None and self._request.group is not None:
-            changed.operation = operation_id(self._request.group, self._request.idempotency.key)
+            raise build_all_rejected_error(changed, self._task.request.idempotency)
+        if self._task.request.idempotency is not None and self._task.request.report.group is not None:
+            changed.operation = operation_id(self._task.request.report.group, self._task.request.idempotency.key)
         return changed
 
     def _current_progress(self) -> ResumeState:
@@ -145,7 +144,7 @@ class MultiUpdate:
             # Recorded chunks skip the queue. Otherwise a retry could run out of time before it reached new chunks.
             if self._shares is not None and self._get_recorded_chunk_outcome() is None:
                 subject = self._database, self._collection, b""
-                await turn.enter_async_context(self._shares.take_turn(self._request, subject))
+                await turn.enter_async_context(self._shares.take_turn(self._task.request, subject))
             if left:
                 if self._task.is_overtaken and not is_guarded:
                     await self._task.reservation.reserve(await self._search.find_group(), left)
@@ -202,7 +201,7 @@ class MultiUpdate:
 
     def _get_recorded_chunk_outcome(self) -> Outcome | None:
         """Return an earlier attempt's outcome for the next chunk, if this node has it and it has all fields."""
-        key = chunk_key(self._request.idempotency, self._task.number)
+        key = chunk_key(self._task.request.idempotency, self._task.number)
         outcome = None if key is None else self._search.get_recorded_outcome(key)
         if outcome is None or not is_chunk(outcome):
             return None
@@ -329,7 +328,7 @@ class MultiUpdate:
         changed.errors += refused[: max(0, ERRORS_REPORTED_MAX - len(changed.errors))]
 
     def _build_error(self, code: str, reason: dict[str, Any] | None) -> RaftdocError:
-        redacted = redact_reason(self._request, self._database, self._collection, code, reason)
+        redacted = redact_reason(self._task.request, self._database, self._collection, code, reason)
         return error_from_code(code, {"collection": self._collection}, redacted)
 
     async def _upsert(self) -> tuple[ResumeState, list[bytes]]:
@@ -429,7 +428,7 @@ class MultiUpdate:
             busy = [*dict.fromkeys(changed + busy)]
             search = self._task.prepare_write(steps[0]) if steps else None
             resume = ResumeState(None, True, (), None if new_id is None else encode_json(new_id))
-            command = self._build_chunk_command(steps, resume, self._request.idempotency, BulkMode.ATOMIC, search)
+            command = self._build_chunk_command(steps, resume, self._task.request.idempotency, BulkMode.ATOMIC, search)
             try:
                 outcome = await self._task.write_command(command)
             except NotFound as error:
@@ -474,7 +473,7 @@ class MultiUpdate:
         return changed
 
     def _next_chunk_key(self) -> Idempotency | None:
-        key = chunk_key(self._request.idempotency, self._task.number)
+        key = chunk_key(self._task.request.idempotency, self._task.number)
         self._task.number += 1
         return key
 

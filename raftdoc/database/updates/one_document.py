@@ -26,7 +26,6 @@ class FirstMatchUpdate:
         self, task: UpdateTask, long_changes: ExpensiveUpdates, queries: QueryRunner, contention: WriterLines
     ) -> None:
         self._task = task
-        self._request = task.request
         self._database = task.database
         self._collection = task.collection
         self._plan = task.plan
@@ -55,7 +54,7 @@ class FirstMatchUpdate:
         id = self._plan.spec.single_target_id
         subject = self._database, self._collection, b"" if id is None else id_key(id)
         holder = TurnHolder(self._plan.spec.filter, self._competes_for)
-        async with self._contention.take_turn(self._request, subject, holder, shard=self._request.shard):
+        async with self._contention.take_turn(self._task.request, subject, holder, shard=self._task.request.shard):
             self._task.has_turn = True
             while (changed := await self._change_first()) is None:
                 self._task.keeps_losing = True
@@ -78,7 +77,7 @@ class FirstMatchUpdate:
             return None
         except RaftdocError as error:
             self._task.reservation.release()
-            if is_collection_not_found(error) and self._request.idempotency is not None:
+            if is_collection_not_found(error) and self._task.request.idempotency is not None:
                 return await self._record_no_collection()
             if isinstance(error, InvalidRequest) and self._should_record_rejections:
                 return await self._record_rejection(error, error_to_reason(error))
@@ -149,7 +148,7 @@ class FirstMatchUpdate:
         self, step: WriteStep, *, aim: DocumentSelection, search: SearchCheck | None = None
     ) -> FilterUpdateResult:
         modification = DocumentModification.from_plan(self._collection, self._plan, step, aim, search)
-        outcome = await self._long_changes.modify(self._request, self._database, modification)
+        outcome = await self._long_changes.modify(self._task.request, self._database, modification)
         return await build_single_result(self._queries, outcome, self._plan)
 
     async def _record_document_missing(self, named: DocumentId) -> FilterUpdateResult:
@@ -180,7 +179,7 @@ class FirstMatchUpdate:
 
     @property
     def _should_record_rejections(self) -> bool:
-        return self._plan.spec.is_refusal_final and self._request.idempotency is not None
+        return self._plan.spec.is_refusal_final and self._task.request.idempotency is not None
 
     async def _record_rejection(self, error: RaftdocError, reason: dict[str, Any] | None) -> FilterUpdateResult:
         """Record a rejection under the request's key. If another attempt was decided first, return its result.
@@ -188,7 +187,7 @@ class FirstMatchUpdate:
         Raises:
             RaftdocError: `error`, if no other attempt was decided. It is recorded, so a delayed attempt has no effect.
         """
-        key, routing_key = self._request.idempotency, self._search.routing_key
+        key, routing_key = self._task.request.idempotency, self._search.routing_key
         assert key is not None
         about = None if routing_key is None else (self._collection, routing_key)
         try:
@@ -204,7 +203,7 @@ class FirstMatchUpdate:
 
     async def _record_no_match(self) -> FilterUpdateResult:
         """Report that no document matched. With an idempotency key, this is recorded like any other outcome."""
-        key = self._request.idempotency
+        key = self._task.request.idempotency
         if key is None:
             return FilterUpdateResult(replayed=False)
         command = commands.write_many(self._collection, [], mode=BulkMode.UNORDERED, idempotency=key)

@@ -103,7 +103,7 @@ class ShardedSearch:
             if replica is None or database_machine(replica).distribution(collection) != distribution:
                 # No shard would be searched, so none would report that the change may belong to one of them.
                 return None
-            request.merge_metadata(own)
+            request.report.merge(own.report)
             return ShardedMatch(None, {}, is_unique=True, is_unclaimed=True)
         match = await self.find_first(request, database, collection, plan, claim.owners[-1:], ticket, distribution)
         return match if match is not None and match.found is not None else None
@@ -194,7 +194,7 @@ class ShardedSearch:
         search = replace(
             spec, filter=own, own_filter=None, update=update, array_filters=None, projection=None, following=()
         )
-        reading = replace(request, idempotency=None, indexes=(), oldest=(), now_ms=plan.now_ms)
+        reading = request.fork()._replace(idempotency=None, now_ms=plan.now_ms)
         is_reusable = plan.has_sort and plan.has_portable_filter and not spec.upsert
         query = encode_json([request.user, spec.filter, spec.sort, spec.collation]) if is_reusable else b""
         known = self._take_unchanged_matches(groups, collection, query) if query and may_reuse else {}
@@ -205,7 +205,7 @@ class ShardedSearch:
             )
         finally:
             # Merge the indexes, because an earlier attempt may have changed a document in any of these shards.
-            request.merge_metadata(reading)
+            request.report.merge(reading.report)
         known |= zip(searched, results, strict=True)
         matches, is_reused = [known[group] for group in groups], len(searched) < len(groups)
         if len({match.read_set.collection_id for match in matches}) > 1:
@@ -248,9 +248,9 @@ class ShardedSearch:
 
     async def _are_unchanged(self, reading: Request, database: str, collection: str, groups: Sequence[GroupId]) -> bool:
         """Return whether the groups are still at the log indexes at which a request has read them."""
-        again = replace(reading, indexes=(), oldest=(), barriers=None)
+        again = reading.fork()._replace(barriers=None)
         await self._dispatcher.dispatch_to_groups(groups, rpcs.COLLECTION, again, database, collection)
-        before, after = dict(reading.oldest), dict(again.indexes)
+        before, after = dict(reading.report.oldest), dict(again.report.indexes)
         return all(before[group] == after[group] for group in groups)
 
     async def search_here(

@@ -102,9 +102,9 @@ class ShardedUpdates:
             return self._dispatcher.dispatch_to_group(group, CHANGE_BY_FILTER, step, database, collection, alone)
 
         if (place := find_filter_place(spec, shard_key)) is not None:
-            if spec.multi and id is None and request.is_key_fresh:
+            if spec.multi and id is None and request.has_fresh_key:
                 # Safety: register even a fresh key. In a recreated collection, a retry might go to all shards.
-                await self._primary.register_key(replace(request, is_key_fresh=False), database, collection)
+                await self._primary.register_key(request._replace(is_key_fresh=False), database, collection)
             return await locator.run_by_value(request, database, Route(collection, shard_key, {}, place=place), send)
         if id is not None and (use := find_id_use(spec, shard_key)) is not None:
             return await locator.run_by_id(request, database, collection, shard_key, id, use, send)
@@ -158,8 +158,6 @@ class ShardedUpdates:
         # Safety: look the record up before the change. Afterwards the name may be gone, and that error would wrongly
         # report that nothing was applied.
         record = await self._placements.fetch_record(database, deadline_ns=deadline_ns)
-        if key_record is not None:
-            request.idempotency = key_record.key_for_shares
         # Safety: all shards and attempts must work on one collection, or its successor is changed in some shards.
         collection_id = spec.collection_id or (
             await self._fetch_collection_id(request, database, collection)
@@ -169,12 +167,15 @@ class ShardedUpdates:
         if key_record is None and self._placements.distribution(database, collection) != distribution:
             return await self._change_many(request, database, collection, spec)
         share = replace(spec, is_share=True, upsert=False, collection_id=collection_id)
-        request.now_ms = request.now_ms or self._wall_ms()
-        request.routes = () if distribution.shard_key is None else (Route(collection, distribution.shard_key, {}),)
+        in_shards = request._replace(
+            idempotency=request.idempotency if key_record is None else key_record.key_for_shares,
+            now_ms=request.now_ms or self._wall_ms(),
+            routes=() if distribution.shard_key is None else (Route(collection, distribution.shard_key, {}),),
+        )
 
         async def change_in_group(group: GroupId) -> FilterUpdateResult:
             act = partial(
-                self._dispatcher.dispatch_to_group, group, CHANGE_BY_FILTER, request, database, collection, share
+                self._dispatcher.dispatch_to_group, group, CHANGE_BY_FILTER, in_shards, database, collection, share
             )
             try:
                 return await act()
@@ -192,7 +193,6 @@ class ShardedUpdates:
         answers = dict(
             zip(asked, await asyncio.gather(*map(change_in_group, asked), return_exceptions=True), strict=True)
         )
-        request.routes = ()
         try:
             changed = combine_update_results(
                 [*map(answers.get, groups)], request.idempotency, is_rest=bool(spec.covered)

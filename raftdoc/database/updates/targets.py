@@ -61,8 +61,8 @@ async def run_targeted_update(
     async def run_step(wanted: UpdateSpec) -> FilterUpdateResult:
         nonlocal number
         number += 1
-        step = replace(request, idempotency=key and key._replace(key=step_key(key.key, number)), hold_ticket=ticket)
-        step.lost_targets = number // 2
+        own_key = key and key._replace(key=step_key(key.key, number))
+        step = request.fork()._replace(idempotency=own_key, hold_ticket=ticket, lost_targets=number // 2)
         try:
             return await change_step(step, database, collection, wanted, is_retry and number % 2 == 1)
         except TRANSIENT_ERRORS as error:
@@ -70,7 +70,7 @@ async def run_targeted_update(
                 error.outcome = "unknown"
             raise
         finally:
-            request.merge_metadata(step)
+            request.report.merge(step.report)
 
     with ExitStack() as holds:
         while changed.target_id is not None:
@@ -90,6 +90,8 @@ async def run_targeted_update(
                 # The writer that has moved the match may take the next target too. The updates with this filter do not
                 # conflict, so they share a ticket, and hold the collection together.
                 ticket = "=" + blake2b(encode_json([request.user, spec.filter]), digest_size=12).hexdigest()
-                holds.callback((await reserve(replace(request, hold_ticket=ticket), database, collection)).release)
+                holds.callback(
+                    (await reserve(request.fork()._replace(hold_ticket=ticket), database, collection)).release
+                )
             changed = await run_step(replace(spec, following=()))
     return changed

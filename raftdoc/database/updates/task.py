@@ -44,7 +44,6 @@ IMPOSSIBLE_REVISION: Final = 1
 class UpdateTask:
     """A running update or deletion that has to search for its documents."""
 
-    request: Request
     database: str
     collection: str
     plan: UpdatePlan
@@ -59,6 +58,11 @@ class UpdateTask:
     """True once the task has reached the front of the queue of competing writers."""
     keeps_losing: bool = False
     """True once a search was invalidated although no other writer in the queue can have been the cause."""
+
+    @property
+    def request(self) -> Request:
+        """The request, with the ticket of the reservation and the deadline that the search has extended."""
+        return self.reservation.request
 
     @property
     def may_use_guard(self) -> bool:

@@ -106,6 +106,7 @@ class UpdateService:
             NotFound: the database is missing, or the collection is missing and this is not an upsert.
             TooLarge: the change is atomic, and does not fit in one command.
         """
+        request = self.with_fixed_time(request, spec)
         plan = await self.build_plan(request, database, collection, spec)
         id = None if request.shard is None else spec.single_target_id
         routing_key = None if id is None else id_key(id)
@@ -122,18 +123,20 @@ class UpdateService:
             modification = DocumentModification.from_plan(collection, plan, step, DocumentSelection.FILTERED)
             outcome = await self._long_changes.modify(request, database, modification)
             return await build_single_result(self._queries, outcome, plan)
-        search = UpdateTargetSearch(self._queries, self._reads, request, database, collection, plan, routing_key)
         reservation = self.create_reservation(request, database, collection)
-        task = UpdateTask(request, database, collection, plan, search, reservation, self._writes)
+        search = UpdateTargetSearch(self._queries, self._reads, reservation, database, collection, plan, routing_key)
+        task = UpdateTask(database, collection, plan, search, reservation, self._writes)
         return await self._search_and_change(task, spec)
 
     async def _search_and_change(self, task: UpdateTask, spec: UpdateSpec) -> FilterUpdateResult:
         """Run a change that needs a search. `spec` is not restricted to the caller's rights, so it can be forwarded."""
-        request, database, collection = task.request, task.database, task.collection
+        database, collection = task.database, task.collection
         try:
             if not spec.multi:
                 first_match = FirstMatchUpdate(task, self._long_changes, self._queries, self._contention)
-                return await first_match.change(partial(self._forward_to_leader, request, database, collection, spec))
+                return await first_match.change(
+                    lambda: self._forward_to_leader(task.request, database, collection, spec)
+                )
             if spec.atomic:
                 return await MultiUpdate(task).change_atomically()
             # A chunk has at least one document. If every shard sent a large one concurrently, nodes would miss
@@ -156,7 +159,7 @@ class UpdateService:
     ) -> FilterUpdateResult | None:
         """Execute a statement and some following ones in one command. Return None if it has to be executed alone."""
         reservation = self.create_reservation(request, database, collection)
-        attempt = partial(self._attempt_batch, request, database, collection, first, reservation)
+        attempt = partial(self._attempt_batch, database, collection, first, reservation)
         with suppress(_BatchInvalidated):
             return await attempt()
         # One statement at a time would search once for each. So try once more, without competition.
@@ -169,8 +172,9 @@ class UpdateService:
             reservation.release()
 
     async def _attempt_batch(
-        self, request: Request, database: str, collection: str, first: UpdatePlan, reservation: DocumentReservation
+        self, database: str, collection: str, first: UpdatePlan, reservation: DocumentReservation
     ) -> FilterUpdateResult | None:
+        request = reservation.request
         now_ms, seed = self._time_and_seed(request)
         following = (
             UpdatePlan(restrict_spec_to_rights(request, database, collection, spec), now_ms, seed + number)
@@ -226,7 +230,7 @@ class UpdateService:
         if request.is_forwarded or replica.is_leader or leader is None:
             return None
         # The response comes from the leader, so it must not report the state that was read here.
-        request.indexes = request.oldest = ()
+        request.report.indexes = request.report.oldest = ()
         try:
             return await self._dispatcher.dispatch_to_replica(
                 leader, replica.group, CHANGE_BY_FILTER, request, database, collection, spec
@@ -235,6 +239,12 @@ class UpdateService:
             if not should_try_next_node(error):
                 raise
             return None
+
+    def with_fixed_time(self, request: Request, spec: UpdateSpec) -> Request:
+        """Fix `$$NOW` if an update can store it. This node may compute the document, and a validator must agree."""
+        if isinstance(spec.update, list) or (isinstance(spec.update, dict) and "$currentDate" in spec.update):
+            return request._replace(now_ms=request.now_ms or self._reads.wall_ms())
+        return request
 
     async def build_plan(self, request: Request, database: str, collection: str, spec: UpdateSpec) -> UpdatePlan:
         """Return the plan for an update, restricted to the documents that the request's caller may change.
@@ -248,9 +258,6 @@ class UpdateService:
             )
             spec = restrict_spec_to_rights(permitted, database, collection, spec)
         now_ms, seed = self._time_and_seed(request)
-        if isinstance(spec.update, list) or (isinstance(spec.update, dict) and "$currentDate" in spec.update):
-            # The document may be computed on this node, and a validator must then see the same time.
-            request.now_ms = now_ms
         if _is_large_spec(spec):
             return await self._queries.run_in_thread(UpdatePlan, spec, now_ms, seed)
         return UpdatePlan(spec, now_ms, seed)

@@ -264,7 +264,7 @@ class WaitTables:
             self._shorten_lease(holder, proposal.deadline_ns)
         if (request := proposal.request) is not None:
             # Waiting is no work, so leave the slot to the holder.
-            self._node.admission.finish(request.driver_command or request)
+            self._node.admission.finish(request.slot)
         if proposal.ticket:
             # The sender's own holds now let this holder pass, whose command may be in the queue already.
             asyncio.get_running_loop().call_soon(self._recheck_commands, group)

@@ -25,11 +25,12 @@ LOST_DOCUMENTS_MAX: Final = 1
 class DocumentReservation:
     """The holds of one update, which its request's commands pass. Each replaces the last. Call `release` in the end."""
 
-    __slots__ = ("_collection", "_database", "_lost_count", "_request", "_tried_key", "_waits", "_writer")
+    __slots__ = ("_collection", "_database", "_lost_count", "_tried_key", "_waits", "_writer", "request")
 
     def __init__(self, waits: Waits, request: Request, database: str, collection: str) -> None:
         self._waits = waits
-        self._request = request
+        self.request = request
+        """The request for the update's commands. It gets the ticket of the holds, so read it after reserving."""
         self._database = database
         self._collection = collection
         self._writer: Writer | None = None
@@ -39,12 +40,12 @@ class DocumentReservation:
     async def reserve(self, group: GroupId, id_keys: Sequence[bytes]) -> None:
         """Hold up to HELD_DOCUMENTS_MAX of these documents. Raises like `Waits.wait`."""
         documents = [(self._collection, key) for key in id_keys[:HELD_DOCUMENTS_MAX]]
-        await self._waits.wait(self._get_writer(), self._request, {group: documents})
+        await self._waits.wait(self._get_writer(), self.request, {group: documents})
 
     async def reserve_collection(self, groups: Sequence[GroupId]) -> None:
         """Hold the collection in these groups, unless its line stalls."""
         documents = {group: [(self._collection, b"")] for group in groups}
-        await self._waits.take(self._get_writer(), documents, self._request.deadline_ns)
+        await self._waits.take(self._get_writer(), documents, self.request.deadline_ns)
 
     async def reserve_after_loss(
         self,
@@ -74,13 +75,13 @@ class DocumentReservation:
         # A hold on the collection alone would not wait for an open transaction that has written the document.
         documents = {group: [(self._collection, b"")] for group in groups if is_wide}
         documents.setdefault(document[0], []).append((self._collection, document[1]))
-        await self._waits.wait(self._get_writer(), self._request, documents)
+        await self._waits.wait(self._get_writer(), self.request, documents)
         return True
 
     def _get_writer(self) -> Writer:
         if self._writer is None:
-            self._writer = self._waits.create_writer(self._database, self._request.hold_ticket)
-            self._request.hold_ticket = self._writer.terms.ticket
+            self._writer = self._waits.create_writer(self._database, self.request.hold_ticket)
+            self.request = self.request._replace(hold_ticket=self._writer.terms.ticket)
         return self._writer
 
     def release(self) -> None:

@@ -122,14 +122,14 @@ class TransactionTurns:
         request: Request,
         checks: Sequence[TransactionCheck],
         writes: Sequence[TransactionWrite],
-        send: Callable[[], Awaitable[Result]],
+        send: Callable[[Request, str, Sequence[TransactionCheck], Sequence[TransactionWrite]], Awaitable[Result]],
     ) -> Result:
         """Send a commit, and release its turn. If it will be rerun, report a conflict only once it has a new turn."""
         is_rerun, keeps_turn = bool(turn.ticket), False
         if is_rerun:
-            request.hold_ticket = turn.name
+            request = request._replace(hold_ticket=turn.name)
         try:
-            return await send()
+            return await send(request, turn.database, checks, writes)
         except TransactionConflict as conflict:
             failed = [checks[position] for position, _ in conflict.failed]
             documents = select_documents(failed, checks, writes, has_lost_before=is_rerun)
@@ -278,7 +278,8 @@ class CommitTurn:
         self, turns: TransactionTurns, request: Request, database: str, shares: Mapping[GroupId, ParticipantShare]
     ) -> None:
         self._turns = turns
-        self._request = request
+        self.request = request
+        """The request for the commit's commands. It gets the ticket of the holds, so that they pass them."""
         self._database = database
         self._shares = shares
         self._writer: Writer | None = None
@@ -300,7 +301,7 @@ class CommitTurn:
             return False
         self._writer = self._writer or self._create_writer(LEASE_NS)
         self._turns.statistics.record("waits", self._database, *next(iter(documents.values()))[0])
-        await self._turns.waits.wait(self._writer, self._request, documents)
+        await self._turns.waits.wait(self._writer, self.request, documents)
         return self._wait_count == 1
 
     def _list_documents(self, *, is_complete: bool) -> dict[GroupId, list[DocumentKey]]:
@@ -318,15 +319,15 @@ class CommitTurn:
         """Hold all documents that a large commit writes in one group, while it sends its command there."""
         writer, documents = self._create_writer(TURN_NS_MAX), [(name, step[1]) for name, step in share.writes]
         try:
-            await self._turns.waits.take(writer, {group: documents}, self._request.deadline_ns)
+            await self._turns.waits.take(writer, {group: documents}, self.request.deadline_ns)
             yield
         finally:
             self._turns.waits.release(writer)
 
     def _create_writer(self, lease_ns: int) -> Writer:
         age = () if self._writer is None else self._writer.terms.age
-        writer = self._turns.create_writer(self._database, self._request.hold_ticket, age, lease_ns)
-        self._request.hold_ticket = writer.terms.ticket
+        writer = self._turns.create_writer(self._database, self.request.hold_ticket, age, lease_ns)
+        self.request = self.request._replace(hold_ticket=writer.terms.ticket)
         return writer
 
     def release(self) -> None:

@@ -162,7 +162,7 @@ class Waits:
 
     def free_slot(self, request: Request) -> None:
         """Release the slot of a request that is about to wait, because the holder may need it."""
-        self._node.admission.finish(request.driver_command or request)
+        self._node.admission.finish(request.slot)
 
     async def _take_on(self, writer: Writer, deadline_ns: int, node: NodeId, shares: Shares) -> bool:
         if node == self._node.node:

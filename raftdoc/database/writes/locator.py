@@ -168,9 +168,8 @@ async def run_routed(
     request: Request, group: GroupId, route: Route, act: Callable[[GroupId, Request], Awaitable[T]]
 ) -> T:
     """Call `act` with a shard, and with a copy of the request that says how that shard was chosen."""
-    step = request.for_shard(group)
-    step.routes = (route,)
+    step = request.for_shard(group)._replace(routes=(route,))
     try:
         return await act(group, step)
     finally:
-        request.merge_metadata(step)
+        request.report.merge(step.report)

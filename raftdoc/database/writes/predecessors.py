@@ -72,9 +72,9 @@ class PreSplitKeyLookup:
         return record is not None and bool(self._find_candidate_layouts(record, key))
 
     async def run_write(
-        self, request: Request, database: str, act: Callable[[PreSplitAttempt | None], Awaitable[T]]
+        self, request: Request, database: str, act: Callable[[Request, PreSplitAttempt | None], Awaitable[T]]
     ) -> T:
-        """Run a write. `act` receives the records of an earlier attempt, or None if there was none.
+        """Run a write. `act` receives the request to use, and the records of an earlier attempt if there was one.
 
         Raises:
             Resharded: a split happened between the lookup and the write. `RoutingRetries` then starts over.
@@ -82,15 +82,11 @@ class PreSplitKeyLookup:
         """
         key = request.idempotency
         if key is None or request.layout is not None:
-            return await act(None)
+            return await act(request, None)
         record = self._directory.database_record(database)
         record = record or await self._placements.fetch_record(database, deadline_ns=request.deadline_ns)
         earlier = await self._find_earlier_attempt(request, record, key) if record.resharding.layouts else None
-        request.layout = record.layout
-        try:
-            return await act(earlier)
-        finally:
-            request.layout = None
+        return await act(request._replace(layout=record.layout), earlier)
 
     def _find_candidate_layouts(self, record: DatabaseRecord, key: Idempotency) -> list[int]:
         """Return the earlier layouts in which a key may have been used and has not expired."""
@@ -117,10 +113,10 @@ class PreSplitKeyLookup:
             for group, status in answer.statuses.items()
             if not is_key_registration(status.outcome.data)
         }
-        for group, index in own.indexes:
+        for group, index in own.report.indexes:
             # The response to the retry depends on this state.
             if group in known:
-                request.merge_log_index(group, index)
+                request.report.merge_log_index(group, index)
         for status in known.values():
             status.check_not_discarded()
         if any(status.fingerprint != key.fingerprint for status in known.values()):
@@ -161,7 +157,7 @@ async def _query_archive(
     )
     for shard, end in zip(layout.parts, layout.ends[1:], strict=True):
         if shard in found.statuses:
-            request.merge_log_index(shard, end)
+            request.report.merge_log_index(shard, end)
     return found
 
 

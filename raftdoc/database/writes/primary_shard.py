@@ -173,7 +173,7 @@ class PrimaryShard:
                     raise
                 refusal = error
         if not await self._is_done_on_primary(request, database, collection, ids):
-            if request.is_key_fresh and refusal.outcome == "not_applied":
+            if request.has_fresh_key and refusal.outcome == "not_applied":
                 await self._record_missing_collection(request, database)
             raise refusal
         try:
@@ -215,6 +215,8 @@ class PrimaryShard:
         record = await self.register_key(request, database, collection, whole, divided_by, must_exist=must_exist)
         if record is not None and not record.is_routed_alike:
             raise KeyExpired(KEY_REUSED_MESSAGE)
+        if record is not None:
+            request.report.key_begun_ms = record.key_for_shares.begun_ms
         return record
 
     async def register_key(
@@ -237,7 +239,7 @@ class PrimaryShard:
             NotFound: the collection `must_exist`, but is missing now or was for another attempt. The key records that.
         """
         key = request.idempotency
-        if key is None or (request.is_key_fresh and whole is None):
+        if key is None or (request.has_fresh_key and whole is None):
             return None
         # Safety: look the record up first. What `refresh_collection` finds in this database must not be recorded in a
         # later one with the same name.
@@ -262,7 +264,7 @@ class PrimaryShard:
         if not outcome.is_ok:
             # Safety: no other shard will contribute an index. Without one in its token, a session could still read the
             # missing collection.
-            request.merge_outcome_index(record.group, outcome)
+            request.report.merge_outcome_index(record.group, outcome)
         outcome = check_outcome(outcome, {"database": database, "collection": collection})
         registered = outcome.data[REGISTERED_FIELD] if is_key_registration(outcome.data) else None
         is_same = registered == collection_id
@@ -393,7 +395,7 @@ class PrimaryShard:
         if info is not None or not creates:
             return
         record = await self._placements.fetch_record(database, deadline_ns=request.deadline_ns)
-        groups = (record.group, *record.parts) if request.is_key_fresh else (record.group,)
+        groups = (record.group, *record.parts) if request.has_fresh_key else (record.group,)
         if not any(await fan_out(self._get_key_status(request, database, group) for group in groups)):
             await self._create_collection(request, database, collection)
             await self.refresh_collection(request, database, collection, creates=True, ids=ids)
@@ -411,7 +413,7 @@ class PrimaryShard:
             KeyExpired: a shard executed the write, and `ids` no longer map to that shard, because the dropped
                 collection had the option `near`.
         """
-        if not request.is_key_fresh or request.idempotency is None:
+        if not request.has_fresh_key or request.idempotency is None:
             return False
         on_primary = await self._get_key_status(request, database)
         if not _is_multi_group_key(on_primary):
@@ -431,7 +433,7 @@ class PrimaryShard:
                 raise KeyExpired(KEY_REUSED_MESSAGE)
         # Safety: stop treating the key as fresh. The write's documents may now all be in one shard, which may not know
         # the key.
-        request.is_key_fresh = False
+        request.report.is_key_registered = True
         return False
 
     async def prepare_transaction(
@@ -469,7 +471,7 @@ class PrimaryShard:
         self, request: Request, database: str, collections: Iterable[str], group: GroupId
     ) -> bool:
         """Return whether the request's key is fresh, and `group` lacks one of its collections."""
-        if not request.is_key_fresh or request.idempotency is None:
+        if not request.has_fresh_key or request.idempotency is None:
             return False
         own = self._dispatcher.internal_subrequest(request)
         with suppress_missing("collection"):

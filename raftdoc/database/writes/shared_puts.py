@@ -6,7 +6,6 @@ This is a fast path that does not change any response. The caller sends each put
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import replace
 from typing import Final, NamedTuple
 
 from raftdoc.cluster.services import NodeServices
@@ -59,7 +58,7 @@ class PutCoalescer:
         """Group puts into shared commands. A put that is in none of them has to be sent alone."""
         is_one_group = self._directory.database_replica(database) is not None
         # In a sharded database, the primary shard has to register every key that is not fresh.
-        if not (is_one_group or request.is_key_fresh):
+        if not (is_one_group or request.has_fresh_key):
             return []
         candidates: dict[tuple[str, str, GroupId | None], dict[str, KeyedPut]] = {}
         for put in puts:
@@ -84,7 +83,7 @@ class PutCoalescer:
             RaftdocError: it is unknown which puts were applied.
         """
         key = Idempotency(share.key, NO_FINGERPRINT, retention_ms, owner=request.key_owner)
-        request = replace(request, idempotency=key, shard=share.shard)
+        request = request.fork()._replace(idempotency=key, shard=share.shard)
         puts = [(put.key, put.fingerprint, id_key(put.id), put.document) for put in share.puts]
         command = commands.put_many(share.collection, puts, key)
         try:

@@ -113,9 +113,8 @@ class CommandWriter:
     def delete(
         self, request: Request, database: str, collection: str, id: DocumentId, *, if_match: int | None
     ) -> Awaitable[Outcome]:
-        request.is_deletion = True
         command = commands.delete(collection, id, if_match=if_match, idempotency=request.idempotency)
-        return self.write(request, database, command, collection=collection, document=id)
+        return self.write(request._replace(is_deletion=True), database, command, collection=collection, document=id)
 
     def write(
         self,
@@ -167,15 +166,16 @@ class CommandWriter:
                 return self._send(request, replica.group, command, names)
         elif document is not None and (
             (key := request.idempotency) is None
-            or (request.is_key_fresh and not self._predecessors.may_predate_split(database, key))
+            or (request.has_fresh_key and not self._predecessors.may_predate_split(database, key))
         ):
             replica = self._placements.local_replica(request, database, collection, document)
         if replica is not None:
             known = self._directory.database_record(database)
             reroute = partial(self._reroute, request, command, names, known, can_restart)
             return self._send(request, replica.group, command, names, reroute)
-        attempt = partial(self._write_to_remote_group, request, command, names)
-        return self._retries.repeat(request, database, attempt) if can_restart else attempt()
+        if can_restart:
+            return self._retries.run(self._write_to_remote_group, request, database, command, names)
+        return self._write_to_remote_group(request, database, command, names)
 
     async def _reroute(
         self,
@@ -195,13 +195,14 @@ class CommandWriter:
                 error = later
         if not can_restart or not await self._retries.recover(request, names[0], known, error):
             raise error
-        attempt = partial(self._write_to_remote_group, request, command, names)
-        return await self._retries.repeat(request, names[0], attempt)
+        return await self._retries.run(self._write_to_remote_group, request, names[0], command, names)
 
-    async def _write_to_remote_group(self, request: Request, command: bytes, names: WriteErrorContext) -> Outcome:
+    async def _write_to_remote_group(
+        self, request: Request, database: str, command: bytes, names: WriteErrorContext
+    ) -> Outcome:
         """Send a command to a group that has no replica on this node."""
-        record = await self._placements.fetch_record(names[0], deadline_ns=request.deadline_ns)
-        request.check_bound_database(names[0], record.group)
+        record = await self._placements.fetch_record(database, deadline_ns=request.deadline_ns)
+        request.check_bound_database(database, record.group)
         if record.parts:
             return await self._write_in_shards(request, command, names)
         if commands.is_schema_change(command):
@@ -241,6 +242,18 @@ class CommandWriter:
         if document is None:
             # Reject an impossible write before its key is used.
             self._placements.cached_placement(database, collection)
+        write = partial(self._write_to_owner, command, names, moved)
+        return await self._predecessors.run_write(request, database, write)
+
+    def _write_to_owner(
+        self,
+        command: bytes,
+        names: WriteErrorContext,
+        moved: Moved | NotFound | None,
+        request: Request,
+        earlier: PreSplitAttempt | None,
+    ) -> Awaitable[Outcome]:
+        database, collection, document, *_ = names
 
         def send(group: GroupId) -> Awaitable[Outcome]:
             return self._send(request, group, command, names)
@@ -259,14 +272,10 @@ class CommandWriter:
                 lambda group, step: self._send(step, group, command, names),
             )
 
-        def write(earlier: PreSplitAttempt | None) -> Awaitable[Outcome]:
-            if earlier is not None:
-                return send(earlier.group)
-            return self._primary.write(
-                request, database, collection, () if document is None else (document,), send, send_keyed, moved
-            )
-
-        return await self._predecessors.run_write(request, database, write)
+        if earlier is not None:
+            return send(earlier.group)
+        ids = () if document is None else (document,)
+        return self._primary.write(request, database, collection, ids, send, send_keyed, moved)
 
     def _send(
         self,
@@ -283,24 +292,24 @@ class CommandWriter:
             has_key=request.idempotency is not None,
             # Skip the name check for a shard that has already responded to this request. It had the name after the
             # request arrived, so its share is completed there.
-            database=None if request.shard == group and group in dict(request.indexes) else names[0],
+            database=None if request.shard == group and group in dict(request.report.indexes) else names[0],
             accept=partial(self._accept_outcome, request, group, names),
             reroute=reroute,
             request=request,
         )
 
     def _accept_outcome(self, request: Request, group: GroupId, names: WriteErrorContext, outcome: Outcome) -> Outcome:
-        """Record in the request an index at which this write is certainly applied, and return a successful outcome.
+        """Record in the report an index at which this write is certainly applied, and return a successful outcome.
 
         Raises:
             RaftdocError: the outcome is a failure.
         """
-        request.group = group
-        request.leader, applied_index = self._router.leader_and_applied_index(group)
+        request.report.group = group
+        request.report.leader, applied_index = self._router.leader_and_applied_index(group)
         # Keep the maximum, so that the index covers all writes of the request, in whichever order they complete.
-        before = dict(request.indexes).get(group, 0) if request.indexes else 0
+        before = dict(request.report.indexes).get(group, 0) if request.report.indexes else 0
         index = max(outcome.entry_index or outcome.revision >> REVISION_ORDINAL_BITS, applied_index, before)
-        request.indexes = ((group, Index(index)),)
+        request.report.indexes = ((group, Index(index)),)
         database, collection, document, items, refusal, is_sent_whole = names
         if refusal is not None and not outcome.is_ok:
             raise refusal(outcome)

@@ -34,7 +34,9 @@ def declare_account_command(
     """Return the spec of a command on users or roles. Its deadline is capped at `timeout_ms`, as for a single write."""
 
     async def run(command: MongoCommand) -> Body:
-        command.request.deadline_ns = min(command.request.deadline_ns, command.deadline_after(timeout_ms))
+        command.request = command.request._replace(
+            deadline_ns=min(command.request.deadline_ns, command.deadline_after(timeout_ms))
+        )
         result = await handle(command)
         if not isinstance(result, AccessChange):
             return result

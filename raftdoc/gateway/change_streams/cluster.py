@@ -41,7 +41,7 @@ from raftdoc.ids import GroupId, Index
 from raftdoc.limits import MIB, NS_PER_MS
 from raftdoc.node.parser import InputParser
 from raftdoc.routing.fan_out import fan_out
-from raftdoc.routing.requests import Request
+from raftdoc.routing.requests import Request, RequestReport
 from raftdoc.statemachine.catalog.records import DatabaseRecord
 from raftdoc.statemachine.operation_time import first_operation_time_at, operation_time_to_ms
 
@@ -311,7 +311,7 @@ def _merge_feeds(
 
 def _build_node_request(command: MongoCommand, record: DatabaseRecord | None = None) -> Request:
     """Return a request with the rights of the node, which can reach no other database under the record's name."""
-    return Request(command.request.deadline_ns, bound_to=record, asks_once=command.request.asks_once)
+    return Request(command.request.deadline_ns, RequestReport(), bound_to=record, asks_once=command.request.asks_once)
 
 
 def _list_read_grants(rights: Rights) -> list[tuple[str, str, Any]]:

@@ -239,7 +239,7 @@ class ChangeStream:
             # Yield, so that a long run of filtered-out events does not block other requests.
             await asyncio.sleep(0)
             # The reader's privileges may have changed during the wait.
-            await self._database.lookups.renew(command.request)
+            await self._database.lookups.renew(command)
             self._check_row_filter(command)
             batch = self._dequeue_batch(size)
             # The feed makes no progress if a group has lost its leader, or if a `drop` is waiting for a shard.
@@ -279,9 +279,9 @@ class ChangeStream:
         If the node has lost contact with the leader, a getMore fails and the driver resumes the stream on any node. The
         command that opens the stream waits for a leader instead, because an error there would end the stream.
         """
-        request, is_first = command.request, command.name != "getMore"
+        is_first = command.name != "getMore"
+        command.request = request = command.request._replace(asks_once=not is_first)
         while True:
-            request.asks_once = not is_first
             try:
                 return await self._source.read(command, self._since, wait_ms, ends)
             except (Compacted, DatabaseReplaced) as error:

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from copy import copy
 from dataclasses import replace
 from typing import Final, NamedTuple
 
@@ -109,9 +108,10 @@ class FindBatchSource:
         """Set to False once a prefetched batch has been wasted."""
 
     async def fetch(self, command: MongoCommand, size: int | None) -> CursorBatch:
-        request, is_first = command.request, self._request.query.after is None
-        request.now_ms = self._now_ms = self._now_ms or request.now_ms or self._database.wall_ms()
-        request.at = self._at = self._at or request.at
+        is_first = self._request.query.after is None
+        self._now_ms = self._now_ms or command.request.now_ms or self._database.wall_ms()
+        self._at = self._at or command.request.at
+        command.request = request = command.request._replace(now_ms=self._now_ms, at=self._at)
         wanted = self._next_batch_size(size)
         prepared = None if self._ahead is None else await self._take_prefetched(self._ahead, request, wanted)
         prepared = prepared or await self._prepare_batch(command, wanted)
@@ -126,8 +126,7 @@ class FindBatchSource:
         self._request = replace(self._request, query=requests.resume_query_after(self._request.query, page.after))
         if is_first or not self._can_prefetch(command, page):
             return CursorBatch(documents, False, self.held_bytes)
-        ahead = copy(command)
-        ahead.request = replace(request, indexes=(), oldest=(), group=None)
+        ahead = command.with_request(command.request.fork())
         task = self._cursors.start_background_task(self._prefetch_batch(ahead, self._next_batch_size(size)))
         self._ahead = _Prefetch(task, ahead.request, self._next_batch_size(size))
         return CursorBatch(documents, False, PREFETCH_MEMORY_BYTES, let_go=self._cancel_prefetch)
@@ -197,14 +196,14 @@ class FindBatchSource:
     async def _would_read_same_state(self, request: Request, earlier: Request) -> bool:
         """Return whether `request` would read the same state as `earlier`. A stored result never changes."""
         if self._bookmark is not None:
-            request.group, request.indexes = earlier.group, earlier.indexes
+            request.report.group, request.report.indexes = earlier.report.group, earlier.report.indexes
             return True
         nothing = PreparedRead.from_request(requests.parse_get_many({"ids": []}), answers.make_get_many_work)
         try:
             await self._database.run_query(request, *self._names, nothing, max_time_ms=None)
         except NotFound:
             return False
-        return bool(request.indexes) and request.indexes == earlier.indexes
+        return bool(request.report.indexes) and request.report.indexes == earlier.report.indexes
 
     def _cancel_prefetch(self) -> None:
         ahead, self._ahead = self._ahead, None

@@ -100,8 +100,10 @@ class CatalogCommands:
         """
         for consistency in SIZE_READ_CONSISTENCIES:
             request = command.build_step_request()
-            request.consistency = consistency
-            request.deadline_ns = min(request.deadline_ns, self._database.now_ns() + SIZE_READ_TIMEOUT_NS)
+            request = request._replace(
+                consistency=consistency,
+                deadline_ns=min(request.deadline_ns, self._database.now_ns() + SIZE_READ_TIMEOUT_NS),
+            )
             try:
                 size = sum(info.document_bytes for info in await self._database.list_collections(request, name))
             except NotFound:

@@ -110,13 +110,12 @@ class CommitCommands:
         Raises:
             CommandRefused: the database has just been dropped or renamed. See also `_assign_transaction`.
         """
-        database, request = transaction.database, command.build_step_request()
-        request.barriers = {}
+        database, request = transaction.database, command.build_step_request()._replace(barriers={})
         record = self._database.record_of(database)
         is_sharded = record is not None and bool(record.parts)
         if is_sharded or await self._database.precommit_checks.is_unsharded_and_local(request, database):
             # The command's reads reuse the read barrier that confirmed the database name.
-            command.request.barriers = request.barriers
+            command.request = command.request._replace(barriers=request.barriers)
             # Enable the change log only before the first query. It makes every write to the database more expensive,
             # and reads by id do not need it.
             transaction.before_query = partial(self._enable_change_log_if_needed, database)
@@ -248,11 +247,8 @@ class CommitCommands:
             KeyReused: the transaction already has another owner.
         """
         fingerprint = Fingerprint([owner.encode()], request.caller)
-        request.idempotency = Idempotency(
-            f"{key}:node", fingerprint.digest(), ASSIGNMENT_RETENTION_MS, owner=request.key_owner
-        )
-        request.key_scope = "one_shard"
-        await self._send_commit(request, database)
+        own = Idempotency(f"{key}:node", fingerprint.digest(), ASSIGNMENT_RETENTION_MS, owner=request.key_owner)
+        await self._send_commit(request._replace(idempotency=own, key_scope="one_shard"), database)
 
     async def commit(self, command: MongoCommand) -> Body:
         try:
@@ -305,15 +301,11 @@ class CommitCommands:
     async def _commit_local(self, command: MongoCommand, transaction: OpenTransaction) -> Body:
         """Commit a transaction that is open on this node."""
         # Safety: a retry keeps the rights of the first attempt, which may have been applied.
-        if (
-            command.request.caller
-            and not transaction.is_sealed
-            and (bound := self._database.lookups.bind(command.request))
-        ):
+        if command.request.caller and not transaction.is_sealed and (bound := self._database.lookups.bind(command)):
             await bound
         transaction.check_not_failed()
         try:
-            transaction.check_same_rights(command.request)
+            transaction.check_same_rights(command)
         except CommandRefused:
             self._transactions.abort(command)
             raise
@@ -330,8 +322,9 @@ class CommitCommands:
             self._transactions.mark_committed(transaction)
             return {"ok": 1.0}
         request = self._build_short_request(command, more_ms=transaction.step_count // STEPS_PER_MS)
-        request.idempotency = _build_idempotency(transaction.key, COMMIT_PAYLOAD, request)
-        request.is_key_fresh = True
+        request = request._replace(
+            idempotency=_build_idempotency(transaction.key, COMMIT_PAYLOAD, request), is_key_fresh=True
+        )
         try:
             await self._commit(request, transaction, transaction.writes)
         except KeyReused:
@@ -385,11 +378,11 @@ class CommitCommands:
         self._transactions.fail(command, failure)
 
     async def _commit(self, request: Request, transaction: OpenTransaction, writes: Sequence[TransactionWrite]) -> None:
-        request.bound_to, request.write_times_ms = transaction.record, transaction.times_ms
+        request = request._replace(bound_to=transaction.record, write_times_ms=transaction.times_ms)
         session = encode_session(transaction.key)
         checked = transaction.checks
         if writes or transaction.lost is not None:
-            request.hold_ticket = build_session_ticket(transaction.session, transaction.number)
+            request = request._replace(hold_ticket=build_session_ticket(transaction.session, transaction.number))
         try:
             await self._send_commit(request, transaction.database, checked, writes, session)
         except TransactionConflict as conflict:
@@ -426,8 +419,7 @@ class CommitCommands:
         while made := transaction.made:
             handle, body = made[0]
             making = command.with_body(body).with_database(transaction.database)
-            making.request = command.build_step_request()
-            making.request.bound_to = transaction.record
+            making = making.with_request(command.build_step_request()._replace(bound_to=transaction.record))
             try:
                 await maybe_await(handle(making))
             except RaftdocError as error:
@@ -519,10 +511,9 @@ class CommitCommands:
                 name.
         """
         request = self._build_short_request(command, record)
-        fence = request.idempotency = _build_idempotency(key, FENCE_PAYLOAD, request)
-        request.key_scope = "all_groups"
+        fence = _build_idempotency(key, FENCE_PAYLOAD, request)
         try:
-            await self._send_commit(request, record.name)
+            await self._send_commit(request._replace(idempotency=fence, key_scope="all_groups"), record.name)
         except NotFound as error:
             raise OutcomeUnknown(error.detail) from None
         except KeyReused:
@@ -542,11 +533,9 @@ class CommitCommands:
         self, command: MongoCommand, bound_to: DatabaseRecord | None = None, *, more_ms: int = 0
     ) -> Request:
         """Return a request with the timeout of a single write, so that the driver has time to try another node."""
-        request = command.build_step_request()
-        request.bound_to = bound_to
         end_ns = self._database.now_ns() + (self._settings.request_timeout_ms + more_ms) * NS_PER_MS
-        request.deadline_ns = min(request.deadline_ns, end_ns)
-        return request
+        deadline_ns = min(command.request.deadline_ns, end_ns)
+        return command.build_step_request()._replace(bound_to=bound_to, deadline_ns=deadline_ns)
 
 
 def _parse_recovery_token(token: object) -> tuple[str, int | None]:

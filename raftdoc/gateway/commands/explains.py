@@ -125,7 +125,7 @@ class ExplainCommands:
             end = {"stage": "EOF"}
             return {**planner, "winningPlan": end, "rejectedPlans": []}, _build_execution_stats(name, end, 0, [], 0)
         sources = ReadSources.from_request(inner.request, inner.database, collection)
-        members = found.members | describe_scatter(inner.request.scatter, collection, body)
+        members = found.members | describe_scatter(inner.request.report.scatter, collection, body)
         explained = redact(members, sources.disclosure(inner.request.caller))
         if explained["plan"] is None:
             stats = {"executionSuccess": True, "nReturned": 0 if name in MATCH_COUNT_FIELDS else returned}

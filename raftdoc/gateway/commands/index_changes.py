@@ -69,7 +69,7 @@ async def change_index(database: Database, command: MongoCommand, collection: st
     changes = _validate_changes(index, changes)
     # Safety: bind the request to this database, so that a TTL cannot be applied to a same-named index in a database
     # that replaces it.
-    await database.bind_to_database(command.request, command.database)
+    command.request = await database.bind_to_database(command.request, command.database)
     if "unique" in changes:
         await _build_unique_replacement(database, command, collection, index, is_dry=is_dry)
     if is_dry or not changes:

@@ -88,9 +88,8 @@ class IndexCommands:
 
     async def _get_collection_options(self, command: MongoCommand, collection: str) -> Mapping[str, Any]:
         """Return the options of a collection. Raises IsView for a view, which has no indexes."""
-        request = command.build_step_request()
         # Read only the primary shard, which has the options. The other shards would contribute only their sizes.
-        request.shard = self._database.primary_shard_of(command.database)
+        request = command.build_step_request()._replace(shard=self._database.primary_shard_of(command.database))
         options = (await self._database.collection_info(request, command.database, collection)).options
         if "view_on" in options:
             raise IsView.for_name(collection)
@@ -195,8 +194,10 @@ class IndexCommands:
         Raises:
             NotFound: the database that served the request `listing` has already been dropped or renamed.
         """
-        await self._database.bind_to_database(command.request, command.database)
-        if listing is not None and self._database.primary_shard_of(command.database) not in dict(listing.indexes):
+        command.request = await self._database.bind_to_database(command.request, command.database)
+        if listing is not None and self._database.primary_shard_of(command.database) not in dict(
+            listing.report.indexes
+        ):
             raise NotFound("database", command.database)
 
     async def _check_collection_empty(self, command: MongoCommand, collection: str) -> None:

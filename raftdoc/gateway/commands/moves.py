@@ -33,7 +33,7 @@ from raftdoc.query.collections.options import VALIDATION_OPTIONS
 from raftdoc.query.indexes.definition import IndexDefinition
 from raftdoc.query.validation.rules import VALIDATION_OFF
 from raftdoc.routing.fast_path import maybe_await
-from raftdoc.routing.requests import Request
+from raftdoc.routing.requests import Request, RequestReport
 
 UNDO_TIMEOUT_NS: Final = 30 * NS_PER_S
 """Undoing a move has its own timeout, because the move may have failed by using up the command's."""
@@ -164,4 +164,4 @@ class CollectionMover:
             error.outcome = "unknown"
 
     def _build_cleanup_request(self, command: MongoCommand) -> Request:
-        return Request(self._database.now_ns() + UNDO_TIMEOUT_NS, caller=command.request.caller)
+        return Request(self._database.now_ns() + UNDO_TIMEOUT_NS, RequestReport(), caller=command.request.caller)

@@ -159,8 +159,10 @@ class ReadCommands:
 
     def get_command_time_ms(self, command: MongoCommand) -> int:
         """Return the command's `$$NOW`, which is fixed by the first call."""
-        command.request.now_ms = command.request.now_ms or self._database.wall_ms()
-        return command.request.now_ms
+        if not (now_ms := command.request.now_ms):
+            now_ms = self._database.wall_ms()
+            command.request = command.request._replace(now_ms=now_ms)
+        return now_ms
 
     # find -----------------------------------------------------------------------------------------
 
@@ -561,7 +563,7 @@ class ReadCommands:
         async def run_in_transaction(joined: str, stand_in: dict[str, Any]) -> FindResult | None:
             # Safety: this query's commit check must not include the groups of the previous query, which may have read
             # another database.
-            command.request.indexes = command.request.oldest = ()
+            command.request.report.indexes = command.request.report.oldest = ()
             return await self._run_pipeline(command, joined, stand_in)
 
         # The joined collections may have buffered writes, and may exist only because of those writes.

@@ -72,7 +72,7 @@ class ShardingCommands:
         if await find_collection(self._database, command.build_step_request(), name, collection) is None:
             await self._create(command, collection, changes)
         # Safety: the index, the key and the split belong together, even if another database takes the name meanwhile.
-        await self._database.bind_to_database(command.request, name)
+        command.request = await self._database.bind_to_database(command.request, name)
         found = await self._database.collection_info(command.build_step_request(), name, collection)
         _check_can_be_sharded(found, changes)
         # Build the index first: it can fail, and a key cannot be removed again.

@@ -57,7 +57,7 @@ class TailableBatchSource:
             await database.await_change(command.request, min(until_ns, now_ns + STOP_CHECK_INTERVAL_NS))
             command.restart_timeout(database.now_ns())
             # The caller's privileges may have changed during the wait.
-            await database.lookups.renew(command.request)
+            await database.lookups.renew(command)
         documents = await self._converter.convert(page.documents, command.request.deadline_ns)
         self._left -= len(page.documents)
         if page.after is not None:
@@ -66,7 +66,7 @@ class TailableBatchSource:
 
     async def _read_page(self, command: MongoCommand, query: FindQuery) -> FindResult | None:
         """Return the next page, or None if the collection did not exist when the cursor was opened."""
-        command.request.indexes = command.request.oldest = ()
+        command.request.report.indexes = command.request.report.oldest = ()
         try:
             page = await self._run(command, replace(self._request, query=query), None)
         except InvalidCursor:

@@ -162,7 +162,7 @@ class WriteCommands:
             collation=command.collation(),
         )
         _check_upsert(wanted)
-        command.request.now_ms = now_ms if isinstance(wanted.update, list) else None
+        command.request = command.request._replace(now_ms=now_ms if isinstance(wanted.update, list) else None)
         return asked, _substitute_variables(wanted, command.evaluate_variables(now_ms), now_ms)
 
 
@@ -219,7 +219,7 @@ def parse_update_statement(
     _check_upsert(wanted)
     if isinstance(wanted.update, list):
         # A validator must see the `$$NOW` that is substituted here.
-        command.request.now_ms = now_ms
+        command.request = command.request._replace(now_ms=now_ms)
     elif asked.get("c") is not None:
         raise CommandRefused("constants can only be used with an update that is a pipeline", CONSTANTS_WITHOUT_PIPELINE)
     return _substitute_variables(wanted, variables.with_constants(asked.get("c")), now_ms)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable
-from dataclasses import replace
 from typing import Any, Final
 
 from raftdoc.access.grants import Verb
@@ -108,7 +107,7 @@ async def read_shares(database: Database, command: MongoCommand, collection: str
 
     def read(shard: GroupId) -> Awaitable[list[CollectionInfo]]:
         return database.list_collections(
-            replace(command.build_step_request(), shard=shard), command.database, collection
+            command.build_step_request()._replace(shard=shard), command.database, collection
         )
 
     record = database.record_of(command.database)

@@ -33,7 +33,7 @@ def start_command_span(tracer: Tracer, command: MongoCommand, *, may_be_root: bo
     )
     if parent is not None:
         span = tracer.start_request(parent, command.name, command.database, command.diagnostic_collection_name)
-        command.request.span = command.session.span = span
+        command.request, command.session.span = command.request._replace(span=span), span
 
 
 def end_command_span(session: ConnectionSession, answer: Body | None) -> None:

@@ -115,11 +115,10 @@ class Cursor:
             self.wait = None
 
     async def _fetch_within_max_staleness(self, command: MongoCommand, size: int | None) -> CursorBatch:
-        request = command.request
-        request.consistency, request.max_staleness_ms = self.consistency, self.max_staleness_ms
+        command.request = command.request._replace(consistency=self.consistency, max_staleness_ms=self.max_staleness_ms)
         with suppress(StalenessNotMet):
             return await self.fetch(command, size)
-        request.consistency, request.max_staleness_ms = "linearizable", None
+        command.request = command.request._replace(consistency="linearizable", max_staleness_ms=None)
         return await self.fetch(command, size)
 
 

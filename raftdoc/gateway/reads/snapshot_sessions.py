@@ -50,7 +50,7 @@ class SnapshotSessions:
             detail = "a pipeline with $out, $merge, $changeStream or $collStats cannot have the read concern snapshot"
             raise CommandRefused(detail, INVALID_OPTIONS)
         snapshot = await self.resolve_snapshot(command, command.database)
-        command.request.at = snapshot.indexes
+        command.request = command.request._replace(at=snapshot.indexes)
         answer, at = await handle(), {"atClusterTime": time_to_timestamp(snapshot.time)}
         return {**answer, "cursor": answer["cursor"] | at} if "cursor" in answer else answer | at
 
@@ -98,11 +98,13 @@ class SnapshotSessions:
     async def _store_snapshot(self, command: MongoCommand, database: str, snapshot: HistorySnapshot) -> bool:
         """Store a snapshot on the primary shard, keyed by its time. Return False if another one has that time."""
         answer, request = orjson.dumps(snapshot.indexes), self._database.build_internal_request(command.request)
-        request.idempotency = Idempotency(
-            _snapshot_key(snapshot.time),
-            blake2b(answer, digest_size=16).digest(),
-            SNAPSHOT_RETENTION_MS,
-            owner=command.request.key_owner,
+        request = request._replace(
+            idempotency=Idempotency(
+                _snapshot_key(snapshot.time),
+                blake2b(answer, digest_size=16).digest(),
+                SNAPSHOT_RETENTION_MS,
+                owner=command.request.key_owner,
+            )
         )
         with suppress(KeyReused):
             await self._database.commit_transaction(request, database, [], [], bytes_max=0, answer=answer)

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from copy import copy
 from dataclasses import dataclass, field
 from functools import lru_cache
 from typing import Any, Final, TypeAlias
@@ -52,13 +51,14 @@ from raftdoc.gateway.protocol.failures import (
 )
 from raftdoc.gateway.protocol.framing import Body, ConversionCache
 from raftdoc.limits import NS_PER_MS, REQUEST_TIMEOUT_MS_MAX
+from raftdoc.node.admission import Slot
 from raftdoc.node.tenants import UsageAccount
 from raftdoc.query.context import EPOCH, EvaluationContext
 from raftdoc.query.expressions.calendar import tagged_date
 from raftdoc.query.values.collation import is_simple
 from raftdoc.query.values.type_names import INT32_MAX
 from raftdoc.routing.fast_path import MaybeAwaitable
-from raftdoc.routing.requests import Request
+from raftdoc.routing.requests import Request, RequestReport
 from raftdoc.statemachine.idempotency.sessions import SESSION_PREFIX
 from raftdoc.telemetry.tracing import Span
 
@@ -216,8 +216,10 @@ class MongoCommand:
         self.session = session
         self.account: UsageAccount | None = None
         """The account for the command's usage, once the command is authorized for an existing database."""
-        self.request = Request(now_ns + REQUEST_TIMEOUT_MS_MAX * NS_PER_MS, caller=session.caller)
-        self.request.needs_token = self.is_in_transaction
+        deadline_ns = now_ns + REQUEST_TIMEOUT_MS_MAX * NS_PER_MS
+        self.request = Request(
+            deadline_ns, RequestReport(), caller=session.caller, needs_token=self.is_in_transaction, slot=Slot()
+        )
         self.size = size
         self.shard_count = shard_count
         self.orders_new_collections = False
@@ -304,7 +306,7 @@ class MongoCommand:
             if limit_ms > INT32_MAX:
                 raise CommandRefused(f"maxTimeMS must be at most {INT32_MAX}, not {limit_ms}", BAD_VALUE)
             self.limit_ns = self.deadline_after(limit_ms)
-            self.request.deadline_ns = min(self.request.deadline_ns, self.limit_ns)
+            self.request = self.request._replace(deadline_ns=min(self.request.deadline_ns, self.limit_ns))
 
     def _reject_unsupported_fields(self, known: frozenset[str]) -> None:
         """Reject the first field that asks for an unsupported feature."""
@@ -331,18 +333,31 @@ class MongoCommand:
         """Restart the command's timeout, as far as `maxTimeMS` allows, unless the client has disconnected."""
         if not self.session.is_gone:
             end_ns = now_ns + REQUEST_TIMEOUT_MS_MAX * NS_PER_MS
-            self.request.deadline_ns = end_ns if self.limit_ns is None else min(end_ns, self.limit_ns)
+            self.request = self.request._replace(
+                deadline_ns=end_ns if self.limit_ns is None else min(end_ns, self.limit_ns)
+            )
 
     def with_database(self, database: str) -> MongoCommand:
         """Return a copy of the command for another database."""
-        other = copy(self)
+        other = self._copy_to(_CommandPart(self))
         other.database = database
         return other
 
     def with_body(self, body: Body) -> MongoCommand:
         """Return a command with another body, but the same caller and deadline."""
-        other = copy(self)
+        other = self._copy_to(_CommandPart(self))
         other._set_body(body)
+        return other
+
+    def with_request(self, request: Request) -> MongoCommand:
+        """Return a copy of the command that owns another request."""
+        other = self._copy_to(object.__new__(MongoCommand))
+        other.request = request
+        return other
+
+    def _copy_to(self, other: MongoCommand) -> MongoCommand:
+        for name in MongoCommand.__slots__:
+            setattr(other, name, getattr(self, name))
         return other
 
     @property
@@ -447,6 +462,23 @@ class MongoCommand:
         if not isinstance(value, list):
             raise wrong_value_error(f"{self.name}.{name}", "an array", value, TYPE_MISMATCH)
         return value
+
+
+class _CommandPart(MongoCommand):
+    """A copy that does a part of a command's work. If either replaces its request, the other gets the new one too."""
+
+    __slots__ = ("_whole",)
+
+    def __init__(self, whole: MongoCommand) -> None:
+        self._whole = whole
+
+    @property
+    def request(self) -> Request:
+        return self._whole.request
+
+    @request.setter
+    def request(self, request: Request) -> None:
+        self._whole.request = request
 
 
 def _reject_javascript(command: str, body: Body) -> None:

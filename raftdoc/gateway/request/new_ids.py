@@ -64,7 +64,7 @@ async def create_id_generator(database: Database, command: MongoCommand) -> IdGe
     async def store_first_id() -> str:
         request = build_keyed_request(command, b"")
         assert request.idempotency is not None
-        request.idempotency = request.idempotency._replace(key=f"{request.idempotency.key}:ids")
+        request = request._replace(idempotency=request.idempotency._replace(key=f"{request.idempotency.key}:ids"))
         return await database.get_or_store_value(request, command.database, f"{_generate_first_id():x}")
 
     return partial(_id_at_position, int(await write_creating_database(database, command, store_first_id), 16))

@@ -61,7 +61,7 @@ class OperationTimes:
             command.time_member = (is_fresh and self._of_reads.get(command.database)) or self._encode_read_time(command)
             if command.name != "aggregate":
                 return
-        command.request.written = LatestWriteTime()
+        command.request = command.request._replace(written=LatestWriteTime())
 
     def encode_field(self, command: MongoCommand | None) -> bytes:
         """Return the time fields for a command's response, encoded as BSON."""

@@ -89,11 +89,7 @@ def build_keyed_request(command: MongoCommand, content: object, position: int = 
 
     `content` is the JSON that distinguishes the statement from others. It goes into the key's fingerprint.
     """
-    request = command.build_step_request()
-    request.driver_command = command.request
-    # Safety: only the first statement may be dropped if the client leaves, because a later one follows applied writes.
-    request.departure = None if position else command.request.departure
-    key = statement_key(command, position)
+    request, key, idempotency = command.build_step_request(), statement_key(command, position), None
     if key is not None:
         fingerprint = Fingerprint([command.name.encode(), command.database.encode()], request.caller)
         # Strip the tags of longs, because an earlier attempt may have run at a cluster version that had no such tags.
@@ -102,9 +98,14 @@ def build_keyed_request(command: MongoCommand, content: object, position: int = 
             (text,) if len(text) <= SINGLE_DECODE_BYTES_MAX else split_between_longs(text, SINGLE_DECODE_BYTES_MAX)
         ):
             fingerprint.update(with_plain_longs(piece))
-        request.idempotency = Idempotency(key, fingerprint.digest(), RETENTION_MS, owner=request.key_owner)
-        request.is_key_fresh = True
-    return request
+        idempotency = Idempotency(key, fingerprint.digest(), RETENTION_MS, owner=request.key_owner)
+    # Safety: only the first statement may be dropped if the client leaves, because a later one follows applied writes.
+    return request._replace(
+        idempotency=idempotency,
+        is_key_fresh=key is not None,
+        is_later_step=position > 0,
+        command_report=command.request.report,
+    )
 
 
 async def build_keyed_request_async(

@@ -57,14 +57,14 @@ async def protect_documents(
         request, id, key = command.build_step_request(), write.item.id, write.key
         if is_keyed:
             # The document's own shard key saves the lookup of its id. That shard reports `moved` if it is gone.
-            request.shard = database.find_shard(transaction.database, collection, key, write.before)
+            request = request._replace(shard=database.find_shard(transaction.database, collection, key, write.before))
         try:
             stored = await get_document_or_none(database, request, transaction.database, collection, id)
         except (Moved, Resharded):
             stored = None
         except NotFound as error:
             raise write_conflict_error(error) from None
-        compare(write, stored if transaction.is_read_from_own_database(request) else None, request.indexes)
+        compare(write, stored if transaction.is_read_from_own_database(request) else None, request.report.indexes)
 
     def compare(write: BufferedWrite, stored: StoredDocument | None, read_at: Snapshot) -> None:
         id, key = write.item.id, write.key

@@ -248,9 +248,11 @@ class TransactionWriteBuffer:
                 raise write_conflict_error(conflict) from None
         if transaction.unchecked is not None and transaction.unchecked.statement_count >= STATEMENTS_PER_CONFLICT_CHECK:
             await check_conflicts(self._database, transaction, command)
-            command.request.barriers = {}
+            command.request = command.request._replace(barriers={})
         if transaction.unchecked is None:
-            transaction.unchecked, command.request.barriers = UncheckedAccesses(), command.request.barriers or {}
+            transaction.unchecked = UncheckedAccesses()
+            if command.request.barriers is None:
+                command.request = command.request._replace(barriers={})
         transaction.unchecked.statement_count += 1
 
     def _run_parser(self, parse: Callable[[], T], asked: object) -> Awaitable[T]:
@@ -405,7 +407,8 @@ class TransactionWriteBuffer:
         checks, known = self._database.precommit_checks, written.unique.indexes if written.unique else ()
         request, keys = command.build_step_request(), [*map(split_unique_value, values)]
         if transaction.record is not None and transaction.record.parts:
-            request.shard, *others = {self._find_shard(command, written.collection, write) for write in writes}
+            shard, *others = {self._find_shard(command, written.collection, write) for write in writes}
+            request = request._replace(shard=shard)
             if others or not list_spanning_indexes(self._database, command, written).isdisjoint(dict(keys)):
                 return False
         return await checks.are_keys_free(request, transaction.database, written.collection, inserted, keys, known)
@@ -424,7 +427,7 @@ class TransactionWriteBuffer:
             return None
         request, id = command.build_step_request(), writes[0].item.id
         if transaction.record is not None and transaction.record.parts:
-            request.shard = self._find_shard_for_indexes(transaction, command, collection, writes[0])
+            request = request._replace(shard=self._find_shard_for_indexes(transaction, command, collection, writes[0]))
         # Nothing has read the shard of a new document, so a follower may not know the newest index.
         needs_leader = request.shard is not None and not all(each.before for each in writes)
         checks = self._database.precommit_checks
@@ -502,10 +505,9 @@ class TransactionWriteBuffer:
             earlier + [TransactionWrite(collection, each.item) for each in writes], transaction, keeps_order=False
         )
         request, ids = command.build_step_request(), [write.item.id for write in writes]
-        request.at, try_here = at, self._database.precommit_checks.dry_run_locally
-        request.needs_token = False
+        request, try_here = request._replace(at=at, needs_token=False), self._database.precommit_checks.dry_run_locally
         if at and transaction.snapshot is not None:
-            request.cover = partial(transaction.snapshot.cover_roughly, request)
+            request = request._replace(cover=partial(transaction.snapshot.cover_roughly, request))
         try:
             with translate_pending_write_errors(len(earlier)):
                 if at or not await try_here(request, command.database, collection, ids, pending):
@@ -543,7 +545,7 @@ def _build_search_body(plans: Sequence[UpdatePlan], limit: int) -> dict[str, Any
 
 def _record_read_indexes(transaction: OpenTransaction, request: Request) -> None:
     if transaction.unchecked is not None:
-        transaction.unchecked.reached.update(request.indexes)
+        transaction.unchecked.reached.update(request.report.indexes)
 
 
 def _find_changed_fields(before: dict[str, Any], after: dict[str, Any], names: Iterable[str]) -> set[str]:

@@ -254,9 +254,9 @@ class OpenTransaction:
     def is_read_from_own_database(self, read: Request) -> bool:
         """Return whether a read was served by this transaction's database, and by no other."""
         record = self.record
-        if record is None or not read.indexes:
+        if record is None or not read.report.indexes:
             return False
-        return dict(read.indexes).keys() <= {record.group, *record.parts}
+        return dict(read.report.indexes).keys() <= {record.group, *record.parts}
 
     def check_open(self) -> None:
         """Reject a command that arrives after the transaction has ended.
@@ -291,16 +291,16 @@ class OpenTransaction:
         if self.failure:
             raise CommandRefused(f"an error has ended the transaction: {self.failure}", NO_SUCH_TRANSACTION)
 
-    def check_same_rights(self, request: Request) -> None:
-        """Raise a write conflict if the grants have changed, or a lookup has lost a value. Otherwise give the request
+    def check_same_rights(self, command: MongoCommand) -> None:
+        """Raise a write conflict if the grants have changed, or a lookup has lost a value. Otherwise give the command
         the values that the transaction began with, so that all statements and the commit see the same documents.
         """
-        caller = request.caller
+        caller = command.request.caller
         if caller is None or caller is self.caller:
             return
         if not self.is_sealed and not has_kept_rights(caller, self.caller):
             raise write_conflict_error(Conflict("your grants have changed since the transaction began"))
-        request.caller = caller.with_bindings_of(self.caller)
+        command.request = command.request._replace(caller=caller.with_bindings_of(self.caller))
 
     def check_database(self, name: str) -> None:
         """Reject a command for another database.
@@ -430,8 +430,8 @@ class TransactionRegistry:
             TooLarge: the commit would have more checks than one command can hold.
             OverBudget: the node's memory limit for all open transactions would be exceeded.
         """
-        since = read.oldest or read.indexes
-        transaction.moment_count += max(1, len(since)) + (since != read.indexes)
+        since = read.report.oldest or read.report.indexes
+        transaction.moment_count += max(1, len(since)) + (since != read.report.indexes)
         text = encode_json(filter) + (b"" if projection is None else encode_json(projection))
         first = transaction.queries.get((collection, text, False))
         key = collection, text, first is not None and _is_served_by_other_groups(first, read)
@@ -643,7 +643,7 @@ def _is_served_by_other_groups(first: TransactionRead, read: Request) -> bool:
     Safety: such a query needs its own check. A database can be renamed and then renamed back. Its change log does not
     show that, so the first check would still pass.
     """
-    return dict(first.since).keys() & dict(read.indexes).keys() <= {CATALOG_GROUP}
+    return dict(first.since).keys() & dict(read.report.indexes).keys() <= {CATALOG_GROUP}
 
 
 def _session_key_of(command: MongoCommand) -> tuple[str, str]:

@@ -8,7 +8,6 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
-from functools import partial
 from itertools import islice
 from typing import Any, Final, NamedTuple, TypeVar
 
@@ -144,7 +143,7 @@ class TransactionReader:
         """Return a document in a list if it exists and matches, and record the read. None means: run a query."""
         if (phase := transaction.read_phase) is not None:
             first = transaction.database, collection, True
-            await self._snapshots.begin_read(phase, request, first, transaction.reads)
+            request = await self._snapshots.begin_read(phase, request, first, transaction.reads)
             if phase.is_frozen:
                 return None
         if (got := await self._get_by_id(transaction, request, collection, id, filter)) is None:
@@ -159,10 +158,10 @@ class TransactionReader:
             if got.revision is None and named is not MISSING and can_be_id(named):
                 return []
             # The check of a query holds for as long as the document does not match, even if it changes.
-            request.indexes = request.oldest = ()
+            request.report.indexes = request.report.oldest = ()
             return None
         if got.revision is not None:
-            since = request.oldest or request.indexes
+            since = request.report.oldest or request.report.indexes
             read = self._transactions.record_revision(transaction, collection, id, got.key, got.revision, since)
             if phase is not None and not await self._snapshots.finish_read(phase, request, [read], transaction.reads):
                 return None
@@ -192,7 +191,7 @@ class TransactionReader:
         if not is_there or not transaction.is_read_from_own_database(request):
             # Safety: the commit check cannot distinguish a document missing from another database from one missing from
             # its own.
-            request.indexes = request.oldest = ()
+            request.report.indexes = request.report.oldest = ()
             return None
         return VisibleDocument(None, 0, key) if found is None else VisibleDocument(found.body, found.revision, key)
 
@@ -208,11 +207,9 @@ class TransactionReader:
             return None
         if collection in written and not _is_surely_unaffected(written[collection], own_collection_filter(body)):
             return None
-        request.at = at
+        request = request._replace(at=at)
         started = self._database.query_fast_path(request, transaction.database, collection, work, max_time_ms=None)
-        if started is None:
-            request.at = ()
-        else:
+        if started is not None:
             transaction.snapshot.freeze_as_it_is()
         return started
 
@@ -229,12 +226,12 @@ class TransactionReader:
             with translate_snapshot_errors(), translate_pending_write_errors():
                 return await transaction.snapshot.query(request, collection, work)
         phase, latest = transaction.read_phase, list[TransactionRead]()
-        run = partial(self._query_and_record, transaction, request, collection, search, work, latest)
         if phase is None:
-            return await run()
-        await self._snapshots.begin_read(phase, request, (transaction.database, collection, False), transaction.reads)
+            return await self._query_and_record(transaction, request, collection, search, work, latest)
+        first = transaction.database, collection, False
+        request = await self._snapshots.begin_read(phase, request, first, transaction.reads)
         try:
-            answer = await run()
+            answer = await self._query_and_record(transaction, request, collection, search, work, latest)
         except NotFound as error:
             if error.what == "database":
                 # No snapshot explains this result, so the commit has to validate the reads.
@@ -262,6 +259,7 @@ class TransactionReader:
         pipeline = search.read.body.get("pipeline")
         if search.reads is None and (transaction.uses_precise_read_sets or uses_synonyms(pipeline)):
             read_set = QueryReadSet(self._database, request, database, collection, search.read)
+            request = read_set.request
         try:
             with translate_pending_write_errors():
                 started = self._database.query_fast_path(request, database, collection, work, max_time_ms=None)
@@ -274,7 +272,7 @@ class TransactionReader:
             return answer
         except IsView:
             # The caller reads the view's underlying collections instead.
-            search.reads, request.joined_reads = [], None
+            search.reads = []
             raise
         except Compacted as error:
             raise snapshot_too_old_error(error, is_in_transaction=True) from None

@@ -175,7 +175,7 @@ class TransactionSnapshot:
         if not self.at and (not may_pin or pinner.is_full or not self._has_shards()):
             self._replace(await self._take_logged(request))
         elif wants_exact and not _is_exact(self.at):
-            request.deadline_ns = min(request.deadline_ns, self._database.now_ns() + REFRESH_NS_MAX)
+            request = request._replace(deadline_ns=min(request.deadline_ns, self._database.now_ns() + REFRESH_NS_MAX))
             # The transaction may not need the shard that is unavailable.
             with suppress(*TRANSIENT_ERRORS):
                 await self._try_move_to_exact(request)
@@ -245,11 +245,11 @@ class TransactionSnapshot:
         if self._has_written:
             self.reads_at_risk |= self._unwritten
         if self.is_sharded:
-            request.cover = partial(self._cover_query, request)
+            request = request._replace(cover=partial(self._cover_query, request))
         # A pinned snapshot that cannot become exact still serves the collections that it knows.
         if not _is_exact(self.at) and not await self._try_move_to_exact(request) and not self.at:
             raise Compacted(0, 0, UNCERTAIN_MESSAGE)
-        request.at = self.at
+        request = request._replace(at=self.at)
         try:
             result = await self._run_query(request, collection, work)
         except RaftdocError as error:
@@ -276,8 +276,7 @@ class TransactionSnapshot:
         self._reads = None
 
     async def _has_same_result(self, request: Request, at: Snapshot, query: _Query) -> bool:
-        step = request.subrequest()
-        step.at = at
+        step = request.subrequest()._replace(at=at)
         try:
             result = await self._run_query(step, query.collection, query.work)
         except RaftdocError as error:
@@ -436,8 +435,7 @@ class TransactionSnapshot:
     async def _query(self, request: Request, at: Snapshot, collection: str, body: dict[str, Any]) -> bytes | None:
         """Return the first document of a `get-many`. A narrow snapshot finds only the documents of its shard."""
         step, work = request.subrequest(), PreparedRead.from_request(parse_get_many(body), make_get_many_work)
-        step.at = at
-        step.shard = self._shard if dict(at).keys() - {CATALOG_GROUP} == {self._shard} else None
+        step = step._replace(at=at, shard=self._shard if dict(at).keys() - {CATALOG_GROUP} == {self._shard} else None)
         try:
             with suppress_missing("collection"), suppress(Moved):
                 found = await self._database.run_without_views(step, self._name, collection, work, max_time_ms=None)
@@ -448,9 +446,7 @@ class TransactionSnapshot:
 
 
 def _build_present_request(request: Request) -> Request:
-    step = request.subrequest()
-    step.at, step.barriers = (), None
-    return step
+    return request.subrequest()._replace(at=(), barriers=None)
 
 
 def _has_same_state(wide: Snapshot, narrow: Snapshot, shard: GroupId) -> bool:

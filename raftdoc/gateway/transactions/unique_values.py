@@ -79,7 +79,7 @@ async def fetch_unique_indexes(
     """Fetch the unique indexes of a collection that are ready or being built."""
     request, indexes = command.build_step_request(), []
     # Every shard knows all indexes, so query only the one that the write depends on anyway.
-    request.shard = shard or database.primary_shard_of(command.database)
+    request = request._replace(shard=shard or database.primary_shard_of(command.database))
     with suppress(NotFound):
         statuses = await database.list_indexes_with_hidden(request, command.database, collection)
         indexes = [each.info.definition for each in statuses]

@@ -88,7 +88,7 @@ async def take_holds(database: Database, transaction: OpenTransaction, command: 
     if unchecked is None or not unchecked.unheld:
         return
     documents, unchecked.unheld = unchecked.unheld, {}
-    if command.request.continues_transaction:
+    if command.request.slot.continues_transaction:
         # This may wait for another transaction, whose next statement needs a slot in the same lane.
         waits.free_slot(command.request)
     if transaction.writer is None:
@@ -108,7 +108,7 @@ async def take_holds(database: Database, transaction: OpenTransaction, command: 
         detail = f"another transaction or write is changing the same document or unique value in {collection}"
         raise write_conflict_error(Conflict(detail))
     # Drop the cached read barriers, so that the next read sees what the previous holder has committed.
-    command.request.barriers = {}
+    command.request = command.request._replace(barriers={})
 
 
 async def check_conflicts(database: Database, transaction: OpenTransaction, command: MongoCommand) -> None:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
@@ -11,7 +11,6 @@ from typing import Any, Final
 from raftdoc.access.grants import Verb
 from raftdoc.auth.permissions import grant_filter_of
 from raftdoc.database.database import Database
-from raftdoc.database.outputs.outputs import PipelineRunner
 from raftdoc.database.outputs.spec import OutputStage, split_output_stage
 from raftdoc.document.names import FILE_COLLECTIONS
 from raftdoc.errors import NotFound
@@ -32,6 +31,9 @@ GROUPING_STAGES: Final = frozenset({"$group", "$count", "$facet"})
 """The stages after which an earlier sort no longer determines the order."""
 NOT_A_TIME_SERIES: Final = 7268700
 TIME_SERIES_OPTIONS_MISMATCH: Final = 7406103
+
+_Pipeline = Callable[[], Awaitable[FindResult | Sequence[bytes]]]
+"""Runs with the request of its command."""
 
 
 class OutputStageRunner:
@@ -79,7 +81,7 @@ class OutputStageRunner:
         names = [name for stage in pipeline for name in stage if name in SORTING_STAGES or name in GROUPING_STAGES]
         return bool(names) and names[-1] in SORTING_STAGES
 
-    async def write(self, command: MongoCommand, output: OutputStage, pipeline: PipelineRunner) -> None:
+    async def write(self, command: MongoCommand, output: OutputStage, pipeline: _Pipeline) -> None:
         """Write the output of a pipeline. Raises the same errors as `database.outputs`."""
         if (series := _parse_time_series_option(command)) is not None:
             pipeline = partial(self._run_into_time_series, command, output, series, pipeline)
@@ -87,14 +89,14 @@ class OutputStageRunner:
             self._database.outputs.write,
             command.build_step_request(),
             output,
-            pipeline,
+            lambda _: pipeline(),
             new_id=partial(derive_object_id, command),
             bytes_max=self._bytes_max,
         )
         await write_creating_database(self._database, command, write, name=output.database)
 
     async def _run_into_time_series(
-        self, command: MongoCommand, output: OutputStage, series: dict[str, Any], pipeline: PipelineRunner
+        self, command: MongoCommand, output: OutputStage, series: dict[str, Any], pipeline: _Pipeline
     ) -> FindResult | Sequence[bytes]:
         """Run a pipeline whose target must be a time series, creating the target if it does not exist."""
         request, found = command.build_step_request(), None

@@ -81,7 +81,8 @@ async def _recall_or_store_duplicates(database: Database, request: Request, name
     """
     if request.idempotency is None:
         return taken
-    key = request.idempotency = request.idempotency._replace(key=f"{request.idempotency.key}/chunks")
+    key = request.idempotency._replace(key=f"{request.idempotency.key}/chunks")
+    request = request._replace(idempotency=key)
     with mark_errors_not_applied():
         done = await database.commit_transaction(request, name, [], [], bytes_max=0, answer=orjson.dumps(taken))
     request_status = await find_request_status(database, request, name, key.key) if done.replayed else None

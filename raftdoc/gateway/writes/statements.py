@@ -314,15 +314,15 @@ class StatementRunner:
         transaction = self._transactions.get_for_running_command(command)
         if transaction is not None:
             return await self._held.buffer_change(transaction, command, collection, wanted)
-        change = partial(self._database.change_documents, request, command.database, collection, wanted)
         is_upsert, end_ns = wanted.upsert or any(each.upsert for each in wanted.following), request.deadline_ns
         is_unknown = False
         while True:
             if not wanted.multi:
                 # The timeout starts now, because thousands of statements may have run before this one.
                 deadline_ns = min(end_ns, self._database.now_ns() + self._settings.request_timeout_ms * NS_PER_MS)
-                request.deadline_max_ns, request.deadline_ns, request.allowed_ns = end_ns, deadline_ns, 0
-                request.extend_timeout_for_size(command.size)
+                request = request._replace(deadline_max_ns=end_ns, deadline_ns=deadline_ns, allowed_ns=0)
+                request = request.extended_for_size(command.size)
+            change = partial(self._database.change_documents, request, command.database, collection, wanted)
             try:
                 return await self._write_creating(command, collection, change, is_upsert=is_upsert)
             except TRANSIENT_ERRORS as error:

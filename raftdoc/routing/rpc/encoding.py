@@ -15,10 +15,11 @@ from raftdoc.access.caller import Identity
 from raftdoc.access.lookups import Bindings, Lookup
 from raftdoc.errors import RaftdocError
 from raftdoc.ids import GroupId, Index
+from raftdoc.node.admission import NO_SLOT, Slot
 from raftdoc.query.context import QueryBudget
 from raftdoc.query.joined_reads import JoinedReads
 from raftdoc.routing.cancellation import Cancellation
-from raftdoc.routing.requests import ConsistentSnapshot, LatestWriteTime, Request, SnapshotPin
+from raftdoc.routing.requests import ConsistentSnapshot, LatestWriteTime, Request, RequestReport, SnapshotPin
 from raftdoc.routing.rpc.errors import decode_error, encode_error
 from raftdoc.statemachine.commands.bindings import Route
 from raftdoc.statemachine.outcome import Idempotency
@@ -138,6 +139,7 @@ def _decode_call(data: bytes, kinds: Mapping[str, RpcKind[Any]], deadline_ns: in
     kind = kinds[name]
     request = Request(
         deadline_ns,
+        RequestReport(),
         consistency=consistency,
         max_staleness_ms=max_staleness_ms,
         min_index=tuple([(GroupId(group), Index(index)) for group, index in min_index]),
@@ -153,6 +155,7 @@ def _decode_call(data: bytes, kinds: Mapping[str, RpcKind[Any]], deadline_ns: in
         at=tuple([(GroupId(group), Index(index)) for group, index in at]),
         snapshot=None if pin is None else ConsistentSnapshot(SnapshotPin(*pin)),
         cancellation=Cancellation() if kind.is_write else None,
+        slot=Slot() if is_queued else NO_SLOT,
     )
     if sender is not None:
         sender = Identity(*sender[0]), sender[1], {Lookup(*lookup): result for lookup, result in sender[2:]}
@@ -173,14 +176,8 @@ def encode_failure(request: Request, error: RaftdocError) -> bytes:
 
 
 def _encode_metadata(request: Request) -> MsgpackValue:
-    state = (
-        request.group,
-        request.indexes,
-        request.leader,
-        request.staleness_ms,
-        request.violations,
-        _encode_costs(request),
-    )
+    report = request.report
+    state = report.group, report.indexes, report.leader, report.staleness_ms, report.violations, _encode_costs(report)
     joined, written = request.joined_reads, request.written
     if joined is None and written is None:
         return state
@@ -188,7 +185,7 @@ def _encode_metadata(request: Request) -> MsgpackValue:
 
 
 def decode_response(kind: RpcKind[Result], data: bytes, request: Request) -> Result:
-    """Decode the result of an RPC, and copy the response's metadata into the request.
+    """Decode the result of an RPC, and copy the response's metadata into the request's report.
 
     Raises:
         RaftdocError: the RPC failed with this error, or the response cannot be decoded.
@@ -202,16 +199,16 @@ def decode_response(kind: RpcKind[Result], data: bytes, request: Request) -> Res
 
 def _decode_response(kind: RpcKind[Result], data: bytes, request: Request) -> Result:
     is_result, state, value = msgpack.unpackb(data, use_list=kind.has_lists, strict_map_key=False)
-    group, indexes, request.leader, request.staleness_ms, violations, costs, *later = state
+    group, indexes, request.report.leader, request.report.staleness_ms, violations, costs, *later = state
     joined, time = later or (None, 0)
     if request.joined_reads is not None and joined is not None:
         request.joined_reads.merge_remote_reads(tuples_to_lists(joined))
     if request.written is not None:
         request.written.time = max(request.written.time, time)
-    request.work = None if costs is None else QueryBudget(costs=RemoteCosts(*costs))
-    request.violations = None if violations is None else tuple(violations)
-    request.group = group
-    request.indexes = tuple([(GroupId(group), Index(index)) for group, index in indexes])
+    request.report.work = None if costs is None else QueryBudget(costs=RemoteCosts(*costs))
+    request.report.violations = None if violations is None else tuple(violations)
+    request.report.group = group
+    request.report.indexes = tuple([(GroupId(group), Index(index)) for group, index in indexes])
     if not is_result:
         raise decode_error(*value)
     return kind.decode(value)
@@ -238,8 +235,8 @@ class RemoteCosts(NamedTuple):
         return dict(self.described)
 
 
-def _encode_costs(request: Request) -> MsgpackValue:
-    work = request.work
+def _encode_costs(report: RequestReport) -> MsgpackValue:
+    work = report.work
     if work is None or (costs := work.costs) is None:
         return None
     document_count = costs.documents_examined + work.joined_count

@@ -15,7 +15,7 @@ from raftdoc.ids import GroupId, NodeId
 from raftdoc.limits import ANSWER_PIECE_BYTES, ANSWERS_BYTES_MAX, CALLS_MAX, MIB, NS_PER_MS, NS_PER_S, PATIENT_CALLS_MAX
 from raftdoc.node.node import Node
 from raftdoc.primitives.shared_budget import SharedBudget
-from raftdoc.routing.requests import Request
+from raftdoc.routing.requests import Request, RequestReport
 from raftdoc.routing.rpc.encoding import RpcCall, RpcKind, decode_call, encode_failure, encode_response
 from raftdoc.routing.rpc.pieces import ResponseSendQueue
 from raftdoc.telemetry.tracing import GROUP_ATTRIBUTE, error_type_of
@@ -81,13 +81,14 @@ class RpcServer:
         except RaftdocError as error:
             # Safety: this runs in the node's cycle, where an exception stops the node.
             log.error("unreadable RPC peer=%s", peer, exc_info=error)
-            answer = encode_failure(Request(0), error)
+            answer = encode_failure(Request(0, RequestReport()), error)
             self._send(peer, group, [ResponsePiece(message.request_id, 0, len(answer), answer)])
             return
         if call.parent and self._node.tracer is not None and (parent := self._node.tracer.resume(call.parent)):
-            call.request.span = parent.start_child(f"rpc {call.kind.name}", {GROUP_ATTRIBUTE: group}, "server")
+            span = parent.start_child(f"rpc {call.kind.name}", {GROUP_ATTRIBUTE: group}, "server")
+            call = call._replace(request=call.request._replace(span=span))
         if call.is_queued:
-            call.request.departure = asyncio.get_running_loop().create_future()
+            call.request.slot.departure = asyncio.get_running_loop().create_future()
         name = peer, message.request_id
         result: Any
         try:
@@ -116,8 +117,8 @@ class RpcServer:
         self._task_count.release(group, 1)
         self._feeds.release(call.user, call.kind.is_patient)
         if task.cancelled():
-            if call.request.queue is not None:
-                self._node.admission.finish(call.request)
+            if call.request.slot.queue is not None:
+                self._node.admission.finish(call.request.slot)
             if call.request.span is not None:
                 call.request.span.end("cancelled")
             return
@@ -141,8 +142,8 @@ class RpcServer:
     def _send_response(self, name: RpcId, group: GroupId, call: RpcCall, result: Any) -> int:
         """Start sending a response, and return its encoded size."""
         peer, request_id = name
-        if call.request.queue is not None:
-            self._node.admission.finish(call.request, has_timed_out=isinstance(result, DeadlineExceeded))
+        if call.request.slot.queue is not None:
+            self._node.admission.finish(call.request.slot, has_timed_out=isinstance(result, DeadlineExceeded))
         if call.request.span is not None:
             call.request.span.end(error_type_of(result))
         if isinstance(result, BaseException):
@@ -205,7 +206,7 @@ class RpcServer:
 
 def _abandon(task: asyncio.Future[Any], call: RpcCall) -> None:
     """Stop an RPC whose caller has left. A write continues if it has begun."""
-    if call.request.departure is not None:
-        call.request.departure.cancel()
+    if call.request.slot.departure is not None:
+        call.request.slot.departure.cancel()
     if not call.kind.is_write:
         task.cancel()

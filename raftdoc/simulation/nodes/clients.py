@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Mapping
-from dataclasses import replace
 from functools import partial
 from hashlib import blake2b
 from random import Random
@@ -158,18 +157,18 @@ class Client:
         """Perform a read on the server's side."""
         request = self._build_request(process, None)
         if level != "linearizable":
-            request.consistency = "stale"
+            request = request._replace(consistency="stale")
         if level == "min_index":
-            request.min_index = tuple(self._floors.items())
+            request = request._replace(min_index=tuple(self._floors.items()))
         try:
             document = await get_document_or_none(process.database, request, self.database, COLLECTION, key)
         except NotFound as error:
             raise WrongResponse(f"I13: {process.id} says: {error.detail}") from error
-        ((group, index),) = request.indexes
+        ((group, index),) = request.report.indexes
         if document is None:
-            return DocumentReadResult(None, 0, index, group, process.id, request.staleness_ms)
+            return DocumentReadResult(None, 0, index, group, process.id, request.report.staleness_ms)
         value = orjson.loads(document.body)["v"]
-        return DocumentReadResult(value, document.revision, index, group, process.id, request.staleness_ms)
+        return DocumentReadResult(value, document.revision, index, group, process.id, request.report.staleness_ms)
 
     async def compare_index_with_scan(self) -> None:
         """Read the index and all documents, and compare them if both reads saw the same state."""
@@ -343,7 +342,7 @@ class Client:
         return self._random.choice(self._world.addresses())
 
     def _build_request(self, process: SimulatedProcess, idempotency: Idempotency | None) -> Request:
-        return replace(process.new_request(self._plan.deadline_ms), idempotency=idempotency)
+        return process.new_request(self._plan.deadline_ms)._replace(idempotency=idempotency)
 
     def _new_idempotency_key(self, what: str) -> Idempotency:
         """Return a UUIDv7 with the current time, and the fingerprint of its request."""
@@ -434,7 +433,7 @@ async def check_total_balance(process: SimulatedProcess, request: Request) -> No
     """
     accounts = [*map(orjson.loads, await find(DATABASE, BANK_COLLECTION, {"filter": {}}, process.database, request))]
     if sum(account["v"] for account in accounts):
-        raise WrongResponse(f"I13: on {process.id} at {request.indexes} transfers have made money: {accounts}")
+        raise WrongResponse(f"I13: on {process.id} at {request.report.indexes} transfers have made money: {accounts}")
 
 
 async def check_index_matches_scan(process: SimulatedProcess, request: Request, least: int) -> bool:
@@ -445,11 +444,13 @@ async def check_index_matches_scan(process: SimulatedProcess, request: Request, 
     """
     by_index = {"filter": {"v": {"$gte": least}}, "hint": INDEX_NAME, "limit": 1000}
     indexed = sorted(await find(DATABASE, COLLECTION, by_index, process.database, request))
-    seen_by_index = request.indexes
+    seen_by_index = request.report.indexes
     everything = await find(DATABASE, COLLECTION, {"filter": {}, "limit": 1000}, process.database, request)
-    if seen_by_index != request.indexes:
+    if seen_by_index != request.report.indexes:
         return False
     scanned = sorted(body for body in everything if orjson.loads(body)["v"] >= least)
     if indexed != scanned:
-        raise WrongResponse(f"I5: on {process.id} at {request.indexes} the index says {indexed}, a scan says {scanned}")
+        raise WrongResponse(
+            f"I5: on {process.id} at {request.report.indexes} the index says {indexed}, a scan says {scanned}"
+        )
     return True

@@ -59,8 +59,8 @@ class DutyClient(Client):
         """Return the documents that are on duty, and the log indexes that the read saw."""
         request = self._build_request(process, None)
         if is_stale:
-            request.consistency = "stale"
-        return await find_on_duty(process, request), tuple(request.indexes)
+            request = request._replace(consistency="stale")
+        return await find_on_duty(process, request), tuple(request.report.indexes)
 
 
 async def find_on_duty(process: SimulatedProcess, request: Request) -> list[str]:
@@ -74,5 +74,5 @@ async def find_on_duty(process: SimulatedProcess, request: Request) -> list[str]
         found = await find(DATABASE, DUTY_COLLECTION, {"filter": ON_DUTY_FILTER}, process.database, request)
     names = [orjson.loads(body)["_id"] for body in found]
     if len(names) > 1:
-        raise WrongResponse(f"I13: on {process.id} at {request.indexes} there are {names} on duty")
+        raise WrongResponse(f"I13: on {process.id} at {request.report.indexes} there are {names} on duty")
     return names

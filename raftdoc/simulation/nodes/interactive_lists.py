@@ -75,10 +75,11 @@ class InteractiveListClient(ListClient):
         while len(lists) < len(keys):
             await asyncio.sleep(self._random.random() * self._plan.think_ns / NS_PER_S)
             key, request, is_by_id = keys[len(lists)], self._build_request(process, None), self._random.random() < 0.5
-            await snapshots.begin_read(phase, request, (self.database, self._collection_of(key), is_by_id), reads)
+            first = self.database, self._collection_of(key), is_by_id
+            request = await snapshots.begin_read(phase, request, first, reads)
             read = self._get if is_by_id and not phase.is_frozen else self._query
             bodies, check = await read(process.database, request, key)
-            reads.append(TransactionRead(check, request.indexes))
+            reads.append(TransactionRead(check, request.report.indexes))
             if await snapshots.finish_read(phase, request, reads[-1:], reads):
                 lists[key] = [value for body in bodies for value in orjson.loads(body).get("values", ())]
         if will_write and not phase.is_outdated:
@@ -99,7 +100,7 @@ class InteractiveListClient(ListClient):
                 await on.run_as_given(request, self.database, self._collection_of(key), work, max_time_ms=None)
             ).documents
         projection = find_read_projection(read)
-        check = checks.unchanged_check(read.body["filter"], request.oldest or request.indexes, projection)
+        check = checks.unchanged_check(read.body["filter"], request.report.oldest or request.report.indexes, projection)
         return bodies, TransactionCheck(self._collection_of(key), None, check)
 
 

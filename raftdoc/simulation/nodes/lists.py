@@ -62,7 +62,7 @@ class ListClient(Client):
         """Return a list and its revision, which is 0 if the list does not exist."""
         request = self._build_request(process, None)
         if is_stale:
-            request.consistency = "stale"
+            request = request._replace(consistency="stale")
         document = await get_document_or_none(process.database, request, self.database, self._collection_of(key), key)
         return ([], 0) if document is None else (orjson.loads(document.body)["values"], document.revision)
 

@@ -14,6 +14,7 @@ import orjson
 from raftdoc.database.outputs.spec import split_output_stage
 from raftdoc.errors import NotFound
 from raftdoc.limits import MIB
+from raftdoc.routing.requests import Request
 from raftdoc.simulation.checkers.outputs import (
     ATOMIC_WRITES_MAX,
     OUT,
@@ -109,7 +110,7 @@ class OutStageClient(ShardedClientBase):
         _, output = split_output_stage([stage], self.database)
         assert output is not None
 
-        async def pipeline() -> list[bytes]:
+        async def pipeline(_: Request) -> list[bytes]:
             return list(map(orjson.dumps, documents))
 
         if await outputs.find_earlier_result(request, output, bytes_max=MIB) is None:
@@ -127,8 +128,7 @@ class OutStageClient(ShardedClientBase):
         return documents is not None
 
     async def _aggregate(self, pipeline: list[Any], process: SimulatedProcess) -> list[Any]:
-        request = self._build_request(process, None)
-        request.consistency = "snapshot"
+        request = self._build_request(process, None)._replace(consistency="snapshot")
         try:
             return await aggregate(self.database, REPORT_COLLECTION, pipeline, process.database, request)
         except NotFound as error:

@@ -15,6 +15,7 @@ from weakref import WeakKeyDictionary
 from raftdoc.errors import RaftdocError
 from raftdoc.ids import NodeId
 from raftdoc.limits import NS_PER_S
+from raftdoc.node.admission import Slot
 from raftdoc.node.tenants import WRITE_COST_NS
 from raftdoc.simulation.nodes.actors import ActorWorld
 from raftdoc.simulation.nodes.clients import DATABASE, WrongResponse, aggregate, put_document
@@ -70,7 +71,8 @@ class OverloadClient(DatabaseSetupClient):
     async def _serve_write(self, id: int, process: SimulatedProcess) -> None:
         """Serve a write as the HTTP API does. The simulated gateway cancels this when the client leaves."""
         request, node = self._build_request(process, None), process.node
-        request.departure = self._world.loop.create_future()
+        departure = self._world.loop.create_future()
+        request = request._replace(slot=Slot(departure))
         node.tenants.begin_request(DATABASE, WRITE_COST_NS)
         try:
             if due := node.admission.admit(request, "put_document", WRITE_COST_NS):
@@ -80,7 +82,7 @@ class OverloadClient(DatabaseSetupClient):
             body = b'{"_id":%d}' % id
             await put_document(DATABASE, OVERLOADED_COLLECTION, id, body, process.database, request)
         except asyncio.CancelledError:
-            request.departure.cancel()
+            departure.cancel()
             raise
         finally:
-            node.admission.finish(request)
+            node.admission.finish(request.slot)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import suppress
-from dataclasses import replace
 from functools import partial
 from inspect import isawaitable
 from random import Random
@@ -93,7 +92,7 @@ class AvailabilityProbe(Client):
 
         def start_queued_step(step: str, key: Idempotency | None = None) -> Request:
             request = start_step(step, key)
-            return replace(request, deadline_ns=request.deadline_ns + self._queueing_ns)
+            return request.fork()._replace(deadline_ns=request.deadline_ns + self._queueing_ns)
 
         on, name = process.database, self.database
         # Read first: a write would reveal the leader to the node, and some real clients never write.

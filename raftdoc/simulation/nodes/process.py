@@ -26,7 +26,7 @@ from raftdoc.node.snapshot_receiver import SnapshotReceiveStage
 from raftdoc.node.snapshot_stream import SnapshotHost
 from raftdoc.raft.invariants import require
 from raftdoc.raft.messages import Entry
-from raftdoc.routing.requests import Request
+from raftdoc.routing.requests import Request, RequestReport
 from raftdoc.simulation.nodes.clock import MachineClock
 from raftdoc.simulation.nodes.copies import ROWS_PER_STEP, FakeSearchLibrary
 from raftdoc.simulation.nodes.disk import Disk, SimulatedWriter
@@ -301,7 +301,7 @@ class SimulatedProcess:
         return Refusal(REMOVED, removed_detail(self.id)) if is_refused else None
 
     def new_request(self, deadline_ms: int) -> Request:
-        return Request(self.machine.clock.peek_ns() + deadline_ms * NS_PER_MS)
+        return Request(self.machine.clock.peek_ns() + deadline_ms * NS_PER_MS, RequestReport())
 
     def refuses(self, peer: NodeId) -> bool:
         """Return whether this node refuses a peer, because it knows that the peer was removed."""

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from dataclasses import replace
 from functools import partial
 from typing import Any, Final
 
@@ -82,7 +81,7 @@ class KeyedClient(SplitClient):
             )
 
     def _build_request(self, process: SimulatedProcess, idempotency: Idempotency | None) -> Request:
-        return replace(super()._build_request(process, idempotency), is_key_fresh=self._number % 3 > 0)
+        return super()._build_request(process, idempotency)._replace(is_key_fresh=self._number % 3 > 0)
 
     async def _perform(
         self, wanted: KeyedOperation, way: str, key: Idempotency | None, process: SimulatedProcess

@@ -69,9 +69,7 @@ class ShardedClientBase(Client):
 
     def _build_request(self, process: SimulatedProcess, idempotency: Idempotency | None) -> Request:
         """Return a request. Every second client marks its idempotency keys as fresh, which saves a registration."""
-        request = super()._build_request(process, idempotency)
-        request.is_key_fresh = self._number % 2 == 0
-        return request
+        return super()._build_request(process, idempotency)._replace(is_key_fresh=self._number % 2 == 0)
 
 
 class ShardClient(ShardedClientBase):
@@ -120,8 +118,12 @@ class ShardClient(ShardedClientBase):
         documents = [*map(orjson.loads, found)]
         ids = [document["_id"] for document in documents]
         if ids != sorted(set(ids)):
-            raise WrongResponse(f"I13: on {process.id} at {request.indexes} a query over all shards has found {ids}")
-        return ShardQueryResult({document["_id"]: document["v"] for document in documents}, request.indexes, process.id)
+            raise WrongResponse(
+                f"I13: on {process.id} at {request.report.indexes} a query over all shards has found {ids}"
+            )
+        return ShardQueryResult(
+            {document["_id"]: document["v"] for document in documents}, request.report.indexes, process.id
+        )
 
     async def _run_collection_lifecycle(self) -> None:
         """Create a private collection with random options, write and read two documents, drop it and read again.
@@ -220,8 +222,7 @@ class ShardedListClient(ShardedClientBase, ListClient):
             self._record_completion(invoked, "ok", [["r", key, lists.get(key, [])] for key in self.lists])
 
     async def _query_lists(self, process: SimulatedProcess) -> dict[str, list[int]]:
-        request = self._build_request(process, None)
-        request.consistency = "snapshot"
+        request = self._build_request(process, None)._replace(consistency="snapshot")
         pipeline = [{"$unionWith": LISTS_NAME}]
         documents = await aggregate(self.database, PRIMARY_SHARD_COLLECTION, pipeline, process.database, request)
         return {document["_id"]: document["values"] for document in documents}

@@ -179,7 +179,7 @@ class BatchClient(SplitClient):
 
     def _build_request(self, process: SimulatedProcess, idempotency: Idempotency | None) -> Request:
         # In a sharded database, puts share a command only if their keys were generated for this request.
-        return replace(super()._build_request(process, idempotency), is_key_fresh=True)
+        return super()._build_request(process, idempotency)._replace(is_key_fresh=True)
 
     async def _put_batch(self, on: Database, request: Request, mark: int, ids: list[int]) -> ResultCodes:
         """Write the documents. Raise the first error, so that the client retries the batch with the same keys."""
@@ -199,7 +199,7 @@ class BatchClient(SplitClient):
                         del left[put.number]
                         self._world.increment_counter("shared_puts_replayed" if outcome.replayed else "shared_puts")
             for put in list(left.values()):
-                alone = replace(request, idempotency=Idempotency(put.key, put.fingerprint))
+                alone = request.fork()._replace(idempotency=Idempotency(put.key, put.fingerprint))
                 await put_document(SHARED_NAME, COLLECTION, put.id, put.document, on, alone)
                 del left[put.number]
         except RaftdocError as error:

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from dataclasses import replace
 from functools import partial
 from itertools import cycle
 from random import Random
@@ -131,4 +130,4 @@ class SplitClient(SwapClient):
         return second._replace(may_have_happened=second.may_have_happened or first.may_have_happened)
 
     def _build_request(self, process: SimulatedProcess, idempotency: Idempotency | None) -> Request:
-        return replace(super()._build_request(process, idempotency), is_key_fresh=False)
+        return super()._build_request(process, idempotency)._replace(is_key_fresh=False)

@@ -188,7 +188,7 @@ class SwapClient(Client):
             self._record_completion(invoked, "fail", None, error=error_code_of(answer))
 
     def _build_request(self, process: SimulatedProcess, idempotency: Idempotency | None) -> Request:
-        return replace(super()._build_request(process, idempotency), is_key_fresh=self._number % 2 == 0)
+        return super()._build_request(process, idempotency)._replace(is_key_fresh=self._number % 2 == 0)
 
 
 def _unwrap_result(answer: ClientResult) -> Any:
@@ -216,7 +216,7 @@ async def _find(on: Database, request: Request) -> list[Any]:
 
 async def _read_snapshot(on: Database, request: Request) -> list[Any]:
     return await aggregate(
-        SHARED_NAME, COLLECTION, [MATCH_INITIAL_DOCUMENTS], on, replace(request, consistency="snapshot")
+        SHARED_NAME, COLLECTION, [MATCH_INITIAL_DOCUMENTS], on, request.fork()._replace(consistency="snapshot")
     )
 
 
@@ -277,7 +277,7 @@ async def _merge(on: Database, request: Request, mark: int, ids: list[int]) -> N
     _, output = split_output_stage([stage], SHARED_NAME)
     assert output is not None
 
-    async def pipeline() -> list[bytes]:
+    async def pipeline(_: Request) -> list[bytes]:
         return [build_marked_document(id, mark) for id in ids]
 
     await on.outputs.write(request, output, pipeline, new_id=str, bytes_max=MIB)

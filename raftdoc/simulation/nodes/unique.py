@@ -89,8 +89,7 @@ class UniqueClient(ShardedClientBase):
         return answer.is_ok
 
     async def _find_value_holders(self, process: SimulatedProcess) -> list[list[Any]]:
-        request = self._build_request(process, None)
-        request.consistency = "snapshot"
+        request = self._build_request(process, None)._replace(consistency="snapshot")
         documents, _ = await find_first_page(process.database, request, self.database, UNIQUE_COLLECTION, {})
         return [[document["_id"], document["v"]] for document in documents]
 

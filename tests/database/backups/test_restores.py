@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import closing
-from dataclasses import replace
 from inspect import isawaitable
 
 import pytest
@@ -42,17 +41,16 @@ async def test_revisions_in_a_restored_database_exceed_those_of_the_original() -
             request, "new", "orders", "1", b'{"_id":"1"}', if_match=None, if_none_match=False
         )
         assert outcome.revision >> 20 > ABOVE
-        (token,) = request.indexes
+        (token,) = request.report.indexes
         assert token[1] < ABOVE, "a session token is an index of the log"
-        reading = world.request()
-        reading.min_index = request.indexes
+        reading = world.request()._replace(min_index=request.report.indexes)
         found = world.database("n3").get_document(reading, "new", "orders", "1")
         stored = await found if isawaitable(found) else found
         assert stored is not None
         assert stored.revision == outcome.revision
         many = world.request()
         await database.create_documents(many, "new", "orders", [("2", b'{"_id":"2"}')], atomic=False)
-        assert many.indexes[0][1] < ABOVE
+        assert many.report.indexes[0][1] < ABOVE
         with pytest.raises(Conflict):
             await _note_restore(world)
 
@@ -282,9 +280,9 @@ async def test_every_node_rejects_writes_of_a_superseded_restore_attempt(parts: 
         for node in map(world.database, world.ids):
             for write in writes:
                 with pytest.raises(NotFound) as refusal:
-                    await write(node, replace(world.request(), attempt="first"))
+                    await write(node, world.request()._replace(attempt="first"))
                 assert refusal.value.what == "database"
-                await write(node, replace(world.request(), attempt="second"))
+                await write(node, world.request()._replace(attempt="second"))
 
 
 async def test_later_of_two_restore_claims_in_one_log_entry_owns_the_database() -> None:
@@ -293,14 +291,14 @@ async def test_later_of_two_restore_claims_in_one_log_entry_owns_the_database() 
         node = world.database("n1")
 
         def claim(holder: str, attempt: str) -> Awaitable[None]:
-            return node.record_restore(replace(world.request(), attempt=holder), "new", {"attempt": attempt}, None)
+            return node.record_restore(world.request()._replace(attempt=holder), "new", {"attempt": attempt}, None)
 
         await node.create_database(world.request(), "new", {})
         await claim("none", "b")
         await asyncio.gather(claim("none", "b"), claim("b", "a"))
         with pytest.raises(NotFound):
-            await node.create_collection(replace(world.request(), attempt="b"), "new", "c", {})
-        await node.create_collection(replace(world.request(), attempt="a"), "new", "c", {})
+            await node.create_collection(world.request()._replace(attempt="b"), "new", "c", {})
+        await node.create_collection(world.request()._replace(attempt="a"), "new", "c", {})
 
 
 async def test_checksums_depend_only_on_the_documents_and_not_on_insertion_order() -> None:

@@ -15,10 +15,9 @@ async def test_stale_database_info_reports_the_staleness_of_its_stalest_group(
         database = world.database("n1")
         _, shop = await database.create_database(world.request(), "shop", {"parts": parts})
         monkeypatch.setattr(type(world.node("n1").staleness), "staleness_ms", lambda _, replica, now_ns: replica.group)
-        request = world.request()
-        request.consistency = "stale"
+        request = world.request()._replace(consistency="stale")
         await database.database_info(request, "shop")
-        assert request.staleness_ms == max(each.group for each in (shop, *shop.parts))
+        assert request.report.staleness_ms == max(each.group for each in (shop, *shop.parts))
 
 
 @pytest.mark.parametrize("parts", [1, 2])
@@ -29,4 +28,4 @@ async def test_session_token_covers_a_change_of_database_settings(parts: int) ->
         before, request = world.request(), world.request()
         await database.list_collections(before, "shop")
         await database.enable_change_log(request, "shop", old=True, keep_ms=None)
-        assert dict(request.indexes).get(shop.group, 0) > dict(before.indexes)[shop.group]
+        assert dict(request.report.indexes).get(shop.group, 0) > dict(before.report.indexes)[shop.group]

@@ -154,7 +154,7 @@ async def test_update_restarts_if_a_sharded_database_takes_over_the_name(
 @with_and_without_parts
 async def test_request_bound_to_a_database_cannot_read_another_with_the_same_name(world: InProcessCluster) -> None:
     database, request = world.database("n1"), world.request()
-    request.bound_to = database.record_of("shop")
+    request = request._replace(bound_to=database.record_of("shop"))
     assert await get_document_or_none(database, request, "twin", "c", 1)
     await swap_databases(world)
     with pytest.raises(NotFound):
@@ -169,7 +169,7 @@ async def write_output(
     database, (_, output), runs = world.database("n1"), split_output_stage([stage], "shop", source), count()
     assert output is not None
 
-    async def pipeline() -> list[bytes]:
+    async def pipeline(_: object) -> list[bytes]:
         texts, _ = await find_first_page_raw(database, world.request(), "shop", source, {})
         if then is not None and not next(runs):
             await then(world)
@@ -216,7 +216,7 @@ async def test_merge_that_starts_while_its_database_is_renamed_away_writes_nothi
     database, (_, output) = world.database("n1"), split_output_stage([{"$merge": "report"}], "shop")
     assert output is not None
 
-    async def pipeline() -> list[bytes]:
+    async def pipeline(_: object) -> list[bytes]:
         await database.rename_database(world.request(), "away", "shop")
         return [orjson.dumps({"_id": n, "n": n}) for n in OLD]
 

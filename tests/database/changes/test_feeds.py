@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from dataclasses import replace
 from typing import Any
 
 import orjson
@@ -334,12 +333,11 @@ async def test_reader_already_at_its_end_position_keeps_the_change_log_enabled(o
         await put(world, "n1", "a", {"n": 1})
         feed = Feed(world)
         await feed.next("n1", 0)
-        request = world.request()
-        request.consistency = "snapshot"
+        request = world.request()._replace(consistency="snapshot")
         await world.database("n1").list_collections(request, "shop")
-        ending = Feed(world, FeedScopeParameters("orders", until=request.indexes), feed.since)
+        ending = Feed(world, FeedScopeParameters("orders", until=request.report.indexes), feed.since)
         await ending.next("n1")
-        machines = [database_machine(world.node("n1").replicas[group]) for group, _ in request.indexes]
+        machines = [database_machine(world.node("n1").replicas[group]) for group, _ in request.report.indexes]
         clock.days, read_ms = 2, clock.wall_ms() + feeds.MARK_IN_USE_INTERVAL_MS
         assert summarize(await ending.next("n1")) == [("end", "")]
         await world.wait_until(
@@ -380,12 +378,14 @@ async def test_feed_with_until_ends_at_the_state_of_an_earlier_response() -> Non
         request = world.request()
         await world.database("n2").list_collections(request, "shop")
         await put(world, "n1", "b", {"n": 1})
-        feed._subject = FeedScopeParameters("orders", until=request.indexes)
+        feed._subject = FeedScopeParameters("orders", until=request.report.indexes)
         assert summarize(await feed.next("n3")) == [("insert", "a"), ("end", "")]
         assert summarize(await feed.next("n3")) == [("end", "")]
         feed._subject = ORDERS
         assert summarize(await feed.next("n1")) == [("insert", "b")]
-        feed._subject = FeedScopeParameters("orders", until=((request.indexes[0][0] + 7, request.indexes[0][1]),))
+        feed._subject = FeedScopeParameters(
+            "orders", until=((request.report.indexes[0][0] + 7, request.report.indexes[0][1]),)
+        )
         with pytest.raises(InvalidRequest, match="of this database"):
             await feed.next("n1")
 
@@ -397,7 +397,7 @@ async def test_snapshot_of_a_state_later_than_until_is_rejected() -> None:
         await Feed(world).next("n1", 0)
         request = world.request()
         await world.database("n1").list_collections(request, "shop")
-        until = FeedScopeParameters("orders", until=request.indexes)
+        until = FeedScopeParameters("orders", until=request.report.indexes)
         assert summarize(await Feed(world, until, "documents").next("n1")) == [
             ("insert", "a"),
             ("ready", ""),
@@ -421,7 +421,7 @@ async def test_reader_with_a_row_filter_sees_no_hidden_changes_logged_without_ol
 
         async def follow(since: FeedStart) -> FeedBatch:
             told: FeedBatch = await database.follow_feed(
-                replace(world.request(), caller=bob), "shop", scope, since, wait_ms=0
+                world.request()._replace(caller=bob), "shop", scope, since, wait_ms=0
             )
             return told
 

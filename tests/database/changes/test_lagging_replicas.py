@@ -34,7 +34,7 @@ async def store_first_document(world: InProcessCluster, options: dict[str, objec
         await database.put_document(write, "shop", "orders", "a", b"{}", if_match=None, if_none_match=False)
     told = await follow(world, "n1", "now")
     await let_pass(LONG_S)
-    leader = world.node("n1").replicas[write.indexes[-1][0]].core.leader
+    leader = world.node("n1").replicas[write.report.indexes[-1][0]].core.leader
     assert leader is not None
     return leader, max(set(world.ids) - {leader}), encode_token(told.epoch, SCOPE.name, told.batch.reached)
 

@@ -50,9 +50,7 @@ async def world() -> AsyncIterator[InProcessCluster]:
 
 
 def snapshot_request(world: InProcessCluster) -> Request:
-    request = world.request(timeout_ms=60_000)
-    request.consistency = "snapshot"
-    return request
+    return world.request(timeout_ms=60_000)._replace(consistency="snapshot")
 
 
 async def query_accounts(
@@ -125,7 +123,7 @@ async def test_collections_are_reported_from_one_snapshot(world: InProcessCluste
     (first,) = await world.database("n2").list_collections(request, "bank")
     record = world.processes[NodeId("n1")].directory.database_record("bank")
     assert record is not None
-    assert [group for group, _ in request.indexes] == sorted((record.group, *record.parts))
+    assert [group for group, _ in request.report.indexes] == sorted((record.group, *record.parts))
     (again,) = await world.database("n3").list_collections(world.request(), "bank")
     assert (first.document_count, first.digest) == (len(ACCOUNTS), again.digest)
 
@@ -154,7 +152,7 @@ async def test_retried_snapshot_read_reports_only_the_indexes_of_its_last_attemp
 
     async def act(asked: Request) -> int:
         tried.append(asked)
-        asked.indexes = ((group, Index(len(tried))),)
+        asked.report.indexes = ((group, Index(len(tried))),)
         if len(tried) == 1:
             raise NoLeader("what was kept is lost")
         return len(tried)
@@ -162,7 +160,7 @@ async def test_retried_snapshot_read_reports_only_the_indexes_of_its_last_attemp
     assert (
         await world.processes[NodeId("n1")].database.components.snapshots.run_with_snapshot(request, "bank", act) == 2
     )
-    assert (dict(request.indexes)[group], dict(request.oldest)[group]) == (2, 2)
+    assert (dict(request.report.indexes)[group], dict(request.report.oldest)[group]) == (2, 2)
 
 
 async def test_snapshot_collection_list_waits_until_a_drop_has_reached_all_shards(
@@ -390,8 +388,7 @@ async def test_writes_are_not_held_repeatedly_while_one_shard_has_no_leader(
 
     monkeypatch.setattr(WriteHolds, "_require_leader_replica", led_unless_lost)
     monkeypatch.setattr(holds, "GroupWriteHold", make_and_record_hold)
-    request = snapshot_request(world)
-    request.deadline_ns = world.request(timeout_ms=1500).deadline_ns
+    request = snapshot_request(world)._replace(deadline_ns=world.request(timeout_ms=1500).deadline_ns)
     with pytest.raises((Unavailable, DeadlineExceeded)):
         await query_accounts(world, "n1", "count", {"filter": {}}, request)
     assert len(set(held)) == 1
@@ -405,8 +402,7 @@ async def test_unsharded_database_serves_snapshot_reads_without_taking_a_snapsho
     body = orjson.dumps({"_id": "a"})
     put = world.database("n1").put_document
     await put(world.request(), "one", "accounts", "a", body, if_match=None, if_none_match=False)
-    request = world.request()
-    request.consistency = consistency
+    request = world.request()._replace(consistency=consistency)
     parse, make = READ_KINDS["find"]
     asked = PreparedRead.from_request(parse({}), make)
     found = await world.database("n4").run_query(request, "one", "accounts", asked, max_time_ms=None)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator
-from dataclasses import replace
 from itertools import pairwise
 from types import SimpleNamespace
 from typing import Any
@@ -102,14 +101,14 @@ def pin_fake_state(bank: Bank, pins: SnapshotPins, pin: SnapshotPin, keep_ms: in
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr("raftdoc.database.consistent_snapshots.pins.database_machine", lambda _: machine)
         pins.pin_state(pin, bank.node.replicas[bank.shard], keep_ms)
-    return reader, replace(bank.shard_request(), snapshot=ConsistentSnapshot(pin))
+    return reader, bank.shard_request()._replace(snapshot=ConsistentSnapshot(pin))
 
 
 async def test_pinned_state_has_one_reader_at_a_time_and_is_closed_once_after_last_use(bank: Bank) -> None:
     pins = bank.snapshots.pins
     reader, request = pin_fake_state(bank, pins, SnapshotPin("a", 0))
     with pins.open_reader(request, bank.shard) as given:
-        assert (given, request.group, request.leader) == (reader, bank.shard, "n1")
+        assert (given, request.report.group, request.report.leader) == (reader, bank.shard, "n1")
         with pytest.raises(NoLeader), pins.open_reader(request, bank.shard):
             pass
     with pins.open_reader(request, bank.shard):
@@ -320,7 +319,7 @@ async def test_read_that_lost_its_pins_is_retried_and_reports_only_the_last_snap
     assert await asyncio.gather(bank.snapshots.run_with_snapshot(request, "bank", act), return_exceptions=True) == [
         error or "read"
     ]
-    assert (len(set(seen)), [group for group, _ in request.indexes]) == (2, [bank.shard])
+    assert (len(set(seen)), [group for group, _ in request.report.indexes]) == (2, [bank.shard])
     await let_pass(0.02)
     assert len(bank.snapshots.pins) == 0
 
@@ -524,7 +523,7 @@ async def test_read_of_each_group_takes_a_new_snapshot_if_the_shards_had_differe
 ) -> None:
     """The first snapshot has the collection `new` only in the primary shard."""
     database, take, propagate = bank.world.database("n1"), bank.snapshots.take, PrimaryShard.propagate_to_shards
-    request, is_taken = replace(bank.world.request(), consistency="snapshot"), asyncio.Event()
+    request, is_taken = bank.world.request()._replace(consistency="snapshot"), asyncio.Event()
 
     async def propagate_after_snapshot(*arguments: Any) -> None:
         await is_taken.wait()

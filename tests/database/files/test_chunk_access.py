@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator
-from dataclasses import replace
 from typing import Any
 
 import pytest
@@ -45,7 +44,7 @@ class Shop:
     def request(self, user: str) -> Request:
         access = self.database.access
         caller = access.finish_login(user, access.get_scram_keys(user, ""), "", is_right=True)
-        return replace(self.world.request(), caller=caller)
+        return self.world.request()._replace(caller=caller)
 
     async def upload(self, user: str, content: bytes) -> Any:
         files = self.database.files

@@ -8,7 +8,6 @@ import gc
 import hashlib
 import weakref
 from collections.abc import AsyncIterator
-from dataclasses import replace
 from functools import partial
 from itertools import chain
 from random import Random
@@ -395,7 +394,7 @@ async def test_delayed_delete_replays_not_found_even_if_it_writes_to_only_one_sh
             await database.create_collection(world.request(), "shop", collection, {})
 
         async def assert_delete_finds_no_file() -> None:
-            request = replace(world.request(), is_key_fresh=True)
+            request = world.request()._replace(is_key_fresh=True)
             with pytest.raises(NotFound, match="file"):
                 await database.files.delete(request, "shop", name, key=Idempotency(name, bytes(16)))
 
@@ -435,7 +434,7 @@ async def test_session_token_of_a_delete_that_finds_no_file_covers_all_shards() 
         for request in (world.request(), world.request()):
             with pytest.raises(NotFound, match="file"):
                 await database.files.delete(request, "shop", "film", key=Idempotency("k1", bytes(16)))
-            assert parts <= dict(request.indexes).keys()
+            assert parts <= dict(request.report.indexes).keys()
 
 
 async def test_file_list_returns_the_newest_version_of_each_name(world: InProcessCluster) -> None:
@@ -497,8 +496,7 @@ async def test_grants_on_the_file_collections_control_access_to_files(world: InP
 
     def request_as(name: str) -> Request:
         gate, request = world.database("n2").access, world.request()
-        request.caller = gate.finish_login(name, gate.get_scram_keys(name, ""), "", is_right=True)
-        return request
+        return request._replace(caller=gate.finish_login(name, gate.get_scram_keys(name, ""), "", is_right=True))
 
     for name, roles, grants in (("eve", (), own), ("bob", ("read@shop",), ())):
         change = UserChange(password="correct horse", roles=roles, grants=grants)
@@ -528,8 +526,7 @@ async def test_changing_a_file_needs_and_gives_no_right_to_the_upkeep(
 
     def request_as(name: str) -> Request:
         gate, request = database.access, world.request()
-        request.caller = gate.finish_login(name, gate.get_scram_keys(name, ""), "", is_right=True)
-        return request
+        return request._replace(caller=gate.finish_login(name, gate.get_scram_keys(name, ""), "", is_right=True))
 
     own = {"filter": {"metadata.folder": "$user.name"}}
     grants = [
@@ -855,7 +852,7 @@ async def test_session_token_of_a_replayed_delete_covers_the_original_write(worl
     first, again = world.request(), world.request()
     for request in (first, again):
         await world.database("n1").files.delete(request, "shop", "film", key=Idempotency("k1", bytes(16)))
-    assert again.indexes >= first.indexes > ()
+    assert again.report.indexes >= first.report.indexes > ()
 
 
 @pytest.mark.parametrize("options", [{}, {"parts": 2}])
@@ -1134,7 +1131,7 @@ async def request_with_grants(world: InProcessCluster, verbs: dict[str, Any]) ->
         change = UserChange(password="correct horse", roles=roles, grants=grants)
         await database.accounts.set_user(request, name, change, must_exist=False)
         caller = database.access.finish_login(name, database.access.get_scram_keys(name, ""), "", is_right=True)
-        request = replace(world.request(), caller=caller)
+        request = world.request()._replace(caller=caller)
     return request
 
 
@@ -1145,9 +1142,9 @@ async def test_changing_a_readable_but_not_writable_file_raises_access_denied(wo
     own = {"write": {"filter": {"filename": "own"}}}
     request = await request_with_grants(world, {"*": ["read"], CHUNKS: ["write"], UPKEEP: ["write"], FILES: own})
     with pytest.raises(AccessDenied):
-        await files.delete(replace(request), "shop", "other")
+        await files.delete(request.fork(), "shop", "other")
     with pytest.raises(AccessDenied):
-        await files.write(replace(request), "shop", "other", stream_of(SMALL), media_type="image/png")
+        await files.write(request.fork(), "shop", "other", stream_of(SMALL), media_type="image/png")
     await files.delete(request, "shop", "own")
 
 
@@ -1157,7 +1154,7 @@ async def test_upload_cannot_replace_a_file_that_a_read_filter_hides(world: InPr
     request = await request_with_grants(world, {"*": ["write"], "fs.*": {"read": {"filter": {"filename": "own"}}}})
 
     async def upload(name: str, **options: Any) -> FileWriteResult:
-        return await files.write(replace(request), "shop", name, stream_of(b"new"), media_type="text/plain", **options)
+        return await files.write(request.fork(), "shop", name, stream_of(b"new"), media_type="text/plain", **options)
 
     with pytest.raises(AccessDenied, match="other is taken"):
         await upload("other")
@@ -1170,9 +1167,9 @@ async def test_read_filter_that_hides_chunks_denies_downloads_but_allows_deletes
     files = world.database("n1").files
     await put(world, "own", SMALL)
     request = await request_with_grants(world, {"*": ["write"], "fs.*": {"read": {"filter": {"filename": "own"}}}})
-    file = await files.get(replace(request), "shop", "own")
+    file = await files.get(request.fork(), "shop", "own")
     with pytest.raises(AccessDenied, match="filter"):
-        await anext(files.read(replace(request), "shop", file))
+        await anext(files.read(request.fork(), "shop", file))
     await files.delete(request, "shop", "own")
 
 
@@ -1235,7 +1232,7 @@ async def test_upload_survives_a_lost_response_even_if_a_filter_hides_its_cleanu
 
     monkeypatch.setattr(database, "put_document", lose_response)
     written = await database.files.write(request, "shop", "own", stream_of(LARGE), media_type="video/mp4")
-    assert written.file == await database.files.get(replace(request), "shop", "own")
+    assert written.file == await database.files.get(request.fork(), "shop", "own")
 
 
 async def test_lagging_replica_does_not_serve_chunks_of_an_earlier_file_with_the_same_id() -> None:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import suppress
-from dataclasses import replace
 from typing import Any
 
 import orjson
@@ -219,10 +218,10 @@ async def test_equal_ids_of_an_earlier_version_survive_the_new_index_and_a_split
 async def test_restore_brings_back_equal_ids_and_rejects_further_ones(world: InProcessCluster) -> None:
     database, old = world.database("n1"), SPELLINGS[:5]
     await database.record_restore(world.request(), "shop", {"attempt": "a"}, None)
-    await database.create_collection(replace(world.request(), attempt="a"), *PLACE, IGNORE_CASE)
+    await database.create_collection(world.request()._replace(attempt="a"), *PLACE, IGNORE_CASE)
     for ids in (old[:3], old[3:]):
         items = [(id, body_of(id)) for id in ids]
-        await database.create_documents(replace(world.request(), attempt="a"), *PLACE, items, atomic=False)
+        await database.create_documents(world.request()._replace(attempt="a"), *PLACE, items, atomic=False)
     await check_old_spellings(world, old)
 
 

@@ -24,7 +24,7 @@ def apply_edits(previous: Sequence[Any], edits: Sequence[bytes]) -> list[Any]:
 def request_of(world: InProcessCluster, user: str, node: str = "n1") -> Request:
     request, access = world.request(timeout_ms=30_000), world.database(node).access
     if user:
-        request.caller = access.finish_login(user, access.get_scram_keys(user, ""), "", is_right=True)
+        request = request._replace(caller=access.finish_login(user, access.get_scram_keys(user, ""), "", is_right=True))
     return request
 
 
@@ -58,7 +58,8 @@ class LiveReader:
     def has_write(self, write: Request) -> bool:
         reached = dict(self.state.snapshot)
         return all(
-            reached[group] >= index if group in reached else group < max(reached) for group, index in write.indexes
+            reached[group] >= index if group in reached else group < max(reached)
+            for group, index in write.report.indexes
         )
 
 

@@ -92,8 +92,9 @@ class Scenario:
                 writes.append(TransactionWrite(collection, BulkItem(id, step, None, 100)))
             self.models.append(model)
             while len(self.acknowledged) <= number:
-                request = self.world.request(key=f"write-{number}")
-                request.caller = request_of(self.world, "ada").caller
+                request = self.world.request(key=f"write-{number}")._replace(
+                    caller=request_of(self.world, "ada").caller
+                )
                 with suppress(*TRANSIENT_ERRORS):
                     await self.world.database("n1").commit_transaction(request, "shop", [], writes, bytes_max=1 << 20)
                     self.acknowledged.append(request)
@@ -179,7 +180,7 @@ async def test_the_model_catches_a_run_that_ignores_its_snapshot(monkeypatch: py
     evaluate = runs.evaluate
 
     async def evaluate_now(store: Any, request: Request, *rest: Any) -> Any:
-        request.at = ()
+        request = request._replace(at=())
         return await evaluate(store, request, *rest)
 
     monkeypatch.setattr(runs, "evaluate", evaluate_now)

@@ -355,8 +355,7 @@ async def test_a_result_is_not_shared_if_another_node_has_run_it_with_newer_righ
     async def promote_and_run_elsewhere(request: Any, *rest: Any, **options: Any) -> Any:
         monkeypatch.undo()
         await shop.grant(request.user, None)
-        elsewhere = request_of(shop.world, request.user)
-        elsewhere.at = request.at
+        elsewhere = request_of(shop.world, request.user)._replace(at=request.at)
         return await run_as_given(elsewhere, *rest, **options)
 
     async def read_first(user: str) -> list[str]:

@@ -17,6 +17,7 @@ from raftdoc.database.store import find_first_page
 from raftdoc.database.transactions.coordinator import TwoPhaseCoordinator
 from raftdoc.errors import Cancelled, Conflict, DeadlineExceeded, NotFound, SchemaViolation
 from raftdoc.limits import MIB, NS_PER_MS
+from raftdoc.routing.cancellation import Cancellation
 from raftdoc.statemachine.commands import raise_lease_epoch
 from tests.database.world import DayOffsetClock, InProcessCluster
 from tests.database.writing_outputs import CommitHookDatabase, WriteHookDatabase, shrink_out_steps, write
@@ -89,7 +90,7 @@ async def test_a_pipeline_that_reads_its_target_keeps_the_lease_while_it_runs(mo
         await write(world, OUT, [{"_id": "a", "n": 0}])
         database = world.database("n1")
 
-        async def add() -> list[bytes]:
+        async def add(_: object) -> list[bytes]:
             (old,), end_ns = await read_report(world), database.now_ns() + 1000 * NS_PER_MS
             await world.wait_until("the pipeline has taken its virtual time", lambda: database.now_ns() >= end_ns)
             return [orjson.dumps(old | {"n": old["n"] + 1})]
@@ -253,8 +254,8 @@ async def test_out_waiting_for_the_lease_can_be_cancelled(
 ) -> None:
     set_lease(monkeypatch, LONG_MS)
     await OutputLease(world.database("n2"), world.request(), "shop", "report").acquire()
-    request = world.request()
-    request.cancel()
+    request = world.request()._replace(cancellation=Cancellation())
+    request.cancellation.cancel()
     with pytest.raises(Cancelled):
         await write(world, OUT, make_documents("a"), request=request)
 

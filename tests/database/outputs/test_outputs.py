@@ -32,6 +32,7 @@ from raftdoc.errors import (
 )
 from raftdoc.ids import NodeId
 from raftdoc.limits import ATOMIC_BATCH_BYTES_MAX, MIB, NS_PER_S
+from raftdoc.routing.cancellation import Cancellation
 from raftdoc.routing.directory import database_machine
 from raftdoc.routing.requests import Request
 from raftdoc.statemachine.documents.update_steps import ATOMIC_STEPS_MAX
@@ -193,9 +194,7 @@ async def test_concurrent_attempts_merge_once_even_if_they_match_different_docum
     made = [{"_id": id, "n": 1} for id in ("a", *others)]
 
     def request_with_fresh_key() -> Request:
-        request = world.request(key="k")
-        request.is_key_fresh = True
-        return request
+        return world.request(key="k")._replace(is_key_fresh=True)
 
     async def let_retry_run_first() -> None:
         for id in others:
@@ -213,10 +212,10 @@ async def test_concurrent_attempts_merge_once_even_if_they_match_different_docum
 
 
 async def test_cancelled_merge_stops_before_its_next_step(world: InProcessCluster) -> None:
-    request = world.request()
+    request = world.request()._replace(cancellation=Cancellation())
 
     async def cancel() -> None:
-        request.cancel()
+        request.cancellation.cancel()
 
     store = CommitHookDatabase(world.database("n1"), 0, cancel)
     stage = {"$merge": {"into": "report", "whenMatched": ADD}}
@@ -338,8 +337,7 @@ async def test_expired_idempotency_key_is_reusable_even_if_an_idle_group_still_s
 ) -> None:
     """A group evicts expired keys only when it applies its next entry."""
     stage = {"$merge": {"into": "report", "whenMatched": ADD}}
-    request = world.request()
-    request.idempotency = Idempotency("nightly", bytes(16), retention_ms=0)
+    request = world.request()._replace(idempotency=Idempotency("nightly", bytes(16), retention_ms=0))
     await write(world, stage, [{"_id": "a", "n": 1}], request=request)
     assert not (await write(world, stage, [{"_id": "a", "n": 10}], key="nightly")).replayed
     assert await read_report(world) == [{"_id": "a", "n": 11, "note": "kept"}]
@@ -356,16 +354,16 @@ async def test_multi_step_out_returns_a_current_session_token_and_its_schema_vio
     before, request = world.request(), world.request(timeout_ms=60_000)
     await find_first_page(database, before, "shop", "large", {})
     await write(world, {"$out": "large"}, [{"_id": n} for n in range(ATOMIC_STEPS_MAX + 1)], request=request)
-    assert before.indexes
-    assert all(dict(request.indexes).get(group, 0) > index for group, index in before.indexes)
-    assert request.violations is not None
-    assert request.violations[0] == 2
+    assert before.report.indexes
+    assert all(dict(request.report.indexes).get(group, 0) > index for group, index in before.report.indexes)
+    assert request.report.violations is not None
+    assert request.report.violations[0] == 2
 
 
 async def test_out_with_an_empty_result_returns_a_session_token(world: InProcessCluster) -> None:
     request = world.request()
     await write(world, {"$out": "empty"}, [], request=request)
-    assert request.indexes
+    assert request.report.indexes
 
 
 async def test_out_with_an_expired_key_runs_again_even_if_an_older_key_delays_eviction(
@@ -378,7 +376,7 @@ async def test_out_with_an_expired_key_runs_again_even_if_an_older_key_delays_ev
     monkeypatch.setattr("raftdoc.database.outputs.replacing.ATOMIC_STEPS_MAX", 4)
     for skus in ("xyz12", "yxz12", "xyz12"):
         request, documents = world.request(), [{"_id": id, "sku": sku} for id, sku in enumerate(skus)]
-        request.idempotency = Idempotency("nightly", bytes(16), retention_ms=0)
+        request = request._replace(idempotency=Idempotency("nightly", bytes(16), retention_ms=0))
         written = await write(world, {"$out": "ranks"}, documents, request=request)
         found, _ = await find_first_page(database, world.request(), "shop", "ranks", {})
         assert (found, written.replayed) == (documents, False)

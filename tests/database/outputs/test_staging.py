@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator
-from dataclasses import replace
 from typing import Any
 
 import pytest
@@ -66,7 +65,7 @@ async def test_incomplete_saved_result_neither_replaces_nor_blocks_the_target(wo
 
 async def test_saved_result_cannot_be_finished_with_another_write_filter(world: InProcessCluster) -> None:
     rights = Rights("bob", [Grant("shop", "stock", {Verb.READ: None, Verb.WRITE: {"n": "new"}})])
-    request = replace(world.request(), caller=Caller(Identity("bob", "password"), rights, 0))
+    request = world.request()._replace(caller=Caller(Identity("bob", "password"), rights, 0))
     with pytest.raises(UnfinishedOutput, match="finish it as the user"):
         await write(world, OUT, RESULT, source=SAVED, request=request)
     assert await read_collections(world) == {"stock": PARTIAL, SAVED: RESULT}

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import suppress
-from dataclasses import replace
 from itertools import count
 from typing import Any
 
@@ -73,8 +72,8 @@ async def describe_stock(shop: ShopFixture) -> object:
 
 
 def as_bob(request: Request, rights: dict[Verb, Any]) -> Request:
-    return replace(
-        request, caller=Caller(Identity("bob", "password"), Rights("bob", [Grant(NAME, "stock", rights)]), 0)
+    return request.fork()._replace(
+        caller=Caller(Identity("bob", "password"), Rights("bob", [Grant(NAME, "stock", rights)]), 0)
     )
 
 
@@ -85,7 +84,7 @@ async def mark_all(
     _, output = split_output_stage([OUT], NAME, source)
     assert output is not None
 
-    async def pipeline() -> list[bytes]:
+    async def pipeline(_: object) -> list[bytes]:
         found = await shop.find("stock", filter=only)
         await meanwhile()
         return [orjson.dumps(each | {"marks": each.get("marks", 0) + 1}) for each in found]
@@ -312,7 +311,7 @@ async def test_out_with_a_write_filter_keeps_the_documents_and_writes_of_other_u
     assert await shop.find("stock") == [*(each | {"marks": 1} for each in OLD), *others]
     for foreign in ({"_id": "y", "of": "old"}, {"_id": "x", "of": "ada"}):
         with pytest.raises(AccessDenied):
-            await write(shop.world, OUT, [*OLD, foreign], request=replace(request, idempotency=None))
+            await write(shop.world, OUT, [*OLD, foreign], request=request.fork()._replace(idempotency=None))
 
 
 @pytest.mark.parametrize("writes_max", [100])
@@ -335,7 +334,7 @@ async def test_out_does_not_destroy_a_document_that_is_hidden_while_it_runs(shop
 async def test_out_does_not_create_a_file_for_the_chunks_of_another_user(shop: ShopFixture) -> None:
     await shop.put("chunk", "fs.chunks", files_id="a")
     grants = [Grant(NAME, "fs.files", OWN_DOCUMENTS), Grant(NAME, "fs.chunks", dict.fromkeys(OWN_DOCUMENTS))]
-    request = replace(shop.request(), caller=Caller(Identity("bob", "password"), Rights("bob", grants), 0))
+    request = shop.request()._replace(caller=Caller(Identity("bob", "password"), Rights("bob", grants), 0))
     with pytest.raises(AccessDenied):
         await write(shop.world, {"$out": "fs.files"}, OLD, request=request)
     assert await shop.find("fs.files") == []

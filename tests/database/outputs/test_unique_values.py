@@ -146,7 +146,7 @@ async def test_out_deletes_nothing_for_a_document_that_conflicts_with_another_us
 ) -> None:
     await write(world, OUT, [*OLD, {"_id": 9, "sku": "z", "code": 7, "of": "ada"}])
     rights = Rights("bob", [Grant("shop", "stock", {Verb.READ: {"of": None}, Verb.WRITE: {"of": None}})])
-    request = replace(world.request(key=key), caller=Caller(Identity("bob", "password"), rights, 0))
+    request = world.request(key=key)._replace(caller=Caller(Identity("bob", "password"), rights, 0))
     with pytest.raises(DuplicateKey):
         await write(world, OUT, [NEW[0] | change, *NEW[1:]], request=request)
     assert sorted(each["sku"] for each in await read_stock(world)) == list("abcdefz")

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator
-from dataclasses import replace
 from inspect import isawaitable
 from itertools import chain, count, product
 from typing import Any
@@ -90,10 +89,14 @@ async def test_fast_paths_of_reads_return_what_the_general_paths_return(
         await world.wait_until("it has a lease", lambda: try_fast_path(world, prepare_query("count", {}), on=leader_id))
 
         async def run_both_paths(fast: Any, general: Any, *arguments: Any, **options: Any) -> tuple[Any, Any]:
-            first, second = [replace(world.request(), caller=caller) for _ in range(2)]
+            first, second = [world.request()._replace(caller=caller) for _ in range(2)]
             found = await maybe_await(fast(first, "shop", "c", *arguments, **options))
             expected = await general(second, "shop", "c", *arguments, **options)
-            assert (first.group, first.leader, first.indexes) == (second.group, second.leader, second.indexes)
+            assert (first.report.group, first.report.leader, first.report.indexes) == (
+                second.report.group,
+                second.report.leader,
+                second.report.indexes,
+            )
             return found, expected
 
         for node, id in product(world.ids, range(len(documents) + 1)):
@@ -101,7 +104,7 @@ async def test_fast_paths_of_reads_return_what_the_general_paths_return(
             found, expected = await run_both_paths(reads.get, reads.get_later, id)
             assert found == expected, (node, id)
         for value in 0, 1, 1.0, 2, "a", True:
-            request, work = replace(world.request(), caller=caller), prepare_query("find", {"filter": {"u": value}})
+            request, work = world.request()._replace(caller=caller), prepare_query("find", {"filter": {"u": value}})
             found = leader.get_by_unique(request, "shop", "c", {"u": value})
             assert (found is None) == (row_filter is not None)
             expected = await leader.run_query(request, "shop", "c", work, max_time_ms=None)

@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-from dataclasses import replace
 
 import pytest
 
 from raftdoc.api.protocol.request_fields import parse_index_token
 from raftdoc.api.protocol.responses import format_state_headers
 from raftdoc.ids import CATALOG_GROUP, GroupId, Index, NodeId
-from raftdoc.routing.requests import Request
+from raftdoc.routing.requests import Request, RequestReport
 from raftdoc.statemachine.outcome import StoredDocument
 from tests.database.broken_requests import ORDERS, SHOP, Client, HttpCall
 from tests.database.world import InProcessCluster
@@ -27,7 +26,7 @@ async def put(world: InProcessCluster, database: str, body: bytes) -> Request:
 
 
 async def read(world: InProcessCluster, on: str, token: tuple[tuple[GroupId, Index], ...]) -> bytes | None:
-    request = replace(world.request(), consistency="stale", min_index=token)
+    request = world.request()._replace(consistency="stale", min_index=token)
     found = world.database(on).get_document(request, "shop", "orders", "x")
     document = found if found is None or isinstance(found, StoredDocument) else await found
     return None if document is None else document.body
@@ -43,7 +42,7 @@ async def test_a_session_token_prevents_reading_a_replaced_database(way: str, pa
         if way == "restored":
             await database.record_restore(world.request(), "next", {"of": "shop"}, None)
         await database.create_database(world.request(), "shop", {"parts": parts})
-        assert await read(world, "n3", (await put(world, "shop", OLD)).indexes) == OLD
+        assert await read(world, "n3", (await put(world, "shop", OLD)).report.indexes) == OLD
         for other in world.ids[:2]:
             world.hub.cut(NodeId("n3"), other)
         replicas = world.node("n1").replicas.values()
@@ -80,7 +79,7 @@ async def test_a_response_reports_staleness_only_if_every_shard_does(
         node = world.node("n1")
         last = max(node.replicas)
         monkeypatch.setattr(node.staleness, "staleness_ms", lambda replica, _: age_ms if replica.group == last else 5)
-        request = replace(world.request(), consistency="stale")
+        request = world.request()._replace(consistency="stale")
         await world.database("n1").list_collections(request, "shop")
         fields = format_state_headers(request, world.database("n1").last_rename_index)
         assert [line for line in fields.splitlines() if "Staleness" in line] == told
@@ -212,5 +211,5 @@ async def test_the_outcome_lookup_of_a_database_drop_returns_a_token_that_covers
 
 
 def test_a_token_includes_the_last_rename_of_any_of_its_groups() -> None:
-    request = Request(0, indexes=((GroupId(1), Index(5)), (GroupId(2), Index(6))))
+    request = Request(0, RequestReport(indexes=((GroupId(1), Index(5)), (GroupId(2), Index(6)))))
     assert format_state_headers(request, {GroupId(1): Index(9)}.get) == "Raftdoc-Index: 1:5,2:6,0:9\r\n"

@@ -15,7 +15,7 @@ from raftdoc.database.resharding.rpcs import EXPORT, RECORDS_PAGE, SURVEY
 from raftdoc.ids import CATALOG_GROUP
 from raftdoc.levels import CLUSTER_VERSION_MAX
 from raftdoc.limits import NS_PER_MS, NS_PER_S
-from raftdoc.routing.requests import Request
+from raftdoc.routing.requests import Request, RequestReport
 from raftdoc.statemachine.catalog.records import DatabaseRecord
 from raftdoc.statemachine.commands.ops import Op, decode
 from raftdoc.statemachine.outcome import Outcome
@@ -92,7 +92,7 @@ class SplitHarness:
         return self.catalog.owner_of(group)
 
     def internal_request(self, deadline_ns: int) -> Request:
-        return Request(deadline_ns)
+        return Request(deadline_ns, RequestReport())
 
     async def split_if_needed(self, record: DatabaseRecord, deadline_ns: int) -> None:
         await self._simulate_call("grow", record.group, deadline_ns)

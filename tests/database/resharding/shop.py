@@ -58,9 +58,7 @@ class ShopFixture:
         return self.database.components.split_coordinator.metrics
 
     def request(self, key: str | None = None, *, is_fresh: bool = False) -> Request:
-        request = self.world.request(timeout_ms=30_000, key=key)
-        request.is_key_fresh = is_fresh
-        return request
+        return self.world.request(timeout_ms=30_000, key=key)._replace(is_key_fresh=is_fresh)
 
     async def create(self, parts: int, count: int = 0) -> list[str]:
         """Create the database with a number of orders, and return their ids."""

@@ -198,10 +198,9 @@ async def test_a_feed_can_end_at_a_snapshot_from_before_or_after_a_split(shop: S
     states = []
     for number in (1, 2):
         await shop.put("a", n=number)
-        request = shop.request()
-        request.consistency = "snapshot"
+        request = shop.request()._replace(consistency="snapshot")
         await shop.database.list_collections(request, NAME)
-        states.append(request.indexes)
+        states.append(request.report.indexes)
         await shop.put("b", n=number)
         await shop.split(2 + number)
     for state, numbers in zip(states, ([1], [1, 1, 2]), strict=True):

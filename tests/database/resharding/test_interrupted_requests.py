@@ -23,7 +23,7 @@ from raftdoc.errors import Conflict, NoLeader, NotFound, RaftdocError, Resharded
 from raftdoc.ids import GroupId
 from raftdoc.routing.fingerprints import USER_HASH_OFFSET
 from raftdoc.routing.outcomes import COLLECTION_NOT_FOUND
-from raftdoc.routing.requests import Request
+from raftdoc.routing.requests import Request, RequestReport
 from raftdoc.statemachine.documents.update_steps import BulkMode, StepFlag, StepResult, encode_results
 from raftdoc.statemachine.outcome import Idempotency, Outcome
 from raftdoc.statemachine.shards.service import Distribution
@@ -73,14 +73,16 @@ class ScriptedShards:
         self.learned_count += 1
         return None if self.near is None else SimpleNamespace(options={"near": self.near})
 
-    async def repeat(self, request: Request, database: str, act: Any, *, binds: bool = False) -> Any:
-        return await act()
+    async def run(self, operation: Any, *arguments: Any) -> Any:
+        return await operation(*arguments)
+
+    run_bound = run
 
     async def wait_for_split_record(self, *_: object) -> None:
         self.at_switch()
 
     async def run_write(self, request: Request, database: str, act: Any) -> Any:
-        return await act(self.earlier if request.idempotency == KEY else None)
+        return await act(request, self.earlier if request.idempotency == KEY else None)
 
     async def dispatch(self, kind: object, request: Request, database: str, collection: str, spec: UpdateSpec) -> Any:
         return await self.write(request, spec)
@@ -92,9 +94,9 @@ class ScriptedShards:
 
     async def write(self, request: Request, work: Any) -> Any:
         self.sent.append((request, work))
-        request.merge_log_index(GroupId(request.shard or 9), 5)
+        request.report.merge_log_index(GroupId(request.shard or 9), 5)
         if self.violations:
-            request.violations = self.violations.pop(0)
+            request.report.violations = self.violations.pop(0)
         response = self.responses.pop(0)
         if isinstance(response, Exception):
             raise response
@@ -120,7 +122,7 @@ def raise_no_leader() -> None:
 async def run_change(
     script: ScriptedShards, spec: UpdateSpec = MANY, key: Idempotency | None = KEY
 ) -> FilterUpdateResult:
-    return await script.changes.change(Request(0, idempotency=key), "shop", "orders", spec)
+    return await script.changes.change(Request(0, RequestReport(), idempotency=key), "shop", "orders", spec)
 
 
 @pytest.mark.parametrize("first", [None, (id_key("0"), "conflict", {"detail": "first"})])
@@ -131,7 +133,7 @@ async def test_a_retry_sums_the_recorded_chunks_and_the_remainder(first: Any) ->
     script = ScriptedShards(
         rest, earlier=earlier_attempt({3: chunk_outcome(resume, MISSED, MATCHED, REFUSED, MODIFIED, REFUSED)})
     )
-    script.near, request = "owner", Request(0, idempotency=KEY)
+    script.near, request = "owner", Request(0, RequestReport(), idempotency=KEY)
     done = await script.changes.change(request, "shop", "orders", MANY)
     expected = FilterUpdateResult(
         224, 111, revision=50, refused=35, replayed=False, time_ms=700, operation=operation_id(1, "key")
@@ -144,7 +146,7 @@ async def test_a_retry_sums_the_recorded_chunks_and_the_remainder(first: Any) ->
         ProcessedRange(low.lo, low.hi - 1, "owner", None, False, ()),
         ProcessedRange(high.lo, high.hi - 1, "owner", E, False, (A,)),
     )
-    assert (step.idempotency.key, spec, request.indexes) == (
+    assert (step.idempotency.key, spec, request.report.indexes) == (
         remainder_key("key", 1),
         replace(MANY, covered=covered),
         ((9, 5),),
@@ -252,7 +254,7 @@ def bulk_result(codes: str, *, replayed: bool = True, time_ms: int = 0) -> BulkR
 async def write_bulk(
     script: ScriptedShards, mode: BulkMode = BulkMode.UNORDERED, key: Idempotency | None = KEY
 ) -> BulkResult[StepResult]:
-    script.request = Request(0, idempotency=key)
+    script.request = Request(0, RequestReport(), idempotency=key)
     return await script.bulks.write(script.request, OperationBulk("shop", "orders", [*map(increment_item, IDS)], mode))
 
 
@@ -298,7 +300,7 @@ async def test_a_retry_tries_old_shards_first_and_keys_the_remainder_by_its_line
         script = ScriptedShards(*responses, earlier=earlier_attempt({2: Outcome("ok")}))
         assert await write_bulk(script) == bulk_result(expected, replayed=not keys, time_ms=700)
         assert [(step.shard, line_numbers(bulk)) for step, bulk in script.sent[:2]] == [(2, [0, 2]), (3, [1, 3])]
-        assert {group for group, _ in script.request.indexes} == {2, 3, 9}
+        assert {group for group, _ in script.request.report.indexes} == {2, 3, 9}
         keys.append(script.sent[2][0].idempotency)
     assert {(key.key, key.fingerprint[USER_HASH_OFFSET:]) for key in keys} == {
         (remainder_key("key", 1), KEY.fingerprint[USER_HASH_OFFSET:])
@@ -334,7 +336,7 @@ async def test_a_repeated_bulk_keeps_the_violations_of_its_first_attempt_unless_
     script = ScriptedShards(bulk_result("ok resharded ok ok"), bulk_result("ok ok ok ok"))
     script.violations = [(1, "first"), second]
     await write_bulk(script)
-    assert script.request.violations == (second or (1, "first"))
+    assert script.request.report.violations == (second or (1, "first"))
 
 
 @pytest.mark.parametrize("mode", [BulkMode.UNORDERED, BulkMode.ORDERED, BulkMode.ATOMIC])
@@ -357,7 +359,9 @@ async def test_a_retry_partitions_lines_of_a_near_collection_by_the_old_layout()
     ids = [f"ada/{number}" for number in range(8)]
     script = ScriptedShards(bulk_result("ok " * 8), earlier=earlier_attempt({2: Outcome("ok")}))
     script.near, items = "/", [*map(increment_item, ids)]
-    await script.bulks.write(Request(0, idempotency=KEY), OperationBulk("shop", "orders", items, BulkMode.UNORDERED))
+    await script.bulks.write(
+        Request(0, RequestReport(), idempotency=KEY), OperationBulk("shop", "orders", items, BulkMode.UNORDERED)
+    )
     assert [len(bulk.items) for _, bulk in script.sent] == [8]
 
 

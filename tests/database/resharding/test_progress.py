@@ -65,7 +65,7 @@ async def test_a_transaction_releases_its_locks_while_it_waits_for_a_frozen_shar
     ids = await shop.create(2, 20)
     await shop.put("a", "other", n=0)
     request, tell, committing = shop.request("key" if keyed else None), SplitCopier.broadcast, []
-    request.validates = validates
+    request = request._replace(validates=validates)
     refusals = record_frozen_rejections(monkeypatch)
     writes = [TransactionWrite("orders", increment_item(id)) for id in ids] + [
         TransactionWrite("other", increment_item("a"))

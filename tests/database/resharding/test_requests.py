@@ -22,7 +22,7 @@ from raftdoc.node.loads import LOAD_REPORT_INTERVAL_NS
 from raftdoc.placement import PlacementView
 from raftdoc.placement.policy import PlacementPolicy
 from raftdoc.placement.splitting import ShardGrowth
-from raftdoc.routing.requests import Request
+from raftdoc.routing.requests import Request, RequestReport
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.outcome import Idempotency, Outcome
 from raftdoc.statemachine.resharding.inventory import decode_inventory
@@ -54,7 +54,7 @@ class SplitRequestHarness(SplitHarness):
         monkeypatch.setattr(disk_space, "describe_space_shortage", self._check_space)
 
     def request(self, key: Idempotency | None = None) -> Request:
-        return Request(self.now_ns() + 100 * DESCRIPTION_WAIT_NS, idempotency=key)
+        return Request(self.now_ns() + 100 * DESCRIPTION_WAIT_NS, RequestReport(), idempotency=key)
 
     async def set_parts(self, parts: object, key: Idempotency | None = None) -> Outcome:
         return await self.splits.set_shard_count(self.request(key), "shop", parts)
@@ -108,7 +108,7 @@ async def test_setting_the_shard_count_begins_a_split_only_if_the_count_differs(
         assert cluster.shop.record.resharding[:3] == (is_auto, 0, None)
     request = cluster.request(Idempotency("key", bytes(16)))
     assert (await cluster.splits.set_shard_count(request, "shop", 2)).created
-    assert [group for group, _ in request.indexes] == [CATALOG_GROUP]
+    assert [group for group, _ in request.report.indexes] == [CATALOG_GROUP]
     assert (await cluster.set_parts(2, request.idempotency)).replayed
     assert not (await cluster.set_parts(2)).created
     assert (len(cluster.checks), cluster.call_names(CATALOG_GROUP).count("barrier")) == (1, 1)
@@ -124,8 +124,7 @@ async def test_setting_the_shard_count_begins_a_split_only_if_the_count_differs(
 async def test_a_split_is_rejected_without_live_nodes_or_space(
     cluster: SplitRequestHarness,
 ) -> None:
-    bound = cluster.request()
-    bound.bound_to = cluster.shop.record._replace(group=99)
+    bound = cluster.request()._replace(bound_to=cluster.shop.record._replace(group=99))
     with pytest.raises(NotFound):
         await cluster.splits.set_shard_count(bound, "shop", 2)
     cluster.lacks = ["n1 is full"]

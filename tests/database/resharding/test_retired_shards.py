@@ -167,7 +167,7 @@ async def test_the_archive_replays_large_results_and_shared_records_and_rejects_
 
 async def write_with_short_retention(shop: ShopFixture, key: str, retention_ms: int) -> Any:
     request = shop.request(key, is_fresh=True)
-    request.idempotency = request.idempotency._replace(retention_ms=retention_ms)
+    request = request._replace(idempotency=request.idempotency._replace(retention_ms=retention_ms))
     return await shop.put("a", request=request)
 
 

@@ -132,7 +132,7 @@ async def test_a_session_replays_its_latest_write_and_repeats_no_earlier_one(
         results = []
         for session, (write, some) in cases:
             request = shop.request(f"m:{session:032x}:{number}", is_fresh=True)
-            request.idempotency = request.idempotency._replace(retention_ms=SESSION_RETENTION_MS_MAX)
+            request = request._replace(idempotency=request.idempotency._replace(retention_ms=SESSION_RETENTION_MS_MAX))
             try:
                 results.append(await write(shop, request, some))
             except KeyExpired:
@@ -165,8 +165,7 @@ async def test_status_is_unknown_if_only_a_later_chunk_has_lost_its_result(shop:
 
     def build_request(key: str) -> Request:
         request = shop.request(key, is_fresh=True)
-        request.idempotency = request.idempotency._replace(retention_ms=SESSION_RETENTION_MS_MAX)
-        return request
+        return request._replace(idempotency=request.idempotency._replace(retention_ms=SESSION_RETENTION_MS_MAX))
 
     await write(shop, build_request(f"{session}:0"), ids)
     last = next(

@@ -272,8 +272,7 @@ async def test_a_node_that_has_missed_the_split_reads_from_the_new_shards(shop: 
     written = shop.request()
     await shop.put(ids[0], request=written, n=7)
     await shop.world.start(away)
-    session = shop.request()
-    session.consistency, session.min_index = "stale", written.indexes
+    session = shop.request()._replace(consistency="stale", min_index=written.report.indexes)
     found = await get_document_or_none(shop.world.database(away), session, NAME, "orders", ids[0])
     assert found is not None
     assert b'"n":7' in found.body

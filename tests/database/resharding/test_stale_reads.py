@@ -38,9 +38,7 @@ async def test_a_replica_that_missed_a_split_forwards_stale_reads_or_fails(
                 step(node, peer, group, message, now_ns)
 
         def stale_request() -> Request:
-            request = world.request(timeout_ms=1000)
-            request.consistency = "stale"
-            return request
+            return world.request(timeout_ms=1000)._replace(consistency="stale")
 
         monkeypatch.setattr(peer_messages, "_step_replica", lose_entries)
         await shop.split(3)

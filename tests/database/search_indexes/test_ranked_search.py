@@ -77,7 +77,7 @@ async def test_a_snapshot_read_uses_the_synonyms_of_its_snapshot(tmp_path, monke
         await create_places(world, options, {"synonyms": {"s": "words"}}, [{"_id": n, "t": f"w{n}"} for n in range(2)])
         await insert(world, "words", [{"_id": 0, "mappingType": "equivalent", "synonyms": ["cafe", "w0"]}])
         database, request = world.database("n1"), world.request()
-        request.at = (await database.history.take_snapshot(world.request(), "shop")).indexes
+        request = request._replace(at=(await database.history.take_snapshot(world.request(), "shop")).indexes)
         await insert(world, "words", [{"_id": 1, "mappingType": "equivalent", "synonyms": ["cafe", "w1"]}])
         parse, work = READ_KINDS["aggregate"]
         stage = {"$search": {"text": {"query": "cafe", "path": "t", "synonyms": "s"}}}

@@ -101,8 +101,7 @@ async def test_a_retried_update_of_many_matches_changes_each_once(tmp_path, monk
     async with InProcessCluster(3, segments=tmp_path) as world:
 
         def attempt(node):
-            request = world.request()
-            request.idempotency = Idempotency("k", bytes(16))
+            request = world.request()._replace(idempotency=Idempotency("k", bytes(16)))
             return world.database(node).change_documents(request, "shop", "places", spec)
 
         async def count_with_value(n):

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import replace
 from itertools import count
 from typing import Any
 
@@ -63,7 +62,7 @@ def find_values(shard_count: int, shard: int) -> Iterator[str]:
 def with_fresh_key(world: InProcessCluster) -> Callable[[], Request]:
     """Return a function that builds each attempt of one request with a generated idempotency key."""
     key = world.router(next(iter(world.processes))).new_idempotency_key(CATALOG_GROUP)
-    return lambda: replace(world.request(timeout_ms=30_000), idempotency=key, is_key_fresh=True)
+    return lambda: world.request(timeout_ms=30_000)._replace(idempotency=key, is_key_fresh=True)
 
 
 class Desk:

@@ -352,17 +352,16 @@ async def test_a_feed_can_end_at_a_cross_shard_snapshot(world: InProcessCluster)
     feed = ShardedFeedReader(world, FeedScopeParameters(), "documents")
     await feed.read_until("n2", "ready")
     await put(world, "n1", IDS[0], 100)
-    request = world.request()
-    request.consistency = "snapshot"
+    request = world.request()._replace(consistency="snapshot")
     await world.database("n3").list_collections(request, "shop")
     await put(world, "n1", IDS[0], 101)
-    feed._subject = FeedScopeParameters(until=request.indexes)
+    feed._subject = FeedScopeParameters(until=request.report.indexes)
     events = await feed.read_until("n4", "end")
     assert [event_value(event) for event in events[:-1]] == [100]
     assert summarize_events(await feed.next_events("n1")) == [("end", "")]
     feed._subject = FeedScopeParameters()
     assert [event_value(event) for event in await feed.next_events("n1")] == [101]
-    feed._subject = FeedScopeParameters(until=request.indexes[1:])
+    feed._subject = FeedScopeParameters(until=request.report.indexes[1:])
     with pytest.raises(InvalidRequest, match="snapshot"):
         await feed.next_events("n1")
 
@@ -534,10 +533,9 @@ async def test_a_feed_resumes_on_a_node_that_missed_the_replacement_of_its_datab
         feed = ShardedFeedReader(world)
         await feed.next_events("n1", 0)
         await put(world, "n1", "a", 1)
-        state = world.request()
-        state.consistency = "snapshot"
+        state = world.request()._replace(consistency="snapshot")
         await database.list_collections(state, "shop")
-        ending = ShardedFeedReader(world, ORDERS._replace(until=state.indexes), feed.since)
+        ending = ShardedFeedReader(world, ORDERS._replace(until=state.report.indexes), feed.since)
         reading = asyncio.gather(feed.next_events("n3", 30_000), ending.next_events("n3", 30_000))
         await asyncio.sleep(0)
         world.hub.heal()

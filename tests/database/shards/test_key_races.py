@@ -66,7 +66,7 @@ async def test_commit_checks_the_shards_that_its_query_has_read(desk: Desk, filt
     await desk.store.components.change_settings.enable(desk.target[0], "desk", old=True, keep_ms=None)
     reader = Desk(desk.world, request=desk.target[0])
     assert await reader.find(filter) == []
-    checks = [TransactionCheck("tickets", None, unchanged_check(filter, reader.target[0].indexes))]
+    checks = [TransactionCheck("tickets", None, unchanged_check(filter, reader.target[0].report.indexes))]
     await desk.commit(insert_item(Y, Y), checks=checks)
     await desk.insert(X, A)
     with pytest.raises(TransactionConflict):

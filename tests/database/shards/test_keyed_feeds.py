@@ -136,7 +136,7 @@ async def test_readers_of_one_value_hold_back_no_writes_and_send_only_its_docume
 async def test_positions_in_the_other_shards_keep_up(shop: MeteredDatabase) -> None:
     feed = ShardedFeedReader(shop.world, OWN_FEED)
     await drain(feed)
-    index = dict((await put(shop, "b", OTHER)).indexes)[shop.record.parts[-1]]
+    index = dict((await put(shop, "b", OTHER)).report.indexes)[shop.record.parts[-1]]
     for _ in range(3):
         assert await feed.next_events("n1", int(BASELINE_AGE_S * 1000)) == []
     assert isinstance(feed.since, bytes)

@@ -6,7 +6,6 @@ import asyncio
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import suppress
-from dataclasses import replace
 from functools import partial
 from typing import Any
 
@@ -72,7 +71,7 @@ async def count_work(desk: Desk, act: Callable[[Desk], Awaitable[object]]) -> tu
     handlers.update({kind: partial(handle, kind) for kind in handlers})
     await act(client)
     handlers.update(originals)
-    return sum([each.machine.applied_index for each in replicas]) - before, rpcs, len(client.target[0].indexes)
+    return sum([each.machine.applied_index for each in replicas]) - before, rpcs, len(client.target[0].report.indexes)
 
 
 async def measure_requests(parts: int) -> dict[str, object]:
@@ -118,7 +117,7 @@ async def test_equal_values_share_a_shard_across_collections(desk: Desk) -> None
     for id, (collection, value) in enumerate([("tickets", b'"tenant":7'), ("comments", b'"of":7.0')] * 4):
         request = desk.target[0]
         await desk.store.create_document(request, "desk", collection, id, b'{"_id":%d,%s}' % (id, value))
-        groups.add(request.group)
+        groups.add(request.report.group)
     groups.discard(None)  # A request that was redirected names no single group.
     assert len(groups) == 1
 
@@ -184,7 +183,7 @@ async def test_row_filter_holds_on_every_route(desk: Desk) -> None:
     ada = Caller(Identity("ada", "password"), Rights("ada", grants), 0)
 
     def as_ada() -> Desk:
-        return Desk(desk.world, request=replace(desk.target[0], caller=ada))
+        return Desk(desk.world, request=desk.target[0].fork()._replace(caller=ada))
 
     await desk.insert(Y, B)
     await as_ada().insert(X, A)
@@ -270,7 +269,7 @@ async def test_query_by_value_is_validated_in_its_shard_alone(desk: Desk) -> Non
         reader = Desk(desk.world, request=desk.target[0])
         await reader.find({"tenant": A})
         await desk.insert(str(conflicts), tenant)
-        check = TransactionCheck("tickets", None, unchanged_check({"tenant": A}, reader.target[0].indexes))
+        check = TransactionCheck("tickets", None, unchanged_check({"tenant": A}, reader.target[0].report.indexes))
         try:
             await desk.commit(increment_item(X), checks=[check])
         except TransactionConflict:

@@ -110,7 +110,7 @@ async def test_token_of_a_read_by_a_prefix_of_ids_covers_all_shards() -> None:
         read = PreparedRead.from_request(parse_find({"filter": {"_id": {"$regex": "^ada/"}}}), make_find_work)
         assert database.query_fast_path(request, "shop", "orders", read, None) is None
         await database.run_query(request, "shop", "orders", read, max_time_ms=None)
-        assert {*dict(request.indexes)} == {*shop.record.parts}
+        assert {*dict(request.report.indexes)} == {*shop.record.parts}
 
 
 async def test_token_of_a_read_by_claim_covers_all_shards() -> None:
@@ -121,7 +121,7 @@ async def test_token_of_a_read_by_claim_covers_all_shards() -> None:
             assert not (
                 await run_query(world, "n1", "shop", "users/find", {"filter": filter}, request=request)
             ).documents
-            checks = [TransactionCheck("users", None, unchanged_check(filter, request.oldest))]
+            checks = [TransactionCheck("users", None, unchanged_check(filter, request.report.oldest))]
             await database.commit_transaction(world.request(), "shop", checks, [], bytes_max=0)
             await shop.run(insert="users", documents=[{"_id": f"new-{name}", **filter}])
             with pytest.raises(TransactionConflict):

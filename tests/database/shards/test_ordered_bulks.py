@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from contextlib import suppress
-from dataclasses import replace
 from functools import partial
 from typing import Any
 
@@ -50,7 +49,7 @@ def increments(ids: list[str]) -> list[BulkItem]:
 
 
 async def attempt_bulk(world: InProcessCluster, items: list[BulkItem]) -> None:
-    request = replace(world.request(key="k", timeout_ms=30_000), is_key_fresh=True)
+    request = world.request(key="k", timeout_ms=30_000)._replace(is_key_fresh=True)
     with suppress(KeyExpired):
         await world.database("n1").write_bulk(request, "work", "jobs", items, mode=BulkMode.ORDERED, bytes_max=1000)
 

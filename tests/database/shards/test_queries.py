@@ -154,7 +154,7 @@ async def test_reads_see_pending_writes_as_in_an_unsharded_database(world: InPro
                 path,
                 body,
             )
-        at_once = replace(world.request(), consistency="snapshot")
+        at_once = world.request()._replace(consistency="snapshot")
         assert (
             result_payload(await run_query(world, "n2", "shop", path, body, request=at_once, pending=pending))
             == expected
@@ -188,7 +188,7 @@ async def test_a_read_of_a_missing_collection_returns_the_index_of_every_shard(w
         request = world.request()
         with pytest.raises(NotFound, match="collection"):
             await run_query(world, node, "shop", "none/count", {}, request=request)
-        assert len(request.indexes) == SHARD_COUNT
+        assert len(request.report.indexes) == SHARD_COUNT
 
 
 async def test_errors_match_those_of_an_unsharded_database(world: InProcessCluster) -> None:
@@ -240,12 +240,12 @@ async def test_pagination_continues_in_a_collection_that_only_pending_writes_cre
 async def test_a_response_includes_the_log_index_of_each_shard(world: InProcessCluster) -> None:
     request = world.request()
     await run_query(world, "n1", "shop", "orders/count", {"filter": {"qty": 1}}, request=request)
-    assert (request.group, len(request.indexes)) == (None, SHARD_COUNT)
-    again = replace(world.request(), min_index=request.indexes, consistency="stale")
+    assert (request.report.group, len(request.report.indexes)) == (None, SHARD_COUNT)
+    again = world.request()._replace(min_index=request.report.indexes, consistency="stale")
     assert result_payload(
         await run_query(world, "n2", "shop", "orders/count", {"filter": {"qty": 1}}, request=again)
     ) == {"count": 29}
-    assert again.staleness_ms is not None
+    assert again.report.staleness_ms is not None
 
 
 async def test_a_sharded_query_fails_at_its_deadline(world: InProcessCluster) -> None:
@@ -303,11 +303,11 @@ async def test_a_stale_read_does_not_wait_for_shards_that_it_does_not_query(worl
     """Those shards may have lost their leaders, so their replicas on this node may never reach those indexes."""
     seen, body = world.request(), {"filter": {"_id": "o17"}}
     found = await run_query(world, "n1", "shop", "orders/find", body, request=seen)
-    ((group, index),) = seen.indexes
+    ((group, index),) = seen.report.indexes
     record = world.processes[world.ids[0]].directory.database_record("shop")
     assert record is not None
     token = tuple([(each, index if each == group else Index(1 << 40)) for each in record.parts])
-    again = replace(world.request(), min_index=token, consistency="stale")
+    again = world.request()._replace(min_index=token, consistency="stale")
     assert result_payload(await run_query(world, "n1", "shop", "orders/find", body, request=again)) == result_payload(
         found
     )
@@ -345,7 +345,7 @@ async def test_a_cancelled_writing_pipeline_stops_after_the_shards_respond(
     def wrap_with_cancel(method: Any) -> Any:
         async def call_then_cancel(self: ShardedQueries, request: Request, *arguments: Any) -> Any:
             result = await method(self, request, *arguments)
-            request.cancel()
+            request.cancellation.cancel()
             return result
 
         return call_then_cancel
@@ -355,7 +355,7 @@ async def test_a_cancelled_writing_pipeline_stops_after_the_shards_respond(
         ("_query_shards", {"$sort": {"customer": 1}}),
         ("_supply_join_documents", {"$unionWith": "customers"}),
     ):
-        request = replace(world.request(), cancellation=Cancellation())
+        request = world.request()._replace(cancellation=Cancellation())
         with monkeypatch.context() as patch:
             patch.setattr(ShardedQueries, name, wrap_with_cancel(getattr(ShardedQueries, name)))
             with pytest.raises(Cancelled):

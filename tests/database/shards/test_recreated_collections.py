@@ -7,7 +7,7 @@ from collections import Counter
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from contextvars import Context, ContextVar
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from functools import partial
 from itertools import count
 from typing import Any
@@ -133,7 +133,7 @@ class RecreationScenario:
 
     async def attempt(self, node: str, before_step: Callable[[], Awaitable[None]] | None = None) -> None:
         """Send the request, then count and undo its writes, so that a repeated insert or delete is also detected."""
-        request = replace(self.world.request(key=self.name, timeout_ms=30_000), is_key_fresh=self.is_key_fresh)
+        request = self.world.request(key=self.name, timeout_ms=30_000)._replace(is_key_fresh=self.is_key_fresh)
         BEFORE_STEP.set(before_step)
         try:
             self.answers.append(await KINDS[self.kind](self, self.world.database(node), request))

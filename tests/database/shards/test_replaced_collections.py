@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import suppress
-from dataclasses import replace
 from functools import partial
 from itertools import count, permutations
 from typing import Any
@@ -196,7 +195,7 @@ async def test_write_that_was_interrupted_before_a_near_collection_existed_is_ap
 
 
 def generated_key_request(world: InProcessCluster, key: str) -> Request:
-    return replace(world.request(key=key), is_key_fresh=True)
+    return world.request(key=key)._replace(is_key_fresh=True)
 
 
 def insert_item(id: str) -> BulkItem:
@@ -241,7 +240,7 @@ async def test_retry_under_a_generated_key_is_not_applied_in_a_successor_with_an
         for is_fresh in (True, False):
             assert await read_counters(world) == [0] * len(IDS)
             with suppress(KeyExpired):
-                assert (await send(replace(world.request(key=id), is_key_fresh=is_fresh), id)).replayed
+                assert (await send(world.request(key=id)._replace(is_key_fresh=is_fresh), id)).replayed
     assert await read_counters(world) == [0] * len(IDS)
     for id in IDS[6:]:
         assert not (await send(generated_key_request(world, id), id)).replayed
@@ -266,7 +265,7 @@ async def test_write_that_was_rejected_for_a_missing_collection_is_not_applied_b
 ) -> None:
     async def delete_all() -> None:
         for id in IDS:
-            request = replace(world.request(key=id), is_key_fresh=is_fresh)
+            request = world.request(key=id)._replace(is_key_fresh=is_fresh)
             with pytest.raises(NotFound, match="collection"):
                 await world.database("n1").delete_document(request, *PLACE, id, if_match=None)
 

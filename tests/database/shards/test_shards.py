@@ -100,7 +100,7 @@ async def test_every_node_reads_and_writes_every_document(world: InProcessCluste
     for number, id in enumerate(IDS):
         request = world.request()
         assert (await put(world, nodes[number % 4], id, request)).created
-        assert len(request.indexes) == 1
+        assert len(request.report.indexes) == 1
     for node in nodes:
         assert all([(await get(world, node, id)) == {"_id": id, "n": 1} for id in IDS])
         assert await get(world, node, "none") is None
@@ -267,8 +267,7 @@ async def test_a_retry_is_not_reapplied_after_its_collection_is_dropped(
 
     async def write(node: str) -> bool:
         """Return whether the result was replayed from an earlier attempt."""
-        request = world.request(key="k")
-        request.is_key_fresh = True
+        request = world.request(key="k")._replace(is_key_fresh=True)
         done = await acts[kind](world.database(node), request)
         replayed: bool = (done[0] if kind == "atomic" else done).replayed
         return replayed
@@ -290,9 +289,7 @@ def id_moved_by_near() -> str:
 
 def request_with_fresh_key(world: InProcessCluster, key: str = "k") -> Request:
     """Return a request whose idempotency key was generated for this request alone."""
-    request = world.request(key=key)
-    request.is_key_fresh = True
-    return request
+    return world.request(key=key)._replace(is_key_fresh=True)
 
 
 @pytest.mark.parametrize("options", [{"whole": True}, {"near": "-"}], ids=["whole", "near"])
@@ -749,7 +746,7 @@ async def test_a_joins_reads_can_be_checked_on_a_node_that_lacks_some_shards(wor
         seen = world.request()
         asked = PreparedRead.from_request(parse_aggregate(body), make_aggregate_work)
         await world.database(node).run_query(seen, "shop", "orders", asked, max_time_ms=None)
-        check = TransactionCheck("orders", None, checks.unchanged_check({}, seen.indexes))
+        check = TransactionCheck("orders", None, checks.unchanged_check({}, seen.report.indexes))
         write = TransactionWrite(
             "log", BulkItem(node, update_steps.insert_step(node, b'{"_id":"%b"}' % node.encode()), None, 12)
         )
@@ -907,7 +904,7 @@ async def test_outcome_lookup_ignores_an_idle_shards_key_that_the_primary_has_ev
     database, request = world.database("n1"), world.request()
     await put(world, "n1", "ada")
     key = make_time_based_uuid(world.node("n1").time_ms(), 1) if is_timed else "bulk"
-    request.idempotency = Idempotency(key, bytes(16), retention_ms=0)
+    request = request._replace(idempotency=Idempotency(key, bytes(16), retention_ms=0))
     items = [(id, orjson.dumps({"_id": id})) for id in IDS]
     await database.create_documents(request, "shop", "orders", items, atomic=False)
     await put(world, "n1", "ada", world.request(key="other"))
@@ -917,7 +914,7 @@ async def test_outcome_lookup_ignores_an_idle_shards_key_that_the_primary_has_ev
 
 async def test_outcome_lookup_ignores_an_idle_shards_record_of_an_expired_reused_key(world: InProcessCluster) -> None:
     database, first = world.database("n1"), world.request()
-    first.idempotency = Idempotency("k", bytes(16), retention_ms=0)
+    first = first._replace(idempotency=Idempotency("k", bytes(16), retention_ms=0))
     places = {shard_of(hash_of(id_key(id), None), SHARD_COUNT): id for id in IDS}
     await put(world, "n1", places[0], first)
     with pytest.raises(NotFound, match="document"):
@@ -1156,7 +1153,7 @@ async def test_a_query_waits_for_a_shard_that_lags_on_its_node() -> None:
         written = world.request()
         await put(world, "n1", IDS[0], written)
         assert [await count(node) for node in world.ids] == [1, 1, 1]
-        (shard,) = dict(written.indexes)
+        (shard,) = dict(written.report.indexes)
         leader = world.processes[world.ids[0]].directory.group_replica(shard).core.leader
         lagging = next(node for node in world.ids if node != leader)
         persister = world.processes[lagging].persister
@@ -1171,13 +1168,12 @@ async def test_a_query_waits_for_a_shard_that_lags_on_its_node() -> None:
 
 async def test_a_snapshot_read_of_a_missing_collection_returns_every_shards_index(world: InProcessCluster) -> None:
     """Otherwise a transaction that includes this read could never commit."""
-    request = world.request()
-    request.consistency = "snapshot"
+    request = world.request()._replace(consistency="snapshot")
     asked = PreparedRead.from_request(parse_aggregate({"pipeline": []}), make_aggregate_work)
     with pytest.raises(NotFound):
         await world.database("n1").run_query(request, "shop", "orders", asked, max_time_ms=None)
     parts = (await world.database("n1").database_info(world.request(), "shop")).parts
-    assert {shard.group for shard in parts} <= {group for group, _ in request.indexes}
+    assert {shard.group for shard in parts} <= {group for group, _ in request.report.indexes}
 
 
 async def test_a_bulk_retry_is_replayed_if_the_first_attempt_creates_the_collection_midway(

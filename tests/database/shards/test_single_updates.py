@@ -84,7 +84,7 @@ async def test_an_upsert_fails_immediately_if_a_hidden_document_has_the_id(
     bob = Caller(Identity("bob", "password"), Rights("bob", grants), 0)
     wanted = UpdateSpec(filter={"_id": {"$in": [JOBS[0]]}}, update=TAKE, upsert=True)
     with pytest.raises(refusal):
-        await world.database("n1").change_documents(replace(world.request(), caller=bob), "work", "jobs", wanted)
+        await world.database("n1").change_documents(world.request()._replace(caller=bob), "work", "jobs", wanted)
     assert set(await job_states(world)) == {"free"}
 
 
@@ -316,8 +316,8 @@ async def test_a_no_match_result_returns_a_token_that_covers_the_earlier_change(
     first, again = world.request(key=key), world.request(key=key)
     for request in (first, again):
         await world.database("n1").change_documents(request, "work", "jobs", wanted)
-    assert first.indexes
-    assert all(dict(again.indexes).get(group, 0) >= index for group, index in first.indexes)
+    assert first.report.indexes
+    assert all(dict(again.report.indexes).get(group, 0) >= index for group, index in first.report.indexes)
 
 
 async def test_the_outcome_has_the_revision_of_the_changed_document(world: InProcessCluster) -> None:

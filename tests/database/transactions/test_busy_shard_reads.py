@@ -66,7 +66,7 @@ async def shard(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[BusyShard]:
         shard, request = BusyShard(world), world.request()
         await database.create_document(request, "shop", "events", "a:", b'{"_id":"a:"}')
         await database.delete_document(world.request(), "shop", "events", "a:", if_match=None)
-        ((shard.group, _),) = request.indexes
+        ((shard.group, _),) = request.report.indexes
 
         async def write_then_wait(reads: DocumentReads, request: Request, name: str) -> Any:
             if request.shard == shard.group:

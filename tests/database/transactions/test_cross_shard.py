@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Awaitable
 from contextlib import nullcontext, suppress
-from dataclasses import replace
 from itertools import permutations, product
 from random import Random
 from typing import Any, cast
@@ -44,7 +43,7 @@ from raftdoc.query.reads.answers import make_aggregate_work, make_find_work
 from raftdoc.query.reads.prepared import PreparedRead
 from raftdoc.query.reads.requests import parse_aggregate, parse_find
 from raftdoc.routing.directory import database_machine
-from raftdoc.routing.requests import Request
+from raftdoc.routing.requests import Request, RequestReport
 from raftdoc.routing.router import Router
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.documents import update_steps
@@ -209,7 +208,7 @@ async def test_a_document_that_a_grant_hides_is_absent_for_a_check(world: InProc
 
     async def check_absent(collection: str, id: str) -> None:
         absent = TransactionCheck(collection, id, checks.revision_check(id_key(id), 0))
-        await database.commit_transaction(replace(world.request(), caller=bob), name, [absent], [], bytes_max=MIB)
+        await database.commit_transaction(world.request()._replace(caller=bob), name, [absent], [], bytes_max=MIB)
 
     for collection, id in (("orders", "ada"), ("orders", "eve"), ("missing", "ada")):
         await check_absent(collection, id)
@@ -229,7 +228,7 @@ async def test_a_user_with_a_filter_may_check_a_collection_that_it_only_reads(
     priced = TransactionCheck("prices", "ink", checks.filter_check(id_key("ink"), {}))
 
     async def commit(write: TransactionWrite) -> None:
-        await database.commit_transaction(replace(world.request(), caller=bob), name, [priced], [write], bytes_max=MIB)
+        await database.commit_transaction(world.request()._replace(caller=bob), name, [priced], [write], bytes_max=MIB)
 
     await commit(insert("orders", "bob"))
     for write in (insert("orders", "ada"), insert("prices", "pen")):
@@ -242,7 +241,7 @@ async def test_a_write_only_user_gets_a_duplicate_key_error(world: InProcessClus
     bob = Caller(Identity("bob", "password"), Rights("bob", [Grant("bank", "*", {Verb.WRITE: {}})]), 0)
     told = []
     for caller in (None, bob):
-        request = replace(world.request(), caller=caller)
+        request = world.request()._replace(caller=caller)
         with pytest.raises(DuplicateKey) as refused:
             await database.commit_transaction(request, "bank", [], [write], bytes_max=MIB)
         done = await database.write_bulk(
@@ -273,8 +272,7 @@ async def test_a_single_shard_transaction_is_applied_once_whether_its_key_is_fre
     for number, name in enumerate(NAMES):
         answers = []
         for is_fresh in (number % 2 == 0, number % 2 == 1):
-            request = world.request(key=name)
-            request.is_key_fresh = is_fresh
+            request = world.request(key=name)._replace(is_key_fresh=is_fresh)
             writes = [add_to_balance(name, 1)]
             answers.append(await world.database("n1").commit_transaction(request, "bank", [], writes, bytes_max=MIB))
         assert [answer.replayed for answer in answers] == [False, True]
@@ -285,14 +283,13 @@ async def test_a_transaction_is_applied_once_if_retried_while_the_original_is_pe
     """The user has stopped waiting, and resends the request with the key that the client generated."""
     seen = world.request()
     await transfer(world, "n1", NAMES[0], NAMES[0], 0, seen)
-    assert seen.group is not None
-    replicas = [process.node.replicas[seen.group] for process in world.processes.values()]
+    assert seen.report.group is not None
+    replicas = [process.node.replicas[seen.report.group] for process in world.processes.values()]
     replica = next(replica for replica in replicas if replica.is_leader)
     replica.proposals.hold = hold = GroupWriteHold("a cut", replica.core.term)
     answers = []
     for is_fresh in (True, False):
-        request = world.request(key="lost")
-        request.is_key_fresh = is_fresh
+        request = world.request(key="lost")._replace(is_key_fresh=is_fresh)
         committed = world.database("n1").commit_transaction(
             request, "bank", [], [add_to_balance(NAMES[0], 1)], bytes_max=MIB
         )
@@ -309,8 +306,7 @@ async def test_a_transaction_is_not_reapplied_after_its_shard_evicts_the_key(wor
     for is_fresh in (True, False):
         request = world.request(key=key)
         assert request.idempotency is not None
-        request.idempotency = request.idempotency._replace(retention_ms=0)
-        request.is_key_fresh = is_fresh
+        request = request._replace(idempotency=request.idempotency._replace(retention_ms=0), is_key_fresh=is_fresh)
         with nullcontext() if is_fresh else pytest.raises(KeyExpired):
             await world.database("n1").commit_transaction(
                 request, "bank", [], [add_to_balance(NAMES[0], 1)], bytes_max=MIB
@@ -331,8 +327,7 @@ async def test_a_retry_is_neither_denied_nor_reapplied_after_a_collection_is_dro
     first = world.database("n1")
 
     def commit(node: str, key: str) -> Awaitable[BulkResult]:
-        request = world.request(key=key)
-        request.is_key_fresh = True
+        request = world.request(key=key)._replace(is_key_fresh=True)
         return world.database(node).commit_transaction(request, "bank", *asked[key], bytes_max=MIB)
 
     def absence_check(id: str) -> TransactionCheck:
@@ -380,7 +375,7 @@ async def test_a_transaction_that_checks_a_hidden_document_is_not_reapplied_afte
 
     def commit(name: str) -> Awaitable[BulkResult]:
         absent = TransactionCheck("loans", hidden[name], checks.revision_check(id_key(hidden[name]), 0))
-        request = replace(request_with_fresh_key(world, name), caller=bob)
+        request = request_with_fresh_key(world, name)._replace(caller=bob)
         return database.commit_transaction(request, "bank", [absent], [add_to_balance(name, 1)], bytes_max=MIB)
 
     for name, id in hidden.items():
@@ -402,12 +397,12 @@ async def test_a_transaction_is_applied_once_if_a_new_grant_narrows_its_query_to
     await world.wait_until("nothing is locked any more", lambda: has_no_open_transactions(world))
     seen = world.request()
     await database.run_query(seen, "bank", "accounts", asked, max_time_ms=None)
-    check = TransactionCheck("accounts", None, checks.unchanged_check({"sum": 0}, seen.indexes))
+    check = TransactionCheck("accounts", None, checks.unchanged_check({"sum": 0}, seen.report.indexes))
     for key, sights in (("narrowed", [None, {"_id": name}]), ("widened", [{"_id": name}, None])):
         replays = []
         for row_filter in sights:
             rights = Rights("bob", [Grant("bank", "*", {Verb.READ: row_filter, Verb.WRITE: None})])
-            request = replace(request_with_fresh_key(world, key), caller=Caller(Identity("bob", "password"), rights, 0))
+            request = request_with_fresh_key(world, key)._replace(caller=Caller(Identity("bob", "password"), rights, 0))
             done = await database.commit_transaction(request, "bank", [check], [add_to_balance(name, 1)], bytes_max=MIB)
             replays.append(done.replayed)
         assert replays == [False, True], key
@@ -428,7 +423,7 @@ async def test_hidden_document_lookups_are_limited_in_concurrency_and_number(
 
     async def commit(count: int) -> None:
         absent = [TransactionCheck("accounts", id, checks.revision_check(id_key(id), 0)) for id in range(count)]
-        await database.commit_transaction(replace(world.request(), caller=bob), "bank", absent, [], bytes_max=MIB)
+        await database.commit_transaction(world.request()._replace(caller=bob), "bank", absent, [], bytes_max=MIB)
 
     monkeypatch.setattr(database._reads, "get_later", get)
     with pytest.raises(TooLarge):
@@ -440,9 +435,7 @@ async def test_hidden_document_lookups_are_limited_in_concurrency_and_number(
 
 def request_with_fresh_key(world: InProcessCluster, key: str) -> Request:
     """Return a request whose idempotency key was generated for this request alone."""
-    request = world.request(key=key)
-    request.is_key_fresh = True
-    return request
+    return world.request(key=key)._replace(is_key_fresh=True)
 
 
 @pytest.mark.usual_cases(1)
@@ -473,7 +466,7 @@ async def test_a_retry_is_replayed_even_if_it_read_a_collection_that_never_exist
     await first.run_query(
         seen, "bank", "accounts", PreparedRead.from_request(parse_find({}), make_find_work), max_time_ms=None
     )
-    no_ban = TransactionCheck("bans", None, checks.unchanged_check({"_id": name}, seen.indexes))
+    no_ban = TransactionCheck("bans", None, checks.unchanged_check({"_id": name}, seen.report.indexes))
     asked = [no_ban], [insert("loans", near_ids(name)[0])]
     await first.commit_transaction(request_with_fresh_key(world, "loan"), "bank", *asked, bytes_max=MIB)
     again = await world.database("n2").commit_transaction(
@@ -496,7 +489,7 @@ async def test_a_retry_is_replayed_even_if_a_queried_collection_was_created_sinc
         seen, "bank", "accounts", PreparedRead.from_request(parse_find({}), make_find_work), max_time_ms=None
     )
     asked = (
-        [TransactionCheck("bans", None, checks.unchanged_check({"_id": name}, seen.indexes))],
+        [TransactionCheck("bans", None, checks.unchanged_check({"_id": name}, seen.report.indexes))],
         [add_to_balance(name, 1)],
     )
     await database.commit_transaction(request_with_fresh_key(world, "pay"), "bank", *asked, bytes_max=MIB)
@@ -675,10 +668,9 @@ async def test_a_step_of_a_long_request_is_applied_after_its_shard_evicts_newer_
     """A pipeline writes its result in steps, minutes after it began. The primary shard records those steps."""
     begun, newer = uuid7(1, 0), uuid7(world.database("n1").wall_ms(), 0)
     for key, is_fresh in ((newer, True), (None, False), (f"{begun}{DERIVED_KEY_SEPARATOR}1", False)):
-        request = world.request(key=key)
-        request.is_key_fresh = is_fresh
+        request = world.request(key=key)._replace(is_key_fresh=is_fresh)
         if request.idempotency is not None:
-            request.idempotency = request.idempotency._replace(retention_ms=0)
+            request = request._replace(idempotency=request.idempotency._replace(retention_ms=0))
         await world.database("n1").commit_transaction(request, "bank", [], [add_to_balance(NAMES[0], 1)], bytes_max=MIB)
     assert (await balances(world, "n2"))[0] == START + 3
 
@@ -688,7 +680,7 @@ async def test_a_replayed_result_has_a_token_that_covers_every_written_group(wor
     answers = [world.request(key="again") for _ in range(2)]
     for request in answers:
         await transfer(world, "n1", NAMES[0], NAMES[1], 5, request)
-    first, again = (dict(request.indexes) for request in answers)
+    first, again = (dict(request.report.indexes) for request in answers)
     assert len(first) == 3
     assert first.keys() == again.keys()
     assert all(again[group] >= index for group, index in first.items())
@@ -751,7 +743,7 @@ async def test_a_bulk_error_not_tied_to_a_line_fails_the_whole_bulk() -> None:
     )
     lines = [insert("orders", id).item for id in NAMES]
     with pytest.raises(AccessDenied, match="too large together"):
-        await bulks.write(Request(0), OperationBulk("bank", "orders", lines, BulkMode.ORDERED, MIB))
+        await bulks.write(Request(0, RequestReport()), OperationBulk("bank", "orders", lines, BulkMode.ORDERED, MIB))
 
 
 async def test_the_atomic_bulk_write_limit_applies_to_the_total_across_shards(world: InProcessCluster) -> None:
@@ -800,7 +792,7 @@ async def query_and_commit_check(world: InProcessCluster, asked: PreparedRead[An
         await world.database("n1").list_collections(world.request(), "bank")
         seen = world.request()
         await world.database("n1").run_query(seen, "bank", "accounts", asked, max_time_ms=None)
-        check = TransactionCheck("accounts", None, checks.unchanged_check(filter, seen.indexes))
+        check = TransactionCheck("accounts", None, checks.unchanged_check(filter, seen.report.indexes))
         try:
             await world.database("n1").commit_transaction(
                 world.request(), "bank", [check], [add_to_balance(NAMES[0], 1)], bytes_max=MIB
@@ -825,7 +817,7 @@ async def test_a_query_check_reaches_the_right_shard_from_a_node_unaware_of_near
         await first.run_query(
             seen, "bank", "loans", PreparedRead.from_request(pipeline, make_aggregate_work), max_time_ms=None
         )
-        return [TransactionCheck("loans", None, checks.unchanged_check({"_id": id}, seen.indexes))]
+        return [TransactionCheck("loans", None, checks.unchanged_check({"_id": id}, seen.report.indexes))]
 
     no_loan, writes = await read({"$unionWith": "accounts"}), [add_to_balance(NAMES[0], 1)]
     await first.commit_transaction(world.request(), "bank", no_loan, [*writes, insert("loans", id)], bytes_max=MIB)
@@ -875,7 +867,7 @@ async def prepare_one_share(world: InProcessCluster, name: str) -> tuple[GroupId
         [], [("accounts", update_steps.update_step(id_key(name)))], [add_to_balance(name, 50).item.change], ([], [0])
     )
     id = commands.build_transaction_id(world.database("n1").wall_ms() + TRANSACTION_MS, b"1234567")
-    ((group, _),) = seen.indexes
+    ((group, _),) = seen.report.indexes
     vote = await world.router("n1").write(group, commands.prepare(id, part), seen.deadline_ns, has_key=True)
     return group, id, vote.data["results"]
 
@@ -957,7 +949,7 @@ async def test_new_collections_do_not_multiply_a_transactions_in_flight_rpcs(
         database, request = world.database("n1"), world.request(key="k", timeout_ms=60_000)
         await database.create_database(world.request(), "bank", {"parts": 4})
         monkeypatch.setattr("raftdoc.routing.rpc.client.CALLS_MAX", 20)
-        request.is_key_fresh = True
+        request = request._replace(is_key_fresh=True)
         names = [f"new-{number}" for number in range(16)]
         await database.commit_transaction(request, "bank", [], [insert(name, name) for name in names], bytes_max=MIB)
         assert len(await database.list_collections(world.request(), "bank")) == len(names)

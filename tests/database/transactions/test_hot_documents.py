@@ -254,7 +254,7 @@ async def test_row_filter_applies_to_each_queued_transaction(shop: Shop) -> None
     unlimited = replace(limited, rights=Rights("bob", [Grant("shop", "*", {Verb.WRITE: None})]))
 
     async def order(number: int, caller: Caller) -> bool:
-        request, writes = replace(world.request(), caller=caller), [*sales, insert("orders", str(number))]
+        request, writes = world.request()._replace(caller=caller), [*sales, insert("orders", str(number))]
         try:
             await world.database("n1").commit_transaction(
                 request, "shop", [], writes, bytes_max=MIB, turn=Turn("shop", "bob")

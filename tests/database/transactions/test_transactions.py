@@ -113,7 +113,7 @@ async def test_a_read_check_conflicts_after_its_database_is_recreated(world: InP
     bank = world.database("n1")
     read = world.request()
     await bank.collection_info(read, "bank", "accounts")
-    check = TransactionCheck("accounts", None, checks.unchanged_check({}, read.indexes))
+    check = TransactionCheck("accounts", None, checks.unchanged_check({}, read.report.indexes))
     await bank.drop_database(world.request(), "bank")
     await world.create("bank")
     with pytest.raises(TransactionConflict):
@@ -124,7 +124,7 @@ async def test_a_token_of_another_database_is_rejected_as_invalid(world: InProce
     await world.create("shop")
     read = world.request()
     await world.database("n1").list_collections(read, "shop")
-    check = TransactionCheck("accounts", None, checks.unchanged_check({}, read.indexes))
+    check = TransactionCheck("accounts", None, checks.unchanged_check({}, read.report.indexes))
     with pytest.raises(InvalidRequest, match="an answer of database bank, not of shop") as refused:
         await world.database("n1").commit_transaction(
             world.request(), "bank", [check], [insert_transfer_record("x")], bytes_max=MIB
@@ -136,9 +136,9 @@ async def test_a_token_error_does_not_name_a_database_hidden_from_the_caller(wor
     await world.create("payroll")
     read = world.request()
     await world.database("n1").list_collections(read, "payroll")
-    check = TransactionCheck("accounts", None, checks.unchanged_check({}, read.indexes))
+    check = TransactionCheck("accounts", None, checks.unchanged_check({}, read.report.indexes))
     bob = Caller(Identity("bob", "password"), Rights("bob", [Grant("bank", "*", {Verb.READ: None})]), 0)
-    request = replace(world.request(), caller=bob)
+    request = world.request()._replace(caller=bob)
     with pytest.raises(InvalidRequest) as refused:
         await world.database("n1").commit_transaction(request, "bank", [check], [], bytes_max=MIB)
     assert refused.value.detail == "since must come from an answer of database bank, not of another one"

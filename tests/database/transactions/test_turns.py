@@ -265,7 +265,9 @@ async def test_user_gets_a_turn_only_on_documents_that_it_may_see_and_write(
 ) -> None:
     await shop.connect().send(insert="stock", documents=[{"_id": "own", **OWN}])
     request, turn = shop.world.request(), turns.Turn("shop", "eve")
-    request.caller = Caller(Identity("eve", "password"), Rights("eve", [Grant("shop", "stock", verbs)]), 0)
+    request = request._replace(
+        caller=Caller(Identity("eve", "password"), Rights("eve", [Grant("shop", "stock", verbs)]), 0)
+    )
     documents = [("stock", b"" if id is None else id_key(id))]
     assert await shop.world.database("n1").turns.take(turn, request, documents) == bool(turn.ticket) == is_granted
 

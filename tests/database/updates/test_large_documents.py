@@ -17,7 +17,8 @@ from raftdoc.errors import QueryOverBudget
 from raftdoc.limits import FILTER_TESTS_MAX, MIB, NS_PER_S
 from raftdoc.query.filters.filter import parse_filter
 from raftdoc.query.spec_size import SHORT_QUERY_LIMITS
-from raftdoc.routing.requests import Request
+from raftdoc.routing.requests import Request, RequestReport
+from raftdoc.routing.router import Router
 from tests.database.world import InProcessCluster
 
 FILLER = "x" * (MIB + 1)
@@ -84,18 +85,27 @@ def test_a_filters_work_budget_is_based_on_the_whole_document_size() -> None:
     assert not filter_.matches_json(orjson.dumps({**part, "filler": FILLER * 2}))
 
 
-async def test_only_a_default_timeout_grows_with_the_document(world: InProcessCluster) -> None:
+async def test_only_a_default_timeout_grows_with_the_document(
+    world: InProcessCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    start_write, deadlines = Router.start_write, []
+
+    def record_deadline(router: Router, group: Any, command: bytes, deadline_ns: int, **options: Any) -> Any:
+        deadlines.append(deadline_ns)
+        return start_write(router, group, command, deadline_ns, **options)
+
+    monkeypatch.setattr(Router, "start_write", record_deadline)
     for has_room in (False, True):
         request = world.request(timeout_ms=60_000)
         deadline_ns = request.deadline_ns
-        request.deadline_max_ns = deadline_ns + 100 * NS_PER_S * has_room
+        request = request._replace(deadline_max_ns=deadline_ns + 100 * NS_PER_S * has_room)
         await change(world, request, filter={"_id": "a"}, update={"$inc": {"n": 1}})
-        assert request.deadline_ns == deadline_ns + NS_PER_S * has_room
+        assert deadlines.pop() == deadline_ns + NS_PER_S * has_room
 
 
 def test_a_timeout_is_extended_only_for_the_largest_size_and_up_to_its_limit() -> None:
-    request, deadlines = Request(0, deadline_max_ns=10 * NS_PER_S), []
+    request, deadlines = Request(0, RequestReport(), deadline_max_ns=10 * NS_PER_S), []
     for byte_count in (MIB - 1, 3 * MIB, 2 * MIB, 4 * MIB, 30 * MIB):
-        request.extend_timeout_for_size(byte_count)
+        request = request.extended_for_size(byte_count)
         deadlines.append(request.deadline_ns // NS_PER_S)
     assert deadlines == [0, 3, 3, 4, 10]

@@ -154,8 +154,7 @@ async def test_a_delayed_multi_write_reports_a_missing_collection_if_its_retry_d
 
         async def attempt_all(*, is_late: bool) -> None:
             for number, wanted in enumerate(kinds * 2):
-                request = world.request(key=f"k{number}")
-                request.is_key_fresh = number >= len(kinds)
+                request = world.request(key=f"k{number}")._replace(is_key_fresh=number >= len(kinds))
                 with pytest.raises(NotFound, match="collection 'c'") as refusal:
                     await database.change_documents(request, "shop", "c", UpdateSpec(multi=True, **wanted))
                 assert refusal.value.replayed == is_late

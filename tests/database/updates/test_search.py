@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from types import SimpleNamespace
 from typing import Any
 
 import orjson
@@ -40,7 +41,9 @@ async def load_documents(world: InProcessCluster, documents: list[dict[str, Any]
 
 def start_search(world: InProcessCluster, filter: Any, update: Any = SET_FLAG) -> UpdateTargetSearch:
     database, plan = world.database("n1"), UpdatePlan(UpdateSpec(filter=filter, update=update, multi=True), 0)
-    return UpdateTargetSearch(database._queries, database._reads, world.request(), "shop", "c", plan)
+    return UpdateTargetSearch(
+        database._queries, database._reads, SimpleNamespace(request=world.request()), "shop", "c", plan
+    )
 
 
 @pytest.mark.parametrize(

@@ -46,8 +46,7 @@ def searches(monkeypatch: pytest.MonkeyPatch) -> list[int]:
 
 
 async def change(world: InProcessCluster, key: str | None = None, on: str = "n1", **spec: Any) -> FilterUpdateResult:
-    request = world.request(key=key)
-    request.is_key_fresh = key is not None
+    request = world.request(key=key)._replace(is_key_fresh=key is not None)
     return await world.database(on).change_documents(request, "shop", "pages", UpdateSpec(**{"update": ADD} | spec))
 
 

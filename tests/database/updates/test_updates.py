@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import suppress
+from types import SimpleNamespace
 from typing import Any
 
 import orjson
@@ -258,7 +259,9 @@ async def test_an_update_does_not_continue_in_a_new_collection_of_the_same_name(
         UpdatePlan(UpdateSpec(filter={}, update={"$set": {"old": True}}, multi=True), 0),
     )
     await load_documents(world, 3)
-    search = UpdateTargetSearch(database._queries, database._reads, world.request(), "shop", "c", plan)
+    search = UpdateTargetSearch(
+        database._queries, database._reads, SimpleNamespace(request=world.request()), "shop", "c", plan
+    )
     found, after = await search.next_batch(None, CommandLimits(1, MIB, MIB))
     assert [each.document["_id"] for each in found] == ["0000"]
     await database.rename_collection(world.request(), "shop", "c", "archive")
@@ -274,7 +277,9 @@ async def test_an_update_does_not_continue_in_a_new_database_of_the_same_name(wo
         UpdatePlan(UpdateSpec(filter={}, update={"$set": {"old": True}}, multi=True), 0),
     )
     await load_documents(world, 3)
-    search = UpdateTargetSearch(database._queries, database._reads, world.request(), "shop", "c", plan)
+    search = UpdateTargetSearch(
+        database._queries, database._reads, SimpleNamespace(request=world.request()), "shop", "c", plan
+    )
     _, after = await search.next_batch(None, CommandLimits(1, MIB, MIB))
     await database.rename_database(world.request(), "shop", "archive")
     await world.create("shop")
@@ -794,7 +799,7 @@ async def test_the_costs_of_an_update_include_the_documents_it_scanned(world: In
     await load_documents(world, MANY)
     request, wanted = world.request(), UpdateSpec(filter={"n": 0}, update={"$set": {"a": 1}}, multi=True)
     await world.database(on).change_documents(request, "shop", "c", wanted)
-    assert request.work.costs.documents_examined == MANY
+    assert request.report.work.costs.documents_examined == MANY
 
 
 @pytest.mark.parametrize(("count", "is_guard"), [(1000, True), (1024, False)])

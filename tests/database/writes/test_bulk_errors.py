@@ -25,7 +25,7 @@ from raftdoc.errors import (
 )
 from raftdoc.limits import MIB, NS_PER_S, UNCOMMITTED_BYTES_MAX_GROUP
 from raftdoc.routing.outcomes import error_from_code
-from raftdoc.routing.requests import Request
+from raftdoc.routing.requests import Request, RequestReport
 from raftdoc.statemachine.documents import update_steps
 from raftdoc.statemachine.documents.update_steps import BulkMode, StepResult, encode_results
 from raftdoc.statemachine.outcome import Idempotency, Outcome
@@ -51,14 +51,14 @@ class FailingSender:
 async def send_inserts() -> None:
     items = [(f"d{n}", b"{}") for n in range(COUNT)]
     await GroupBulks(FailingSender(), lambda *_: None).write(
-        Request(NS_PER_S), InsertBulk("db", "c", items, BulkMode.UNORDERED)
+        Request(NS_PER_S, RequestReport()), InsertBulk("db", "c", items, BulkMode.UNORDERED)
     )  # type: ignore[arg-type]
 
 
 async def send_operations() -> None:
     items = [BulkItem(n, update_steps.insert_step(n, b"{}"), None, 2) for n in range(COUNT)]
     bulk = GroupBulks(FailingSender(), lambda *_: None)  # type: ignore[arg-type]
-    await bulk.write(Request(NS_PER_S), OperationBulk("db", "c", items, BulkMode.UNORDERED, MIB))
+    await bulk.write(Request(NS_PER_S, RequestReport()), OperationBulk("db", "c", items, BulkMode.UNORDERED, MIB))
 
 
 @pytest.mark.parametrize("send", [send_inserts, send_operations])
@@ -104,7 +104,7 @@ async def test_the_rest_of_a_bulk_rejected_by_a_busy_node_is_left_for_the_retry(
     """
     writes = BusySender()
     items = [BulkItem(n, update_steps.insert_step(n, b"{}"), None, 2) for n in range(3)]
-    request = Request(NS_PER_S, idempotency=Idempotency("k", b"\0" * 16))
+    request = Request(NS_PER_S, RequestReport(), idempotency=Idempotency("k", b"\0" * 16))
     bulk = GroupBulks(writes, lambda *_: None)  # type: ignore[arg-type]
     done = await bulk.write(request, OperationBulk("db", "c", items, BulkMode.UNORDERED, MIB))
     assert [result.code for result in done.results] == ["ok", "over_budget", "over_budget"]
@@ -143,7 +143,9 @@ async def test_unordered_line_does_not_overtake_an_undecided_line_for_its_docume
     items = [BulkItem(id, update_steps.insert_step(id, b"{}"), None, CHUNK_BYTES // 2) for id in "".join(chunks)]
     writes = OneFailureSender(error)
     bulks = GroupBulks(writes, lambda *_: None)  # type: ignore[arg-type]
-    done = await bulks.write(Request(NS_PER_S), OperationBulk("db", "c", items, BulkMode.UNORDERED, MIB))
+    done = await bulks.write(
+        Request(NS_PER_S, RequestReport()), OperationBulk("db", "c", items, BulkMode.UNORDERED, MIB)
+    )
     codes = [result.code for result in done.results[::2]]
     assert (codes, writes.count) == (["ok", error.code, later, later, "ok"], 1 + codes.count("ok"))
 
@@ -166,7 +168,7 @@ class Version1Sender:
 async def test_a_node_that_missed_the_upgrade_rejects_no_line_permanently(rest: StepResult, code: str) -> None:
     """Regression test: another node had applied the line, but the error told the client to resend it with a new key."""
     items = [BulkItem(n, update_steps.insert_step(n, b"{}"), None, 2) for n in range(2)]
-    request = Request(NS_PER_S, idempotency=Idempotency("k", b"\0" * 16))
+    request = Request(NS_PER_S, RequestReport(), idempotency=Idempotency("k", b"\0" * 16))
     bulk = GroupBulks(Version1Sender(rest), lambda *_: None)  # type: ignore[arg-type]
     done = await bulk.write(request, OperationBulk("db", "c", items, BulkMode.ORDERED, MIB))
     assert [result.code for result in done.results] == ["ok", code]
@@ -193,7 +195,10 @@ async def test_a_bulk_keeps_no_more_bytes_in_flight_than_a_group_accepts(
     """Otherwise even an idle leader would reject the last documents as `over_budget`, again on every retry."""
     monkeypatch.setattr("raftdoc.database.writes.bulk.BYTES_IN_FLIGHT", BYTES_IN_FLIGHT // SMALLER)
     slow: Any = HangingSender()
-    documents, request = [(n, bytes(size * MIB // SMALLER)) for n, size in enumerate(sizes)], Request(NS_PER_S)
+    documents, request = (
+        [(n, bytes(size * MIB // SMALLER)) for n, size in enumerate(sizes)],
+        Request(NS_PER_S, RequestReport()),
+    )
     items = [BulkItem(n, update_steps.insert_step(n, document), None, len(document)) for n, document in documents]
     bulk = asyncio.ensure_future(
         GroupBulks(slow, lambda *_: None).write(request, InsertBulk("db", "c", documents, BulkMode.UNORDERED))
@@ -230,7 +235,7 @@ async def test_an_ordered_bulk_backs_off_while_the_shards_have_an_outdated_colle
     world: Any = OutdatedShards()
     items = [BulkItem("a", update_steps.insert_step("a", b"{}"), None, 2)]
     done = await CrossShardBulks(world, world, lambda *_: None, world).write(
-        Request(NS_PER_S), OperationBulk("db", "c", items, BulkMode.ORDERED, MIB)
+        Request(NS_PER_S, RequestReport()), OperationBulk("db", "c", items, BulkMode.ORDERED, MIB)
     )
     assert done.is_ok
     assert world.log == ["commit", "commit", "pause 1", "commit", "pause 2", "commit"]

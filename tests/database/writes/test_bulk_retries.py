@@ -61,8 +61,8 @@ async def test_a_retry_has_the_same_results_and_no_older_token(world: InProcessC
     first, retry = world.request(key="k"), world.request(key="k")
     done = await insert(world, first, mode=mode)
     assert await insert(world, retry, mode=mode) == done._replace(replayed=True)
-    assert retry.indexes
-    assert all(index >= dict(first.indexes)[group] for group, index in retry.indexes)
+    assert retry.report.indexes
+    assert all(index >= dict(first.report.indexes)[group] for group, index in retry.report.indexes)
 
 
 async def test_a_lagging_node_does_not_replay_the_results_of_an_older_request(

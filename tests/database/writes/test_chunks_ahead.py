@@ -69,8 +69,9 @@ async def insert(
 ) -> list[str]:
     """Insert documents under a key that depends only on the collection, or under none. Return their codes."""
     items = [BulkItem(id, update_steps.insert_step(id, b'{"_id":%d}' % id), None, 10) for id in ids]
-    request = world.request()
-    request.idempotency = None if fingerprint is None else Idempotency(collection, fingerprint)
+    request = world.request()._replace(
+        idempotency=None if fingerprint is None else Idempotency(collection, fingerprint)
+    )
     done = await world.database("n1").write_bulk(request, "shop", collection, items, mode=mode, bytes_max=MIB)
     return [result.code for result in done.results]
 
@@ -144,8 +145,7 @@ async def test_unordered_lines_for_one_document_keep_their_order_across_failures
             ]
             items, done = [BulkItem(id, step, None, 10) for id, step in zip(ids, steps, strict=True)], None
             while done is None or not done.is_ok:
-                request = world.request()
-                request.idempotency = Idempotency(f"k{number}", b"f" * 16)
+                request = world.request()._replace(idempotency=Idempotency(f"k{number}", b"f" * 16))
                 with suppress(OutcomeUnknown, OverBudget):
                     done = await world.database("n1").write_bulk(
                         request, "shop", f"c{number}", items, mode=BulkMode.UNORDERED, bytes_max=MIB
@@ -224,7 +224,7 @@ async def test_shards_apply_inserts_that_are_sent_ahead(monkeypatch: pytest.Monk
     async with three_regions(monkeypatch, parts=2) as world:
         intercept_chunks(monkeypatch, record)
         request, items = world.request(), [(id, b'{"_id":%d}' % id) for id in [*range(30), 0]]
-        request.idempotency = Idempotency("k", b"f" * 16)
+        request = request._replace(idempotency=Idempotency("k", b"f" * 16))
         outcomes = await world.database("n1").create_documents(request, "shop", "c", items, atomic=False)
         assert [outcome.code for outcome in outcomes] == ["ok"] * 30 + ["duplicate_key"]
         assert await count_documents(world, "c") == 30

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import suppress
-from dataclasses import replace
 from typing import Any
 
 import orjson
@@ -44,7 +43,7 @@ async def world() -> AsyncIterator[InProcessCluster]:
 
 
 def keyed_request(world: InProcessCluster, content: bytes = b"first") -> Request:
-    return replace(world.request(), idempotency=Idempotency("nightly", content.ljust(16), RETENTION_S * 1000))
+    return world.request()._replace(idempotency=Idempotency("nightly", content.ljust(16), RETENTION_S * 1000))
 
 
 async def read_counters(world: InProcessCluster) -> list[int]:
@@ -80,7 +79,7 @@ async def test_expired_key_is_new_in_a_shard_that_only_a_late_retry_reached(
 
     with monkeypatch.context() as patch, suppress(RaftdocError):
         patch.setattr(Router, "start_write", fail_in_one_shard)
-        await send(world, replace(keyed_request(world), deadline_ns=world.request(timeout_ms=200).deadline_ns))
+        await send(world, keyed_request(world)._replace(deadline_ns=world.request(timeout_ms=200).deadline_ns))
     assert set(await read_counters(world)) == {0, 1}
     await let_pass(RETENTION_S / 2)
     await send(world, keyed_request(world))

@@ -95,13 +95,13 @@ async def test_a_schema_warning_is_returned_with_the_write_and_violations_are_li
     for on in world.ids:
         request = world.request()
         await put(world, on, "9", request, qty=-1)
-        assert request.violations == (1, TOLD)
+        assert request.report.violations == (1, TOLD)
     request = world.request()
     await database.change_documents(
         request, "shop", "c", UpdateSpec(filter={"qty": {"$lte": 0}}, update={"$inc": {"qty": -1}}, multi=True)
     )
-    assert request.violations is not None
-    assert request.violations[0] == 4
+    assert request.report.violations is not None
+    assert request.report.violations[0] == 4
     asked = PreparedRead.from_request(requests.parse_violations({"limit": 3}), answers.make_violations_work)
     page = await database.run_query(world.request(), "shop", "c", asked, max_time_ms=None)
     assert [orjson.loads(told)["_id"] for told in page.documents] == ["0", "1", "2"]
@@ -129,4 +129,4 @@ async def test_a_bulk_over_shards_counts_a_violation_once(mode: BulkMode) -> Non
         items = [BulkItem(id, insert_step(id, text), None, len(text)) for id, text in documents]
         request = world.request(timeout_ms=60_000)
         await database.write_bulk(request, "shop", "c", items, mode=mode, bytes_max=MIB)
-        assert request.violations == (1, TOLD)
+        assert request.report.violations == (1, TOLD)

@@ -96,8 +96,7 @@ async def use_every_feature(world: FaultyCluster, node: NodeId) -> None:
     writes = [build_increment("orders", f"{node}-{key}", 1, upsert=True) for key in KEYS]
     await database.commit_transaction(world.request(), "shop", [], writes, bytes_max=MIB)
     parse, make = READ_KINDS["count"]
-    request = world.request()
-    request.consistency = "snapshot"
+    request = world.request()._replace(consistency="snapshot")
     await database.run_query(request, "shop", "orders", PreparedRead.from_request(parse({}), make), max_time_ms=None)
     feed = await database.follow_feed(world.request(), "shop", SCOPE, "now", wait_ms=0)
     body = await world.put(node, node, value)

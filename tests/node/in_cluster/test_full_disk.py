@@ -42,7 +42,7 @@ async def test_lagging_full_node_rejects_reads_immediately_and_is_not_ready() ->
 
         write, session = world.request(), world.request()
         await database.put_document(write, "shop", "orders", "a", b"{}", if_match=None, if_none_match=False)
-        session.consistency, session.min_index = "stale", write.indexes
+        session = session._replace(consistency="stale", min_index=write.report.indexes)
         with pytest.raises(Unavailable, match="the disk of this node is full"):
             await database.list_collections(session, "shop")
         with pytest.raises(Unavailable, match="the disk of this node is full"):
@@ -79,7 +79,7 @@ async def test_full_node_missing_an_access_change_is_reported_as_full_not_gone()
         await world.database(leader).accounts.set_user(world.request(), "ada", ada, must_exist=False)
         request, diagnostics = world.request(), world.database(leader).diagnostics
         callers = CallerResolver(world.processes[leader].directory, world.node(leader).clock.wall_ms)
-        request.caller = callers.resolve(Identity("ada", "certificate"))
+        request = request._replace(caller=callers.resolve(Identity("ada", "certificate")))
 
         health = await diagnostics.health.evaluate(request)
         codes = {finding.code for finding in health.findings if finding.node == full}
@@ -227,7 +227,9 @@ async def test_lagging_full_node_rejects_change_feed_reads(options: dict[str, ob
         applied_index = world.node("n3").staleness.applied_index
         await world.wait_until(
             "it hears of the write",
-            lambda: all((applied_index(id, group) or 0) >= at for id in world.ids[:2] for group, at in write.indexes),
+            lambda: all(
+                (applied_index(id, group) or 0) >= at for id in world.ids[:2] for group, at in write.report.indexes
+            ),
         )
         with pytest.raises(Unavailable, match="the disk of this node is full"):
             await full.follow_feed(world.request(), "shop", scope, token, wait_ms=0)
@@ -248,7 +250,7 @@ async def test_lagging_node_of_unknown_staleness_does_not_return_an_empty_feed_b
         await world.database(leader).put_document(
             write, "shop", "orders", "a", b"{}", if_match=None, if_none_match=False
         )
-        replica = world.node(hung).replicas[write.indexes[0][0]]
+        replica = world.node(hung).replicas[write.report.indexes[0][0]]
         await world.wait_until(
             "it stays behind", lambda: staleness.lag_lower_bound_ms(replica, world.node(hung).clock.now_ns())
         )
@@ -268,8 +270,9 @@ async def test_full_node_returns_a_new_token_once_the_other_nodes_have_stored_it
         accounts, ada = world.database(full).accounts, UserChange(password="correct horse", roles=("root",))
         await accounts.set_user(world.request(), "ada", ada, must_exist=False)
         await fill_disk(world, full)
-        request = world.request()
-        request.caller = CallerResolver(world.processes[full].directory, world.node(full).clock.wall_ms).node_caller()
+        request = world.request()._replace(
+            caller=CallerResolver(world.processes[full].directory, world.node(full).clock.wall_ms).node_caller()
+        )
         token, change = await accounts.add_token(request, "web", "ada", roles=None, expires_ms=None)
         assert token is not None
         assert full in change.pending

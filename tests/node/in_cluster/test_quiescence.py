@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from dataclasses import replace
 
 import pytest
 
@@ -46,7 +45,7 @@ async def get(world: InProcessCluster, on: NodeId, request: Request) -> object:
 
 
 def stale_request(world: InProcessCluster, limit_ms: int | None) -> Request:
-    return replace(world.request(), consistency="stale", max_staleness_ms=limit_ms)
+    return world.request()._replace(consistency="stale", max_staleness_ms=limit_ms)
 
 
 async def test_request_wakes_a_quiescent_group_without_an_election() -> None:
@@ -69,7 +68,7 @@ async def test_stale_read_meets_its_bound_unless_the_node_is_partitioned(on: Nod
         await prepare(world)
         request = stale_request(world, 100)
         assert await get(world, on, request) is not None
-        assert request.staleness_ms <= 100
+        assert request.report.staleness_ms <= 100
         await until_quiescent(world)
         await let_pass(0.5)
         for other in {N1, N2, N3} - {on}:
@@ -87,7 +86,7 @@ async def test_unbounded_stale_read_wakes_the_group_so_later_reads_report_less_s
         await get(world, N1, first)
         await let_pass(0.4)
         await get(world, N1, second)
-        assert second.staleness_ms < 300 < first.staleness_ms
+        assert second.report.staleness_ms < 300 < first.report.staleness_ms
 
 
 @pytest.mark.extended
