@@ -16,7 +16,7 @@ a closure across such a change.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any, Final, Literal, NamedTuple, Protocol
 
@@ -259,8 +259,8 @@ class Request(NamedTuple):
     """If set, collects the operation time of the request's writes."""
     at: tuple[tuple[GroupId, Index], ...] = ()
     """The historical snapshot that queries read: see `database.history`. If empty, they read the current state."""
-    cover: Callable[[GroupId | None], Awaitable[tuple[tuple[GroupId, Index], ...]]] | None = None
-    """If set, a query in a sharded database calls this with its sole shard, or with None, and reads that `at`."""
+    at_shards: tuple[GroupId, ...] | None = None
+    """If set, the only shards in which a query may read `at`. One that needs others raises `ShardNotCovered`."""
     validates: bool = True
     """False if the request asks to bypass schemas and validators (see `auth.permissions`)."""
     deadline_max_ns: int = 0

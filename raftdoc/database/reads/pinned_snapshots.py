@@ -52,6 +52,14 @@ class UncertainRead(Exception):
     """A pinned snapshot does not know a document, because it changed while the snapshot was taken."""
 
 
+class ShardNotCovered(Exception):
+    """A query needs a shard that is not in `Request.at_shards`. The caller may extend the snapshot, and try again."""
+
+    def __init__(self, shard: GroupId | None) -> None:
+        self.shard = shard
+        """None stands for several shards."""
+
+
 class PinnedState:
     """The state of one replica, for one reader at a time."""
 

@@ -23,7 +23,7 @@ from raftdoc.database import rpcs
 from raftdoc.database.consistent_snapshots.coordinator import SnapshotCoordinator
 from raftdoc.database.reads.documents import DocumentReads
 from raftdoc.database.reads.memory_breaker import may_use_much_memory
-from raftdoc.database.reads.pinned_snapshots import PinnedSnapshot
+from raftdoc.database.reads.pinned_snapshots import PinnedSnapshot, ShardNotCovered
 from raftdoc.database.reads.queries import QueryRunner, documents_needed_by
 from raftdoc.database.reads.results import QueryResultStore
 from raftdoc.database.reads.sole_shard import (
@@ -238,8 +238,8 @@ class ShardedQueries:
                 claim = self._search.find_local_claim(collection, filter, record.parts) if filter else None
                 if claim and (group := await self._locate_value(request, record, collection, claim, filter)):
                     return await in_shard(group, ShardRoute(distribution, collection_id=claim.collection_id))
-        if request.at and request.cover is not None:
-            request = request._replace(at=await request.cover(None))
+        if request.at and request.at_shards is not None:
+            raise ShardNotCovered(None)
         if work.paging is not None:
             self._results.evict_if_full()
         context = ShardRequestContext(date_value(request.now_ms or self._reads.wall_ms()), self._reads.now_ns())
@@ -291,8 +291,8 @@ class ShardedQueries:
             if not may_join_in_shard(route.distribution, others.values(), work):
                 raise OnePartOnly("a join needs documents from other shards")
             route = route._replace(joins_in_shard=not route.distribution.is_whole)
-        if request.at and request.cover is not None:
-            request = request._replace(at=await request.cover(group))
+        if request.at and request.at_shards is not None and group not in request.at_shards:
+            raise ShardNotCovered(group)
         if pending is not None:
             command, numbers = pending.for_group(group)
             work, route = (

@@ -506,15 +506,16 @@ class TransactionWriteBuffer:
         )
         request, ids = command.build_step_request(), [write.item.id for write in writes]
         request, try_here = request._replace(at=at, needs_token=False), self._database.precommit_checks.dry_run_locally
-        if at and transaction.snapshot is not None:
-            request = request._replace(cover=partial(transaction.snapshot.cover_roughly, request))
         try:
             with translate_pending_write_errors(len(earlier)):
                 if at or not await try_here(request, command.database, collection, ids, pending):
                     # In a sharded database, this queries only the shards of these documents.
                     read = replace(requests.parse_get_many({"ids": ids, "projection": {"_id": 1}}), pending=pending)
                     asked = PreparedRead.from_request(read, answers.make_get_many_work)
-                    await self._database.run_query(request, command.database, collection, asked, max_time_ms=None)
+                    if at and transaction.snapshot is not None:
+                        await transaction.snapshot.run_covered(request, collection, asked, is_rough=True)
+                    else:
+                        await self._database.run_query(request, command.database, collection, asked, max_time_ms=None)
         except Compacted as error:
             raise snapshot_too_old_error(error, is_in_transaction=True) from None
         except RaftdocError as error:

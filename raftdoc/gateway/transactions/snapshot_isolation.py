@@ -23,7 +23,6 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Sequence
 from contextlib import suppress
-from functools import partial
 from hashlib import blake2b
 from typing import Any, Final, NamedTuple, TypeVar
 
@@ -33,6 +32,7 @@ from raftdoc.database.reads.pinned_snapshots import (
     REFRESH_NS_MAX,
     UNCERTAIN_MESSAGE,
     PinnedSnapshot,
+    ShardNotCovered,
     UncertainRead,
 )
 from raftdoc.database.store import get_document_or_none
@@ -50,6 +50,7 @@ from raftdoc.read_sets.forecasts import RefreshBudget
 from raftdoc.routing.fan_out import fan_out
 from raftdoc.routing.fast_path import maybe_await
 from raftdoc.routing.requests import Request
+from raftdoc.routing.retries import ROUTING_ERRORS
 from raftdoc.statemachine.outcome import StoredDocument
 
 T = TypeVar("T")
@@ -244,20 +245,35 @@ class TransactionSnapshot:
         """Run a query. From now on, the snapshot stays where it is, unless it is narrow."""
         if self._has_written:
             self.reads_at_risk |= self._unwritten
-        if self.is_sharded:
-            request = request._replace(cover=partial(self._cover_query, request))
         # A pinned snapshot that cannot become exact still serves the collections that it knows.
         if not _is_exact(self.at) and not await self._try_move_to_exact(request) and not self.at:
             raise Compacted(0, 0, UNCERTAIN_MESSAGE)
-        request = request._replace(at=self.at)
         try:
-            result = await self._run_query(request, collection, work)
+            result = await self.run_covered(request, collection, work)
         except RaftdocError as error:
             # A transaction survives some errors, such as a missing collection, and so has read them.
             self._record_query(collection, work, error)
             raise
         self._record_query(collection, work, result)
         return result
+
+    async def run_covered(
+        self, request: Request, collection: str, work: PreparedRead[T], *, is_rough: bool = False
+    ) -> T:
+        """Run a query in the snapshot, or `roughly_at` it, after extending that to the shards that the query needs."""
+        while True:
+            shards: tuple[GroupId, ...] | None = None
+            if self.is_narrow:
+                shards = () if self._shard is None else (self._shard,)
+            elif self.is_sharded and not self.has_read_several_shards:
+                # The snapshot has all shards, but the forecast depends on which of them are read.
+                shards = tuple([each for each in self.shards_read if each is not None])
+            request = request._replace(at=self.roughly_at if is_rough else self.at, at_shards=shards)
+            try:
+                return await self._run_query(request, collection, work)
+            except ShardNotCovered as uncovered:
+                shard = uncovered.shard
+            await self._cover(request._replace(at_shards=None), shard)
 
     def _run_query(self, request: Request, collection: str, work: PreparedRead[T]) -> Awaitable[T]:
         started = self._database.query_fast_path(request, self._name, collection, work, max_time_ms=None)
@@ -285,11 +301,6 @@ class TransactionSnapshot:
             self._database.results.close(result.rest)
         return (text := _serialize_result(result)) is not None and _digest(text) == query.digest
 
-    async def _cover_query(self, request: Request, shard: GroupId | None) -> Snapshot:
-        """Serve as `Request.cover`. The query has no result yet, so the snapshot can still move."""
-        await self._cover(request, shard)
-        return self.at
-
     async def _cover(self, request: Request, shard: GroupId | None) -> None:
         """Make the snapshot include a shard, or with None all shards."""
         may_widen = self._has_written and len(self.shards_read) == 1 and None not in self.shards_read
@@ -313,10 +324,12 @@ class TransactionSnapshot:
 
     async def _take_in_shard(self, request: Request, shard: GroupId) -> Snapshot:
         step, database = _build_present_request(request), self._database
-        for _ in range(SHARD_ATTEMPTS_MAX):
-            at: Snapshot = await database.pinner.pin_shard(step, self._name, shard)
-            if at := at or await database.history.take_shard_snapshot(step, self._name, shard):
-                return at
+        # A split may have replaced the shard.
+        with suppress(*ROUTING_ERRORS):
+            for _ in range(SHARD_ATTEMPTS_MAX):
+                at: Snapshot = await database.pinner.pin_shard(step, self._name, shard)
+                if at := at or await database.history.take_shard_snapshot(step, self._name, shard):
+                    return at
         return ()
 
     @property
@@ -338,11 +351,6 @@ class TransactionSnapshot:
         if self.is_sharded:
             await self._cover(request, None)
         return await self._query(request, self.roughly_at, collection, {"ids": [id]})
-
-    async def cover_roughly(self, request: Request, shard: GroupId | None) -> Snapshot:
-        """Serve as the `Request.cover` of a query `roughly_at` the snapshot."""
-        await self._cover(request, shard)
-        return self.roughly_at
 
     async def confirm_reads(self, request: Request) -> bool:
         """Return whether the reads are known to agree with what has been seen `roughly_at` the snapshot."""
