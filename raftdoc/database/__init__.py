@@ -6,6 +6,7 @@ modules that are listed below it.
     assembly               builds a whole node, for the server, the simulation and the tests
     erasure                erases deleted data from this node's files
     database               `Database`: a `DocumentStore` plus files, outputs, live queries and cluster administration
+    interactive            the transactions of drivers, which stay open on one node until their commit
     live                   live queries
     lookups                runs the lookups in a caller's grants before each request
     files                  files of any size (GridFS)

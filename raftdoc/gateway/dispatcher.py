@@ -6,21 +6,25 @@ import asyncio
 from collections.abc import Awaitable, Mapping
 from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 from random import Random
 from typing import Final
 
 from raftdoc.access.grants import SCHEMA_PARTS, Verb
 from raftdoc.auth.audit import AuditLog
+from raftdoc.auth.permissions import can_see
 from raftdoc.database.database import Database
+from raftdoc.database.interactive.aborts import WriteConflict
 from raftdoc.errors import (
     AccessDenied,
     Cancelled,
     DeadlineExceeded,
     LoginRequired,
+    NotFound,
     RaftdocError,
     StalenessNotMet,
 )
-from raftdoc.errors.mongo_codes import BAD_VALUE
+from raftdoc.errors.mongo_codes import BAD_VALUE, INVALID_OPTIONS
 from raftdoc.gateway.accounts.roles import RoleCommands
 from raftdoc.gateway.accounts.unenforced import UnenforcedUsers
 from raftdoc.gateway.accounts.users import UserCommands
@@ -76,12 +80,13 @@ from raftdoc.gateway.request.command import (
     MongoCommand,
     parse_namespace,
 )
+from raftdoc.gateway.request.databases import write_creating_database
 from raftdoc.gateway.request.operation_times import OperationTimes
 from raftdoc.gateway.request.retries import check_retry_key
 from raftdoc.gateway.settings import GatewaySettings
 from raftdoc.gateway.topology.sharded_cluster import SYSTEM_DATABASES, EmulatedShardedCluster
 from raftdoc.gateway.transactions.open_transactions import OpenTransaction, TransactionRegistry
-from raftdoc.gateway.transactions.reruns import begin_run, record_failure
+from raftdoc.gateway.transactions.runs import bind_database, record_failure, take_snapshot, take_turn
 from raftdoc.gateway.transactions.write_conflicts import check_conflicts
 from raftdoc.gateway.writes.inserts import InsertRunner
 from raftdoc.limits import COLLECTION_NAME_BYTES_MAX, NS_PER_S
@@ -137,6 +142,7 @@ class CommandDispatcher:
         self._database = database
         self._shard_count = settings.mongo_shards
         self._orders_new_collections = settings.mongo_insertion_order
+        self._has_snapshot_isolation = settings.mongo_isolation == "snapshot"
         self._audit = audit
         self._database_rates = database.traffic.database_rates
         self._is_exposed = settings.is_exposed
@@ -146,7 +152,7 @@ class CommandDispatcher:
         self.cursors = CursorRegistry(database.now_ns, random, self.transactions)
         self.times = OperationTimes(database)
         self._snapshots = SnapshotSessions(database, self.times)
-        self._commits = CommitCommands(database, settings, self.transactions, self._snapshots)
+        self._commits = CommitCommands(database, settings, self.transactions)
         self.usage = CommandUsageStats(database.now_ns())
         greetings = HandshakeCommands(database, settings, logins)
         self.redirect = greetings.build_failure_response
@@ -501,7 +507,7 @@ class CommandDispatcher:
                 answer = await answer
             if transaction.unchecked is not None:
                 await command.ensure_task()
-                await check_conflicts(self._database, transaction, command)
+                await check_conflicts(self._database, transaction, command.request)
             # If the transaction ended in the meantime, the command may not have seen the transaction's writes.
             transaction.check_open()
         except RaftdocError as error:
@@ -537,15 +543,47 @@ class CommandDispatcher:
             transaction.check_open()
         if is_first:
             await command.ensure_task()
-            transaction.caller = transaction.caller or command.request.caller
-            await begin_run(self._database, transaction, command)
-            command.request.slot.continues_transaction = transaction.lost is not None
-            await self._commits.prepare_transaction(command, transaction, collection)
+            await self._begin_transaction(command, transaction, collection)
         transaction.check_same_rights(command)
         if "pipeline" in command.body and has_write_stage(command.body["pipeline"]):
             raise CommandRefused(
                 "$out and $merge cannot be in a multi-document transaction.", NOT_SUPPORTED_IN_TRANSACTION
             )
+
+    async def _begin_transaction(self, command: MongoCommand, transaction: OpenTransaction, collection: str) -> None:
+        """Prepare a transaction for its first command. A driver can send `startTransaction` with several commands.
+
+        Raises:
+            CommandRefused: a serializable transaction has `atClusterTime`.
+            TransactionAborted: the database has just been dropped or renamed, or another node has the transaction.
+        """
+        database, name = self._database, transaction.database
+        transaction.caller = transaction.caller or command.request.caller
+        try:
+            await take_turn(database, transaction, command.request)
+        finally:
+            if transaction.lost is not None and command.session.is_gone:
+                transaction.stop_writing()
+        command.request.slot.continues_transaction = transaction.lost is not None
+        bind = partial(bind_database, database, transaction, command.request, collection)
+        barriers = await write_creating_database(database, command, bind, name=name)
+        command.request = command.request._replace(barriers=barriers)
+        await self._commits.assign_transaction(command, transaction)
+        if transaction.snapshot is not None:
+            return
+        concern, at = command.body.get("readConcern") or {}, None
+        has_time = concern.get("atClusterTime") is not None
+        if concern.get("level") == "linearizable" or not self._has_snapshot_isolation or transaction.reads:
+            if has_time:
+                raise CommandRefused("a serializable transaction cannot have atClusterTime", INVALID_OPTIONS)
+            return
+        is_fixed = concern.get("level") == "snapshot"
+        try:
+            if has_time and can_see(command.request, name):
+                at = (await self._snapshots.resolve_snapshot(command, name)).indexes
+            await take_snapshot(database, transaction, command.request, collection, is_fixed=is_fixed, at=at)
+        except NotFound as error:
+            raise WriteConflict(error.detail) from None
 
     async def _run_audited(self, audit: AuditLog, command: MongoCommand, row: CommandSpec) -> Body:
         """Run a command and audit it, whatever its outcome."""

@@ -95,9 +95,12 @@ async def test_cursors(monkeypatch: pytest.MonkeyPatch, limit: str) -> None:
     await check_shares(take)
 
 
-@pytest.mark.parametrize("limit", ["TRANSACTIONS_MAX", "HELD_BYTES_MAX"])
+@pytest.mark.parametrize(
+    "limit",
+    ["gateway.transactions.open_transactions.TRANSACTIONS_MAX", "gateway.transactions.transaction.HELD_BYTES_MAX"],
+)
 async def test_transactions(monkeypatch: pytest.MonkeyPatch, limit: str) -> None:
-    monkeypatch.setattr(f"raftdoc.gateway.transactions.open_transactions.{limit}", LIMIT)
+    monkeypatch.setattr(f"raftdoc.{limit}", LIMIT)
     transactions = TransactionRegistry(int)
 
     async def take(user: str) -> Release:

@@ -19,7 +19,7 @@ from raftdoc.gateway.server import GatewayServer
 from raftdoc.gateway.settings import GatewaySettings
 from raftdoc.gateway.topology import monitors
 from raftdoc.gateway.topology.replica_set import EmulatedReplicaSet
-from raftdoc.gateway.transactions import write_conflicts
+from raftdoc.gateway.transactions import open_transactions
 from raftdoc.ids import CATALOG_GROUP, NodeId
 from raftdoc.telemetry.metrics import Registry
 from tests.cluster.test_upgrade import restart as restart_with_release
@@ -277,7 +277,7 @@ async def test_transaction_abandoned_on_the_former_primary_blocks_no_other_write
             "it leads", lambda: {world.database(each).catalog_leader()[0] for each in world.ids} == {id}
         )
 
-    monkeypatch.setattr(write_conflicts, "SECONDARY_HOLD_NS", 0)
+    monkeypatch.setattr(open_transactions, "SECONDARY_HOLD_NS", 0)
     world, servers = members.world, members.servers
     await world.create()
     await wait_for_keeper_of_hold(world)

@@ -21,7 +21,7 @@ from raftdoc.client.errors import InvalidRequest, InvalidUse
 from raftdoc.database.reads import earlier_states, pinned_snapshots
 from raftdoc.database.shards.queries import ShardedQueries
 from raftdoc.gateway.settings import GatewaySettings
-from raftdoc.gateway.transactions import held_writes
+from raftdoc.gateway.transactions import write_checks
 from raftdoc.simulation.checkers.list_append import check_snapshot_isolation
 from raftdoc.simulation.history import Operation
 from raftdoc.statemachine import draft
@@ -406,7 +406,7 @@ async def test_the_checker_finds_a_planted_fault(
     if fault == "reads see the present":
         monkeypatch.setattr(draft, "rewind", lambda *_: None)
     else:
-        monkeypatch.setattr(held_writes, "protect_documents", skip_conflict_check)
+        monkeypatch.setattr(write_checks, "protect_documents", skip_conflict_check)
     async with connect_driver(world, "n1", SNAPSHOT) as driver:
         await create_empty_lists(driver)
         clients = ListAppendWorkload()

@@ -22,6 +22,7 @@ from raftdoc.gateway.commands.commits import CommitCommands
 from raftdoc.gateway.server import GatewayServer
 from raftdoc.gateway.settings import GatewaySettings
 from raftdoc.gateway.transactions import open_transactions as transactions
+from raftdoc.gateway.transactions import transaction as transaction_state
 from raftdoc.gateway.transactions import write_conflicts
 from raftdoc.limits import MIB, NS_PER_MS, REQUEST_TIMEOUT_MS
 from raftdoc.node.parser import InputParser
@@ -614,7 +615,7 @@ async def test_transaction_that_expires_during_its_commit_is_not_reported_as_com
 
     async def expire_during_commit(commits: CommitCommands, *arguments: Any) -> None:
         await make(commits, *arguments)
-        monkeypatch.setattr(transactions, "LIFETIME_S_MAX", -1)
+        monkeypatch.setattr(transaction_state, "LIFETIME_S_MAX", -1)
         commits._transactions.evict_expired()
 
     monkeypatch.setattr(CommitCommands, "_run_deferred_schema_changes", expire_during_commit)
@@ -640,7 +641,7 @@ async def test_write_is_not_applied_standalone_if_its_transaction_expires_during
     async with client.start_session() as session:
         await session.start_transaction()
         await shop.orders.insert_one({"_id": 1}, session=session)
-        monkeypatch.setattr(transactions, "LIFETIME_S_MAX", -1)
+        monkeypatch.setattr(transaction_state, "LIFETIME_S_MAX", -1)
         monkeypatch.setattr(InputParser, "run", expire_then_parse)
         with pytest.raises(OperationFailure) as refused:
             await shop.stock.bulk_write([write], session=session)
@@ -1169,7 +1170,7 @@ async def test_one_command_may_change_documents_up_to_the_write_limit(
 async def test_transaction_filters_count_against_the_memory_budget_until_it_ends(
     client: Any, orders: Any, monkeypatch: pytest.MonkeyPatch, method: str, end: str
 ) -> None:
-    monkeypatch.setattr(transactions, "HELD_BYTES_MAX", 1000)
+    monkeypatch.setattr(transaction_state, "HELD_BYTES_MAX", 1000)
     read, filter_ = getattr(orders, method), {"note": "x" * 600}
     async with client.start_session() as one, client.start_session() as other:
         for holder, late in (one, other), (other, one):
@@ -1187,7 +1188,7 @@ async def test_transaction_filters_count_against_the_memory_budget_until_it_ends
 async def test_deferred_command_counts_against_the_memory_budget_until_the_transaction_ends(
     client: Any, orders: Any, monkeypatch: pytest.MonkeyPatch, end: str
 ) -> None:
-    monkeypatch.setattr(transactions, "HELD_BYTES_MAX", 3000)
+    monkeypatch.setattr(transaction_state, "HELD_BYTES_MAX", 3000)
     async with client.start_session() as one, client.start_session() as other:
         for name, holder, late in ("a", one, other), ("b", other, one):
             create = {"create": name, "comment": "x" * 2000}

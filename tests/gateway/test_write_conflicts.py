@@ -18,10 +18,10 @@ from raftdoc.database.waits.writers import find_home
 from raftdoc.document import id_key
 from raftdoc.errors import OutcomeUnknown
 from raftdoc.gateway.commands.commits import CommitCommands
-from raftdoc.gateway.request.command import MongoCommand
 from raftdoc.gateway.server import GatewayServer
 from raftdoc.gateway.settings import GatewaySettings
-from raftdoc.gateway.transactions import held_writes
+from raftdoc.gateway.transactions import write_checks
+from raftdoc.gateway.transactions.transaction import InteractiveTransaction
 from raftdoc.telemetry.metrics import Registry
 from tests.database.world import InProcessCluster
 from tests.support.long import long_case
@@ -261,11 +261,11 @@ async def test_transaction_that_ends_during_its_write_blocks_no_other_writer(
 ) -> None:
     one, other = programs
 
-    async def end_transaction(_: object, __: object, command: MongoCommand) -> None:
-        one.server._dispatcher.transactions.abort(command)
+    async def end_transaction(_: object, transaction: InteractiveTransaction, __: object) -> None:
+        transaction.abort()
 
     with monkeypatch.context() as patch:
-        patch.setattr(held_writes, "take_holds", end_transaction)
+        patch.setattr(write_checks, "take_holds", end_transaction)
         assert await one.begin(update_command("ink")) != DONE
     assert await other.begin(update_command("ink")) == await other.commit() == DONE
 
@@ -382,7 +382,7 @@ async def test_unique_values_over_the_limit_of_holds_are_checked_at_commit(
         return {"insert": "people", "documents": [{"_id": "+".join(names), "names": names}]}
 
     one, other = programs
-    monkeypatch.setattr(held_writes, "HELD_VALUES_MAX", 2)
+    monkeypatch.setattr(write_checks, "HELD_VALUES_MAX", 2)
     await world.database("n1").create_collection(world.request(), "shop", "people", {"whole": True})
     await client.shop.people.create_index("names", unique=True)
     assert await one.begin(claim_command("ada", "bob", "eve")) == DONE

@@ -28,7 +28,7 @@ BUGS = (
         "incompatible orders",
         InjectedBug(
             "a write to a document that has changed since the snapshot",
-            "raftdoc.gateway.transactions.first_committer",
+            "raftdoc.gateway.transactions.write_conflicts",
             " or stored.body != write.before",
             "",
             level="nodes",
@@ -50,8 +50,8 @@ BUGS = (
         "G2",
         InjectedBug(
             "a setting that is ignored",
-            "raftdoc.gateway.commands.commits",
-            'self._settings.mongo_isolation == "snapshot"',
+            "raftdoc.gateway.dispatcher",
+            'settings.mongo_isolation == "snapshot"',
             "True",
             level="nodes",
         ),
@@ -61,7 +61,7 @@ BUGS = (
         "G2",
         InjectedBug(
             "a read concern that is ignored",
-            "raftdoc.gateway.commands.commits",
+            "raftdoc.gateway.dispatcher",
             'concern.get("level") == "linearizable"',
             "False",
             level="nodes",

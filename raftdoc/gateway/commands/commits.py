@@ -1,14 +1,15 @@
-"""commitTransaction and abortTransaction, and the preparation of a database for a new transaction."""
+"""commitTransaction and abortTransaction, also on a node that does not have the transaction."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from functools import partial
 from typing import Final
 
 from raftdoc.access.grants import Verb
+from raftdoc.auth.permissions import can_see
 from raftdoc.database.database import Database
+from raftdoc.database.interactive.aborts import NoSuchTransaction, TransactionAborted, WriteConflict
 from raftdoc.database.statements.commits import TransactionCheck, TransactionWrite
 from raftdoc.database.waits.turns import TURN_DOCUMENTS_MAX
 from raftdoc.database.waits.writers import build_session_ticket
@@ -27,42 +28,28 @@ from raftdoc.errors import (
     TooLarge,
     TransactionConflict,
 )
-from raftdoc.errors.mongo_codes import INVALID_OPTIONS
-from raftdoc.gateway.protocol.failures import (
-    NO_SUCH_TRANSACTION,
-    TRANSACTION_COMMITTED,
-    TRANSIENT_TRANSACTION_LABEL,
-    CommandRefused,
-)
+from raftdoc.gateway.protocol.failures import TRANSACTION_COMMITTED, CommandRefused
 from raftdoc.gateway.protocol.framing import Body
-from raftdoc.gateway.reads.snapshot_sessions import SnapshotSessions
 from raftdoc.gateway.request.command import CommandSpec, MongoCommand
-from raftdoc.gateway.request.databases import ensure_ordered_collection, is_ordered_by_default, write_creating_database
+from raftdoc.gateway.request.databases import ensure_ordered_collection, is_ordered_by_default
 from raftdoc.gateway.request.retries import RETENTION_MS, encode_session, next_idempotency_key
 from raftdoc.gateway.settings import GatewaySettings
-from raftdoc.gateway.transactions.open_transactions import (
+from raftdoc.gateway.transactions.open_transactions import OpenTransaction, TransactionRegistry
+from raftdoc.gateway.transactions.transaction import (
     LIFETIME_PER_STEP_MS,
     LIFETIME_S_MAX,
     STATEMENT_TIMES_MAX,
-    OpenTransaction,
-    TransactionRegistry,
     no_such_transaction_error,
-    write_conflict_error,
 )
-from raftdoc.gateway.transactions.snapshot_isolation import TransactionSnapshot
-from raftdoc.ids import CATALOG_GROUP, GroupId, Index
-from raftdoc.limits import DATABASES_MAX, NS_PER_MS, VALIDATION_KEEP_MS
+from raftdoc.limits import NS_PER_MS
 from raftdoc.routing.fan_out import fan_out
 from raftdoc.routing.fast_path import maybe_await
 from raftdoc.routing.fingerprints import Fingerprint
 from raftdoc.routing.requests import Request
 from raftdoc.statemachine.catalog.records import DatabaseRecord
 from raftdoc.statemachine.outcome import Idempotency
-from raftdoc.statemachine.transactions import checks
 from raftdoc.statemachine.transactions.transaction_limits import LARGE_LIMITS
 
-CHANGE_LOG_RECHECK_MS: Final = VALIDATION_KEEP_MS // 5
-"""How long a node assumes that a database's change log is still enabled, without checking again."""
 COMMIT_PAYLOAD: Final = b"commit"
 FENCE_PAYLOAD: Final = b"burn"
 """The two payloads that a commit's idempotency key can be used with.
@@ -83,19 +70,10 @@ CONCURRENT_LOOKUPS_MAX: Final = 64
 
 
 class CommitCommands:
-    def __init__(
-        self,
-        database: Database,
-        settings: GatewaySettings,
-        transactions: TransactionRegistry,
-        snapshots: SnapshotSessions,
-    ) -> None:
-        self._snapshots = snapshots
+    def __init__(self, database: Database, settings: GatewaySettings, transactions: TransactionRegistry) -> None:
         self._database = database
         self._settings = settings
         self._transactions = transactions
-        self._followed: dict[str, tuple[GroupId | None, int]] = {}
-        """For each database name: its primary shard, and until when its change log is known to be enabled."""
 
     def command_specs(self) -> Mapping[str, CommandSpec]:
         fields = frozenset({RECOVERY_TOKEN_FIELD})
@@ -104,106 +82,7 @@ class CommitCommands:
             "abortTransaction": CommandSpec(self.abort, fields),
         }
 
-    async def prepare_transaction(self, command: MongoCommand, transaction: OpenTransaction, collection: str) -> None:
-        """Bind a new transaction to its database, and assign it to this node.
-
-        Raises:
-            CommandRefused: the database has just been dropped or renamed. See also `_assign_transaction`.
-        """
-        database, request = transaction.database, command.build_step_request()._replace(barriers={})
-        record = self._database.record_of(database)
-        is_sharded = record is not None and bool(record.parts)
-        if is_sharded or await self._database.precommit_checks.is_unsharded_and_local(request, database):
-            # The command's reads reuse the read barrier that confirmed the database name.
-            command.request = command.request._replace(barriers=request.barriers)
-            # Enable the change log only before the first query. It makes every write to the database more expensive,
-            # and reads by id do not need it.
-            transaction.before_query = partial(self._enable_change_log_if_needed, database)
-        elif not self._is_change_log_enabled(database):
-            await write_creating_database(
-                self._database, command, partial(self._enable_change_log, command, database, collection), name=database
-            )
-        transaction.record = transaction.record or self._database.record_of(transaction.database)
-        if transaction.record is None:
-            raise write_conflict_error(NotFound("database", transaction.database))
-        await self._assign_transaction(command, transaction)
-        await self._take_snapshot(command, transaction, collection)
-
-    async def _take_snapshot(self, command: MongoCommand, transaction: OpenTransaction, collection: str) -> None:
-        """Take the snapshot of a new transaction, unless it is serializable.
-
-        Raises:
-            CommandRefused: a serializable transaction has `atClusterTime`.
-        """
-        concern, caller, database = command.body.get("readConcern") or {}, command.request.caller, transaction.database
-        has_time = concern.get("atClusterTime") is not None
-        has_snapshots = self._settings.mongo_isolation == "snapshot"
-        if transaction.snapshot is not None:
-            # A driver can send `startTransaction` with several commands.
-            transaction.before_query = None
-            return
-        if concern.get("level") == "linearizable" or not has_snapshots or transaction.reads:
-            if has_time:
-                raise CommandRefused("a serializable transaction cannot have atClusterTime", INVALID_OPTIONS)
-            return
-        snapshot = TransactionSnapshot(
-            self._database, database, collection, is_fixed=concern.get("level") == "snapshot"
-        )
-        transaction.check_open()
-        transaction.snapshot, transaction.before_query, transaction.read_phase = snapshot, None, None
-        if caller is not None and not caller.rights.can_see(database):
-            # A caller without access can get here, because a bulkWrite's privileges are checked later.
-            return
-        may_pin = not transaction.has_lost_snapshot
-        try:
-            if has_time:
-                snapshot.fix_at((await self._snapshots.resolve_snapshot(command, database)).indexes)
-            elif snapshot.is_sharded and may_pin and self._transactions.exactness.expects_one_shard(snapshot.kind):
-                snapshot.narrow()
-            else:
-                wants_exact = self._transactions.exactness.needs_exact(snapshot.kind, command.started_ns)
-                await snapshot.take(command.build_step_request(), may_pin=may_pin, wants_exact=wants_exact)
-        except NotFound as error:
-            raise write_conflict_error(error) from None
-
-    def _is_change_log_enabled(self, database: str) -> bool:
-        primary, (followed, until_ns) = (
-            self._database.primary_shard_of(database),
-            self._followed.get(database, (None, 0)),
-        )
-        return primary is not None and primary == followed and until_ns > self._database.now_ns()
-
-    async def _enable_change_log_if_needed(self, database: str, command: MongoCommand, collection: str) -> None:
-        if not self._is_change_log_enabled(database):
-            # If the database does not exist, the query itself will detect that.
-            with suppress(NotFound):
-                await self._enable_change_log(command, database, collection)
-            if command.request.barriers is not None:
-                # Drop the cached read barriers, so that the query reads a state in which the change log is enabled.
-                command.request.barriers.clear()
-
-    async def _enable_change_log(self, command: MongoCommand, database: str, collection: str) -> None:
-        """Enable the change log of a database. The commit uses it to validate the transaction's queries.
-
-        The first commit check would enable the log by itself, but that check would fail. So send a dummy check now.
-        """
-        long_ago, until_ns = ((CATALOG_GROUP, Index(0)),), self._database.now_ns() + CHANGE_LOG_RECHECK_MS * NS_PER_MS
-        asked = TransactionCheck(collection, None, checks.unchanged_check(None, long_ago))
-        try:
-            with suppress(TransactionConflict):
-                await self._send_commit(command.build_step_request(), database, [asked])
-        except InvalidRequest:
-            # A check cannot refer to a view, so retry with the view's source collection.
-            source, _ = await self._database.views.expand_views(command.request, database, collection, [], None)
-            if source == collection:
-                raise
-            await self._enable_change_log(command, database, source)
-        if len(self._followed) >= DATABASES_MAX:
-            # The entries of dropped databases would otherwise stay forever.
-            self._followed.clear()
-        self._followed[database] = self._database.primary_shard_of(database), until_ns
-
-    async def _assign_transaction(self, command: MongoCommand, transaction: OpenTransaction) -> None:
+    async def assign_transaction(self, command: MongoCommand, transaction: OpenTransaction) -> None:
         """Assign a transaction to this node, if its driver might also start it on another node.
 
         Safety: without an assignment, each node would acknowledge part of the writes, and the commit would apply only
@@ -211,13 +90,13 @@ class CommitCommands:
         drivers that do not need it.
 
         Raises:
-            CommandRefused: the transaction is assigned to another node, which neither can commit now. See also
+            NoSuchTransaction: the transaction is assigned to another node, which neither can commit now. See also
                 `_block_next_transaction`.
         """
         if transaction.is_assigned or not command.session.driver.begins_several_times:
             return
         request, database = command.build_step_request(), transaction.database
-        if request.caller is not None and not request.caller.rights.can_see(database):
+        if not can_see(request, database):
             # A bulkWrite's privileges are checked later. A caller without access must not write an assignment to this
             # database.
             return
@@ -225,7 +104,7 @@ class CommitCommands:
         try:
             await self._record_assignment(request, database, transaction.key, owner)
         except NotFound as error:
-            raise write_conflict_error(error) from None
+            raise WriteConflict(error.detail) from None
         except KeyReused:
             await self._confirm_or_fence(command, transaction.recovery_token, transaction.key)
             detail = (
@@ -237,7 +116,7 @@ class CommitCommands:
                     "begin the transaction again. If the last commit of this session was refused, this version of "
                     f"Mongoose needs this error to save its documents again. Otherwise {detail}"
                 )
-            raise CommandRefused(detail, NO_SUCH_TRANSACTION, labels=(TRANSIENT_TRANSACTION_LABEL,)) from None
+            raise NoSuchTransaction(detail) from None
         transaction.is_assigned = True
 
     async def _record_assignment(self, request: Request, database: str, key: str, owner: str) -> None:
@@ -266,8 +145,8 @@ class CommitCommands:
             if transaction is None:
                 return await self._recover_outcome(command, token)
             return await self._commit_local(command, transaction)
-        except CommandRefused as error:
-            if TRANSIENT_TRANSACTION_LABEL in error.labels and command.session.driver.forgets_saves:
+        except TransactionAborted:
+            if command.session.driver.forgets_saves:
                 await self._block_next_transaction(command, token)
             raise
         finally:
@@ -290,11 +169,11 @@ class CommitCommands:
                 await self._record_assignment(self._build_short_request(command), name, key, BLOCKING_OWNER)
 
         # The retry will go to whichever database has this name by then, so assign by name, not by group.
-        (name, group), caller = _parse_recovery_token(token), command.request.caller
+        name, group = _parse_recovery_token(token)
         if group is None:
             names = [record.name for record in await self._find_candidate_databases(command, None)]
         else:
-            names = [name] if caller is None or caller.rights.can_see(name) else []
+            names = [name] if can_see(command.request, name) else []
         for start in range(0, len(names), CONCURRENT_LOOKUPS_MAX):
             await fan_out(map(block_in_database, names[start : start + CONCURRENT_LOOKUPS_MAX]))
 
@@ -306,7 +185,7 @@ class CommitCommands:
         transaction.check_not_failed()
         try:
             transaction.check_same_rights(command)
-        except CommandRefused:
+        except WriteConflict:
             self._transactions.abort(command)
             raise
         is_retry, transaction.is_sealed = transaction.is_sealed, True
@@ -353,8 +232,8 @@ class CommitCommands:
                 # The validator may need the time of an earlier statement, and then a rerun would fail again.
                 raise
             # Every write was valid when it was buffered, so this is a conflict with another client.
-            self._followed.pop(transaction.database, None)
-            raise write_conflict_error(error) from None
+            transaction.shared.change_logs.pop(transaction.database, None)
+            raise WriteConflict(error.detail) from None
         self._transactions.mark_committed(transaction)
         return {"ok": 1.0}
 
@@ -362,7 +241,7 @@ class CommitCommands:
         """Fail a transaction with a non-retryable error, after checking that its reads are still valid.
 
         Raises:
-            CommandRefused: the reads are no longer valid, so the driver should retry the transaction.
+            WriteConflict: the reads are no longer valid, so the driver should retry the transaction.
         """
         # An error in a frozen snapshot is consistent with all earlier reads.
         is_frozen = transaction.snapshot or (transaction.read_phase and transaction.read_phase.is_frozen)
@@ -371,7 +250,7 @@ class CommitCommands:
                 await self._commit(command.build_step_request(), transaction, [])
             except TransactionConflict as error:
                 self._transactions.abort(command)
-                raise write_conflict_error(error) from None
+                raise WriteConflict(error.detail) from None
             except RaftdocError:
                 # The reads cannot be validated, so report the original error.
                 pass
@@ -426,7 +305,7 @@ class CommitCommands:
                 if not error.retryable:
                     self._transactions.abort(command)
                 if error.code == "database_not_found":
-                    raise write_conflict_error(error) from None
+                    raise WriteConflict(error.detail) from None
                 raise
             del made[0]
 
@@ -434,7 +313,8 @@ class CommitCommands:
         """Make sure that a transaction never commits, even if a commit of it is still in flight.
 
         Raises:
-            CommandRefused: the transaction was committed, or is unknown to this node.
+            CommandRefused: the transaction was committed.
+            NoSuchTransaction: the transaction is unknown to this node.
         """
         transaction = self._transactions.find(command)
         if transaction is None:

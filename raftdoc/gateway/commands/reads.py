@@ -138,7 +138,7 @@ class ReadCommands:
         self._converter = BsonBatchConverter(parser)
         self._sources = CursorDependencies(database, self._converter, cursors)
         self._hints = HintResolver(database)
-        self._pending = TransactionReader(database, transactions, settings.document_bytes_max)
+        self._pending = TransactionReader(database, settings.document_bytes_max)
 
     def command_specs(self) -> Mapping[str, CommandSpec]:
         read = (Verb.READ,)
@@ -231,7 +231,7 @@ class ReadCommands:
         """Run a find without options as a read by id. `parsed` is its filter, unless that has only the id."""
         pending, collection, found = self._pending, command.collection_name(), None
         is_binary = parsed is None and not contains_string(id)
-        if is_binary or not await pending.default_collation(transaction, command, collection):
+        if is_binary or not await pending.default_collation(transaction, command.request, collection):
             with suppress(IsView):
                 found = await pending.find_by_id(transaction, command.request, collection, id, parsed)
         if found is None:
@@ -361,7 +361,7 @@ class ReadCommands:
         paging: Paging | None,
     ) -> FindResult | None:
         if (transaction := self._transactions.get_for_running_command(command)) is not None:
-            pending = await self._pending.prepare_page(transaction, command, collection, search)
+            pending = await self._pending.prepare_page(transaction, command.request, collection, search)
             request = replace(request, pending=pending)
         page = await self.run_query(command, database, collection, request, answers.make_find_work, paging, search)
         # A collection that the transaction creates is missing if none of its documents matches. It was not dropped.
@@ -417,7 +417,7 @@ class ReadCommands:
             given = command.with_collation(given)
         transaction = self._transactions.get_for_running_command(command)
         if transaction is not None and "collation" not in given:
-            default = await self._pending.default_collation(transaction, command, collection)
+            default = await self._pending.default_collation(transaction, command.request, collection)
             given |= {} if default is None else {"collation": default}
         request = await self._parser.run(
             partial(parse, given),
@@ -427,7 +427,9 @@ class ReadCommands:
         )
         if transaction is None:
             return request
-        return replace(request, pending=await self._pending.prepare_read(transaction, command, collection, given))
+        return replace(
+            request, pending=await self._pending.prepare_read(transaction, command.request, collection, given)
+        )
 
     # Cursors --------------------------------------------------------------------------------------
 

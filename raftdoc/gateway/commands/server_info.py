@@ -29,7 +29,7 @@ from raftdoc.gateway.request.command import (
     parse_integer,
 )
 from raftdoc.gateway.settings import GatewaySettings
-from raftdoc.gateway.transactions.open_transactions import LIFETIME_S_MAX
+from raftdoc.gateway.transactions.transaction import LIFETIME_S_MAX
 from raftdoc.limits import MIB
 from raftdoc.platform.current import system
 from raftdoc.telemetry.log import get_log_buffers, is_debug_enabled, set_level

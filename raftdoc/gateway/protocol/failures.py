@@ -16,6 +16,13 @@ from typing import Any, ClassVar, Final
 
 import orjson
 
+from raftdoc.database.interactive.aborts import (
+    NoSuchTransaction,
+    SnapshotLost,
+    TransactionAborted,
+    TransactionFailed,
+    WriteConflict,
+)
 from raftdoc.document.tagged import date_ms_of
 from raftdoc.errors import (
     AccessDenied,
@@ -170,6 +177,10 @@ CODE_NAMES: Final[Mapping[int, str]] = MappingProxyType(
 )
 
 _CODES_BY_ERROR_CLASS: Final[tuple[tuple[type[RaftdocError], int], ...]] = (
+    (WriteConflict, WRITE_CONFLICT),
+    (SnapshotLost, SNAPSHOT_TOO_OLD),
+    (NoSuchTransaction, NO_SUCH_TRANSACTION),
+    (TransactionFailed, NO_SUCH_TRANSACTION),
     (LibraryMissing, CANNOT_CREATE_INDEX),
     (DuplicateKey, 11000),
     (SchemaViolation, 121),
@@ -252,6 +263,7 @@ _WORDINGS: Final = tuple(
             r"(an update|\$rename) cannot change _id",
             "Performing an update on the path '_id' would modify the immutable field '_id'",
         ),
+        (112, r"^", "WriteConflict: "),
         (121, r"^(?!Document failed validation)", "Document failed validation: "),
     )
 )
@@ -293,14 +305,9 @@ def mongo_code_of(error: RaftdocError) -> int:
     return next((number for cls, number in _CODES_BY_ERROR_CLASS if isinstance(error, cls)), INTERNAL_ERROR)
 
 
-def snapshot_too_old_error(error: Compacted, *, is_in_transaction: bool = False) -> CommandRefused:
-    """Return the error for a read whose snapshot is no longer available.
-
-    In a transaction the error is labeled transient, because a retry takes a new snapshot.
-    """
-    return CommandRefused(
-        error.detail, SNAPSHOT_TOO_OLD, labels=(TRANSIENT_TRANSACTION_LABEL,) if is_in_transaction else ()
-    )
+def snapshot_too_old_error(error: Compacted) -> CommandRefused:
+    """Return the error for a read outside a transaction whose snapshot is no longer available."""
+    return CommandRefused(error.detail, SNAPSHOT_TOO_OLD)
 
 
 def code_name_of(number: int) -> str:
@@ -354,7 +361,7 @@ def is_command_level_error(error: RaftdocError) -> bool:
 
 def is_transient(error: RaftdocError) -> bool:
     """Return whether a transaction that failed with this error before its commit may succeed on retry."""
-    return error.retryable or TRANSIENT_TRANSACTION_LABEL in getattr(error, "labels", ())
+    return error.retryable or isinstance(error, TransactionAborted)
 
 
 def _written_namespace(command: Body) -> str:
@@ -450,7 +457,7 @@ def _extract_duplicate_key(error: DuplicateKey) -> dict[str, Any]:
 
 
 def _error_labels(error: RaftdocError, command: Body) -> list[str]:
-    labels = [*getattr(error, "labels", ())]
+    labels = [TRANSIENT_TRANSACTION_LABEL] if isinstance(error, TransactionAborted) else [*getattr(error, "labels", ())]
     # A transaction has no effect before its commit. The outcome of any other write is stored under its `txnNumber`.
     is_held = command.get("autocommit") is False and "commitTransaction" not in command
     is_nothing_done = error.outcome == "not_applied" and not _has_several_writes(command)

@@ -16,7 +16,6 @@ from raftdoc.database.statements.step import compute_statement
 from raftdoc.document.pieces import decode_json
 from raftdoc.document.tagged import timestamp_from_ms
 from raftdoc.errors import InvalidRequest, TooLarge
-from raftdoc.gateway.transactions.open_transactions import OpenTransaction
 from raftdoc.gateway.transactions.write_set import BufferedWrite
 from raftdoc.limits import KIB
 from raftdoc.query.context import EvaluationContext
@@ -132,18 +131,19 @@ def make_shared_search(plans: Sequence[UpdatePlan], query: FindQuery) -> ReadWor
 
 
 def compute_statements(
-    plans: Sequence[UpdatePlan], found: FoundDocuments, transaction: OpenTransaction
+    plans: Sequence[UpdatePlan], found: FoundDocuments, held_count: int
 ) -> ReadSteps[list[BufferedStatement]]:
     """Yield None at pause points, and finally the effects of the first statements. Each sees the earlier ones.
 
     For one statement, `found` has its targets. For several, it has every document that any of them matches. They stop
     before a statement that fails, or that matches several documents, whose order only its own search knows.
+    `held_count` is the number of writes that the transaction has.
 
     Raises:
         InvalidRequest: the only statement fails.
     """
     if len(plans) == 1:
-        yield [(yield from _compute_statement(plans[0], found, transaction))]
+        yield [(yield from _compute_statement(plans[0], found, held_count))]
         return
     # Each document is identified by its first version, because its id would have to be decoded.
     latest, decode = {text: text for text in found}, cache(decode_json)
@@ -160,7 +160,7 @@ def compute_statements(
                 targets = [first for first, text in latest.items() if matches(decode(text))]
             if len(targets) > 1:
                 break
-            computed.append((yield from _compute_statement(plan, [*map(latest.__getitem__, targets)], transaction)))
+            computed.append((yield from _compute_statement(plan, [*map(latest.__getitem__, targets)], held_count)))
             for _, key, _, after, fields in computed[-1].writes:
                 changed = None if changed is None or fields is None else changed | fields
                 if after is None:
@@ -175,10 +175,10 @@ def compute_statements(
 
 
 def _compute_statement(
-    plan: UpdatePlan, found: list[bytes], transaction: OpenTransaction
+    plan: UpdatePlan, found: list[bytes], held_count: int
 ) -> Generator[None, None, BufferedStatement]:
     """Run the step of a statement, and convert its effects to the writes of the commit."""
-    change, limits = _choose_change_to_buffer(plan, found, len(transaction.writes)), LARGE_LIMITS
+    change, limits = _choose_change_to_buffer(plan, found, held_count), LARGE_LIMITS
     result, effects = yield from compute_statement(
         plan, found, limits.byte_count if change is None else limits.work_bytes
     )

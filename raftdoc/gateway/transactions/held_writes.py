@@ -1,46 +1,23 @@
-"""Buffers the writes of a transaction. Those that may be rejected are first tried on a private copy of the state.
-
-The trial run lets the command that causes a duplicate key or a schema violation report it, as clients expect.
-"""
+"""Runs a write statement in a transaction: finds its documents, computes their new versions, and buffers the writes."""
 
 from __future__ import annotations
 
 from bisect import bisect_right
-from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence, Set
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from itertools import accumulate
-from typing import Any, Final, NamedTuple, TypeVar
-
-from orjson import dumps
+from typing import Any, Final, TypeVar
 
 from raftdoc.database.chunk_access import READ_AND_WRITE
-from raftdoc.database.database import Database
-from raftdoc.database.reads.queries import rejected_write_position
-from raftdoc.database.statements.commits import TransactionWrite
+from raftdoc.database.interactive.aborts import WriteConflict
 from raftdoc.database.statements.items import BulkItem
 from raftdoc.database.statements.plan import UpdatePlan, UpdateSpec
 from raftdoc.database.statements.results import FilterUpdateResult
-from raftdoc.database.transaction_snapshots import Snapshot
+from raftdoc.database.store import DocumentStore
 from raftdoc.database.updates.updates import restrict_spec_to_rights
-from raftdoc.document.path import MISSING, is_object
-from raftdoc.document.pieces import decode_json
-from raftdoc.errors import (
-    AccessDenied,
-    Compacted,
-    Conflict,
-    DuplicateKey,
-    InvalidCursor,
-    InvalidRequest,
-    NotFound,
-    RaftdocError,
-    TooLarge,
-)
-from raftdoc.gateway.protocol.failures import snapshot_too_old_error
-from raftdoc.gateway.request.command import MongoCommand
-from raftdoc.gateway.request.databases import is_ordered_by_default
-from raftdoc.gateway.settings import GatewaySettings
+from raftdoc.errors import AccessDenied, Conflict, InvalidCursor, InvalidRequest, NotFound, RaftdocError, TooLarge
 from raftdoc.gateway.transactions.changes import (
     BufferedStatement,
     FoundDocuments,
@@ -50,37 +27,11 @@ from raftdoc.gateway.transactions.changes import (
     make_shared_search,
     may_store_time,
 )
-from raftdoc.gateway.transactions.first_committer import (
-    check_holder,
-    check_new_ids,
-    check_reads_before_duplicate,
-    protect_documents,
-    taken_key_error,
-)
-from raftdoc.gateway.transactions.open_transactions import (
-    OpenTransaction,
-    TransactionRegistry,
-    UncheckedAccesses,
-    translate_pending_write_errors,
-    write_conflict_error,
-)
-from raftdoc.gateway.transactions.other_shards import find_first_duplicate, list_spanning_indexes
 from raftdoc.gateway.transactions.pending import TransactionQueryState, TransactionReader
-from raftdoc.gateway.transactions.unique_values import (
-    EMPTY_UNIQUE_DELTA,
-    UniqueIndexSet,
-    UniqueValueDelta,
-    fetch_unique_indexes,
-    split_unique_value,
-)
-from raftdoc.gateway.transactions.write_conflicts import (
-    check_conflicts,
-    make_driver_liveness_check,
-    record_unheld,
-    take_holds,
-)
+from raftdoc.gateway.transactions.transaction import InteractiveTransaction, UncheckedAccesses, drop_read_barriers
+from raftdoc.gateway.transactions.write_checks import RejectedWrite, WriteChecks
+from raftdoc.gateway.transactions.write_conflicts import check_conflicts
 from raftdoc.gateway.transactions.write_set import BufferedWrite, WriteSet
-from raftdoc.ids import GroupId
 from raftdoc.levels import Feature
 from raftdoc.limits import LIST_BYTES_MAX, LIST_LIMIT_MAX, MIB
 from raftdoc.node.parser import InputParser
@@ -99,46 +50,41 @@ INLINE_PARSE_VALUES_MAX: Final = 256
 BATCH_STATEMENTS_MAX: Final = 32
 """How many statements of a bulk share one search. Each tests all documents that the search has found."""
 BATCH_BYTES_MAX: Final = 8 * LARGE_DOCUMENT_BYTES
-"""The size of the documents that a shared search may find, or that are compared on the event loop: about 1 ms."""
+"""The size of the documents that a shared search may find. They are tested on the event loop, in about 1 ms."""
 CHUNK_WRITES: Final = 500
 """A statement's writes are buffered and tried in chunks of this size, yielding to the loop in between."""
-UNTRIED_WRITES_MAX: Final = 64
-"""More writes than this always get a trial, which can leave the event loop while it looks up their keys."""
 STATEMENTS_PER_CONFLICT_CHECK: Final = 256
 """A command checks for conflicts after this many statements, and at its end.
 
 Each check may take round trips to a leader.
 """
-HELD_VALUES_MAX: Final = 4096
-"""The maximum number of unique values per chunk that a transaction holds.
-
-Arrays can produce far more values. Conflicts on those are left to the commit.
-"""
 
 
-class TransactionWriteBuffer:
+class StatementBuffer:
+    """Buffers the writes of one statement. `bytes_max` limits the size of a document."""
+
     def __init__(
-        self, database: Database, settings: GatewaySettings, parser: InputParser, transactions: TransactionRegistry
+        self,
+        database: DocumentStore,
+        parser: InputParser,
+        bytes_max: int,
+        transaction: InteractiveTransaction,
+        request: Request,
+        collection: str,
     ) -> None:
-        self._database = database
-        self._parser = parser
-        self._transactions = transactions
-        self._pending = TransactionReader(database, transactions, settings.document_bytes_max)
-        self._settings = settings
+        self._database, self._transaction, self._request, self._collection = database, transaction, request, collection
+        self._pending = TransactionReader(database, bytes_max)
+        self._checks = partial(WriteChecks, database, parser, self._pending, transaction, request)
 
-    async def buffer_inserts(
-        self, transaction: OpenTransaction, command: MongoCommand, collection: str, items: Mapping[int, BulkItem]
-    ) -> dict[int, RaftdocError]:
+    async def buffer_inserts(self, items: Mapping[int, BulkItem]) -> dict[int, RaftdocError]:
         """Buffer inserts. If one fails, return a dict that maps its position to its error; otherwise {}."""
-        await self._begin_statement(transaction, command)
-        LARGE_LIMITS.check_counts(0, len(transaction.writes) + len(items))
+        await self._begin_statement()
+        LARGE_LIMITS.check_counts(0, len(self._transaction.writes) + len(items))
         writes = map(BufferedWrite.for_insert, items.values())
-        refused = await self._buffer_writes(transaction, command, collection, writes)
-        return {} if refused is None else {[*items][refused.position]: refused.error}
+        rejected = await self._buffer_writes(writes)
+        return {} if rejected is None else {[*items][rejected.position]: rejected.error}
 
-    async def buffer_change(
-        self, transaction: OpenTransaction, command: MongoCommand, collection: str, wanted: UpdateSpec
-    ) -> FilterUpdateResult:
+    async def buffer_change(self, wanted: UpdateSpec) -> FilterUpdateResult:
         """Buffer an update or a delete of the documents that match now, and return its result.
 
         Some of the `following` statements are buffered with it. One that would fail is left to the next call.
@@ -146,72 +92,61 @@ class TransactionWriteBuffer:
         Raises:
             RaftdocError: the write would fail.
         """
-        await self._begin_statement(transaction, command)
-        if wanted.following and transaction.unchecked and transaction.unchecked.statement_count > 1:
+        await self._begin_statement()
+        if wanted.following and (unchecked := self._transaction.unchecked) and unchecked.statement_count > 1:
             await yield_to_others()
-        plans = await self._build_plans(transaction, command, collection, wanted)
+        plans = await self._build_plans(wanted)
         if self._database.level >= Feature.STATEMENT_TIMES and any(map(may_store_time, (wanted, *wanted.following))):
-            transaction.record_time(plans[0].now_ms)
+            self._transaction.record_time(plans[0].now_ms)
         computed: list[BufferedStatement] = []
         if len(plans) > 1:
             # An error of the shared search may belong to any of the statements.
             with suppress(InvalidRequest):
-                computed = await self._compute(transaction, command, collection, plans)
-        computed = computed or await self._compute(transaction, command, collection, plans[:1])
+                computed = await self._compute(plans)
+        computed = computed or await self._compute(plans[:1])
         writes = [write for statement in computed for write in statement.writes]
-        if (refused := await self._buffer_writes(transaction, command, collection, writes)) is not None:
+        if (rejected := await self._buffer_writes(writes)) is not None:
             ends = accumulate([len(statement.writes) for statement in computed])
-            if not (computed := computed[: bisect_right([*ends], refused.position)]):
-                raise refused.error
+            if not (computed := computed[: bisect_right([*ends], rejected.position)]):
+                raise rejected.error
         first, *following = [statement.result for statement in computed]
         first.following = following
         return first
 
-    async def _build_plans(
-        self, transaction: OpenTransaction, command: MongoCommand, collection: str, wanted: UpdateSpec
-    ) -> list[UpdatePlan]:
+    async def _build_plans(self, wanted: UpdateSpec) -> list[UpdatePlan]:
         specs, database = [wanted, *wanted.following[: BATCH_STATEMENTS_MAX - 1]], self._database
         if wanted.uses_default_collation and (
-            default := await self._pending.default_collation(transaction, command, collection)
+            default := await self._pending.default_collation(self._transaction, self._request, self._collection)
         ):
             specs = [replace(wanted, collation=default)]
-        if command.request.caller is not None:
-            offered, specs = specs, [await self._restrict_to_rights(command, collection, specs[0])]
+        if self._request.caller is not None:
+            offered, specs = specs, [await self._restrict_to_rights(specs[0])]
             with suppress(AccessDenied, InvalidRequest):
                 for spec in offered[1:]:
-                    specs.append(await self._restrict_to_rights(command, collection, spec))
-        parse = partial(build_plans, specs, command.request.now_ms or database.wall_ms(), database.now_ns())
+                    specs.append(await self._restrict_to_rights(spec))
+        parse = partial(build_plans, specs, self._request.now_ms or database.wall_ms(), database.now_ns())
         parts = [part for spec in specs for part in (spec.filter, spec.update, spec.array_filters, spec.projection)]
         return await self._run_parser(parse, [*filter(None, parts)])
 
-    async def _restrict_to_rights(self, command: MongoCommand, collection: str, wanted: UpdateSpec) -> UpdateSpec:
-        permitted = await self._database.chunk_access.for_filter(
-            command.request, command.database, collection, wanted.filter, READ_AND_WRITE
-        )
-        return restrict_spec_to_rights(permitted, command.database, collection, wanted)
+    async def _restrict_to_rights(self, wanted: UpdateSpec) -> UpdateSpec:
+        names = self._transaction.database, self._collection
+        permitted = await self._database.chunk_access.for_filter(self._request, *names, wanted.filter, READ_AND_WRITE)
+        return restrict_spec_to_rights(permitted, *names, wanted)
 
-    async def _compute(
-        self, transaction: OpenTransaction, command: MongoCommand, collection: str, plans: Sequence[UpdatePlan]
-    ) -> list[BufferedStatement]:
+    async def _compute(self, plans: Sequence[UpdatePlan]) -> list[BufferedStatement]:
         """Find the documents of statements, and compute the effects of the first ones. See `compute_statements`."""
-        found = await self._find_by_keys(transaction, command, collection, plans)
+        found = await self._find_by_keys(plans)
         if found is None:
-            found = await self._search(transaction, command, collection, plans)
+            found = await self._search(plans)
         largest = max([plan.estimated_growth_bytes for plan in plans]) + max(map(len, found), default=0)
         is_cheap = all(plan.is_change_cheap if plan.only_id_key else plan.is_entirely_cheap for plan in plans)
         budget = QueryBudget(on_loop=largest <= LARGE_DOCUMENT_BYTES and is_cheap)
-        request = command.request
-        return await self._database.finish_steps(
-            compute_statements(plans, found, transaction),
-            budget,
-            request.deadline_ns,
-            cancellation=request.cancellation,
-        )
+        steps, request = compute_statements(plans, found, len(self._transaction.writes)), self._request
+        return await self._database.finish_steps(steps, budget, request.deadline_ns, cancellation=request.cancellation)
 
-    async def _find_by_keys(
-        self, transaction: OpenTransaction, command: MongoCommand, collection: str, plans: Sequence[UpdatePlan]
-    ) -> FoundDocuments | None:
+    async def _find_by_keys(self, plans: Sequence[UpdatePlan]) -> FoundDocuments | None:
         """Return the documents of statements that each name an id or a unique key, or None if a search is needed."""
+        transaction, collection = self._transaction, self._collection
         found, request, byte_count = FoundDocuments(), None, 0
         found.by_statement = matches = list[list[bytes]]()
         for plan in plans:
@@ -226,7 +161,7 @@ class TransactionWriteBuffer:
             if id is None:
                 return None
             # A read of a snapshot records nothing in its request.
-            request = request if request and transaction.snapshot else command.build_step_request()
+            request = request if request and transaction.snapshot else self._request.subrequest()
             if (texts := await self._pending.find_by_id(transaction, request, collection, id, filter)) is None:
                 return None
             found += texts
@@ -234,38 +169,35 @@ class TransactionWriteBuffer:
             if len(plans) > 1 and (byte_count := byte_count + sum(map(len, texts))) > BATCH_BYTES_MAX:
                 raise TooLarge("what a batch of statements reads", limit=BATCH_BYTES_MAX)
             if not transaction.snapshot:
-                _record_read_indexes(transaction, request)
+                transaction.record_reached(request.report.indexes)
         return found
 
-    async def _begin_statement(self, transaction: OpenTransaction, command: MongoCommand) -> None:
+    async def _begin_statement(self) -> None:
         """Start a statement, periodically checking for conflicts. The dispatcher does the final check."""
-        transaction.check_database(command.database)
+        transaction, request = self._transaction, self._request
         if (phase := transaction.read_phase) is not None:
             transaction.read_phase = None
             try:
                 self._database.transaction_snapshots.end_phase(phase)
             except Conflict as conflict:
-                raise write_conflict_error(conflict) from None
+                raise WriteConflict(conflict.detail) from None
         if transaction.unchecked is not None and transaction.unchecked.statement_count >= STATEMENTS_PER_CONFLICT_CHECK:
-            await check_conflicts(self._database, transaction, command)
-            command.request = command.request._replace(barriers={})
+            await check_conflicts(self._database, transaction, request)
+            drop_read_barriers(request)
         if transaction.unchecked is None:
             transaction.unchecked = UncheckedAccesses()
-            if command.request.barriers is None:
-                command.request = command.request._replace(barriers={})
         transaction.unchecked.statement_count += 1
 
     def _run_parser(self, parse: Callable[[], T], asked: object) -> Awaitable[T]:
         return self._database.aside_if_large(0, parse, is_brief=not has_too_many_parts(asked, INLINE_PARSE_VALUES_MAX))
 
-    async def _search(
-        self, transaction: OpenTransaction, command: MongoCommand, collection: str, plans: Sequence[UpdatePlan]
-    ) -> FoundDocuments:
+    async def _search(self, plans: Sequence[UpdatePlan]) -> FoundDocuments:
         """Return the targets of one statement, or all matches of several, as the transaction sees them.
 
         Raises:
             TooLarge: the documents exceed the limits of a transaction, or of a shared search.
         """
+        transaction, collection = self._transaction, self._collection
         takes_all = plans[0].spec.multi or len(plans) > 1
         count_max, bytes_max = LARGE_LIMITS.write_count, LARGE_LIMITS.work_bytes
         if len(plans) > 1:
@@ -273,18 +205,18 @@ class TransactionWriteBuffer:
         body = _build_search_body(plans, min(count_max + 1, LIST_LIMIT_MAX) if takes_all else 1)
         parse = partial(requests.parse_find, body, bytes_max=min(bytes_max, LIST_BYTES_MAX), is_last_page=not takes_all)
         read = await self._run_parser(parse, body)
-        written, caller = transaction.written.get(collection), command.request.caller
+        written, caller = transaction.written.get(collection), self._request.caller
         is_unfiltered = transaction.snapshot is not None and not (caller and caller.rights.has_filters)
         # If the snapshot alone has the right matches, only their versions have to be replaced.
         if not (written and is_unfiltered and all(has_same_matches(plan, written.changed_fields) for plan in plans)):
             written = None
-            if pending := await self._pending.prepare_read(transaction, command, collection, body):
+            if pending := await self._pending.prepare_read(transaction, self._request, collection, body):
                 read = replace(read, pending=pending)
         found = FoundDocuments()
         to_latest: Callable[[Sequence[bytes]], list[bytes]] = list if written is None else written.get_updated_versions
         search = TransactionQueryState(read, None if takes_all else 1)
         while True:
-            request, work = command.build_step_request(), PreparedRead.from_request(read, answers.make_find_work)
+            request, work = self._request.subrequest(), PreparedRead.from_request(read, answers.make_find_work)
             if len(plans) > 1 and not found:
                 # This work leaves the event loop by itself if it has to test the whole disjunction.
                 shared, brief = make_shared_search(plans, read.query), replace(read.query, is_known_brief=True)
@@ -294,7 +226,7 @@ class TransactionWriteBuffer:
             except NotFound:
                 break
             except InvalidCursor:
-                raise write_conflict_error(Conflict(f"another collection has got the name {collection}")) from None
+                raise WriteConflict(f"another collection has got the name {collection}") from None
             found += to_latest(page.documents)
             if isinstance(page.documents, FoundDocuments):
                 found.by_statement = [*map(to_latest, page.documents.by_statement)]
@@ -305,236 +237,28 @@ class TransactionWriteBuffer:
                 break
             read = replace(read, query=requests.resume_query_after(read.query, page.after))
         if not transaction.snapshot:
-            _record_read_indexes(transaction, request)
+            transaction.record_reached(request.report.indexes)
         return found
 
-    async def _buffer_writes(
-        self, transaction: OpenTransaction, command: MongoCommand, collection: str, writes: Iterable[BufferedWrite]
-    ) -> _RejectedWrite | None:
+    async def _buffer_writes(self, writes: Iterable[BufferedWrite]) -> RejectedWrite | None:
         """Buffer writes up to the first one that fails, given the writes before it. Return that one, or None."""
-        count = 0
+        transaction, collection, count = self._transaction, self._collection, 0
         for chunk in _split_into_chunks(writes):
             if count:
                 await yield_to_others()
-                command.request.check_not_cancelled()
-            refused = await self._buffer_chunk(transaction, command, collection, chunk)
-            if refused is not None:
-                return refused._replace(position=count + refused.position)
+                self._request.check_not_cancelled()
+            transaction.check_open()
+            transaction.check_capacity(chunk)
+            transaction.wrote_ns = self._database.now_ns()
+            if (written := transaction.written.get(collection)) is None:
+                written = transaction.written[collection] = WriteSet(collection)
+            checks = self._checks(written, chunk)
+            rejected = await checks.run()
+            transaction.buffer_writes(written, checks.writes, checks.moves)
+            if rejected is not None:
+                return rejected._replace(position=count + rejected.position)
             count += len(chunk)
         return None
-
-    async def _buffer_chunk(
-        self, transaction: OpenTransaction, command: MongoCommand, collection: str, writes: Sequence[BufferedWrite]
-    ) -> _RejectedWrite | None:
-        transaction.check_capacity(writes)
-        transaction.has_driver = make_driver_liveness_check(self._database, self._settings, command.session)
-        written = transaction.written.get(collection)
-        if written is None:
-            written = transaction.written[collection] = WriteSet(collection)
-            transaction.keeps_order.setdefault(collection, is_ordered_by_default(command, collection))
-        changed = self._find_changed_keys(transaction, command, collection, writes)
-        moves = [EMPTY_UNIQUE_DELTA] * len(writes)
-        if changed is None or changed:
-            written.unique = written.unique or await fetch_unique_indexes(
-                self._database,
-                command,
-                collection,
-                self._find_shard_for_indexes(transaction, command, collection, writes[0]),
-            )
-            moves = await self._compute_unique_value_moves(command, written.unique, writes, changed)
-        await self._hold_documents(transaction, command, collection, writes, moves)
-        if transaction.snapshot and not transaction.is_over:
-            first = [write for write in writes if write.key not in written.documents]
-            await protect_documents(self._database, self._transactions, transaction, command, collection, first)
-        refused = None
-        if changed is None or not await self._takes_only_free_keys(transaction, command, written, writes, moves):
-            refused, moves = await self._find_rejected_write(transaction, command, written, writes, moves)
-        if refused is not None:
-            writes, moves = writes[: refused.position], moves[: refused.position]
-        await check_new_ids(transaction, command, written, writes)
-        self._transactions.buffer_writes(transaction, written, writes, moves)
-        return refused
-
-    async def _find_rejected_write(
-        self,
-        transaction: OpenTransaction,
-        command: MongoCommand,
-        written: WriteSet,
-        writes: Sequence[BufferedWrite],
-        moves: list[UniqueValueDelta],
-    ) -> tuple[_RejectedWrite | None, list[UniqueValueDelta]]:
-        """Return the first write that fails, if any, and the moves, which a new unique index may have changed."""
-        refused = await self._run_trial(transaction, command, written, writes, moves)
-        if refused is not None and isinstance(refused.error, DuplicateKey) and written.documents:
-            # The unique index may be new. In that case the trial may have omitted the earlier write that releases the
-            # value, so reload the indexes and retry.
-            unique = await fetch_unique_indexes(
-                self._database,
-                command,
-                written.collection,
-                self._find_shard(command, written.collection, writes[refused.position]),
-            )
-            await self._database.aside_if_large(0, written.set_unique_indexes, unique, is_brief=False)
-            moves = await self._compute_unique_value_moves(command, unique, writes, None)
-            refused = await self._run_trial(transaction, command, written, writes, moves)
-        if refused is not None and transaction.snapshot and isinstance(refused.error, DuplicateKey):
-            then = await self._run_trial(transaction, command, written, writes, moves, transaction.snapshot.roughly_at)
-            if then is None or then.position != refused.position:
-                raise taken_key_error(written.collection)
-        tried = len(writes) if refused is None else refused.position
-        if duplicate := await find_first_duplicate(self._database, command, written, writes[:tried], moves[:tried]):
-            await check_holder(self._database, transaction, command, written, duplicate)
-            refused = _RejectedWrite(duplicate.position, duplicate.error)
-        if refused is not None and isinstance(refused.error, DuplicateKey):
-            await check_reads_before_duplicate(transaction, command, written.collection)
-        return refused, moves
-
-    async def _takes_only_free_keys(
-        self,
-        transaction: OpenTransaction,
-        command: MongoCommand,
-        written: WriteSet,
-        writes: Sequence[BufferedWrite],
-        moves: Sequence[UniqueValueDelta],
-    ) -> bool:
-        """Return whether the new ids and new unique values are known to be unused. If not, a trial decides."""
-        inserted = {write.key: write.after for write in writes if write.before is None and write.after}
-        values = [value for move in moves for value in move.taken]
-        if not inserted and not values:
-            return True
-        if len(set(values)) < len(values) or written.find_prerequisite_writes(writes, moves):
-            return False
-        checks, known = self._database.precommit_checks, written.unique.indexes if written.unique else ()
-        request, keys = command.build_step_request(), [*map(split_unique_value, values)]
-        if transaction.record is not None and transaction.record.parts:
-            shard, *others = {self._find_shard(command, written.collection, write) for write in writes}
-            request = request._replace(shard=shard)
-            if others or not list_spanning_indexes(self._database, command, written).isdisjoint(dict(keys)):
-                return False
-        return await checks.are_keys_free(request, transaction.database, written.collection, inserted, keys, known)
-
-    def _find_changed_keys(
-        self, transaction: OpenTransaction, command: MongoCommand, collection: str, writes: Sequence[BufferedWrite]
-    ) -> set[str] | None:
-        """Return the indexed fields that the writes change, if they can only fail as duplicates. Otherwise return None.
-
-        That holds for small documents, if no schema or grant applies, and all new index keys consist of scalars.
-        """
-        caller, sizes = command.request.caller, [write.byte_count for write in writes]
-        if len(writes) > UNTRIED_WRITES_MAX or (caller and caller.rights.has_filters):
-            return None
-        if max(sizes) > LARGE_DOCUMENT_BYTES or sum(sizes) > BATCH_BYTES_MAX:
-            return None
-        request, id = command.build_step_request(), writes[0].item.id
-        if transaction.record is not None and transaction.record.parts:
-            request = request._replace(shard=self._find_shard_for_indexes(transaction, command, collection, writes[0]))
-        # Nothing has read the shard of a new document, so a follower may not know the newest index.
-        needs_leader = request.shard is not None and not all(each.before for each in writes)
-        checks = self._database.precommit_checks
-        indexes = checks.constrained_fields(request, command.database, collection, id, needs_leader=needs_leader)
-        shard_key = request.shard and self._database.shard_key_of(command.database, collection)
-        if indexes is None:
-            return None
-        _record_read_indexes(transaction, request)
-        names, all_changed = set[str]().union(*indexes), set[str]()
-        for _, _, before, after, fields in writes:
-            if len(after or b"") > self._settings.document_bytes_max:
-                return None
-            if not (changed := names if fields is None else names.intersection(fields)):
-                continue
-            new = decode_json(after) if after else {}
-            changed = _find_changed_fields(decode_json(before), new, changed) if before and after else changed
-            values = [new.get(name) for index in indexes if not changed.isdisjoint(index) for name in index]
-            if list in map(type, values) or any(map(is_object, values)) or (before and after and shard_key in changed):
-                return None
-            all_changed |= changed
-        return all_changed
-
-    def _find_shard(self, command: MongoCommand, collection: str, write: BufferedWrite) -> GroupId | None:
-        return self._database.find_shard(command.database, collection, write.key, write.before or write.after)
-
-    def _find_shard_for_indexes(
-        self, transaction: OpenTransaction, command: MongoCommand, collection: str, write: BufferedWrite
-    ) -> GroupId | None:
-        """Return the shard of a write, or one that knows the same indexes and needs no RPC."""
-        shard, checks = self._find_shard(command, collection, write), self._database.precommit_checks
-        # Without a snapshot, the statement also has to learn how far the shard is, to check the earlier reads.
-        led = transaction.snapshot and shard and checks.find_led_shard(command.database, collection, shard)
-        return led.group if led else shard
-
-    async def _hold_documents(
-        self,
-        transaction: OpenTransaction,
-        command: MongoCommand,
-        collection: str,
-        writes: Sequence[BufferedWrite],
-        moves: Sequence[UniqueValueDelta],
-    ) -> None:
-        """Hold the documents of new writes, or defer that to a later statement of the command."""
-        if (unchecked := transaction.unchecked) is None:
-            return
-        values = [value for move in moves for value in move.taken][:HELD_VALUES_MAX]
-        unheld_count = record_unheld(self._database, transaction, collection, writes, values)
-        if unchecked.statement_count == 1 or unheld_count >= CHUNK_WRITES:
-            # Take the holds before the trial, so that the trial sees what their previous holder committed.
-            await take_holds(self._database, transaction, command)
-
-    async def _compute_unique_value_moves(
-        self, command: MongoCommand, unique: UniqueIndexSet, writes: Sequence[BufferedWrite], changed: Set[str] | None
-    ) -> list[UniqueValueDelta]:
-        def compute_moves() -> list[UniqueValueDelta]:
-            return [unique.compute_delta(write.before, write.after, changed) for write in writes]
-
-        if changed is not None:
-            return compute_moves()
-        byte_count = sum([write.byte_count for write in writes]) * len(unique.indexes)
-        return await self._parser.run(compute_moves, byte_count, command.request.deadline_ns)
-
-    async def _run_trial(
-        self,
-        transaction: OpenTransaction,
-        command: MongoCommand,
-        written: WriteSet,
-        writes: Sequence[BufferedWrite],
-        moves: Sequence[UniqueValueDelta],
-        at: Snapshot = (),
-    ) -> _RejectedWrite | None:
-        """Try writes on a private copy of the current state or of a snapshot. Return the first failure, or None."""
-        collection, earlier = written.collection, written.find_prerequisite_writes(writes, moves)
-        pending = await self._pending.encode_writes(
-            earlier + [TransactionWrite(collection, each.item) for each in writes], transaction, keeps_order=False
-        )
-        request, ids = command.build_step_request(), [write.item.id for write in writes]
-        request, try_here = request._replace(at=at, needs_token=False), self._database.precommit_checks.dry_run_locally
-        try:
-            with translate_pending_write_errors(len(earlier)):
-                if at or not await try_here(request, command.database, collection, ids, pending):
-                    # In a sharded database, this queries only the shards of these documents.
-                    read = replace(requests.parse_get_many({"ids": ids, "projection": {"_id": 1}}), pending=pending)
-                    asked = PreparedRead.from_request(read, answers.make_get_many_work)
-                    if at and transaction.snapshot is not None:
-                        await transaction.snapshot.run_covered(request, collection, asked, is_rough=True)
-                    else:
-                        await self._database.run_query(request, command.database, collection, asked, max_time_ms=None)
-        except Compacted as error:
-            raise snapshot_too_old_error(error, is_in_transaction=True) from None
-        except RaftdocError as error:
-            if isinstance(error, NotFound) and error.what == "database":
-                # The database was dropped. The retried transaction will create it again.
-                raise write_conflict_error(error) from None
-            position = rejected_write_position(error)
-            if position is None:
-                raise
-            error.pointer = None
-            return _RejectedWrite(position - len(earlier), error)
-        _record_read_indexes(transaction, request)
-        return None
-
-
-class _RejectedWrite(NamedTuple):
-    position: int
-    """The position of the failed write among the writes that are being added."""
-    error: RaftdocError
 
 
 def _build_search_body(plans: Sequence[UpdatePlan], limit: int) -> dict[str, Any]:
@@ -542,21 +266,6 @@ def _build_search_body(plans: Sequence[UpdatePlan], limit: int) -> dict[str, Any
     if len(plans) > 1:
         body["filter"] = {"$or": [plan.normal_filter for plan in plans]}
     return body
-
-
-def _record_read_indexes(transaction: OpenTransaction, request: Request) -> None:
-    if transaction.unchecked is not None:
-        transaction.unchecked.reached.update(request.report.indexes)
-
-
-def _find_changed_fields(before: dict[str, Any], after: dict[str, Any], names: Iterable[str]) -> set[str]:
-    changed = set()
-    for name in names:
-        old, new = before.get(name, MISSING), after.get(name, MISSING)
-        # Python's equality does not distinguish 1 from true.
-        if old != new or type(old) is not type(new) or (type(old) in (dict, list) and dumps(old) != dumps(new)):
-            changed.add(name)
-    return changed
 
 
 def _split_into_chunks(writes: Iterable[BufferedWrite]) -> Iterator[list[BufferedWrite]]:

@@ -13,34 +13,25 @@ from typing import Any, Final, NamedTuple, TypeVar
 
 from raftdoc.access.grants import Verb
 from raftdoc.auth.permissions import grant_filter_of
-from raftdoc.database.database import Database
+from raftdoc.database.interactive.aborts import (
+    SnapshotLost,
+    WriteConflict,
+    translate_pending_write_errors,
+    translate_snapshot_errors,
+)
 from raftdoc.database.read_set import QueryReadSet, find_read_projection
 from raftdoc.database.reads.pinned_snapshots import UncertainRead
 from raftdoc.database.statements.commits import TransactionRead, TransactionWrite
 from raftdoc.database.statements.plan import ID_PATH
+from raftdoc.database.store import DocumentStore
 from raftdoc.database.transactions.transactions import encode_transaction
 from raftdoc.document import DocumentId, JsonValue, can_be_id, id_key
 from raftdoc.document.path import MISSING
 from raftdoc.document.pieces import decode_json
 from raftdoc.document.value import id_from_stored_value
-from raftdoc.errors import (
-    Compacted,
-    Conflict,
-    DefaultCollation,
-    InvalidQuery,
-    IsView,
-    NotFound,
-    QueryOverBudget,
-)
-from raftdoc.gateway.protocol.failures import snapshot_too_old_error
-from raftdoc.gateway.request.command import MongoCommand
-from raftdoc.gateway.transactions.open_transactions import (
-    OpenTransaction,
-    TransactionRegistry,
-    translate_pending_write_errors,
-    translate_snapshot_errors,
-    write_conflict_error,
-)
+from raftdoc.errors import Compacted, DefaultCollation, InvalidQuery, IsView, NotFound, QueryOverBudget
+from raftdoc.gateway.transactions.runs import enable_change_log_for_query
+from raftdoc.gateway.transactions.transaction import InteractiveTransaction
 from raftdoc.gateway.transactions.write_set import WriteSet, find_insert_positions
 from raftdoc.query.context import QueryBudget
 from raftdoc.query.filters.filter import Filter
@@ -100,26 +91,25 @@ class TransactionQueryState:
 
 
 class TransactionReader:
-    def __init__(self, database: Database, transactions: TransactionRegistry, bytes_max: int) -> None:
+    def __init__(self, database: DocumentStore, bytes_max: int) -> None:
         self._database = database
-        self._transactions = transactions
         self._snapshots = database.transaction_snapshots
-        self._bytes_max = bytes_max
+        self.bytes_max = bytes_max
 
     async def default_collation(
-        self, transaction: OpenTransaction, command: MongoCommand, collection: str
+        self, transaction: InteractiveTransaction, request: Request, collection: str
     ) -> JsonValue:
         """Return a collection's default collation, or None.
 
         A read must state its collation explicitly, because its read set depends on it.
         """
         if collection not in transaction.collations:
-            found = await self._database.collations.get_default(command.request, transaction.database, collection)
+            found = await self._database.collations.get_default(request, transaction.database, collection)
             transaction.collations[collection] = found
         return transaction.collations[collection]
 
     def find_key(
-        self, transaction: OpenTransaction, collection: str, filter: Filter, *, takes_any: bool
+        self, transaction: InteractiveTransaction, collection: str, filter: Filter, *, takes_any: bool
     ) -> DocumentId | None:
         """Return the id to pass to `find_by_id` with a cheap filter that fixes an id or a unique key, or else None.
 
@@ -134,7 +124,7 @@ class TransactionReader:
 
     async def find_by_id(
         self,
-        transaction: OpenTransaction,
+        transaction: InteractiveTransaction,
         request: Request,
         collection: str,
         id: DocumentId,
@@ -162,13 +152,18 @@ class TransactionReader:
             return None
         if got.revision is not None:
             since = request.report.oldest or request.report.indexes
-            read = self._transactions.record_revision(transaction, collection, id, got.key, got.revision, since)
+            read = transaction.record_revision(collection, id, got.key, got.revision, since)
             if phase is not None and not await self._snapshots.finish_read(phase, request, [read], transaction.reads):
                 return None
         return [] if text is None else [text]
 
     async def _get_by_id(
-        self, transaction: OpenTransaction, request: Request, collection: str, id: DocumentId, filter: Filter | None
+        self,
+        transaction: InteractiveTransaction,
+        request: Request,
+        collection: str,
+        id: DocumentId,
+        filter: Filter | None,
     ) -> VisibleDocument | None:
         if request.caller is not None and request.caller.rights.may_hide(transaction.database, collection):
             return None
@@ -178,7 +173,7 @@ class TransactionReader:
         if held is not None:
             return VisibleDocument(held.text)
         if transaction.snapshot is not None:
-            is_contended = (transaction.database, collection) in self._transactions.contended_ns
+            is_contended = (transaction.database, collection) in transaction.shared.contended_ns
             with translate_snapshot_errors(), suppress(UncertainRead):
                 get = transaction.snapshot.get
                 return VisibleDocument(await get(request, collection, id, key, filter, is_contended=is_contended))
@@ -196,7 +191,7 @@ class TransactionReader:
         return VisibleDocument(None, 0, key) if found is None else VisibleDocument(found.body, found.revision, key)
 
     def start_query(
-        self, transaction: OpenTransaction, request: Request, collection: str, work: PreparedRead[T]
+        self, transaction: InteractiveTransaction, request: Request, collection: str, work: PreparedRead[T]
     ) -> MaybeAwaitable[T] | None:
         """Fast path of `prepare_read` and `query`, if no buffered write affects the read. Otherwise return None."""
         body, written = work.value.body, transaction.written
@@ -215,7 +210,7 @@ class TransactionReader:
 
     async def query(
         self,
-        transaction: OpenTransaction,
+        transaction: InteractiveTransaction,
         request: Request,
         collection: str,
         search: TransactionQueryState,
@@ -248,7 +243,7 @@ class TransactionReader:
 
     async def _query_and_record(
         self,
-        transaction: OpenTransaction,
+        transaction: InteractiveTransaction,
         request: Request,
         collection: str,
         search: TransactionQueryState,
@@ -275,32 +270,32 @@ class TransactionReader:
             search.reads = []
             raise
         except Compacted as error:
-            raise snapshot_too_old_error(error, is_in_transaction=True) from None
+            raise SnapshotLost(error.detail) from None
         except DefaultCollation:
-            raise write_conflict_error(Conflict(f"another collection has got the name {collection}")) from None
+            raise WriteConflict(f"another collection has got the name {collection}") from None
         finally:
             reads = derive_read_set(collection, search.read.body) if search.reads is None else search.reads
             for number, (name, filter) in enumerate(reads):
                 projection = None if number else search.projection
-                recorded.append(self._transactions.record_read(transaction, name, filter, request, projection))
+                recorded.append(transaction.record_read(name, filter, request, projection))
 
     async def prepare_read(
-        self, transaction: OpenTransaction, command: MongoCommand, collection: str, body: Mapping[str, Any]
+        self, transaction: InteractiveTransaction, request: Request, collection: str, body: Mapping[str, Any]
     ) -> bytes | None:
         """Prepare for a validated read request, and return the encoded writes for its `pending` field.
 
         Return None if no buffered write can affect the read.
         """
         is_outdated = transaction.read_phase is not None and transaction.read_phase.is_outdated
-        if transaction.before_query is not None and not is_outdated:
-            await transaction.before_query(command, collection)
+        if transaction.needs_change_log and transaction.snapshot is None and not is_outdated:
+            await enable_change_log_for_query(self._database, transaction, request, collection)
         if transaction.writes and uses_synonyms(body.get("pipeline")):
             return await self.encode_writes(transaction.writes, transaction)
         writes: list[TransactionWrite] = []
         # If a collection is also joined, the join's entry comes last and wins, so all its documents are included.
         for name, filter in dict(derive_read_set(collection, body)).items() if transaction.written else ():
             written = transaction.written.get(name)
-            if written and (keys := await self._find_relevant_keys(written, filter, command.request.deadline_ns)):
+            if written and (keys := await self._find_relevant_keys(written, filter, request.deadline_ns)):
                 writes += await self._database.aside_if_large(
                     0, written.build_final_writes, keys, is_brief=len(keys) <= INLINE_ENCODE_DOCUMENTS_MAX
                 )
@@ -313,17 +308,17 @@ class TransactionReader:
         return await self.encode_writes(writes, transaction)
 
     async def prepare_page(
-        self, transaction: OpenTransaction, command: MongoCommand, collection: str, search: TransactionQueryState
+        self, transaction: InteractiveTransaction, request: Request, collection: str, search: TransactionQueryState
     ) -> bytes | None:
         """Return the `pending` field for the next page of a cursor, which includes the writes since its first page."""
         if len(transaction.writes) == search.write_count:
             return search.read.pending
         # Safety: the limit may now end the query after the last document that the read set covers.
         search.reads = search.limit = None
-        return await self.prepare_read(transaction, command, collection, search.read.body)
+        return await self.prepare_read(transaction, request, collection, search.read.body)
 
     async def encode_writes(
-        self, writes: list[TransactionWrite], transaction: OpenTransaction, *, keeps_order: bool = True
+        self, writes: list[TransactionWrite], transaction: InteractiveTransaction, *, keeps_order: bool = True
     ) -> bytes:
         """Encode pending writes. With `keeps_order`, a read sees the documents in their insertion order."""
         # Take the write sets now, because the transaction drops them if it expires during the encoding.
@@ -333,7 +328,7 @@ class TransactionReader:
         def encode() -> bytes:
             positions = [*find_insert_positions(written, writes)] if written else []
             order = DraftOrder(ordered, positions, times_ms).encode() if written or times_ms else None
-            return encode_transaction([], writes, bytes_max=self._bytes_max, answer=order)
+            return encode_transaction([], writes, bytes_max=self.bytes_max, answer=order)
 
         return await self._database.aside_if_large(0, encode, is_brief=len(writes) <= INLINE_ENCODE_DOCUMENTS_MAX)
 

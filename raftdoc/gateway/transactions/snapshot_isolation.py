@@ -16,7 +16,7 @@ If such transactions have each read only one shard, the snapshot is *narrow*: it
 read's shard alone. A read of another shard has to move it to a snapshot of all shards. The shard has
 usually changed by then, if only for other tenants, so that move also repeats the queries and compares their results.
 
-The reads are never checked at the commit. For the writes, see `first_committer`.
+The reads are never checked at the commit. For the writes, see `write_conflicts`.
 """
 
 from __future__ import annotations
@@ -26,7 +26,6 @@ from contextlib import suppress
 from hashlib import blake2b
 from typing import Any, Final, NamedTuple, TypeVar
 
-from raftdoc.database.database import Database
 from raftdoc.database.reads.pinned_snapshots import (
     IS_PINNED,
     REFRESH_NS_MAX,
@@ -35,7 +34,7 @@ from raftdoc.database.reads.pinned_snapshots import (
     ShardNotCovered,
     UncertainRead,
 )
-from raftdoc.database.store import get_document_or_none
+from raftdoc.database.store import DocumentStore, get_document_or_none
 from raftdoc.database.transaction_snapshots import Snapshot
 from raftdoc.document import DocumentId, id_key
 from raftdoc.errors import TRANSIENT_ERRORS, Compacted, Moved, RaftdocError, Resharded, suppress_missing
@@ -131,7 +130,7 @@ class _Query(NamedTuple):
 class TransactionSnapshot:
     """The snapshot of one transaction. Its reads raise Compacted if it is lost, or cannot serve them."""
 
-    def __init__(self, database: Database, name: str, first_collection: str, *, is_fixed: bool) -> None:
+    def __init__(self, database: DocumentStore, name: str, first_collection: str, *, is_fixed: bool) -> None:
         """A snapshot that `is_fixed` does not move to avoid conflicts."""
         self._database = database
         self._name = name

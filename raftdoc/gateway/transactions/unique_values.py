@@ -3,14 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Sequence, Set
-from contextlib import suppress
 from typing import Final, NamedTuple
 
-from raftdoc.database.database import Database
 from raftdoc.document.pieces import decode_json
-from raftdoc.errors import DuplicateKey, NotFound, NotIndexable
-from raftdoc.gateway.request.command import MongoCommand
-from raftdoc.ids import GroupId
+from raftdoc.errors import DuplicateKey, NotIndexable
 from raftdoc.query.indexes.definition import IndexDefinition
 from raftdoc.query.indexes.entries import KeyMaker
 from raftdoc.query.indexes.work import IndexingBudget
@@ -71,16 +67,3 @@ def _extract_values(text: bytes | None, makers: Sequence[tuple[bytes, KeyMaker]]
     document, work = decode_json(text), IndexingBudget(len(text))
     # The leading zero byte distinguishes these values from id keys, which never begin with one.
     return {b"\0%b\0%b" % (name, key) for name, maker in makers for key in maker.build_entries(document, work).entries}
-
-
-async def fetch_unique_indexes(
-    database: Database, command: MongoCommand, collection: str, shard: GroupId | None
-) -> UniqueIndexSet:
-    """Fetch the unique indexes of a collection that are ready or being built."""
-    request, indexes = command.build_step_request(), []
-    # Every shard knows all indexes, so query only the one that the write depends on anyway.
-    request = request._replace(shard=shard or database.primary_shard_of(command.database))
-    with suppress(NotFound):
-        statuses = await database.list_indexes_with_hidden(request, command.database, collection)
-        indexes = [each.info.definition for each in statuses]
-    return UniqueIndexSet([index for index in indexes if index.rejects_duplicates and index.state != "failed"])

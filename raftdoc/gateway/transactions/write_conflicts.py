@@ -2,27 +2,37 @@
 
 The commit would detect the conflict too. But by then an object mapper may have marked its objects as saved, and would
 omit their writes when the transaction is retried.
+
+Under snapshot isolation, the first committer wins: a transaction may write a document only if it is unchanged since the
+snapshot. The write compares the stored document with the snapshot's version, and the commit checks that the revision is
+still the one that the write saw. That holds whether or not the other writer is a transaction.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Iterable, Sequence
 from functools import partial
 from typing import Final
 
-from raftdoc.database.database import Database
+from raftdoc.database.interactive.aborts import WriteConflict
+from raftdoc.database.reads.pinned_snapshots import try_get_plain_state
+from raftdoc.database.statements.commits import TransactionCheck
+from raftdoc.database.store import DocumentStore, get_document_or_none
+from raftdoc.database.transaction_snapshots import Snapshot
 from raftdoc.database.waits.turns import TURN_DOCUMENTS_MAX
 from raftdoc.database.waits.writers import find_home
-from raftdoc.errors import Conflict, NotFound
-from raftdoc.gateway.request.command import ConnectionSession, MongoCommand
-from raftdoc.gateway.settings import GatewaySettings
-from raftdoc.gateway.transactions.open_transactions import (
-    OpenTransaction,
+from raftdoc.errors import Moved, NotFound, Resharded
+from raftdoc.gateway.transactions.transaction import (
+    InteractiveTransaction,
+    drop_read_barriers,
     no_such_transaction_error,
-    write_conflict_error,
 )
 from raftdoc.gateway.transactions.write_set import BufferedWrite
-from raftdoc.limits import NS_PER_S
+from raftdoc.routing.directory import database_machine
+from raftdoc.routing.fan_out import fan_out
+from raftdoc.routing.requests import Request
+from raftdoc.statemachine.outcome import StoredDocument
+from raftdoc.statemachine.transactions.checks import revision_check
 
 RECHECKED_READ_COUNT: Final = 16
 """A write rechecks its own reads, and this many of the transaction's first and last reads.
@@ -31,31 +41,13 @@ Rechecking all reads would take quadratic time.
 """
 RECHECKED_FILTER_BYTES_MAX: Final = 4096
 """A longer filter is checked only at the commit, because each write would have to parse it again."""
-SECONDARY_HOLD_NS: Final = 2 * NS_PER_S
-"""How long a transaction's holds last after a write, unless this node stays the replica set's primary."""
-
-
-def make_driver_liveness_check(
-    database: Database, settings: GatewaySettings, connection: ConnectionSession
-) -> Callable[[], bool]:
-    """Return a function that reports whether this write's driver may still continue its transaction here.
-
-    After a failover, a replica set driver sends everything to the new primary, even the abort, and leaves its old
-    connection open. A secondary cannot distinguish such a driver from one that is connected directly to it.
-    """
-    _, term = database.catalog_leader()
-    until_ns = database.now_ns() + SECONDARY_HOLD_NS
-
-    def is_driver_alive() -> bool:
-        is_chosen = not settings.mongo_replica_set or database.catalog_leader() == (database.node, term)
-        return not connection.is_gone and (is_chosen or database.now_ns() < until_ns)
-
-    return is_driver_alive
+CONCURRENT_READS_MAX: Final = 64
+"""How many documents are read concurrently. Each can be large, and may come from another node."""
 
 
 def record_unheld(
-    database: Database,
-    transaction: OpenTransaction,
+    database: DocumentStore,
+    transaction: InteractiveTransaction,
     collection: str,
     writes: Sequence[BufferedWrite],
     values: Iterable[bytes],
@@ -78,19 +70,19 @@ def record_unheld(
     return sum(map(len, unheld.values()))
 
 
-async def take_holds(database: Database, transaction: OpenTransaction, command: MongoCommand) -> None:
+async def take_holds(database: DocumentStore, transaction: InteractiveTransaction, request: Request) -> None:
     """Hold the ids and unique values that a transaction has just written, so that other writers wait for it.
 
     Raises:
-        CommandRefused: an older writer holds or awaits one of them, or a younger one keeps it for too long.
+        WriteConflict: an older writer holds or awaits one of them, or a younger one keeps it for too long.
     """
     unchecked, waits = transaction.unchecked, database.waits
     if unchecked is None or not unchecked.unheld:
         return
     documents, unchecked.unheld = unchecked.unheld, {}
-    if command.request.slot.continues_transaction:
+    if request.slot.continues_transaction:
         # This may wait for another transaction, whose next statement needs a slot in the same lane.
-        waits.free_slot(command.request)
+        waits.free_slot(request)
     if transaction.writer is None:
         if transaction.is_over:
             raise no_such_transaction_error(transaction.key)
@@ -102,22 +94,80 @@ async def take_holds(database: Database, transaction: OpenTransaction, command: 
             lambda: transaction.is_writing,
         )
         transaction.on_stop.append(partial(waits.release, transaction.writer))
-    if not await waits.take(transaction.writer, documents, command.request.deadline_ns):
+    if not await waits.take(transaction.writer, documents, request.deadline_ns):
         transaction.rejected_keys = [each for own in documents.values() for each in own][:TURN_DOCUMENTS_MAX]
         collection = transaction.rejected_keys[0][0]
         detail = f"another transaction or write is changing the same document or unique value in {collection}"
-        raise write_conflict_error(Conflict(detail))
-    # Drop the cached read barriers, so that the next read sees what the previous holder has committed.
-    command.request = command.request._replace(barriers={})
+        raise WriteConflict(detail)
+    # The next read has to see what the previous holder has committed.
+    drop_read_barriers(request)
 
 
-async def check_conflicts(database: Database, transaction: OpenTransaction, command: MongoCommand) -> None:
+async def protect_documents(
+    database: DocumentStore,
+    transaction: InteractiveTransaction,
+    request: Request,
+    collection: str,
+    writes: Sequence[BufferedWrite],
+) -> None:
+    """Check that documents are unchanged since the snapshot, now and at the commit.
+
+    `writes` has the transaction's first write to each of them.
+
+    Raises:
+        WriteConflict: another client has changed or deleted one of the documents since the snapshot.
+    """
+
+    async def check_write(write: BufferedWrite) -> None:
+        step, id, key = request.subrequest(), write.item.id, write.key
+        if is_keyed:
+            # The document's own shard key saves the lookup of its id. That shard reports `moved` if it is gone.
+            step = step._replace(shard=database.find_shard(transaction.database, collection, key, write.before))
+        try:
+            stored = await get_document_or_none(database, step, transaction.database, collection, id)
+        except (Moved, Resharded):
+            stored = None
+        except NotFound as error:
+            raise WriteConflict(error.detail) from None
+        compare(write, stored if transaction.is_read_from_own_database(step) else None, step.report.indexes)
+
+    def compare(write: BufferedWrite, stored: StoredDocument | None, read_at: Snapshot) -> None:
+        id, key = write.item.id, write.key
+        if stored is None or stored.body != write.before:
+            transaction.failed_checks = [TransactionCheck(collection, id, revision_check(key, 0))]
+            raise WriteConflict(f"another client has written the same document in {collection} since the snapshot")
+        transaction.record_revision(collection, id, key, stored.revision, read_at)
+        transaction.record_reached(read_at)
+
+    documents, snapshot = {(collection, write.key) for write in writes}, transaction.snapshot
+    assert snapshot is not None, transaction.key
+    snapshot.record_writes(documents)
+    is_keyed = snapshot.is_sharded and database.shard_key_of(transaction.database, collection) is not None
+    changes = [write for write in writes if write.before is not None]
+    state = try_get_plain_state(snapshot.at, [collection]) if 0 < len(changes) <= CONCURRENT_READS_MAX else None
+    if state is not None:
+        is_named = database.primary_shard_of(transaction.database) == state.replica.group
+        if not (is_named and state.replica.can_serve_lease_read(database.now_ns())):
+            # This read brings the local replica up to date. If it does not, the commit finds the conflict.
+            await check_write(changes.pop())
+            state = try_get_plain_state(snapshot.at, [collection])
+    if state is not None:
+        machine = database_machine(state.replica)
+        read_at = ((state.replica.group, machine.applied_index),)
+        for write in changes:
+            compare(write, machine.get(collection, write.key), read_at)
+        return
+    for start in range(0, len(changes), CONCURRENT_READS_MAX):
+        await fan_out(map(check_write, changes[start : start + CONCURRENT_READS_MAX]))
+
+
+async def check_conflicts(database: DocumentStore, transaction: InteractiveTransaction, request: Request) -> None:
     """Check the newest writes for conflicts, and recheck reads against the groups that served the command.
 
     Raises:
-        CommandRefused: there is a conflict.
+        WriteConflict: there is a conflict.
     """
-    await take_holds(database, transaction, command)
+    await take_holds(database, transaction, request)
     unchecked, reads = transaction.unchecked, transaction.reads
     if unchecked is None:
         return
@@ -134,10 +184,10 @@ async def check_conflicts(database: Database, transaction: OpenTransaction, comm
     short = [read for read in watched.values() if len(read.check.check[1] or b"") <= RECHECKED_FILTER_BYTES_MAX]
     try:
         is_outdated = await database.precommit_checks.is_any_outdated(
-            command.build_step_request(), transaction.database, short, unchecked.reached, transaction.passed
+            request.subrequest(), transaction.database, short, unchecked.reached, transaction.passed
         )
     except NotFound as error:
-        raise write_conflict_error(error) from None
+        raise WriteConflict(error.detail) from None
     if is_outdated:
-        raise write_conflict_error(Conflict("documents that the transaction has read may have changed since"))
+        raise WriteConflict("documents that the transaction has read may have changed since")
     transaction.passed.update(unchecked.reached)

@@ -20,8 +20,7 @@ from raftdoc.gateway.request.databases import write_creating_collection
 from raftdoc.gateway.request.new_ids import IdGenerator, create_id_generator, derive_object_id
 from raftdoc.gateway.request.retries import build_keyed_request_async, should_fail_command
 from raftdoc.gateway.settings import GatewaySettings
-from raftdoc.gateway.transactions.held_writes import TransactionWriteBuffer
-from raftdoc.gateway.transactions.open_transactions import TransactionRegistry
+from raftdoc.gateway.transactions.open_transactions import TransactionRegistry, begin_write
 from raftdoc.gateway.writes.empty_timestamps import fill_empty_timestamps_in_json, may_have_empty_timestamp
 from raftdoc.gateway.writes.sharded_chunks import find_duplicate_chunks
 from raftdoc.limits import KIB
@@ -47,7 +46,7 @@ class InsertRunner:
         self._bytes_max = settings.document_bytes_max
         self._parser = parser
         self._transactions = transactions
-        self._held = TransactionWriteBuffer(database, settings, parser, transactions)
+        self._begin_write = partial(begin_write, database, settings, parser)
 
     async def run(
         self, command: MongoCommand, collection: str, documents: Sequence[Any], *, is_ordered: bool, first: int = 0
@@ -100,7 +99,7 @@ class InsertRunner:
             items = await self._parser.run(fill, len(sent), command.request.deadline_ns)
         transaction = self._transactions.get_for_running_command(command)
         if transaction is not None:
-            refused = await self._held.buffer_inserts(transaction, command, collection, items)
+            refused = await self._begin_write(transaction, command, collection).buffer_inserts(items)
         else:
             request = await build_keyed_request_async(self._parser, command, sent, first)
             create = self._insert_one if len(items) == 1 else partial(self._insert_many, command, is_ordered=is_ordered)

@@ -42,8 +42,7 @@ from raftdoc.gateway.request.retries import (
     should_fail_command,
 )
 from raftdoc.gateway.settings import GatewaySettings
-from raftdoc.gateway.transactions.held_writes import TransactionWriteBuffer
-from raftdoc.gateway.transactions.open_transactions import TransactionRegistry
+from raftdoc.gateway.transactions.open_transactions import TransactionRegistry, begin_write
 from raftdoc.limits import NS_PER_MS, QUERY_PARSED_AT_ONCE_BYTES_MAX
 from raftdoc.node.parser import InputParser
 from raftdoc.node.tenants import yield_to_others
@@ -109,7 +108,7 @@ class StatementRunner:
         self._settings = settings
         self._parser = parser
         self._transactions = transactions
-        self._held = TransactionWriteBuffer(database, settings, parser, transactions)
+        self._begin_write = partial(begin_write, database, settings, parser)
         self._hints = HintResolver(database)
 
     async def run(
@@ -313,7 +312,7 @@ class StatementRunner:
     ) -> FilterUpdateResult:
         transaction = self._transactions.get_for_running_command(command)
         if transaction is not None:
-            return await self._held.buffer_change(transaction, command, collection, wanted)
+            return await self._begin_write(transaction, command, collection).buffer_change(wanted)
         is_upsert, end_ns = wanted.upsert or any(each.upsert for each in wanted.following), request.deadline_ns
         is_unknown = False
         while True:

@@ -1,0 +1,181 @@
+"""Begins a run of a transaction: waits for its turn, binds it to its database, and takes its snapshot.
+
+A driver does not mark a rerun. So a session's next transaction is taken for one if it begins soon after a conflict. It
+keeps the age of the first run, and its first command waits for the documents that the lost run competed for
+(`database.waits.turns`). A wrong guess only costs that wait, and a lease on these documents.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from contextlib import suppress
+from functools import partial
+from typing import Final
+
+from raftdoc.auth.permissions import can_see
+from raftdoc.database.interactive.aborts import SnapshotLost, TransactionAborted, WriteConflict
+from raftdoc.database.statements.commits import TransactionCheck, TransactionRead, TransactionWrite
+from raftdoc.database.store import DocumentStore
+from raftdoc.database.transaction_snapshots import Snapshot
+from raftdoc.database.waits.turns import TURN_DOCUMENTS_MAX, extend_turn, select_documents
+from raftdoc.database.waits.writers import build_session_ticket
+from raftdoc.errors import InvalidRequest, NotFound, RaftdocError, TransactionConflict
+from raftdoc.gateway.transactions.snapshot_isolation import TransactionSnapshot
+from raftdoc.gateway.transactions.transaction import InteractiveTransaction, LostRuns, drop_read_barriers
+from raftdoc.ids import CATALOG_GROUP, GroupId, Index
+from raftdoc.limits import DATABASES_MAX, DOCUMENT_BYTES_MAX, NS_PER_MS, NS_PER_S, VALIDATION_KEEP_MS
+from raftdoc.routing.requests import Request
+from raftdoc.statemachine.documents.update_steps import StepKind
+from raftdoc.statemachine.transactions.checks import unchanged_check
+
+RERUN_WITHIN_NS: Final = 5 * NS_PER_S
+"""A transaction that begins later than this after a conflict is a new one. Drivers back off for at most 0.5 s."""
+CHANGE_LOG_RECHECK_MS: Final = VALIDATION_KEEP_MS // 5
+"""How long a node assumes that a database's change log is still enabled, without checking again."""
+
+
+async def take_turn(database: DocumentStore, transaction: InteractiveTransaction, request: Request) -> None:
+    """Give a new transaction its age. If it is a rerun, wait for its turn."""
+    lost = transaction.lost
+    if lost is not None and transaction.started_ns - lost.ended_ns > RERUN_WITHIN_NS:
+        lost = transaction.lost = None
+    if transaction.age:
+        return
+    transaction.age = (lost and lost.age) or (database.wall_ms(), transaction.started_ns)
+    if lost is None:
+        return
+    ticket = build_session_ticket(transaction.session, transaction.number)
+    writer = database.turns.create_writer(transaction.database, ticket, transaction.age, lost.turn_ns)
+    try:
+        is_granted = await database.turns.take_for_driver(writer, request, lost.documents)
+    finally:
+        transaction.on_stop.append(partial(database.waits.release, writer))
+        if transaction.is_over:
+            transaction.stop_writing()
+    lost.granted_ns = database.now_ns() if lost.outdated_count and is_granted else 0
+
+
+async def bind_database(
+    database: DocumentStore, transaction: InteractiveTransaction, request: Request, collection: str
+) -> dict[GroupId, object] | None:
+    """Bind a new transaction to the database that has its name. Return the `Request.barriers` for its first command.
+
+    Raises:
+        NotFound: the database does not exist.
+        WriteConflict: the database has just been dropped or renamed.
+    """
+    name, step = transaction.database, request.subrequest()._replace(barriers={})
+    barriers, record = None, database.record_of(name)
+    if (record and record.parts) or await database.precommit_checks.is_unsharded_and_local(step, name):
+        # The command's reads reuse the read barrier that confirmed the database name.
+        barriers = step.barriers
+        # Enable the change log only before the first query. It makes every write to the database more expensive, and
+        # reads by id do not need it.
+        transaction.needs_change_log = True
+    elif not _is_change_log_enabled(database, transaction):
+        await _enable_change_log(database, transaction, request, collection)
+    transaction.record = transaction.record or database.record_of(name)
+    if transaction.record is None:
+        raise WriteConflict(NotFound("database", name).detail)
+    return barriers
+
+
+async def take_snapshot(
+    database: DocumentStore,
+    transaction: InteractiveTransaction,
+    request: Request,
+    collection: str,
+    *,
+    is_fixed: bool,
+    at: Snapshot | None,
+) -> None:
+    """Put a new transaction under snapshot isolation, `at` an earlier snapshot or at one of the present.
+
+    Raises:
+        NotFound: the database has just been dropped or renamed.
+    """
+    snapshot = TransactionSnapshot(database, transaction.database, collection, is_fixed=is_fixed)
+    transaction.check_open()
+    transaction.snapshot, transaction.read_phase = snapshot, None
+    if not can_see(request, transaction.database):
+        # A caller without access can get here, because a bulkWrite's privileges are checked later.
+        return
+    may_pin, exactness = not transaction.has_lost_snapshot, transaction.shared.exactness
+    if at is not None:
+        snapshot.fix_at(at)
+    elif snapshot.is_sharded and may_pin and exactness.expects_one_shard(snapshot.kind):
+        snapshot.narrow()
+    else:
+        wants_exact = exactness.needs_exact(snapshot.kind, transaction.started_ns)
+        await snapshot.take(request.subrequest(), may_pin=may_pin, wants_exact=wants_exact)
+
+
+async def enable_change_log_for_query(
+    database: DocumentStore, transaction: InteractiveTransaction, request: Request, collection: str
+) -> None:
+    if not _is_change_log_enabled(database, transaction):
+        # If the database does not exist, the query itself will detect that.
+        with suppress(NotFound):
+            await _enable_change_log(database, transaction, request, collection)
+        # The query has to read a state in which the change log is enabled.
+        drop_read_barriers(request)
+
+
+def _is_change_log_enabled(database: DocumentStore, transaction: InteractiveTransaction) -> bool:
+    primary = database.primary_shard_of(transaction.database)
+    followed, until_ns = transaction.shared.change_logs.get(transaction.database, (None, 0))
+    return primary is not None and primary == followed and until_ns > database.now_ns()
+
+
+async def _enable_change_log(
+    database: DocumentStore, transaction: InteractiveTransaction, request: Request, collection: str
+) -> None:
+    """Enable the change log of a database. The commit uses it to validate the transaction's queries.
+
+    The first commit check would enable the log by itself, but that check would fail. So send a dummy check now.
+    """
+    name, known = transaction.database, transaction.shared.change_logs
+    long_ago, until_ns = ((CATALOG_GROUP, Index(0)),), database.now_ns() + CHANGE_LOG_RECHECK_MS * NS_PER_MS
+    dummy = TransactionCheck(collection, None, unchanged_check(None, long_ago))
+    try:
+        with suppress(TransactionConflict):
+            await database.commit_transaction(request.subrequest(), name, [dummy], (), bytes_max=DOCUMENT_BYTES_MAX)
+    except InvalidRequest:
+        # A check cannot refer to a view, so retry with the view's source collection.
+        source, _ = await database.views.expand_views(request, name, collection, [], None)
+        if source == collection:
+            raise
+        await _enable_change_log(database, transaction, request, source)
+    if len(known) >= DATABASES_MAX:
+        # The entries of dropped databases would otherwise stay forever.
+        known.clear()
+    known[name] = database.primary_shard_of(name), until_ns
+
+
+def record_failure(
+    database: DocumentStore,
+    transaction: InteractiveTransaction,
+    error: RaftdocError,
+    reads: Sequence[TransactionRead],
+    writes: Sequence[TransactionWrite],
+) -> None:
+    """Record what the rerun of an aborted transaction has to wait for. The abort has cleared its reads and writes."""
+    transaction.will_rerun = error.retryable or isinstance(error, TransactionAborted)
+    transaction.has_lost_snapshot |= isinstance(error, SnapshotLost)
+    if not isinstance(error, WriteConflict):
+        return
+    lost = transaction.lost = transaction.lost or LostRuns(transaction.age)
+    checks, rejected = [read.check for read in reads], transaction.rejected_keys
+    lost.outdated_count += not rejected
+    if rejected:
+        # No read is known to be outdated, so delay only the writers that the rerun would delay anyway.
+        found = [(name, item.step[1]) for name, item in writes if item.step[0] != StepKind.INSERT]
+    else:
+        found = select_documents(transaction.failed_checks, checks, writes, has_lost_before=lost.outdated_count > 1)
+    # A run that was aborted early has not reached all documents of the earlier runs.
+    lost.documents = [*dict.fromkeys([*rejected, *found, *lost.documents])][:TURN_DOCUMENTS_MAX]
+    if lost.documents:
+        database.turns.statistics.record("conflicts", transaction.database, *lost.documents[0])
+    if lost.granted_ns:
+        lost.turn_ns = extend_turn(lost.turn_ns, database.now_ns() - lost.granted_ns)
+    lost.ended_ns = database.now_ns()

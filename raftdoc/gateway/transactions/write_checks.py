@@ -1,0 +1,311 @@
+"""Checks the writes of a transaction before they are buffered.
+
+The commit would reject an invalid write anyway, but clients expect a duplicate key or a schema violation from the
+statement that causes it. So writes that may be rejected get a trial run on a private copy of the state.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence, Set
+from contextlib import suppress
+from dataclasses import replace
+from typing import Any, Final, NamedTuple
+
+from orjson import dumps
+
+from raftdoc.database.interactive.aborts import (
+    SnapshotLost,
+    WriteConflict,
+    translate_pending_write_errors,
+    translate_snapshot_errors,
+)
+from raftdoc.database.reads.queries import rejected_write_position
+from raftdoc.database.statements.commits import TransactionWrite
+from raftdoc.database.store import DocumentStore
+from raftdoc.document import check_id
+from raftdoc.document.key import decode_key
+from raftdoc.document.path import MISSING, is_object
+from raftdoc.document.pieces import decode_json
+from raftdoc.errors import Compacted, DuplicateKey, NotFound, RaftdocError
+from raftdoc.gateway.transactions.pending import TransactionReader
+from raftdoc.gateway.transactions.snapshot_isolation import TransactionSnapshot
+from raftdoc.gateway.transactions.transaction import InteractiveTransaction
+from raftdoc.gateway.transactions.unique_values import EMPTY_UNIQUE_DELTA, UniqueIndexSet, split_unique_value
+from raftdoc.gateway.transactions.write_conflicts import protect_documents, record_unheld, take_holds
+from raftdoc.gateway.transactions.write_set import BufferedWrite, WriteSet
+from raftdoc.ids import GroupId
+from raftdoc.node.parser import InputParser
+from raftdoc.query.plans.inline_cost import LARGE_DOCUMENT_BYTES
+from raftdoc.query.reads.answers import make_get_many_work
+from raftdoc.query.reads.prepared import PreparedRead
+from raftdoc.query.reads.requests import parse_get_many
+from raftdoc.routing.requests import Request
+
+UNTRIED_WRITES_MAX: Final = 64
+"""More writes than this always get a trial, which can leave the event loop while it looks up their keys."""
+UNTRIED_BYTES_MAX: Final = 8 * LARGE_DOCUMENT_BYTES
+"""The same for the size of their documents. Comparing this much on the event loop takes about 1 ms."""
+UNHELD_MAX: Final = 500
+"""The later statements of a command take their holds together, once they lack this many."""
+HELD_VALUES_MAX: Final = 4096
+"""The maximum number of unique values per chunk that a transaction holds.
+
+Arrays can produce far more values. Conflicts on those are left to the commit.
+"""
+
+
+class RejectedWrite(NamedTuple):
+    position: int
+    """The position of the failed write among the writes that are being added."""
+    error: RaftdocError
+
+
+class WriteChecks:
+    """The checks of one chunk of writes, which has at most one write of any document."""
+
+    def __init__(
+        self,
+        database: DocumentStore,
+        parser: InputParser,
+        pending: TransactionReader,
+        transaction: InteractiveTransaction,
+        request: Request,
+        written: WriteSet,
+        writes: Sequence[BufferedWrite],
+    ) -> None:
+        self._database, self._parser, self._pending = database, parser, pending
+        self._transaction, self._request, self._written = transaction, request, written
+        self._name, self._collection = transaction.database, written.collection
+        self._is_sharded = transaction.record is not None and bool(transaction.record.parts)
+        self.writes = writes
+        self.moves = [EMPTY_UNIQUE_DELTA] * len(writes)
+        """The unique values that each write takes and releases."""
+
+    async def run(self) -> RejectedWrite | None:
+        """Hold the documents, and return the first write that fails, if any. Only those before it stay in `writes`.
+
+        Raises:
+            TransactionAborted: a write conflicts with that of another client.
+        """
+        transaction, written = self._transaction, self._written
+        changed = self._find_changed_keys()
+        if changed is None or changed:
+            shard = self._find_shard_for_indexes() if written.unique is None else None
+            written.unique = written.unique or await self._fetch_unique_indexes(shard)
+            await self._compute_moves(written.unique, changed)
+        values = [value for move in self.moves for value in move.taken]
+        if (unchecked := transaction.unchecked) is not None:
+            count = record_unheld(self._database, transaction, self._collection, self.writes, values[:HELD_VALUES_MAX])
+            if unchecked.statement_count == 1 or count >= UNHELD_MAX:
+                # Take the holds before the trial, so that the trial sees what their previous holder committed.
+                await take_holds(self._database, transaction, self._request)
+        if transaction.snapshot and not transaction.is_over:
+            first = [write for write in self.writes if write.key not in written.documents]
+            await protect_documents(self._database, transaction, self._request, self._collection, first)
+        rejected = None
+        if changed is None or not await self._takes_only_free_keys(values):
+            rejected = await self._find_rejected_write()
+        if rejected is not None:
+            self.writes, self.moves = self.writes[: rejected.position], self.moves[: rejected.position]
+        new = [write.item.id for write in self.writes if write.before is None and write.key not in written.documents]
+        if transaction.snapshot is not None and new:
+            with translate_snapshot_errors():
+                # A valid insert may have the id of a document that was deleted since the snapshot.
+                if await transaction.snapshot.has_any(self._request, self._collection, new):
+                    raise self._taken_key_error()
+        return rejected
+
+    def _find_changed_keys(self) -> set[str] | None:
+        """Return the indexed fields that the writes change, if they can only fail as duplicates. Otherwise return None.
+
+        That holds for small documents, if no schema or grant applies, and all new index keys consist of scalars.
+        """
+        writes, caller = self.writes, self._request.caller
+        if len(writes) > UNTRIED_WRITES_MAX or (caller and caller.rights.has_filters):
+            return None
+        sizes = [write.byte_count for write in writes]
+        if max(sizes) > LARGE_DOCUMENT_BYTES or sum(sizes) > UNTRIED_BYTES_MAX:
+            return None
+        step, checks = self._request.subrequest(), self._database.precommit_checks
+        step = step._replace(shard=self._find_shard_for_indexes()) if self._is_sharded else step
+        # Nothing has read the shard of a new document, so a follower may not know the newest index.
+        needs_leader = step.shard is not None and not all(each.before for each in writes)
+        id = writes[0].item.id
+        indexes = checks.constrained_fields(step, self._name, self._collection, id, needs_leader=needs_leader)
+        shard_key = step.shard and self._database.shard_key_of(self._name, self._collection)
+        if indexes is None:
+            return None
+        self._transaction.record_reached(step.report.indexes)
+        names, all_changed = set[str]().union(*indexes), set[str]()
+        for _, _, before, after, fields in writes:
+            if len(after or b"") > self._pending.bytes_max:
+                return None
+            if not (changed := names if fields is None else names.intersection(fields)):
+                continue
+            new = decode_json(after) if after else {}
+            changed = _find_changed_fields(decode_json(before), new, changed) if before and after else changed
+            values = [new.get(name) for index in indexes if not changed.isdisjoint(index) for name in index]
+            if list in map(type, values) or any(map(is_object, values)) or (before and after and shard_key in changed):
+                return None
+            all_changed |= changed
+        return all_changed
+
+    def _find_shard(self, write: BufferedWrite) -> GroupId | None:
+        return self._database.find_shard(self._name, self._collection, write.key, write.before or write.after)
+
+    def _find_shard_for_indexes(self) -> GroupId | None:
+        """Return the shard of the first write, or one that knows the same indexes and needs no RPC."""
+        shard, checks = self._find_shard(self.writes[0]), self._database.precommit_checks
+        # Without a snapshot, the statement also has to learn how far the shard is, to check the earlier reads.
+        led = self._transaction.snapshot and shard and checks.find_led_shard(self._name, self._collection, shard)
+        return led.group if led else shard
+
+    async def _fetch_unique_indexes(self, shard: GroupId | None) -> UniqueIndexSet:
+        """Fetch the unique indexes that are ready or being built."""
+        step, indexes = self._request.subrequest(), []
+        # Every shard knows all indexes, so query only the one that the write depends on anyway.
+        step = step._replace(shard=shard or self._database.primary_shard_of(self._name))
+        with suppress(NotFound):
+            statuses = await self._database.list_indexes_with_hidden(step, self._name, self._collection)
+            indexes = [each.info.definition for each in statuses]
+        return UniqueIndexSet([index for index in indexes if index.rejects_duplicates and index.state != "failed"])
+
+    async def _compute_moves(self, unique: UniqueIndexSet, changed: Set[str] | None) -> None:
+        def compute() -> None:
+            self.moves = [unique.compute_delta(write.before, write.after, changed) for write in self.writes]
+
+        if changed is not None:
+            compute()
+        else:
+            byte_count = sum([write.byte_count for write in self.writes]) * len(unique.indexes)
+            await self._parser.run(compute, byte_count, self._request.deadline_ns)
+
+    async def _takes_only_free_keys(self, values: Sequence[bytes]) -> bool:
+        """Return whether the new ids and new unique values are known to be unused. If not, a trial decides."""
+        written, checks = self._written, self._database.precommit_checks
+        inserted = {write.key: write.after for write in self.writes if write.before is None and write.after}
+        if not inserted and not values:
+            return True
+        if len(set(values)) < len(values) or written.find_prerequisite_writes(self.writes, self.moves):
+            return False
+        step, keys = self._request.subrequest(), [*map(split_unique_value, values)]
+        if self._is_sharded:
+            shard, *others = {*map(self._find_shard, self.writes)}
+            step = step._replace(shard=shard)
+            if others or not self._list_spanning_indexes().isdisjoint(dict(keys)):
+                return False
+        known = written.unique.indexes if written.unique else ()
+        return await checks.are_keys_free(step, self._name, self._collection, inserted, keys, known)
+
+    def _list_spanning_indexes(self) -> set[str]:
+        """Return the unique indexes in which documents of different shards can be duplicates."""
+        # Documents that are equal in an index on the shard key share a shard, unless a collation makes them equal.
+        shard_key = self._database.shard_key_of(self._name, self._collection)
+        indexes = self._written.unique.indexes.values() if self._written.unique else ()
+        return {index.name for index in indexes if index.collation is not None or shard_key not in dict(index.fields)}
+
+    async def _find_rejected_write(self) -> RejectedWrite | None:
+        written, snapshot = self._written, self._transaction.snapshot
+        rejected = await self._run_trial()
+        if rejected is not None and isinstance(rejected.error, DuplicateKey) and written.documents:
+            # The unique index may be new. In that case the trial may have omitted the earlier write that releases the
+            # value, so reload the indexes and retry.
+            unique = await self._fetch_unique_indexes(self._find_shard(self.writes[rejected.position]))
+            await self._database.aside_if_large(0, written.set_unique_indexes, unique, is_brief=False)
+            await self._compute_moves(unique, None)
+            rejected = await self._run_trial()
+        if rejected is not None and snapshot and isinstance(rejected.error, DuplicateKey):
+            then = await self._run_trial(snapshot if snapshot.roughly_at else None)
+            if then is None or then.position != rejected.position:
+                raise self._taken_key_error()
+        tried_count = len(self.writes) if rejected is None else rejected.position
+        rejected = await self._find_duplicate_in_other_shards(tried_count) or rejected
+        if rejected is not None and snapshot and isinstance(rejected.error, DuplicateKey):
+            # Without an exact snapshot, the duplicate was found in a later state. It may then follow from an outdated
+            # read, such as that of an upsert or of a counter, and no driver reruns a transaction after a duplicate.
+            with translate_snapshot_errors():
+                is_confirmed = await snapshot.confirm_reads(self._request.subrequest())
+            if not is_confirmed:
+                # The rerun gets an exact snapshot, so that it reports a true duplicate however often its reads change.
+                self._transaction.has_lost_snapshot = True
+                raise self._taken_key_error()
+        return rejected
+
+    async def _run_trial(self, snapshot: TransactionSnapshot | None = None) -> RejectedWrite | None:
+        """Try the writes on a private copy of the current state or of a snapshot. Return the first failure, or None."""
+        database, collection = self._database, self._collection
+        earlier = self._written.find_prerequisite_writes(self.writes, self.moves)
+        writes = earlier + [TransactionWrite(collection, each.item) for each in self.writes]
+        pending = await self._pending.encode_writes(writes, self._transaction, keeps_order=False)
+        step, ids = self._request.subrequest(), [write.item.id for write in self.writes]
+        step, try_here = step._replace(at=(), needs_token=False), database.precommit_checks.dry_run_locally
+        try:
+            with translate_pending_write_errors(len(earlier)):
+                if snapshot or not await try_here(step, self._name, collection, ids, pending):
+                    # In a sharded database, this queries only the shards of these documents.
+                    read = replace(parse_get_many({"ids": ids, "projection": {"_id": 1}}), pending=pending)
+                    work = PreparedRead.from_request(read, make_get_many_work)
+                    if snapshot:
+                        await snapshot.run_covered(step, collection, work, is_rough=True)
+                    else:
+                        await database.run_query(step, self._name, collection, work, max_time_ms=None)
+        except Compacted as error:
+            raise SnapshotLost(error.detail) from None
+        except RaftdocError as error:
+            if isinstance(error, NotFound) and error.what == "database":
+                # The database was dropped. The retried transaction will create it again.
+                raise WriteConflict(error.detail) from None
+            position = rejected_write_position(error)
+            if position is None:
+                raise
+            error.pointer = None
+            return RejectedWrite(position - len(earlier), error)
+        self._transaction.record_reached(step.report.indexes)
+        return None
+
+    async def _find_duplicate_in_other_shards(self, count: int) -> RejectedWrite | None:
+        """Return the first of `count` writes that duplicates a unique value in a shard that its trial has not seen."""
+        written, spanning = self._written, self._list_spanning_indexes()
+        moves = self.moves[:count]
+        taken = [[each for each in move.taken if split_unique_value(each)[0] in spanning] for move in moves]
+        if written.unique is None or not (values := [value for own in taken for value in own]):
+            return None
+        checks, keys = self._database.precommit_checks, [*map(split_unique_value, values)]
+        found = await checks.find_key_holders(self._request, self._name, self._collection, keys)
+        if found is None:
+            return None
+        stored = dict(zip(values, found, strict=True))
+        holders = {value: written.find_unique_value_owner(value, holder) for value, holder in stored.items()}
+        for position, (write, move, own) in enumerate(zip(self.writes, moves, taken, strict=False)):
+            holders |= {value: None for value in move.given_up if holders.get(value) == write.key}
+            for value in own:
+                if (holder := holders[value]) is not None and holder != write.key:
+                    assert write.after is not None, write.key
+                    if holder == stored[value]:
+                        await self._check_holder(written.unique, holder, value)
+                    return RejectedWrite(position, written.unique.build_duplicate_error(value, write.after))
+                holders[value] = write.key
+        return None
+
+    async def _check_holder(self, unique: UniqueIndexSet, key: bytes, value: bytes) -> None:
+        """Raise a write conflict if a stored document, even a hidden one, has taken a value since the snapshot."""
+        if (snapshot := self._transaction.snapshot) is not None:
+            own, id = self._database.build_internal_request(self._request), check_id(decode_key(key)[0])
+            with translate_snapshot_errors():
+                then = await snapshot.peek(own, self._collection, id)
+            if value not in unique.compute_delta(None, then).taken:
+                raise self._taken_key_error()
+
+    def _taken_key_error(self) -> WriteConflict:
+        what = f"the same id or unique value in {self._collection}"
+        return WriteConflict(f"another client has written {what} since the snapshot")
+
+
+def _find_changed_fields(before: dict[str, Any], after: dict[str, Any], names: Iterable[str]) -> set[str]:
+    changed = set()
+    for name in names:
+        old, new = before.get(name, MISSING), after.get(name, MISSING)
+        # Python's equality does not distinguish 1 from true.
+        if old != new or type(old) is not type(new) or (type(old) in (dict, list) and dumps(old) != dumps(new)):
+            changed.add(name)
+    return changed
