@@ -19,7 +19,7 @@ The modules, from the top layer down. A command passes through them in this orde
     change_streams  change streams
     topology        describes the cluster's nodes to drivers
     reads           cursors
-    transactions    interactive transactions
+    transactions    the open transactions, by session
     request         the command object, hints and retryable writes
     options         parses and translates command options
     protocol        messages and error codes

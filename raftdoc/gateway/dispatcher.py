@@ -15,6 +15,8 @@ from raftdoc.auth.audit import AuditLog
 from raftdoc.auth.permissions import can_see
 from raftdoc.database.database import Database
 from raftdoc.database.interactive.aborts import WriteConflict
+from raftdoc.database.interactive.runs import bind_database, record_failure, take_snapshot, take_turn
+from raftdoc.database.interactive.write_conflicts import check_conflicts
 from raftdoc.errors import (
     AccessDenied,
     Cancelled,
@@ -86,8 +88,6 @@ from raftdoc.gateway.request.retries import check_retry_key
 from raftdoc.gateway.settings import GatewaySettings
 from raftdoc.gateway.topology.sharded_cluster import SYSTEM_DATABASES, EmulatedShardedCluster
 from raftdoc.gateway.transactions.open_transactions import OpenTransaction, TransactionRegistry
-from raftdoc.gateway.transactions.runs import bind_database, record_failure, take_snapshot, take_turn
-from raftdoc.gateway.transactions.write_conflicts import check_conflicts
 from raftdoc.gateway.writes.inserts import InsertRunner
 from raftdoc.limits import COLLECTION_NAME_BYTES_MAX, NS_PER_S
 from raftdoc.node.parser import InputParser

@@ -97,7 +97,7 @@ async def test_cursors(monkeypatch: pytest.MonkeyPatch, limit: str) -> None:
 
 @pytest.mark.parametrize(
     "limit",
-    ["gateway.transactions.open_transactions.TRANSACTIONS_MAX", "gateway.transactions.transaction.HELD_BYTES_MAX"],
+    ["gateway.transactions.open_transactions.TRANSACTIONS_MAX", "database.interactive.transaction.HELD_BYTES_MAX"],
 )
 async def test_transactions(monkeypatch: pytest.MonkeyPatch, limit: str) -> None:
     monkeypatch.setattr(f"raftdoc.{limit}", LIMIT)

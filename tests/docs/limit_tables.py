@@ -5,12 +5,12 @@ from __future__ import annotations
 from raftdoc import limits
 from raftdoc.access.grants import GRANTS_MAX
 from raftdoc.auth.signatures import KEYS_MAX
+from raftdoc.database.interactive.transaction import HELD_BYTES_MAX as TRANSACTION_BYTES_MAX
+from raftdoc.database.interactive.transaction import LIFETIME_PER_STEP_MS, LIFETIME_S_MAX
 from raftdoc.gateway.reads.cursors import CURSORS_MAX, IDLE_S_MAX
 from raftdoc.gateway.reads.cursors import HELD_BYTES_MAX as CURSOR_BYTES_MAX
 from raftdoc.gateway.request.command import WRITES_MAX as MONGO_WRITES_MAX
 from raftdoc.gateway.transactions.open_transactions import TRANSACTIONS_MAX
-from raftdoc.gateway.transactions.transaction import HELD_BYTES_MAX as TRANSACTION_BYTES_MAX
-from raftdoc.gateway.transactions.transaction import LIFETIME_PER_STEP_MS, LIFETIME_S_MAX
 from raftdoc.query.context import DOCUMENT_STEPS_MAX, REQUEST_STEPS_MAX
 from raftdoc.query.expressions.arrays import ARRAY_LENGTH_MAX
 from raftdoc.query.expressions.date_text import FORMAT_LENGTH_MAX

@@ -249,7 +249,7 @@ async def test_a_cursors_budget_is_released_when_its_transaction_ends(
         cursors.close_idle()
         assert cursors.count == 1
         if end == "time":
-            monkeypatch.setattr("raftdoc.gateway.transactions.transaction.LIFETIME_S_MAX", -1)
+            monkeypatch.setattr("raftdoc.database.interactive.transaction.LIFETIME_S_MAX", -1)
             gateway._dispatcher.transactions.evict_expired()
         elif end == "error":
             with pytest.raises(OperationFailure):

@@ -14,11 +14,11 @@ import pytest_asyncio
 from pymongo.errors import DuplicateKeyError
 from pymongo.read_concern import ReadConcern
 
+from raftdoc.database.interactive import snapshot_isolation
 from raftdoc.database.reads import pinned_snapshots
 from raftdoc.database.transactions.coordinator import TwoPhaseCoordinator
 from raftdoc.database.waits.leader import WaitTables
 from raftdoc.gateway.settings import GatewaySettings
-from raftdoc.gateway.transactions import snapshot_isolation
 from raftdoc.limits import NS_PER_S
 from raftdoc.node.proposals import ProposalQueue
 from raftdoc.node.replica import Replica

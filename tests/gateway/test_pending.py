@@ -10,7 +10,7 @@ import pytest
 from pymongo import UpdateOne
 from pymongo.errors import DuplicateKeyError, OperationFailure
 
-from raftdoc.gateway.transactions import held_writes, write_set
+from raftdoc.database.interactive import held_writes, write_set
 from raftdoc.query.filters.filter import Filter
 from raftdoc.statemachine.commands.ops import decode
 from raftdoc.statemachine.draft import Draft

@@ -220,7 +220,7 @@ async def test_a_driver_searches_with_synonyms_n_grams_and_facets(orders):
 @pytest.mark.parametrize("options", [{}, pytest.param({"parts": 3}, marks=pytest.mark.extended)])
 @pytest.mark.usefixtures("serializable")
 async def test_synonyms_belong_to_a_transaction_with_wide_read_sets(world, orders, monkeypatch, options):
-    monkeypatch.setattr("raftdoc.gateway.transactions.transaction.NARROW_READ_SET_BYTES_MAX", 0)
+    monkeypatch.setattr("raftdoc.database.interactive.transaction.NARROW_READ_SET_BYTES_MAX", 0)
     await world.database("n1").create_database(world.request(), "shop", options)
     words, sofa = orders.database["words"], {"$search": {"text": {"query": "sofa", "path": "t", "synonyms": "s"}}}
     await orders.insert_many([{"_id": 1, "t": "couch"}, {"_id": 2, "t": "settee"}])

@@ -18,10 +18,10 @@ from pymongo.errors import DuplicateKeyError, OperationFailure, PyMongoError
 from raftdoc.access.grants import parse_grants
 from raftdoc.client.client import AsyncClient
 from raftdoc.client.errors import InvalidRequest, InvalidUse
+from raftdoc.database.interactive import write_checks
 from raftdoc.database.reads import earlier_states, pinned_snapshots
 from raftdoc.database.shards.queries import ShardedQueries
 from raftdoc.gateway.settings import GatewaySettings
-from raftdoc.gateway.transactions import write_checks
 from raftdoc.simulation.checkers.list_append import check_snapshot_isolation
 from raftdoc.simulation.history import Operation
 from raftdoc.statemachine import draft

@@ -17,13 +17,13 @@ from pymongo import AsyncMongoClient, DeleteOne, InsertOne, UpdateOne
 from pymongo.errors import BulkWriteError, ClientBulkWriteException, DuplicateKeyError, OperationFailure
 
 from raftdoc.access.grants import Grant, Verb, parse_grants
+from raftdoc.database.interactive import transaction as transaction_state
+from raftdoc.database.interactive import write_conflicts
 from raftdoc.errors import DeadlineExceeded, DiskFull, KeyReused, OutcomeUnknown, OverBudget, RaftdocError
 from raftdoc.gateway.commands.commits import CommitCommands
 from raftdoc.gateway.server import GatewayServer
 from raftdoc.gateway.settings import GatewaySettings
 from raftdoc.gateway.transactions import open_transactions as transactions
-from raftdoc.gateway.transactions import transaction as transaction_state
-from raftdoc.gateway.transactions import write_conflicts
 from raftdoc.limits import MIB, NS_PER_MS, REQUEST_TIMEOUT_MS
 from raftdoc.node.parser import InputParser
 from raftdoc.statemachine.commands.ops import decode

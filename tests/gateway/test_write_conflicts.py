@@ -13,6 +13,8 @@ import pytest_asyncio
 from pymongo import AsyncMongoClient
 
 from raftdoc.access.grants import parse_grants
+from raftdoc.database.interactive import write_checks
+from raftdoc.database.interactive.transaction import InteractiveTransaction
 from raftdoc.database.waits import leader
 from raftdoc.database.waits.writers import find_home
 from raftdoc.document import id_key
@@ -20,8 +22,6 @@ from raftdoc.errors import OutcomeUnknown
 from raftdoc.gateway.commands.commits import CommitCommands
 from raftdoc.gateway.server import GatewayServer
 from raftdoc.gateway.settings import GatewaySettings
-from raftdoc.gateway.transactions import write_checks
-from raftdoc.gateway.transactions.transaction import InteractiveTransaction
 from raftdoc.telemetry.metrics import Registry
 from tests.database.world import InProcessCluster
 from tests.support.long import long_case

@@ -28,7 +28,7 @@ BUGS = (
         "incompatible orders",
         InjectedBug(
             "a write to a document that has changed since the snapshot",
-            "raftdoc.gateway.transactions.write_conflicts",
+            "raftdoc.database.interactive.write_conflicts",
             " or stored.body != write.before",
             "",
             level="nodes",
@@ -39,7 +39,7 @@ BUGS = (
         "G-single",
         InjectedBug(
             "a read by id that sees the present",
-            "raftdoc.gateway.transactions.snapshot_isolation",
+            "raftdoc.database.interactive.snapshot_isolation",
             "await self._read(request, self.at, name, id), 0",
             "getattr(await self._get_present(request, collection, id), 'body', None), 0",
             level="nodes",

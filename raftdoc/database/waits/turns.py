@@ -1,6 +1,6 @@
 """Turns: a transaction that has lost a conflict holds its documents before it runs again, and keeps its age.
 
-A driver's rerun takes its turn at its first command (`gateway.transactions.runs`). An HTTP client gets its conflict
+A driver's rerun takes its turn at its first command (`database.interactive.runs`). An HTTP client gets its conflict
 only once it has the turn, and sends the ticket with its next commit. That commit may reach any node, so the leader of
 the primary shard takes the holds for it, and remembers its age and its lease.
 

@@ -10,6 +10,12 @@ from raftdoc.access.grants import Verb
 from raftdoc.auth.permissions import can_see
 from raftdoc.database.database import Database
 from raftdoc.database.interactive.aborts import NoSuchTransaction, TransactionAborted, WriteConflict
+from raftdoc.database.interactive.transaction import (
+    LIFETIME_PER_STEP_MS,
+    LIFETIME_S_MAX,
+    STATEMENT_TIMES_MAX,
+    no_such_transaction_error,
+)
 from raftdoc.database.statements.commits import TransactionCheck, TransactionWrite
 from raftdoc.database.waits.turns import TURN_DOCUMENTS_MAX
 from raftdoc.database.waits.writers import build_session_ticket
@@ -35,12 +41,6 @@ from raftdoc.gateway.request.databases import ensure_ordered_collection, is_orde
 from raftdoc.gateway.request.retries import RETENTION_MS, encode_session, next_idempotency_key
 from raftdoc.gateway.settings import GatewaySettings
 from raftdoc.gateway.transactions.open_transactions import OpenTransaction, TransactionRegistry
-from raftdoc.gateway.transactions.transaction import (
-    LIFETIME_PER_STEP_MS,
-    LIFETIME_S_MAX,
-    STATEMENT_TIMES_MAX,
-    no_such_transaction_error,
-)
 from raftdoc.limits import NS_PER_MS
 from raftdoc.routing.fan_out import fan_out
 from raftdoc.routing.fast_path import maybe_await

@@ -14,6 +14,7 @@ from bson.int64 import Int64
 from raftdoc.access.grants import Verb
 from raftdoc.auth.permissions import follows_files
 from raftdoc.database.database import Database
+from raftdoc.database.interactive.pending import TransactionQueryState, TransactionReader
 from raftdoc.database.store import KeyLookup
 from raftdoc.document import DocumentId, JsonValue, encode_json
 from raftdoc.errors import Compacted, IsView, NotFound
@@ -69,7 +70,6 @@ from raftdoc.gateway.request.databases import write_creating_database
 from raftdoc.gateway.request.hints import HintResolver, effective_sort, reject_natural_sort
 from raftdoc.gateway.settings import GatewaySettings
 from raftdoc.gateway.transactions.open_transactions import OpenTransaction, TransactionRegistry
-from raftdoc.gateway.transactions.pending import TransactionQueryState, TransactionReader
 from raftdoc.gateway.writes.outputs import OutputStageRunner
 from raftdoc.limits import LIST_LIMIT_MAX, QUERY_PARSED_AT_ONCE_BYTES_MAX
 from raftdoc.node.parser import InputParser

@@ -14,6 +14,7 @@ from bson.datetime_ms import DatetimeMS
 from raftdoc.access.grants import Verb
 from raftdoc.auth.permissions import can_read_all
 from raftdoc.database.database import Database
+from raftdoc.database.interactive.transaction import LIFETIME_S_MAX
 from raftdoc.errors.mongo_codes import INVALID_OPTIONS, TYPE_MISMATCH
 from raftdoc.gateway.commands.logins import MECHANISMS
 from raftdoc.gateway.options.field_types import wrong_value_error
@@ -29,7 +30,6 @@ from raftdoc.gateway.request.command import (
     parse_integer,
 )
 from raftdoc.gateway.settings import GatewaySettings
-from raftdoc.gateway.transactions.transaction import LIFETIME_S_MAX
 from raftdoc.limits import MIB
 from raftdoc.platform.current import system
 from raftdoc.telemetry.log import get_log_buffers, is_debug_enabled, set_level

@@ -14,14 +14,14 @@ from itertools import islice
 from typing import Final, TypeAlias
 
 from raftdoc.database.database import Database
+from raftdoc.database.interactive.held_writes import StatementBuffer
+from raftdoc.database.interactive.transaction import InteractiveTransaction, SharedState, no_such_transaction_error
 from raftdoc.errors import OverBudget
 from raftdoc.gateway.protocol.failures import ILLEGAL_OPERATION, CommandRefused
 from raftdoc.gateway.protocol.framing import Body
 from raftdoc.gateway.request.command import CommandHandler, MongoCommand
 from raftdoc.gateway.request.databases import is_ordered_by_default
 from raftdoc.gateway.settings import GatewaySettings
-from raftdoc.gateway.transactions.held_writes import StatementBuffer
-from raftdoc.gateway.transactions.transaction import InteractiveTransaction, SharedState, no_such_transaction_error
 from raftdoc.limits import NS_PER_S
 from raftdoc.node.parser import InputParser
 from raftdoc.primitives.shared_budget import SharedBudget

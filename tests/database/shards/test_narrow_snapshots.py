@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 from bson import Int64
 
-from raftdoc.gateway.transactions.snapshot_isolation import NARROW_STREAK_MIN
+from raftdoc.database.interactive.snapshot_isolation import NARROW_STREAK_MIN
 from tests.database.shards.costs import SHARD_COUNTS, Cost, MeteredDatabase, metered_database
 
 KEYED = {"shard_key": "tenant"}

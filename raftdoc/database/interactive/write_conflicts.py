@@ -15,6 +15,12 @@ from functools import partial
 from typing import Final
 
 from raftdoc.database.interactive.aborts import WriteConflict
+from raftdoc.database.interactive.transaction import (
+    InteractiveTransaction,
+    drop_read_barriers,
+    no_such_transaction_error,
+)
+from raftdoc.database.interactive.write_set import BufferedWrite
 from raftdoc.database.reads.pinned_snapshots import try_get_plain_state
 from raftdoc.database.statements.commits import TransactionCheck
 from raftdoc.database.store import DocumentStore, get_document_or_none
@@ -22,12 +28,6 @@ from raftdoc.database.transaction_snapshots import Snapshot
 from raftdoc.database.waits.turns import TURN_DOCUMENTS_MAX
 from raftdoc.database.waits.writers import find_home
 from raftdoc.errors import Moved, NotFound, Resharded
-from raftdoc.gateway.transactions.transaction import (
-    InteractiveTransaction,
-    drop_read_barriers,
-    no_such_transaction_error,
-)
-from raftdoc.gateway.transactions.write_set import BufferedWrite
 from raftdoc.routing.directory import database_machine
 from raftdoc.routing.fan_out import fan_out
 from raftdoc.routing.requests import Request

@@ -12,13 +12,7 @@ from typing import Any, Final, TypeVar
 
 from raftdoc.database.chunk_access import READ_AND_WRITE
 from raftdoc.database.interactive.aborts import WriteConflict
-from raftdoc.database.statements.items import BulkItem
-from raftdoc.database.statements.plan import UpdatePlan, UpdateSpec
-from raftdoc.database.statements.results import FilterUpdateResult
-from raftdoc.database.store import DocumentStore
-from raftdoc.database.updates.updates import restrict_spec_to_rights
-from raftdoc.errors import AccessDenied, Conflict, InvalidCursor, InvalidRequest, NotFound, RaftdocError, TooLarge
-from raftdoc.gateway.transactions.changes import (
+from raftdoc.database.interactive.changes import (
     BufferedStatement,
     FoundDocuments,
     build_plans,
@@ -27,11 +21,17 @@ from raftdoc.gateway.transactions.changes import (
     make_shared_search,
     may_store_time,
 )
-from raftdoc.gateway.transactions.pending import TransactionQueryState, TransactionReader
-from raftdoc.gateway.transactions.transaction import InteractiveTransaction, UncheckedAccesses, drop_read_barriers
-from raftdoc.gateway.transactions.write_checks import RejectedWrite, WriteChecks
-from raftdoc.gateway.transactions.write_conflicts import check_conflicts
-from raftdoc.gateway.transactions.write_set import BufferedWrite, WriteSet
+from raftdoc.database.interactive.pending import TransactionQueryState, TransactionReader
+from raftdoc.database.interactive.transaction import InteractiveTransaction, UncheckedAccesses, drop_read_barriers
+from raftdoc.database.interactive.write_checks import RejectedWrite, WriteChecks
+from raftdoc.database.interactive.write_conflicts import check_conflicts
+from raftdoc.database.interactive.write_set import BufferedWrite, WriteSet
+from raftdoc.database.statements.items import BulkItem
+from raftdoc.database.statements.plan import UpdatePlan, UpdateSpec
+from raftdoc.database.statements.results import FilterUpdateResult
+from raftdoc.database.store import DocumentStore
+from raftdoc.database.updates.updates import restrict_spec_to_rights
+from raftdoc.errors import AccessDenied, Conflict, InvalidCursor, InvalidRequest, NotFound, RaftdocError, TooLarge
 from raftdoc.levels import Feature
 from raftdoc.limits import LIST_BYTES_MAX, LIST_LIMIT_MAX, MIB
 from raftdoc.node.parser import InputParser

@@ -14,11 +14,11 @@ from collections.abc import Collection, Generator, Iterable, Iterator, Mapping, 
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
+from raftdoc.database.interactive.unique_values import UniqueIndexSet, UniqueValueDelta
 from raftdoc.database.statements.commits import TransactionWrite
 from raftdoc.database.statements.items import BulkItem
 from raftdoc.document import DocumentId
 from raftdoc.document.pieces import decode_json
-from raftdoc.gateway.transactions.unique_values import UniqueIndexSet, UniqueValueDelta
 from raftdoc.query.plans.inline_cost import LARGE_DOCUMENT_BYTES
 from raftdoc.read_sets.equalities import keys_at_path
 from raftdoc.statemachine.documents import update_steps

@@ -8,15 +8,15 @@ from typing import Any, Final
 
 from raftdoc.access.caller import Caller, has_kept_rights
 from raftdoc.database.interactive.aborts import NoSuchTransaction, TransactionFailed, WriteConflict
+from raftdoc.database.interactive.snapshot_isolation import ExactnessForecasts, TransactionSnapshot
+from raftdoc.database.interactive.unique_values import UniqueValueDelta
+from raftdoc.database.interactive.write_set import BufferedWrite, WriteSet
 from raftdoc.database.statements.commits import TransactionCheck, TransactionRead, TransactionWrite
 from raftdoc.database.transaction_snapshots import ReadPhase, Snapshot
 from raftdoc.database.waits.leader import LEASE_NS
 from raftdoc.database.waits.writers import Writer
 from raftdoc.document import DocumentId, JsonValue, encode_json
 from raftdoc.errors import OverBudget, TooLarge
-from raftdoc.gateway.transactions.snapshot_isolation import ExactnessForecasts, TransactionSnapshot
-from raftdoc.gateway.transactions.unique_values import UniqueValueDelta
-from raftdoc.gateway.transactions.write_set import BufferedWrite, WriteSet
 from raftdoc.ids import CATALOG_GROUP, GroupId, Index
 from raftdoc.limits import ATOMIC_BATCH_BYTES_MAX, MIB, NS_PER_MS, NS_PER_S
 from raftdoc.node.wait_table import Age, DocumentKey

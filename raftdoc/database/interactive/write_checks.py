@@ -19,6 +19,12 @@ from raftdoc.database.interactive.aborts import (
     translate_pending_write_errors,
     translate_snapshot_errors,
 )
+from raftdoc.database.interactive.pending import TransactionReader
+from raftdoc.database.interactive.snapshot_isolation import TransactionSnapshot
+from raftdoc.database.interactive.transaction import InteractiveTransaction
+from raftdoc.database.interactive.unique_values import EMPTY_UNIQUE_DELTA, UniqueIndexSet, split_unique_value
+from raftdoc.database.interactive.write_conflicts import protect_documents, record_unheld, take_holds
+from raftdoc.database.interactive.write_set import BufferedWrite, WriteSet
 from raftdoc.database.reads.queries import rejected_write_position
 from raftdoc.database.statements.commits import TransactionWrite
 from raftdoc.database.store import DocumentStore
@@ -27,12 +33,6 @@ from raftdoc.document.key import decode_key
 from raftdoc.document.path import MISSING, is_object
 from raftdoc.document.pieces import decode_json
 from raftdoc.errors import Compacted, DuplicateKey, NotFound, RaftdocError
-from raftdoc.gateway.transactions.pending import TransactionReader
-from raftdoc.gateway.transactions.snapshot_isolation import TransactionSnapshot
-from raftdoc.gateway.transactions.transaction import InteractiveTransaction
-from raftdoc.gateway.transactions.unique_values import EMPTY_UNIQUE_DELTA, UniqueIndexSet, split_unique_value
-from raftdoc.gateway.transactions.write_conflicts import protect_documents, record_unheld, take_holds
-from raftdoc.gateway.transactions.write_set import BufferedWrite, WriteSet
 from raftdoc.ids import GroupId
 from raftdoc.node.parser import InputParser
 from raftdoc.query.plans.inline_cost import LARGE_DOCUMENT_BYTES

@@ -14,14 +14,14 @@ from typing import Final
 
 from raftdoc.auth.permissions import can_see
 from raftdoc.database.interactive.aborts import SnapshotLost, TransactionAborted, WriteConflict
+from raftdoc.database.interactive.snapshot_isolation import TransactionSnapshot
+from raftdoc.database.interactive.transaction import InteractiveTransaction, LostRuns, drop_read_barriers
 from raftdoc.database.statements.commits import TransactionCheck, TransactionRead, TransactionWrite
 from raftdoc.database.store import DocumentStore
 from raftdoc.database.transaction_snapshots import Snapshot
 from raftdoc.database.waits.turns import TURN_DOCUMENTS_MAX, extend_turn, select_documents
 from raftdoc.database.waits.writers import build_session_ticket
 from raftdoc.errors import InvalidRequest, NotFound, RaftdocError, TransactionConflict
-from raftdoc.gateway.transactions.snapshot_isolation import TransactionSnapshot
-from raftdoc.gateway.transactions.transaction import InteractiveTransaction, LostRuns, drop_read_barriers
 from raftdoc.ids import CATALOG_GROUP, GroupId, Index
 from raftdoc.limits import DATABASES_MAX, DOCUMENT_BYTES_MAX, NS_PER_MS, NS_PER_S, VALIDATION_KEEP_MS
 from raftdoc.routing.requests import Request

@@ -8,6 +8,7 @@ from dataclasses import replace
 from functools import cache
 from typing import Any, Final, NamedTuple
 
+from raftdoc.database.interactive.write_set import BufferedWrite
 from raftdoc.database.statements.batch import can_match_in_memory, find_candidates
 from raftdoc.database.statements.items import BulkItem
 from raftdoc.database.statements.plan import UpdatePlan, UpdateSpec
@@ -16,7 +17,6 @@ from raftdoc.database.statements.step import compute_statement
 from raftdoc.document.pieces import decode_json
 from raftdoc.document.tagged import timestamp_from_ms
 from raftdoc.errors import InvalidRequest, TooLarge
-from raftdoc.gateway.transactions.write_set import BufferedWrite
 from raftdoc.limits import KIB
 from raftdoc.query.context import EvaluationContext
 from raftdoc.query.plans.counters import QueryCounters

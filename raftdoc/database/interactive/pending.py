@@ -19,6 +19,9 @@ from raftdoc.database.interactive.aborts import (
     translate_pending_write_errors,
     translate_snapshot_errors,
 )
+from raftdoc.database.interactive.runs import enable_change_log_for_query
+from raftdoc.database.interactive.transaction import InteractiveTransaction
+from raftdoc.database.interactive.write_set import WriteSet, find_insert_positions
 from raftdoc.database.read_set import QueryReadSet, find_read_projection
 from raftdoc.database.reads.pinned_snapshots import UncertainRead
 from raftdoc.database.statements.commits import TransactionRead, TransactionWrite
@@ -30,9 +33,6 @@ from raftdoc.document.path import MISSING
 from raftdoc.document.pieces import decode_json
 from raftdoc.document.value import id_from_stored_value
 from raftdoc.errors import Compacted, DefaultCollation, InvalidQuery, IsView, NotFound, QueryOverBudget
-from raftdoc.gateway.transactions.runs import enable_change_log_for_query
-from raftdoc.gateway.transactions.transaction import InteractiveTransaction
-from raftdoc.gateway.transactions.write_set import WriteSet, find_insert_positions
 from raftdoc.query.context import QueryBudget
 from raftdoc.query.filters.filter import Filter
 from raftdoc.query.filters.normal import normalize_filter
