@@ -22,6 +22,7 @@ from raftdoc.document import JsonValue
 from raftdoc.errors import Fatal, IsView, Resharded
 from raftdoc.ids import Index, log_index_of_revision
 from raftdoc.query.indexes.definition import IndexDefinition
+from raftdoc.query.indexes.entries import KeyMaker
 from raftdoc.query.indexes.hashed import HASHED_KIND
 from raftdoc.query.indexes.ordered import ORDERED_KIND
 from raftdoc.query.indexes.ranked import synonym_sources
@@ -464,6 +465,10 @@ class DatabaseMachine:
             NotFound: the collection does not exist, or the database is closed.
         """
         return self._state.collection(name).info()
+
+    def key_makers(self, collection: str) -> list[tuple[IndexDefinition, KeyMaker]]:
+        """Return each index of an existing collection with its maker. Only apply may use that of a partial index."""
+        return [(index.definition, index.maker) for index in self._state.collections[collection].indexes]
 
     def indexes(self, collection: str) -> tuple[IndexDefinition, ...]:
         """Return the indexes of a collection in the order of their creation, also those that are not ready.

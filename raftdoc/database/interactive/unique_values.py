@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence, Set
-from typing import Final, NamedTuple
+from collections.abc import Collection, Iterable, Sequence, Set
+from typing import Any, Final, NamedTuple, TypeAlias
 
 from raftdoc.document.pieces import decode_json
 from raftdoc.errors import DuplicateKey, NotIndexable
@@ -11,6 +11,9 @@ from raftdoc.query.indexes.definition import IndexDefinition
 from raftdoc.query.indexes.entries import KeyMaker
 from raftdoc.query.indexes.work import IndexingBudget
 from raftdoc.statemachine.indexes.maintenance import format_key
+
+Decoded: TypeAlias = dict[bytes, dict[str, Any]]
+"""Maps the JSON of documents to their values, if the caller has already decoded them."""
 
 
 class UniqueValueDelta(NamedTuple):
@@ -32,9 +35,11 @@ def split_unique_value(value: bytes) -> tuple[str, bytes]:
 class UniqueIndexSet:
     """The unique indexes of a collection."""
 
-    def __init__(self, indexes: Sequence[IndexDefinition]) -> None:
-        self._makers = [(index.name.encode(), index.create_key_maker()) for index in indexes]
-        self.indexes = {index.name: index for index in indexes}
+    def __init__(self, indexes: Iterable[tuple[IndexDefinition, KeyMaker | None]]) -> None:
+        """Keep the unique indexes that are ready or being built. Each may come with a maker that threads can share."""
+        kept = [(index, maker) for index, maker in indexes if index.rejects_duplicates and index.state != "failed"]
+        self._makers = [(index.name.encode(), maker or index.create_key_maker()) for index, maker in kept]
+        self.indexes = {index.name: index for index, _ in kept}
 
     def build_duplicate_error(self, value: bytes, text: bytes) -> DuplicateKey:
         """Return the error for a document that duplicates a value of another document."""
@@ -45,7 +50,7 @@ class UniqueIndexSet:
         return DuplicateKey(f"another document has this key of the unique index {name}", index=name, key=key)
 
     def compute_delta(
-        self, before: bytes | None, after: bytes | None, changed: Set[str] | None = None
+        self, before: bytes | None, after: bytes | None, changed: Set[str] | None = None, decoded: Decoded | None = None
     ) -> UniqueValueDelta:
         """`changed` includes the indexed top-level fields that differ, if these are known."""
         makers = self._makers
@@ -54,16 +59,18 @@ class UniqueIndexSet:
         if not makers:
             return EMPTY_UNIQUE_DELTA
         try:
-            old, new = _extract_values(before, makers), _extract_values(after, makers)
+            old, new = _extract_values(before, makers, decoded), _extract_values(after, makers, decoded)
         except NotIndexable:
             # The write's trial run reports this error.
             return EMPTY_UNIQUE_DELTA
         return EMPTY_UNIQUE_DELTA if old == new else UniqueValueDelta(sorted(new - old), old - new)
 
 
-def _extract_values(text: bytes | None, makers: Sequence[tuple[bytes, KeyMaker]]) -> set[bytes]:
+def _extract_values(
+    text: bytes | None, makers: Sequence[tuple[bytes, KeyMaker]], decoded: Decoded | None
+) -> set[bytes]:
     if text is None:
         return set()
-    document, work = decode_json(text), IndexingBudget(len(text))
+    document, work = (decoded and decoded.get(text)) or decode_json(text), IndexingBudget(len(text))
     # The leading zero byte distinguishes these values from id keys, which never begin with one.
     return {b"\0%b\0%b" % (name, key) for name, maker in makers for key in maker.build_entries(document, work).entries}

@@ -22,7 +22,7 @@ from raftdoc.database.interactive.aborts import (
 from raftdoc.database.interactive.pending import TransactionReader
 from raftdoc.database.interactive.snapshot_isolation import TransactionSnapshot
 from raftdoc.database.interactive.transaction import InteractiveTransaction
-from raftdoc.database.interactive.unique_values import EMPTY_UNIQUE_DELTA, UniqueIndexSet, split_unique_value
+from raftdoc.database.interactive.unique_values import EMPTY_UNIQUE_DELTA, Decoded, UniqueIndexSet, split_unique_value
 from raftdoc.database.interactive.write_conflicts import protect_documents, record_unheld, take_holds
 from raftdoc.database.interactive.write_set import BufferedWrite, WriteSet
 from raftdoc.database.reads.queries import rejected_write_position
@@ -39,6 +39,7 @@ from raftdoc.query.plans.inline_cost import LARGE_DOCUMENT_BYTES
 from raftdoc.query.reads.answers import make_get_many_work
 from raftdoc.query.reads.prepared import PreparedRead
 from raftdoc.query.reads.requests import parse_get_many
+from raftdoc.routing.directory import database_machine
 from raftdoc.routing.requests import Request
 
 UNTRIED_WRITES_MAX: Final = 64
@@ -77,6 +78,7 @@ class WriteChecks:
         self._transaction, self._request, self._written = transaction, request, written
         self._name, self._collection = transaction.database, written.collection
         self._is_sharded = transaction.record is not None and bool(transaction.record.parts)
+        self._decoded: Decoded = {}
         self.writes = writes
         self.moves = [EMPTY_UNIQUE_DELTA] * len(writes)
         """The unique values that each write takes and releases."""
@@ -90,8 +92,7 @@ class WriteChecks:
         transaction, written = self._transaction, self._written
         changed = self._find_changed_keys()
         if changed is None or changed:
-            shard = self._find_shard_for_indexes() if written.unique is None else None
-            written.unique = written.unique or await self._fetch_unique_indexes(shard)
+            written.unique = written.unique or await self._fetch_unique_indexes(self._find_shard_for_indexes())
             await self._compute_moves(written.unique, changed)
         values = [value for move in self.moves for value in move.taken]
         if (unchecked := transaction.unchecked) is not None:
@@ -126,28 +127,31 @@ class WriteChecks:
         sizes = [write.byte_count for write in writes]
         if max(sizes) > LARGE_DOCUMENT_BYTES or sum(sizes) > UNTRIED_BYTES_MAX:
             return None
-        step, checks = self._request.subrequest(), self._database.precommit_checks
-        step = step._replace(shard=self._find_shard_for_indexes()) if self._is_sharded else step
-        # Nothing has read the shard of a new document, so a follower may not know the newest index.
-        needs_leader = step.shard is not None and not all(each.before for each in writes)
-        id = writes[0].item.id
-        indexes = checks.constrained_fields(step, self._name, self._collection, id, needs_leader=needs_leader)
-        shard_key = step.shard and self._database.shard_key_of(self._name, self._collection)
-        if indexes is None:
+        shard = self._find_shard_for_indexes() if self._is_sharded else None
+        if (found := self._database.precommit_checks.find_constraints(self._name, self._collection, shard)) is None:
             return None
-        self._transaction.record_reached(step.report.indexes)
+        replica, indexes = found
+        # Nothing has read the shard of a new document, so a follower may not know the newest index.
+        if shard is not None and not all(each.before for each in writes) and not replica.is_leader:
+            return None
+        shard_key = shard and self._database.shard_key_of(self._name, self._collection)
+        self._transaction.record_reached(((replica.group, replica.machine.applied_index),))
         names, all_changed = set[str]().union(*indexes), set[str]()
         for _, _, before, after, fields in writes:
             if len(after or b"") > self._pending.bytes_max:
                 return None
             if not (changed := names if fields is None else names.intersection(fields)):
                 continue
-            new = decode_json(after) if after else {}
-            changed = _find_changed_fields(decode_json(before), new, changed) if before and after else changed
+            new = self._decoded.setdefault(after, decode_json(after)) if after else {}
+            if before and after:
+                changed = _find_changed_fields(self._decoded.setdefault(before, decode_json(before)), new, changed)
             values = [new.get(name) for index in indexes if not changed.isdisjoint(index) for name in index]
             if list in map(type, values) or any(map(is_object, values)) or (before and after and shard_key in changed):
                 return None
             all_changed |= changed
+        if all_changed and self._written.unique is None and replica.is_leader:
+            # A leader needs no read to know all indexes. If it has been deposed, the commit finds the duplicate.
+            self._written.unique = UniqueIndexSet(database_machine(replica).key_makers(self._collection))
         return all_changed
 
     def _find_shard(self, write: BufferedWrite) -> GroupId | None:
@@ -161,18 +165,16 @@ class WriteChecks:
         return led.group if led else shard
 
     async def _fetch_unique_indexes(self, shard: GroupId | None) -> UniqueIndexSet:
-        """Fetch the unique indexes that are ready or being built."""
-        step, indexes = self._request.subrequest(), []
+        step, statuses = self._request.subrequest(), []
         # Every shard knows all indexes, so query only the one that the write depends on anyway.
         step = step._replace(shard=shard or self._database.primary_shard_of(self._name))
         with suppress(NotFound):
             statuses = await self._database.list_indexes_with_hidden(step, self._name, self._collection)
-            indexes = [each.info.definition for each in statuses]
-        return UniqueIndexSet([index for index in indexes if index.rejects_duplicates and index.state != "failed"])
+        return UniqueIndexSet((each.info.definition, None) for each in statuses)
 
     async def _compute_moves(self, unique: UniqueIndexSet, changed: Set[str] | None) -> None:
         def compute() -> None:
-            self.moves = [unique.compute_delta(write.before, write.after, changed) for write in self.writes]
+            self.moves = [unique.compute_delta(each.before, each.after, changed, self._decoded) for each in self.writes]
 
         if changed is not None:
             compute()
@@ -188,14 +190,13 @@ class WriteChecks:
             return True
         if len(set(values)) < len(values) or written.find_prerequisite_writes(self.writes, self.moves):
             return False
-        step, keys = self._request.subrequest(), [*map(split_unique_value, values)]
+        shard, keys = None, [*map(split_unique_value, values)]
         if self._is_sharded:
             shard, *others = {*map(self._find_shard, self.writes)}
-            step = step._replace(shard=shard)
             if others or not self._list_spanning_indexes().isdisjoint(dict(keys)):
                 return False
         known = written.unique.indexes if written.unique else ()
-        return await checks.are_keys_free(step, self._name, self._collection, inserted, keys, known)
+        return await checks.are_keys_free(self._request, self._name, self._collection, shard, inserted, keys, known)
 
     def _list_spanning_indexes(self) -> set[str]:
         """Return the unique indexes in which documents of different shards can be duplicates."""

@@ -156,6 +156,8 @@ class WriteSet:
         values = [value for move in moves for value in move.taken]
         keys = [write.key for write in writes if write.key in self.documents]
         keys += [self._takers[value] for value in values if value in self._takers]
+        if not keys and self._givers.keys().isdisjoint(values):
+            return []
         if (unique := self.unique) is not None:
             # A document that is deleted to free one value has to come back if it has kept another that a write takes.
             wanted = set(values)

@@ -82,33 +82,32 @@ class PrecommitChecks:
                 return replica
         return None
 
-    def constrained_fields(
-        self, request: Request, database: str, collection: str, id: DocumentId, *, needs_leader: bool
-    ) -> list[set[str]] | None:
-        """Return `DatabaseMachine.constrained_fields` according to the local replica, or None if there is none.
+    def find_constraints(
+        self, database: str, collection: str, shard: GroupId | None
+    ) -> tuple[Replica, list[set[str]]] | None:
+        """Return the local replica of a database or shard, and its `DatabaseMachine.constrained_fields`, or None.
 
-        The result includes the shard key by which this node places documents. A change of it has to be tried.
+        The fields include the shard key by which this node places documents. A change of it has to be tried.
         """
-        replica = self._directory.database_replica(database) or self._placements.local_replica(
-            request, database, collection, id
-        )
-        if replica is None or (needs_leader and not replica.is_leader):
+        replica = self._directory.group_replica(shard) if shard else self._directory.database_replica(database)
+        if replica is None:
             return None
-        request.report.indexes = ((replica.group, replica.machine.applied_index),)
         shard_key = self._placements.shard_key(database, collection)
-        fields = database_machine(replica).constrained_fields(collection, shard_key)
-        return fields if fields is None or shard_key is None else [*fields, {shard_key}]
+        if (fields := database_machine(replica).constrained_fields(collection, shard_key)) is None:
+            return None
+        return replica, fields if shard_key is None else [*fields, {shard_key}]
 
     async def are_keys_free(
         self,
         request: Request,
         database: str,
         collection: str,
+        shard: GroupId | None,
         inserted: Mapping[bytes, bytes],
         keys: Sequence[tuple[str, bytes]],
         known: Container[str],
     ) -> bool:
-        """Return whether the request's group is known to accept new documents and (index name, value key) pairs.
+        """Return whether a database or shard is known to accept new documents and (index name, value key) pairs.
 
         The documents are given by id key. The keys are those of the `known` unique indexes, so return False if there is
         another one.
@@ -122,18 +121,18 @@ class PrecommitChecks:
         ):
             return False
         directory = self._directory
-        replica = directory.group_replica(request.shard) if request.shard else directory.database_replica(database)
+        replica = directory.group_replica(shard) if shard else directory.database_replica(database)
         if replica is None or not replica.is_leader:
-            replica = None if shard_key is None else self.find_led_shard(database, collection, request.shard)
+            replica = None if shard_key is None else self.find_led_shard(database, collection, shard)
         if replica is None:
             return False
         machine = database_machine(replica)
-        if not (machine.allows_query_fast_path(collection, distribution) if request.shard else machine.is_plain):
+        if not (machine.allows_query_fast_path(collection, distribution) if shard else machine.is_plain):
             return False
         if any(index.rejects_duplicates and index.name not in known for index in machine.indexes(collection)):
             return False
-        if request.shard is not None and request.shard != replica.group:
-            return not keys or await self._are_keys_free_in(request.shard, request, database, collection, keys)
+        if shard is not None and shard != replica.group:
+            return not keys or await self._are_keys_free_in(shard, request, database, collection, keys)
         is_id_taken = shard_key is None and any(machine.get(collection, id_key) for id_key in inserted)
         return not is_id_taken and not any(machine.find_key_holders(collection, keys))
 
