@@ -73,7 +73,7 @@ class StatementBuffer:
         collection: str,
     ) -> None:
         self._database, self._transaction, self._request, self._collection = database, transaction, request, collection
-        self._pending = TransactionReader(database, bytes_max)
+        self._pending = TransactionReader(database, bytes_max, transaction)
         self._checks = partial(WriteChecks, database, parser, self._pending, transaction, request)
 
     async def buffer_inserts(self, items: Mapping[int, BulkItem]) -> dict[int, RaftdocError]:
@@ -116,7 +116,7 @@ class StatementBuffer:
     async def _build_plans(self, wanted: UpdateSpec) -> list[UpdatePlan]:
         specs, database = [wanted, *wanted.following[: BATCH_STATEMENTS_MAX - 1]], self._database
         if wanted.uses_default_collation and (
-            default := await self._pending.default_collation(self._transaction, self._request, self._collection)
+            default := await self._pending.default_collation(self._request, self._collection)
         ):
             specs = [replace(wanted, collation=default)]
         if self._request.caller is not None:
@@ -155,14 +155,14 @@ class StatementBuffer:
                 id = spec.single_target_id
             elif plan.is_filter_cheap:
                 takes_any = not spec.multi and plan.sort is None
-                id = self._pending.find_key(transaction, collection, filter, takes_any=takes_any)
+                id = self._pending.find_key(collection, filter, takes_any=takes_any)
             else:
                 return None
             if id is None:
                 return None
             # A read of a snapshot records nothing in its request.
             request = request if request and transaction.snapshot else self._request.subrequest()
-            if (texts := await self._pending.find_by_id(transaction, request, collection, id, filter)) is None:
+            if (texts := await self._pending.find_by_id(request, collection, id, filter)) is None:
                 return None
             found += texts
             matches.append(texts)
@@ -210,7 +210,7 @@ class StatementBuffer:
         # If the snapshot alone has the right matches, only their versions have to be replaced.
         if not (written and is_unfiltered and all(has_same_matches(plan, written.changed_fields) for plan in plans)):
             written = None
-            if pending := await self._pending.prepare_read(transaction, self._request, collection, body):
+            if pending := await self._pending.prepare_read(self._request, collection, body):
                 read = replace(read, pending=pending)
         found = FoundDocuments()
         to_latest: Callable[[Sequence[bytes]], list[bytes]] = list if written is None else written.get_updated_versions
@@ -222,7 +222,7 @@ class StatementBuffer:
                 shared, brief = make_shared_search(plans, read.query), replace(read.query, is_known_brief=True)
                 work = replace(work, work=shared, query=brief)
             try:
-                page = await self._pending.query(transaction, request, collection, search, work)
+                page = await self._pending.query(request, collection, search, work)
             except NotFound:
                 break
             except InvalidCursor:

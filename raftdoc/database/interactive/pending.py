@@ -91,26 +91,26 @@ class TransactionQueryState:
 
 
 class TransactionReader:
-    def __init__(self, database: DocumentStore, bytes_max: int) -> None:
+    """Reads for one transaction. `bytes_max` limits the size of a document."""
+
+    def __init__(self, database: DocumentStore, bytes_max: int, transaction: InteractiveTransaction) -> None:
+        self._transaction = transaction
         self._database = database
         self._snapshots = database.transaction_snapshots
         self.bytes_max = bytes_max
 
-    async def default_collation(
-        self, transaction: InteractiveTransaction, request: Request, collection: str
-    ) -> JsonValue:
+    async def default_collation(self, request: Request, collection: str) -> JsonValue:
         """Return a collection's default collation, or None.
 
         A read must state its collation explicitly, because its read set depends on it.
         """
+        transaction = self._transaction
         if collection not in transaction.collations:
             found = await self._database.collations.get_default(request, transaction.database, collection)
             transaction.collations[collection] = found
         return transaction.collations[collection]
 
-    def find_key(
-        self, transaction: InteractiveTransaction, collection: str, filter: Filter, *, takes_any: bool
-    ) -> DocumentId | None:
+    def find_key(self, collection: str, filter: Filter, *, takes_any: bool) -> DocumentId | None:
         """Return the id to pass to `find_by_id` with a cheap filter that fixes an id or a unique key, or else None.
 
         Unlike a query, that lets the snapshot move, and needs neither an exact snapshot nor the change log. A unique
@@ -120,23 +120,21 @@ class TransactionReader:
             return None
         if (named := filter.fixed_value(ID_PATH)) is not MISSING and can_be_id(named):
             return id_from_stored_value(named)
-        return self._database.precommit_checks.guess_id(transaction.database, collection, filter) if takes_any else None
+        if not takes_any:
+            return None
+        return self._database.precommit_checks.guess_id(self._transaction.database, collection, filter)
 
     async def find_by_id(
-        self,
-        transaction: InteractiveTransaction,
-        request: Request,
-        collection: str,
-        id: DocumentId,
-        filter: Filter | None = None,
+        self, request: Request, collection: str, id: DocumentId, filter: Filter | None = None
     ) -> list[bytes] | None:
         """Return a document in a list if it exists and matches, and record the read. None means: run a query."""
+        transaction = self._transaction
         if (phase := transaction.read_phase) is not None:
             first = transaction.database, collection, True
             request = await self._snapshots.begin_read(phase, request, first, transaction.reads)
             if phase.is_frozen:
                 return None
-        if (got := await self._get_by_id(transaction, request, collection, id, filter)) is None:
+        if (got := await self._get_by_id(request, collection, id, filter)) is None:
             return None
         text = got.text
         is_match = filter is None
@@ -158,13 +156,9 @@ class TransactionReader:
         return [] if text is None else [text]
 
     async def _get_by_id(
-        self,
-        transaction: InteractiveTransaction,
-        request: Request,
-        collection: str,
-        id: DocumentId,
-        filter: Filter | None,
+        self, request: Request, collection: str, id: DocumentId, filter: Filter | None
     ) -> VisibleDocument | None:
+        transaction = self._transaction
         if request.caller is not None and request.caller.rights.may_hide(transaction.database, collection):
             return None
         grant_filter_of(request, Verb.READ, transaction.database, collection)
@@ -190,10 +184,9 @@ class TransactionReader:
             return None
         return VisibleDocument(None, 0, key) if found is None else VisibleDocument(found.body, found.revision, key)
 
-    def start_query(
-        self, transaction: InteractiveTransaction, request: Request, collection: str, work: PreparedRead[T]
-    ) -> MaybeAwaitable[T] | None:
+    def start_query(self, request: Request, collection: str, work: PreparedRead[T]) -> MaybeAwaitable[T] | None:
         """Fast path of `prepare_read` and `query`, if no buffered write affects the read. Otherwise return None."""
+        transaction = self._transaction
         body, written = work.value.body, transaction.written
         # Safety: without an `at`, the query would read the present.
         if transaction.snapshot is None or not (at := transaction.snapshot.at) or uses_synonyms(body.get("pipeline")):
@@ -208,25 +201,19 @@ class TransactionReader:
             transaction.snapshot.freeze_as_it_is()
         return started
 
-    async def query(
-        self,
-        transaction: InteractiveTransaction,
-        request: Request,
-        collection: str,
-        search: TransactionQueryState,
-        work: PreparedRead[T],
-    ) -> T:
+    async def query(self, request: Request, collection: str, search: TransactionQueryState, work: PreparedRead[T]) -> T:
         """Return a page of a search, and record its read set for the commit, even if the query fails."""
+        transaction = self._transaction
         if transaction.snapshot is not None:
             with translate_snapshot_errors(), translate_pending_write_errors():
                 return await transaction.snapshot.query(request, collection, work)
         phase, latest = transaction.read_phase, list[TransactionRead]()
         if phase is None:
-            return await self._query_and_record(transaction, request, collection, search, work, latest)
+            return await self._query_and_record(request, collection, search, work, latest)
         first = transaction.database, collection, False
         request = await self._snapshots.begin_read(phase, request, first, transaction.reads)
         try:
-            answer = await self._query_and_record(transaction, request, collection, search, work, latest)
+            answer = await self._query_and_record(request, collection, search, work, latest)
         except NotFound as error:
             if error.what == "database":
                 # No snapshot explains this result, so the commit has to validate the reads.
@@ -239,17 +226,17 @@ class TransactionReader:
             if isinstance(answer, FindResult):
                 self._database.results.close(answer.rest)
         # The snapshot has been frozen, so read from it.
-        return await self.query(transaction, request, collection, search, work)
+        return await self.query(request, collection, search, work)
 
     async def _query_and_record(
         self,
-        transaction: InteractiveTransaction,
         request: Request,
         collection: str,
         search: TransactionQueryState,
         work: PreparedRead[T],
         recorded: list[TransactionRead],
     ) -> T:
+        transaction = self._transaction
         database, read_set = transaction.database, None
         pipeline = search.read.body.get("pipeline")
         if search.reads is None and (transaction.uses_precise_read_sets or uses_synonyms(pipeline)):
@@ -279,18 +266,17 @@ class TransactionReader:
                 projection = None if number else search.projection
                 recorded.append(transaction.record_read(name, filter, request, projection))
 
-    async def prepare_read(
-        self, transaction: InteractiveTransaction, request: Request, collection: str, body: Mapping[str, Any]
-    ) -> bytes | None:
+    async def prepare_read(self, request: Request, collection: str, body: Mapping[str, Any]) -> bytes | None:
         """Prepare for a validated read request, and return the encoded writes for its `pending` field.
 
         Return None if no buffered write can affect the read.
         """
+        transaction = self._transaction
         is_outdated = transaction.read_phase is not None and transaction.read_phase.is_outdated
         if transaction.needs_change_log and transaction.snapshot is None and not is_outdated:
             await enable_change_log_for_query(self._database, transaction, request, collection)
         if transaction.writes and uses_synonyms(body.get("pipeline")):
-            return await self.encode_writes(transaction.writes, transaction)
+            return await self.encode_writes(transaction.writes)
         writes: list[TransactionWrite] = []
         # If a collection is also joined, the join's entry comes last and wins, so all its documents are included.
         for name, filter in dict(derive_read_set(collection, body)).items() if transaction.written else ():
@@ -305,22 +291,19 @@ class TransactionReader:
         if len(writes) > len(transaction.writes) or byte_count > LARGE_LIMITS.byte_count:
             # These derived writes may exceed the limits of a command. The original writes are known to fit.
             writes = transaction.writes
-        return await self.encode_writes(writes, transaction)
+        return await self.encode_writes(writes)
 
-    async def prepare_page(
-        self, transaction: InteractiveTransaction, request: Request, collection: str, search: TransactionQueryState
-    ) -> bytes | None:
+    async def prepare_page(self, request: Request, collection: str, search: TransactionQueryState) -> bytes | None:
         """Return the `pending` field for the next page of a cursor, which includes the writes since its first page."""
-        if len(transaction.writes) == search.write_count:
+        if len(self._transaction.writes) == search.write_count:
             return search.read.pending
         # Safety: the limit may now end the query after the last document that the read set covers.
         search.reads = search.limit = None
-        return await self.prepare_read(transaction, request, collection, search.read.body)
+        return await self.prepare_read(request, collection, search.read.body)
 
-    async def encode_writes(
-        self, writes: list[TransactionWrite], transaction: InteractiveTransaction, *, keeps_order: bool = True
-    ) -> bytes:
+    async def encode_writes(self, writes: list[TransactionWrite], *, keeps_order: bool = True) -> bytes:
         """Encode pending writes. With `keeps_order`, a read sees the documents in their insertion order."""
+        transaction = self._transaction
         # Take the write sets now, because the transaction drops them if it expires during the encoding.
         written, times_ms = transaction.written if keeps_order else {}, transaction.times_ms
         ordered = [name for name in written if transaction.keeps_order[name]]

@@ -237,7 +237,7 @@ class WriteChecks:
         database, collection = self._database, self._collection
         earlier = self._written.find_prerequisite_writes(self.writes, self.moves)
         writes = earlier + [TransactionWrite(collection, each.item) for each in self.writes]
-        pending = await self._pending.encode_writes(writes, self._transaction, keeps_order=False)
+        pending = await self._pending.encode_writes(writes, keeps_order=False)
         step, ids = self._request.subrequest(), [write.item.id for write in self.writes]
         step, try_here = step._replace(at=(), needs_token=False), database.precommit_checks.dry_run_locally
         try:

@@ -138,7 +138,7 @@ class ReadCommands:
         self._converter = BsonBatchConverter(parser)
         self._sources = CursorDependencies(database, self._converter, cursors)
         self._hints = HintResolver(database)
-        self._pending = TransactionReader(database, settings.document_bytes_max)
+        self._reader_of = partial(TransactionReader, database, settings.document_bytes_max)
 
     def command_specs(self) -> Mapping[str, CommandSpec]:
         read = (Verb.READ,)
@@ -186,7 +186,7 @@ class ReadCommands:
             if id is None and command.size <= QUERY_PARSED_AT_ONCE_BYTES_MAX:
                 parsed = _parse_if_keyed(filter_, limit)
                 if parsed is not None:
-                    id = self._pending.find_key(transaction, collection, parsed, takes_any=limit == 1)
+                    id = self._reader_of(transaction).find_key(collection, parsed, takes_any=limit == 1)
             if id is None:
                 return self._start_find(command, collection, filter_, projection, limit)
             return self._find_in_transaction(transaction, command, filter_, limit, id, parsed)
@@ -229,11 +229,11 @@ class ReadCommands:
         parsed: Filter | None,
     ) -> Body:
         """Run a find without options as a read by id. `parsed` is its filter, unless that has only the id."""
-        pending, collection, found = self._pending, command.collection_name(), None
+        pending, collection, found = self._reader_of(transaction), command.collection_name(), None
         is_binary = parsed is None and not contains_string(id)
-        if is_binary or not await pending.default_collation(transaction, command.request, collection):
+        if is_binary or not await pending.default_collation(command.request, collection):
             with suppress(IsView):
-                found = await pending.find_by_id(transaction, command.request, collection, id, parsed)
+                found = await pending.find_by_id(command.request, collection, id, parsed)
         if found is None:
             return await maybe_await(self._start_find(command, collection, filter_, None, limit))
         return _build_single_batch_response(command.namespace(collection), await self.convert_to_batch(command, found))
@@ -279,7 +279,7 @@ class ReadCommands:
         if paging is not None:
             asked = asked.with_paging(paging)
         if command.is_in_transaction and (transaction := self._transactions.get_for_running_command(command)):
-            return self._pending.start_query(transaction, command.request, collection, asked)
+            return self._reader_of(transaction).start_query(command.request, collection, asked)
         return self._database.query_fast_path(command.request, command.database, collection, asked, max_time_ms=None)
 
     async def _find(
@@ -361,7 +361,7 @@ class ReadCommands:
         paging: Paging | None,
     ) -> FindResult | None:
         if (transaction := self._transactions.get_for_running_command(command)) is not None:
-            pending = await self._pending.prepare_page(transaction, command.request, collection, search)
+            pending = await self._reader_of(transaction).prepare_page(command.request, collection, search)
             request = replace(request, pending=pending)
         page = await self.run_query(command, database, collection, request, answers.make_find_work, paging, search)
         # A collection that the transaction creates is missing if none of its documents matches. It was not dropped.
@@ -391,8 +391,8 @@ class ReadCommands:
                 return await self._database.run_without_views(
                     command.request, database, collection, asked, max_time_ms=None
                 )
-            return await self._pending.query(
-                transaction, command.request, collection, search or TransactionQueryState(request), asked
+            return await self._reader_of(transaction).query(
+                command.request, collection, search or TransactionQueryState(request), asked
             )
         except NotFound as error:
             if error.what not in ("database", "collection"):
@@ -417,7 +417,7 @@ class ReadCommands:
             given = command.with_collation(given)
         transaction = self._transactions.get_for_running_command(command)
         if transaction is not None and "collation" not in given:
-            default = await self._pending.default_collation(transaction, command.request, collection)
+            default = await self._reader_of(transaction).default_collation(command.request, collection)
             given |= {} if default is None else {"collation": default}
         request = await self._parser.run(
             partial(parse, given),
@@ -428,7 +428,7 @@ class ReadCommands:
         if transaction is None:
             return request
         return replace(
-            request, pending=await self._pending.prepare_read(transaction, command.request, collection, given)
+            request, pending=await self._reader_of(transaction).prepare_read(command.request, collection, given)
         )
 
     # Cursors --------------------------------------------------------------------------------------
