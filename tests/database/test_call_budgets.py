@@ -57,6 +57,8 @@ DOCUMENT_BUDGETS = {"insert_many": 8.2, "build_index": 0.3, "find_many": 3.6, "r
 """The calls that each further document may add to these methods of `Clients`."""
 TRANSACTION_LINE_BUDGET = 285
 """The calls that each further update by filter may add to a bulk in a transaction, without its commit."""
+UNIQUE_UPDATE_BUDGET = 690
+"""The calls of a transaction's first update by filter, if it changes the key of a unique index."""
 BULK_DOCUMENTS = 400
 SAMPLE_COUNT = 11
 """The median sample counts, because a few fill caches or start together with periodic work."""
@@ -170,6 +172,10 @@ class Clients:
         options = {"lsid": {"id": Binary(day.to_bytes(16), 4)}, "txnNumber": next(self._numbers), "autocommit": False}
         await self.update_days([day], startTransaction=True, **options)
         return partial(self._command, "admin", commitTransaction=1, **options)
+
+    async def make_versions_unique(self) -> None:
+        key = {"day": 1, "version": 1}
+        await self._command(createIndexes="history", indexes=[{"key": key, "name": "unique", "unique": True}])
 
     async def insert_many(self, count: int) -> None:
         documents = [
@@ -307,3 +313,15 @@ async def test_line_of_a_bulk_in_a_transaction_stays_within_its_call_budget(monk
             send = partial(clients.update_days, range(size), **await clients.begin_with_writes(0))
             costs.append((await count_calls_by_module(send)).total())
         assert (costs[2] - costs[1]) / 10 <= TRANSACTION_LINE_BUDGET
+
+
+async def test_update_of_a_unique_key_in_a_transaction_stays_within_its_call_budget(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    async with loaded_clients(monkeypatch) as clients:
+        await clients.make_versions_unique()
+        costs = []
+        for day in range(3):
+            send = partial(clients.update_days, [day], **await clients.begin_with_writes(0))
+            costs.append((await count_calls_by_module(send)).total())
+        assert costs[-1] <= UNIQUE_UPDATE_BUDGET, costs
