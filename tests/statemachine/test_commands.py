@@ -31,6 +31,7 @@ from raftdoc.statemachine.outcome import Idempotency
 from raftdoc.statemachine.transactions import checks
 from raftdoc.statemachine.transactions.group_commits import GroupMember
 from tests.statemachine.old_entries import stamp
+from tests.statemachine.resharding.groups import set_shard_schema
 from tests.statemachine.transactions.group_commits import decide_group
 
 KEY = Idempotency("k", b"f" * 16, 7)
@@ -229,7 +230,7 @@ EXAMPLES = [
     (commands.drop_database("d", attempt="a"), [67, 6, None, "d", "a"]),
     (resharding.store_copied_documents(1, [2], [3], b"s"), [103, 6, None, 1, [2], [3], b"s"]),
     (resharding.begin_filling(HashRange(0, 8), [5]), [96, 6, None, 0, 7, [5]]),
-    (resharding.set_shard_schema(1, Index(7), 4, [], []), [97, 6, None, 1, 7, 4, [], []]),
+    (set_shard_schema(1, Index(7), 4, [], []), [97, 6, None, 1, 7, 4, [], []]),
     (resharding.update_shard_schema(1, Index(7), None, 4, [0], [], []), [104, 6, None, 1, 7, None, 4, [0], [], []]),
     (resharding.open_shard([[7]], 2, [("c", 3)]), [98, 6, None, [[7]], 2, [["c", 3]]]),
     (resharding.freeze(2), [99, 6, None, 2]),

@@ -54,11 +54,13 @@ class SplitGroupReporter:
         layout: int,
         since: Sequence[Any],
         shard_count: int,
-        is_scoped: bool,
+        _is_scoped: bool,
         scan_factor: int,
         *placing: int,
     ) -> CopyStep | None:
         """Return the step of the copy after a cursor, or None if the change log has lost what follows.
+
+        `_is_scoped` is always true. Nodes of release 0.6.0 send and expect it.
 
         Raises:
             Resharded: the group has retired from this layout.
@@ -71,7 +73,7 @@ class SplitGroupReporter:
             return None
         with closing(export):
             return await wait_despite_cancellation(
-                self._node.executors.run_query(export.read_step, cursor, shard_count, is_scoped, scan_factor, placing)
+                self._node.executors.run_query(export.read_step, cursor, shard_count, scan_factor, placing)
             )
 
     async def _get_current_machine(self, request: Request) -> DatabaseMachine:

@@ -172,7 +172,6 @@ from raftdoc.statemachine.commands.resharding import (
     open_shard,
     retire,
     set_auto_split,
-    set_shard_schema,
     store_copied_documents,
     thaw,
     update_shard_schema,

@@ -21,17 +21,6 @@ def begin_filling(span: HashRange, positions: Sequence[int]) -> bytes:
     return encode(Op.FILL, None, span.lo, span.hi - 1, tuple(positions))
 
 
-def set_shard_schema(
-    ticket: int,
-    as_of: Index,
-    next_collection_id: int,
-    collections: Sequence[tuple[str, CollectionDescription]],
-    failures: Sequence[tuple[int, str, str]],
-) -> bytes:
-    """Make a new shard's collections match those of the primary shard. Outcome: ok; outdated."""
-    return encode(Op.SHAPE, None, ticket, as_of, next_collection_id, tuple(collections), tuple(failures))
-
-
 def update_shard_schema(
     ticket: int,
     as_of: Index,
@@ -41,7 +30,7 @@ def update_shard_schema(
     collections: Sequence[tuple[str, CollectionDescription]],
     failures: Sequence[tuple[int, str, str]],
 ) -> bytes:
-    """Like `set_shard_schema`, but only for some ranges of collection ids.
+    """Make a new shard's collections match those of the primary shard, in some ranges of collection ids.
 
     Outcome: ok, data = its log index; outdated.
     """

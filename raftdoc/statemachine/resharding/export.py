@@ -68,15 +68,15 @@ class CopyStep(NamedTuple):
     shares: tuple[bytes, ...]
     """One msgpack share for each new shard. It contains the documents, [[collection id, [id key, stored value or nil,
     ...]]]; their claims, [[table, claims]]; and the claim tables that the old group has. A table is a collection id and
-    a table id. A scoped share has only the tables of the step's collections, followed by a list of those collections:
-    [[id, name]]. If there are bindings, they follow: [[collection id, [id key, place or nil, ...]]].
+    a table id. Only the tables of the step's collections are listed, and then those collections: [[id, name]]. If there
+    are bindings, they follow: [[collection id, [id key, place or nil, ...]]].
     """
     change_count: int
     """The number of changes that the step read."""
-    read_bytes: int = 0
-    """The size of those changes. Only a scoped step reports it."""
-    log_bytes: int = 0
-    """The size of the whole change log. Only a scoped step reports it."""
+    read_bytes: int
+    """The size of those changes."""
+    log_bytes: int
+    """The size of the whole change log."""
 
     @property
     def is_at_log_end(self) -> bool:
@@ -147,12 +147,12 @@ class SplitExport:
         self._is_sharded = is_sharded
 
     def read_step(
-        self, since: CopyCursor, shard_count: int, is_scoped: bool, scan_factor: int = 1, placing: Container[int] = ()
+        self, since: CopyCursor, shard_count: int, scan_factor: int = 1, placing: Container[int] = ()
     ) -> CopyStep:
         """Return the step that follows a cursor. The change log must still have all changes after the cursor.
 
-        `is_scoped` selects the share format of cluster version 4. See `CopyStep`. `scan_factor`
-        multiplies STEP_BYTES. `placing` has the ids of the collections that the split places by their new shard keys.
+        `scan_factor` multiplies STEP_BYTES. `placing` has the ids of the collections that the split places by their new
+        shard keys.
 
         Raises:
             InvalidDocument: a document from before its collection had a shard key has an invalid value.
@@ -160,9 +160,9 @@ class SplitExport:
         found = _StepDocuments(scan_bytes=STEP_BYTES * scan_factor)
         position = self._collect_changes(since, found)
         watermark = ALL_SCANNED if since.watermark == ALL_SCANNED else self._scan_documents(since.watermark, found)
-        shares = self._partition_by_shard(found, shard_count, placing, is_scoped=is_scoped)
-        sizes = (found.read_bytes, self._log_bytes) if is_scoped else ()
-        return CopyStep(CopyCursor(position, watermark, self._index), shares, found.change_count, *sizes)
+        shares = self._partition_by_shard(found, shard_count, placing)
+        until = CopyCursor(position, watermark, self._index)
+        return CopyStep(until, shares, found.change_count, found.read_bytes, self._log_bytes)
 
     def close(self) -> None:
         self._snapshot.close()
@@ -230,7 +230,7 @@ class SplitExport:
         return ALL_SCANNED
 
     def _partition_by_shard(
-        self, found: _StepDocuments, shard_count: int, placing: Container[int], *, is_scoped: bool
+        self, found: _StepDocuments, shard_count: int, placing: Container[int]
     ) -> tuple[bytes, ...]:
         shares: list[dict[int, list[bytes | None]]] = [{} for _ in range(shard_count)]
         bindings: list[dict[int, list[bytes | int | None]]] = [{} for _ in range(shard_count)]
@@ -248,13 +248,12 @@ class SplitExport:
                 own = None if place is None else shard_of_place(place, shard_count)
                 for shard in range(shard_count) if own is None or (id_, id_key) in found.deleted else (own,):
                     shares[shard].setdefault(id_, []).extend((id_key, documents[id_key] if shard == own else None))
-        collections = found.collections if is_scoped else self._moving_collections
-        tables = [(id_, table.table_id) for id_, each in collections.items() for table in compute_claims(each, ())]
-        common = (tables, [(id_, each.name) for id_, each in collections.items()]) if is_scoped else (tables,)
+        tables = [(id_, ref.table_id) for id_, each in found.collections.items() for ref in compute_claims(each, ())]
+        names = [(id_, each.name) for id_, each in found.collections.items()]
         claims = _compute_shard_claims(found, shard_count, places)
         return tuple(
             [
-                msgpack.packb(([*share.items()], its, *common, *([[*bound.items()]] if bound else [])))
+                msgpack.packb(([*share.items()], its, tables, names, *([[*bound.items()]] if bound else [])))
                 for share, its, bound in zip(shares, claims, bindings, strict=True)
             ]
         )

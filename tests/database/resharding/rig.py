@@ -124,10 +124,11 @@ class SplitHarness:
         return reads.survey_source(since).compute_survey(has_shapes)
 
     def _export(self, reads: Any, layout: int, since: Any, shard_count: int, is_scoped: bool, scan_factor: int) -> Any:
+        assert is_scoped
         if (export := reads.open_export(since.position)) is None:
             return None
         with closing(export):
-            return export.read_step(since, shard_count, is_scoped, scan_factor)
+            return export.read_step(since, shard_count, scan_factor)
 
     def _page(self, reads: Any, cursor: bytes) -> Any:
         return reads.read_idempotency_page(cursor)

@@ -6,6 +6,7 @@ from collections.abc import Callable, Sequence
 from contextlib import closing
 from typing import Any
 
+import msgpack
 import orjson
 import pytest
 
@@ -13,9 +14,11 @@ from raftdoc.document.shard_hash import shard_hash_ranges
 from raftdoc.query.indexes.kinds import parse_index_definition
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.changes.retention import entry_end_position
+from raftdoc.statemachine.claims.keys import compute_claims
 from raftdoc.statemachine.commands import ChangesAction
+from raftdoc.statemachine.commands.envelope import encode
 from raftdoc.statemachine.digest import recompute_digest
-from raftdoc.statemachine.resharding.export import CopyStep
+from raftdoc.statemachine.resharding.export import CopyStep, SplitExport
 from raftdoc.statemachine.resharding.state import CopyCursor
 from raftdoc.statemachine.resharding.survey import GroupSurvey
 from raftdoc.statemachine.staging import StagedWrites
@@ -28,6 +31,20 @@ def put(id: str, collection: str = "orders", **fields: Any) -> bytes:
 
 def create_index(collection: str = "orders", **options: Any) -> bytes:
     return commands.create_index(collection, parse_index_definition({"name": "by_n", "fields": {"n": 1}, **options}))
+
+
+def set_shard_schema(*fields: Any) -> bytes:
+    """Encode a SHAPE, which only the logs of cluster version 3 contain."""
+    return encode(commands.Op.SHAPE, None, *fields)
+
+
+def _to_unscoped(step: CopyStep, export: SplitExport) -> CopyStep:
+    """Return a step as cluster version 3 wrote it: with the claim tables of all collections, and without names."""
+    tables = [
+        (id_, ref.table_id) for id_, each in export._moving_collections.items() for ref in compute_claims(each, ())
+    ]
+    shares = tuple([msgpack.packb([*msgpack.unpackb(share)[:2], tables]) for share in step.shares])
+    return step._replace(shares=shares, read_bytes=0, log_bytes=0)
 
 
 def survey(group: MachineRunner) -> GroupSurvey:
@@ -78,7 +95,7 @@ class SplitGroups:
             return commands.update_shard_schema(
                 ticket, now.applied_index, None, now.next_collection_id, [0], now.collections, failures
             )
-        return commands.set_shard_schema(ticket, now.applied_index, now.next_collection_id, now.collections, failures)
+        return set_shard_schema(ticket, now.applied_index, now.next_collection_id, now.collections, failures)
 
     def sync_schema(self, failures: Sequence[tuple[int, str, str]] = ()) -> None:
         for shard in self.new:
@@ -88,7 +105,8 @@ class SplitGroups:
 
     def export(self) -> CopyStep:
         with closing(self.old.machine.splits.open_export(self.cursor.position)) as export:
-            return export.read_step(self.cursor, len(self.new), self.is_scoped)
+            step = export.read_step(self.cursor, len(self.new))
+            return step if self.is_scoped else _to_unscoped(step, export)
 
     def copy_command(self, step: CopyStep, number: int = 0) -> bytes:
         return commands.store_copied_documents(0, self.cursor, step.until, step.shares[number])

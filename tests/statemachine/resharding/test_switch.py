@@ -92,7 +92,7 @@ def test_a_primary_shard_keeps_only_the_documents_that_do_not_move_and_logs_no_c
     group.run_one(commands.freeze(2))
     assert (
         group.machine.splits.open_export(load_log(group.engine, KEYS).first)
-        .read_step(SplitGroups().cursor, 1, True)
+        .read_step(SplitGroups().cursor, 1)
         .log_bytes
         == 0
     )
@@ -196,7 +196,7 @@ def test_gridfs_file_metadata_moves_if_it_is_already_sharded() -> None:
     assert (described[2], survey(shard).document_count) == (b"{}", 1)
     cursor = CopyCursor(load_log(shard.engine, KEYS).first)
     with closing(shard.machine.splits.open_export(cursor.position)) as export:
-        assert id_key("a") in export.read_step(cursor, 1, True).shares[0]
+        assert id_key("a") in export.read_step(cursor, 1).shares[0]
 
 
 def test_the_documents_that_a_primary_shard_has_handed_over_are_hidden_until_they_are_swept() -> None:
