@@ -150,18 +150,6 @@ class DocumentReader(PlannerStatistics, Protocol):
         """
         ...
 
-    def scan_index(
-        self,
-        index: IndexDefinition,
-        start: bytes,
-        stop: bytes | None,
-        *,
-        after: tuple[bytes, bytes] | None = None,
-        reverse: bool = False,
-    ) -> Iterator[IndexEntry]:
-        """Yield the entries with start <= value key < stop, after the (value key, id key) `after`."""
-        ...
-
     def read_entries(
         self,
         index: IndexDefinition,
@@ -170,7 +158,7 @@ class DocumentReader(PlannerStatistics, Protocol):
         after: tuple[bytes, bytes] | None,
         reverse: bool,
     ) -> list[IndexEntry]:
-        """Return the first `count` entries of `scan_index`. It is faster."""
+        """Return the first `count` entries with start <= value key < stop, after the (value key, id key) `after`."""
         ...
 
     def read_ranges(

@@ -371,19 +371,11 @@ class CollectionReader:
             *map(bytes.removeprefix, self._snapshot.keys(first, end, count), repeat(first[: len(first) - len(start)]))
         ]
 
-    def scan_index(
-        self,
-        index: IndexDefinition,
-        start: bytes,
-        stop: bytes | None,
-        *,
-        after: tuple[bytes, bytes] | None = None,
-        reverse: bool = False,
-    ) -> Iterator[IndexEntry]:
-        # Diagnostics also sample the indexes that queries may not use, such as hidden ones.
+    def sample_entries(self, index: IndexDefinition, count: int) -> list[IndexEntry]:
+        """Return the first `count` entries of an index, even if queries may not use it, as with a hidden one."""
         stored = self._collection.find_index_by_id(index.id)
         assert stored is not None, index.name
-        return IndexView(stored).scan(self._snapshot, start, stop, after=after, reverse=reverse)
+        return IndexView(stored).read(self._snapshot, (b"", None), count, None, False)
 
     def read_entries(
         self,

@@ -7,7 +7,6 @@ from collections.abc import Iterator
 
 from raftdoc.query.filters.filter import Filter
 from raftdoc.query.indexes.definition import IndexDefinition
-from raftdoc.query.reader import IndexEntry
 from raftdoc.query.validation.rules import CollectionRules
 from raftdoc.storage.engine import KeyValueBatch, group_into_batches
 
@@ -55,17 +54,6 @@ class ListReader:
 
     def read_keys(self, index: IndexDefinition | None, start: bytes, stop: bytes | None, count: int) -> list[bytes]:
         return [key for key, _ in self.scan(start, stop)][:count]
-
-    def scan_index(
-        self,
-        index: IndexDefinition,
-        start: bytes,
-        stop: bytes | None,
-        *,
-        after: tuple[bytes, bytes] | None = None,
-        reverse: bool = False,
-    ) -> Iterator[IndexEntry]:
-        raise AssertionError(index.name)
 
     def estimate(self, index: IndexDefinition | None, start: bytes, stop: bytes | None) -> int:
         return len(list(self.scan(start, stop)))

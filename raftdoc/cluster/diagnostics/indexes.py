@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import closing
-from itertools import islice
 from operator import itemgetter
 from typing import Any, Final
 
@@ -132,7 +131,7 @@ def _collection_index_rows(
             continue
         sizes = []
         if definition.state == "ready":
-            entries = islice(reader.scan_index(definition, b"", None), SIZE_SAMPLE_ENTRIES)
+            entries = reader.sample_entries(definition, SIZE_SAMPLE_ENTRIES)
             sizes = [sum(map(len, entry)) for entry in entries]
         byte_count = sum(sizes) * info.entry_count // len(sizes) if sizes else 0
         yield {

@@ -1,17 +1,17 @@
 """Reads indexes: ranges of entries, the running builds, and the next step of each build.
 
     view = IndexView(index)
-    for entry in view.scan(snapshot, start, stop):        # bounds are value keys; see `query.indexes.keys`
+    for entry in view.read(snapshot, (start, stop), 100, None, False):
         entry.id_key, decode_values(entry.value_key, entry.exact)
 
-Bounds are byte strings that sort like value keys: either a whole value key, or the key of its first few fields. To
+Bounds sort like value keys (`query.indexes.keys`): each is a whole value key, or the key of its first few fields. To
 include the upper bound `key` in a range, pass `after(key)` as stop. Only value keys that start with `key` lie between
 `key` and `after(key)`.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Sequence
 from operator import itemgetter
 from typing import Any, NamedTuple
 
@@ -21,7 +21,7 @@ from raftdoc.query.plans.key_fields import leading_field_keys
 from raftdoc.query.reader import IndexEntry
 from raftdoc.statemachine.collection import Collection
 from raftdoc.statemachine.indexes.estimate import estimate_entry_count
-from raftdoc.statemachine.indexes.records import BEYOND_ALL_KEYS, LENGTH_MASK, CollectionIndex, cohort_of, parse_entry
+from raftdoc.statemachine.indexes.records import BEYOND_ALL_KEYS, LENGTH_MASK, CollectionIndex, cohort_of
 from raftdoc.storage.engine import Engine, EngineSnapshot
 from raftdoc.storage.keyspace import prefix_stop
 
@@ -42,7 +42,7 @@ class IndexBuild(NamedTuple):
 
 
 class IndexView:
-    """Reads the entries of one index, from a snapshot or from the engine itself."""
+    """Reads the entries of one index."""
 
     __slots__ = ("_index", "definition")
 
@@ -60,24 +60,6 @@ class IndexView:
         """The exact number of entries, as of the last apply."""
         return self._index.entry_count
 
-    def scan(
-        self,
-        reader: Engine | EngineSnapshot,
-        start: bytes = b"",
-        stop: bytes | None = None,
-        *,
-        after: tuple[bytes, bytes] | None = None,
-        reverse: bool = False,
-    ) -> Iterator[IndexEntry]:
-        """Yield the entries with start <= value key < stop, ordered by value key and then id.
-
-        If `stop` is None, the scan runs to the end of the index.
-
-        `after` is the (value key, id key) of an entry. The scan resumes just past it, in the scan's direction.
-        """
-        first, end = self._key_range(start, stop) if after is None else self._range_after(start, stop, after, reverse)
-        return (parse_entry(self._index, key, value) for key, value in reader.scan(first, end, reverse=reverse))
-
     def read(
         self,
         snapshot: EngineSnapshot,
@@ -86,7 +68,12 @@ class IndexView:
         after: tuple[bytes, bytes] | None,
         reverse: bool,
     ) -> list[IndexEntry]:
-        """Return the first `count` entries of `scan`."""
+        """Return the first `count` entries with start <= value key < stop, ordered by value key and then id.
+
+        If `stop` is None, the range runs to the end of the index.
+
+        `after` is the (value key, id key) of an entry. The read resumes just past it, in the read's direction.
+        """
         first, end = self._key_range(*bounds) if after is None else self._range_after(*bounds, after, reverse)
         return self._parse_entries(snapshot.read(first, end, count, reverse=reverse))
 

@@ -109,7 +109,7 @@ def test_the_entries_of_a_kind_are_built_maintained_and_loaded_again() -> None:
         reader = machine.open_reader().collection("c")
         (index,) = reader.indexes
         assert index.to_specification() == LOWER
-        assert [entry[:2] for entry in reader.scan_index(index, b"", None)] == [
+        assert [entry[:2] for entry in reader.sample_entries(index, 100)] == [
             (encode_key(key), encode_key(id_))
             for key, id_ in [("cap", "changed"), ("ink", "built"), ("pen", "changed")]
         ]
