@@ -24,7 +24,7 @@ from raftdoc.errors import (
 from raftdoc.ids import GroupId, NodeId
 from raftdoc.limits import ENTRY_BYTES_MAX, KIB, NS_PER_MS, PROPOSALS_WAITING_MAX
 from raftdoc.node.admission import check_admission
-from raftdoc.node.proposals import Proposal, split_into_batches
+from raftdoc.node.proposals import Proposal, fail_proposals, split_into_batches
 from raftdoc.node.replica import Replica
 from raftdoc.node.waiters import ProposalWaiter, TracedWaiter
 from raftdoc.primitives.shared_budget import SharedBudget
@@ -143,27 +143,22 @@ class CommandForwarder:
         for request_id, sent in list(self._sent.items()):
             if expired := [each for each in sent.proposals if each.deadline_ns <= now_ns or each.waiter.done()]:
                 error = DeadlineExceeded("the leader did not answer in time", outcome="unknown")
-                self._fail_proposals(expired, error)
+                fail_proposals(expired, error)
                 if len(expired) == len(sent.proposals):
                     self._fail_request(request_id, error)
 
     def close(self, error: RaftdocError) -> None:
         for proposals in self.queued.values():
-            self._fail_proposals(proposals, error)
+            fail_proposals(proposals, error)
         unknown = OutcomeUnknown("this node stopped before the leader answered")
         for sent in self._sent.values():
-            self._fail_proposals(sent.proposals, unknown)
+            fail_proposals(sent.proposals, unknown)
         self.queued, self._sent, self.waiting = {}, {}, SharedBudget()
 
     def _fail_request(self, request_id: int, error: RaftdocError) -> None:
         sent = self._sent.pop(request_id)
         self.waiting.release(sent.group, len(sent.proposals))
-        self._fail_proposals(sent.proposals, error)
-
-    def _fail_proposals(self, proposals: list[Proposal], error: RaftdocError) -> None:
-        for proposal in proposals:
-            if not proposal.waiter.done():
-                proposal.waiter.set_exception(error.copy())
+        fail_proposals(sent.proposals, error)
 
 
 def command_weight(command: bytes) -> int:

@@ -434,9 +434,7 @@ class ProposalQueue:
     def reject(self, proposals: list[Proposal], error: RaftdocError) -> None:
         """Fail proposals that never reached the log."""
         self.waiting_count -= len(proposals)
-        for proposal in proposals:
-            if not proposal.waiter.done():
-                proposal.waiter.set_exception(error.copy())
+        fail_proposals(proposals, error)
 
     def on_entry_applied(self, entry: Entry, outcomes: list[Outcome], leader: NodeId | None) -> None:
         """Resolve the waiters of the proposals that an applied entry decides."""
@@ -511,6 +509,12 @@ class ProposalQueue:
         for proposal in batch.proposals:
             if not proposal.waiter.done():
                 proposal.waiter.set_exception(error.copy())
+
+
+def fail_proposals(proposals: list[Proposal], error: RaftdocError) -> None:
+    for proposal in proposals:
+        if not proposal.waiter.done():
+            proposal.waiter.set_exception(error.copy())
 
 
 def split_into_batches(proposals: list[Proposal], weigh: Callable[[bytes], int] = len) -> list[list[Proposal]]:

@@ -26,8 +26,13 @@ async def fan_out(work: Iterable[Awaitable[T]]) -> list[T]:
             task.cancel()
 
 
-def raise_permanent_error(answers: Iterable[object]) -> None:
-    """Raise the first result that is a non-transient error. Transient errors are left for background work to repair."""
-    for answer in answers:
-        if isinstance(answer, BaseException) and not isinstance(answer, (*TRANSIENT_ERRORS, NotFound)):
-            raise answer
+async def fan_out_best_effort(work: Iterable[Awaitable[T]]) -> list[T]:
+    """Await all the work concurrently, and return the results of those that succeed. Raise the first permanent error.
+
+    Transient errors are left for background work to repair.
+    """
+    results = await asyncio.gather(*work, return_exceptions=True)
+    for result in results:
+        if isinstance(result, BaseException) and not isinstance(result, (*TRANSIENT_ERRORS, NotFound)):
+            raise result
+    return [result for result in results if not isinstance(result, BaseException)]

@@ -69,9 +69,6 @@ class PlacementResolver:
             else self.group_placement(self._choose_group(record, self._cached_distribution(record, collection), id))
         )
 
-    def cached_record(self, database: str) -> DatabaseRecord | None:
-        return self._directory.database_record(database)
-
     def document_placement(self, database: str, collection: str, id: DocumentId | None) -> Placement:
         """Return the placement of a document, in a database that this node has already looked up.
 

@@ -30,7 +30,6 @@ ESTIMATE_ERRORS: Final = (*TRANSIENT_ERRORS, NotFound, Moved, Resharded)
 
 class DocumentSizeEstimator:
     def __init__(self, services: NodeServices, reads: DocumentReads, locator: DocumentLocator) -> None:
-        self._directory = services.directory
         self._placements = services.placements
         self._dispatcher = services.dispatcher
         self._reads = reads

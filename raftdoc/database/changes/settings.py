@@ -20,7 +20,6 @@ from raftdoc.statemachine.outcome import ChangesInfo, Outcome
 
 class ChangeLogSettings:
     def __init__(self, services: NodeServices, writes: CommandWriter, primary: PrimaryShard) -> None:
-        self._directory = services.directory
         self._placements = services.placements
         self._dispatcher = services.dispatcher
         self._now_ns = services.node.clock.now_ns

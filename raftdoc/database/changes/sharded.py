@@ -58,7 +58,6 @@ class ShardedFeeds:
         self, services: NodeServices, primary: PrimaryShard, snapshots: SnapshotCoordinator, keyed: KeyedFeeds
     ) -> None:
         self._keyed = keyed
-        self._directory = services.directory
         self._placements = services.placements
         self._dispatcher = services.dispatcher
         self._primary = primary

@@ -17,7 +17,7 @@ from raftdoc.ids import GroupId
 from raftdoc.limits import NS_PER_MS, NS_PER_S
 from raftdoc.primitives.backoff import exponential_backoff
 from raftdoc.routing.directory import database_machine
-from raftdoc.routing.fan_out import fan_out, raise_permanent_error
+from raftdoc.routing.fan_out import fan_out, fan_out_best_effort
 from raftdoc.routing.requests import ConsistentSnapshot, PinnedSnapshotHolder, Request, SnapshotPin
 from raftdoc.routing.rpc.attempts import should_try_next_node
 from raftdoc.routing.rpc.encoding import Result, RpcKind
@@ -355,7 +355,7 @@ class SnapshotCoordinator:
             self._dispatcher.dispatch_to_leader(group, rpcs.RELEASE_PINS, subrequest, database, name, None)
             for group in groups
         ]
-        raise_permanent_error(await asyncio.gather(*sent, return_exceptions=True))
+        await fan_out_best_effort(sent)
 
     async def _send_release_pins(
         self, request: Request, database: str, pinned: Iterable[PinnedSnapshotHolder], name: str, ticket: int
@@ -367,4 +367,4 @@ class SnapshotCoordinator:
             )
             for each in pinned
         ]
-        raise_permanent_error(await asyncio.gather(*sent, return_exceptions=True))
+        await fan_out_best_effort(sent)

@@ -29,7 +29,6 @@ from raftdoc.routing.requests import Request
 
 class IndexSegmentation:
     def __init__(self, services: NodeServices) -> None:
-        self._directory = services.directory
         self._dispatcher = services.dispatcher
 
     async def segment_text_by_default(

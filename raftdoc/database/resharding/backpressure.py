@@ -17,7 +17,7 @@ from typing import Any, Final
 from raftdoc.database import rpcs
 from raftdoc.limits import NS_PER_MS, NS_PER_S
 from raftdoc.routing.dispatcher import RpcDispatcher
-from raftdoc.routing.fan_out import raise_permanent_error
+from raftdoc.routing.fan_out import fan_out_best_effort
 from raftdoc.routing.rpc.encoding import RpcKind
 from raftdoc.statemachine.catalog.records import DatabaseRecord
 from raftdoc.telemetry.metrics import Counter
@@ -116,4 +116,4 @@ class SplitBackpressure:
         record, ask = self._record, self._dispatcher.dispatch_to_leader
         request = self._dispatcher.internal_request(self._now_ns() + HOLD_MS_MAX * NS_PER_MS)
         sent = [ask(group, kind, request, record.name, self._name, argument) for group in (record.group, *record.parts)]
-        raise_permanent_error(await asyncio.gather(*sent, return_exceptions=True))
+        await fan_out_best_effort(sent)

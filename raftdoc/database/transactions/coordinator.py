@@ -24,7 +24,7 @@ from raftdoc.ids import GroupId
 from raftdoc.limits import KIB, NS_PER_MS, NS_PER_S, TRANSACTION_MS
 from raftdoc.primitives.backoff import exponential_backoff
 from raftdoc.routing.claims import ClaimRetryNeeded, UniqueKeyClaimer
-from raftdoc.routing.fan_out import SpawnTask, fan_out, raise_permanent_error
+from raftdoc.routing.fan_out import SpawnTask, fan_out, fan_out_best_effort
 from raftdoc.routing.outcomes import check_conclusive
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.claims.ledger import UNCLAIMED
@@ -407,22 +407,16 @@ class TwoPhaseCoordinator:
     async def _resolve(self, id: bytes, work: DistributedTransaction) -> None:
         """Get the primary shard's final decision on a transaction, and send it to all groups."""
         deadline_ns = self._now_ns() + FINISH_TIMEOUT_MS * NS_PER_MS
-        pending = [self._ask(work.primary, commands.resolve(id), deadline_ns)]
-        answers = await asyncio.gather(*pending, return_exceptions=True)
-        raise_permanent_error(answers)
-        for answer in answers:
-            if isinstance(answer, Outcome) and answer.is_ok:
+        for answer in await fan_out_best_effort([self._ask(work.primary, commands.resolve(id), deadline_ns)]):
+            if answer.is_ok:
                 await self._broadcast_decision(id, work, is_committed=answer.data)
 
     async def _broadcast_decision(self, id: bytes, work: DistributedTransaction, *, is_committed: Verdict) -> None:
         """Send a transaction's decision to all groups. If that fails, their leaders fetch the decision themselves."""
         deadline_ns = self._now_ns() + FINISH_TIMEOUT_MS * NS_PER_MS
         command = commands.finish(id, is_committed=is_committed)
-        answers = await asyncio.gather(
-            *[self._ask(group, command, deadline_ns) for group in work.participants], return_exceptions=True
-        )
-        raise_permanent_error(answers)
-        if is_committed and all(isinstance(answer, Outcome) and answer.is_ok for answer in answers):
+        answers = await fan_out_best_effort(self._ask(group, command, deadline_ns) for group in work.participants)
+        if is_committed and sum(answer.is_ok for answer in answers) == len(work.participants):
             await self._forget_transaction(work.primary, command)
 
     async def _forget_transaction(self, primary: GroupId, command: bytes) -> None:
@@ -438,10 +432,7 @@ class TwoPhaseCoordinator:
         await asyncio.sleep(FORGET_AFTER_S)
         del self._ended[primary]
         deadline_ns = self._now_ns() + FINISH_TIMEOUT_MS * NS_PER_MS
-        answers = await asyncio.gather(
-            *[self._ask(primary, each, deadline_ns) for each in commands_due], return_exceptions=True
-        )
-        raise_permanent_error(answers)
+        await fan_out_best_effort(self._ask(primary, each, deadline_ns) for each in commands_due)
 
     async def _sleep_backoff(self, attempt: int, deadline_ns: int, reason: str) -> None:
         """Sleep for a randomized, exponentially growing backoff.

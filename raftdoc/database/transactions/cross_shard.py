@@ -236,7 +236,8 @@ class CrossShardTransactions:
         key = request.idempotency
         if key is None:
             raise error
-        reason, named = error_to_reason(error), self._list_checked_collections(collection)
+        # If the collection has or had a shard key, a shard may have executed the request. So the record names it.
+        reason, named = error_to_reason(error), [] if collection is None else [collection]
         command = commands.record_rejection(error.code, reason, other_collections=named, idempotency=key)
         outcome = await self._record_in_primary(request, database, command)
         if not outcome.replayed and outcome.code == error.code:
@@ -245,13 +246,9 @@ class CrossShardTransactions:
 
     async def record_answer(self, request: Request, database: str, collection: str, answer: bytes | None) -> Outcome:
         """Record an answer under the request's key in the primary shard, unless the key has an outcome."""
-        named = self._list_checked_collections(collection)
-        command = commands.transaction([], [], answer=answer, other_collections=named, idempotency=request.idempotency)
+        key = request.idempotency
+        command = commands.transaction([], [], answer=answer, other_collections=[collection], idempotency=key)
         return await self._record_in_primary(request, database, command)
-
-    def _list_checked_collections(self, collection: str | None) -> list[str]:
-        """Return what a record has to name: if it has or had a shard key, a shard may have executed the request."""
-        return [] if collection is None else [collection]
 
     async def _record_in_primary(self, request: Request, database: str, command: bytes) -> Outcome:
         primary = (await self._placements.fetch_record(database, deadline_ns=request.deadline_ns)).group

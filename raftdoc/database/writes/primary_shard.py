@@ -84,7 +84,6 @@ class KeyRecord(NamedTuple):
 
 class PrimaryShard:
     def __init__(self, services: NodeServices) -> None:
-        self._node = services.node
         self._now_ns = services.node.clock.now_ns
         self._router = services.router
         self._placements = services.placements

@@ -228,18 +228,9 @@ class ChangeView:
         return self._log.first_time
 
     @property
-    def keeps_old(self) -> bool:
-        """Whether old documents are kept now. Every change above `first_position_with_old` has one."""
-        return self._log.first_old is not None
-
-    @property
     def first_position_with_old(self) -> int | None:
+        """Every change above this position has its old document. None if old documents are not kept."""
         return self._log.first_old
-
-    @property
-    def read_ms(self) -> int:
-        """The log time at which a reader last registered. See `commands.set_changes`."""
-        return self._log.read_ms
 
     def first_after(self, position: int) -> LoggedChange | None:
         """Return the first change after a position, or None. Its `transaction` count is not filled in."""

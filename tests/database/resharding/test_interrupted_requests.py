@@ -60,9 +60,6 @@ class ScriptedShards:
         self.bulks = SplitAwareBulks(fake_services(self), *[self] * 4, SimpleNamespace(write=self._write_joined))
 
     async def fetch_record(self, database: str, *, deadline_ns: int) -> Any:
-        return self.cached_record(database)
-
-    def cached_record(self, database: str) -> Any:
         return SimpleNamespace(group=1, parts=self.parts)
 
     def distribution(self, database: str, collection: str) -> Distribution:
