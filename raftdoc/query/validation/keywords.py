@@ -11,6 +11,7 @@ from typing import Any, Final, NoReturn
 
 from raftdoc.document.value import JsonValue
 from raftdoc.errors import InvalidRequest
+from raftdoc.query.filters.allowance import value_count
 from raftdoc.query.validation.fault import KeywordCheck, SchemaViolation, ValidationMeter, preview_value
 from raftdoc.query.validation.formats import FORMATS
 from raftdoc.query.validation.patterns import compile_schema_pattern
@@ -110,13 +111,6 @@ def _build_type_check(
 # Values -------------------------------------------------------------------------------------------
 
 
-def _count_values(value: JsonValue) -> int:
-    """Return the number of values in a value."""
-    if isinstance(value, list):
-        return 1 + sum(map(_count_values, value))
-    return 1 + sum(map(_count_values, value.values())) if isinstance(value, dict) else 1
-
-
 def compile_enum(value: JsonValue, at: str) -> KeywordCheck:
     values = require_nonempty_list(value, at, "enum")
     check_literal(values, at)
@@ -137,7 +131,7 @@ def _build_allowed_values_check(values: list[JsonValue], wanted: str, at: str) -
 
     def check(value: JsonValue, meter: ValidationMeter) -> SchemaViolation | None:
         if isinstance(value, list | dict):
-            meter.spend(_count_values(value))
+            meter.spend(value_count(value))
         return (
             None
             if unordered_key(value) in identities
@@ -222,7 +216,7 @@ def compile_unique_items(value: JsonValue, at: str) -> KeywordCheck | None:
         reject_schema(f"true or false is needed, not {preview_value(value)}", at)
 
     def check(value: list[JsonValue], meter: ValidationMeter) -> SchemaViolation | None:
-        meter.spend(_count_values(value))
+        meter.spend(value_count(value))
         seen = set()
         for position, element in enumerate(value):
             seen.add(unordered_key(element))
