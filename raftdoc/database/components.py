@@ -226,9 +226,6 @@ class DatabaseComponents:
         self.bulks = ShardedBulks(services, primary, group_bulks, joined)
         self.capping = ShardedCappedConverter(services, primary, writes, self.bulks, self.index_collations)
         self.split_aware_bulks = SplitAwareBulks(services, self.predecessors, primary, self.bulks, group_bulks, joined)
-        self.split_aware_updates = SplitAwareUpdates(
-            services, self.predecessors, primary, writes, self.updates, queries
-        )
         self.snapshots = snapshots = SnapshotCoordinator(services)
         self.history = DatabaseHistory(services, reads, self.feeds, snapshots, queries.earlier_states)
         self.transaction_snapshots = TransactionSnapshots(directory, reads, queries, self.history, self.transactions)
@@ -250,6 +247,9 @@ class DatabaseComponents:
             queries,
             ShardedUpdates(services, primary),
             self.sharded.get_request_status,
+        )
+        self.split_aware_updates = SplitAwareUpdates(
+            services, self.predecessors, primary, writes, self.updates, self.single_updates, queries
         )
         self.metadata = MetadataReads(services, primary, snapshots, reads, queries)
         self.restores = RestoreService(services, self.catalog, writes)

@@ -205,8 +205,6 @@ class Request(NamedTuple):
     """True if the request only deletes documents, so its idempotency key may be registered on a full disk."""
     is_check_only: bool = False
     """True for a transaction without writes. It goes through the log, but a read-only node accepts it."""
-    lost_targets: int = 0
-    """How many targets of this update other writes have taken (`database.updates.targets`)."""
     caller: Caller | None = None
     """The sender. None for any client of a cluster without users, and for the node itself."""
     is_forwarded: bool = False

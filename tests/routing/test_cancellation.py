@@ -50,7 +50,7 @@ async def test_cancelled_update_stops_on_the_nodes_that_execute_it(parts: int, m
         async def send_and_cancel(self: MultiUpdate, *arguments: Any) -> Any:
             sent = await send(self, *arguments)
             cancellation.cancel()
-            own = self._task.request.cancellation
+            own = self._loop.request.cancellation
             assert own is not None
             async with asyncio.timeout(30):
                 while not own.is_requested:  # noqa: ASYNC110  # no event signals this condition

@@ -1,20 +1,29 @@
 """Updates, deletions and find-and-modify by filter. They are optimistic: search, write if unchanged, or search again.
 
+    loop            the one loop: reserve, search, compute, commit, and repeat after a lost race
     interrupted     the entry point; continues an update that the switch of a split has interrupted
-    targets         turns an update by filter in a sharded collection into an update by id
+    targets         the keys with which an update by filter in a sharded collection continues by id
     cross_shard     changes the first match, in whichever shard it is
     shard_search    searches all shards for that match
     sharded         sends any other update of a sharded database to its shards, and combines their results
     keyed           the value of a shard key to which an update is confined; no I/O
     updates         runs in one group; chooses among a change by id, of the first match, and of all matches
     search          finds the documents in one group
-    one_document    changes the first match, and searches again after a lost race
+    one_document    changes the first match
     many_documents  changes all matches, in chunks or atomically
-    task            the state and the steps that these two share
+    task            the steps that these two share
     long_changes    computes an expensive change before proposing it, so that it does not block the state machine
     rpcs            the RPCs of updates
 
-`database.statements` decides what an update does to the documents that it finds.
+`database.statements` decides what an update does to the documents that it finds. The implementations of
+`loop.UpdateMethod` differ in how they search and commit:
+
+    one_document.FirstMatchUpdate      one query                    a MODIFY command
+    cross_shard.CrossShardUpdate       one query in each shard      a transaction that the primary shard decides
+    many_documents.MultiUpdate         the next matches by id       one command for each chunk
+    many_documents.AtomicUpdate        all matches                  one command
+    updates._StatementBatch            several statements' matches  one command
+    long_changes._PrecomputedChange    a read by id                 a MODIFY command
 
 Where to find the logic for:
 

@@ -11,11 +11,10 @@ An update that leaves its document matching, such as a counter's, needs no two-p
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterator
-from contextlib import AsyncExitStack, contextmanager
-from dataclasses import dataclass, replace
-from functools import partial
-from typing import Final
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from dataclasses import replace
+from typing import Final, NamedTuple
 
 from raftdoc.access.grants import Verb
 from raftdoc.auth.permissions import grant_filter_of, redact_outcome
@@ -37,12 +36,13 @@ from raftdoc.database.statements.results import (
 )
 from raftdoc.database.transactions.cross_shard import CrossShardTransactions
 from raftdoc.database.updates.keyed import is_keyed_change
+from raftdoc.database.updates.loop import LostRace, UpdateLoop
 from raftdoc.database.updates.shard_search import ShardedMatch, ShardedSearch
 from raftdoc.database.updates.sharded import ShardedUpdates
-from raftdoc.database.updates.targets import TARGETS_MAX, step_key
+from raftdoc.database.updates.targets import TARGETS_MAX, LostTargets, step_key
+from raftdoc.database.updates.task import is_collection_not_found
 from raftdoc.database.updates.updates import UpdateService
-from raftdoc.database.waits.lines import WriterLines, add_contention_cause
-from raftdoc.database.waits.reservation import DocumentReservation
+from raftdoc.database.waits.lines import WriterLines
 from raftdoc.database.waits.shared_searches import SharedSearch, SharedSearches
 from raftdoc.database.writes.primary_shard import PrimaryShard
 from raftdoc.document import DocumentId, JsonValue, encode_json, format_id, id_to_json_value
@@ -88,18 +88,20 @@ SEARCH_AGAIN_CODES: Final = STALE_MATCH_CODES | {CONFLICT, LOCKED, BUSY}
 """The outcomes of an attempt that decide nothing. A search does not wait for locks, because it could starve."""
 
 
-@dataclass(slots=True)
-class _Attempts:
-    """The state that the attempts at one change share."""
+class _InOneGroup(Exception):
+    """This node has just learned that the change belongs to a single group."""
 
-    reservation: DocumentReservation
-    failed_count: int = 0
-    duplicate_count: int = 0
-    """How often a unique index has rejected the upsert. It is retried, because the filter may match that document."""
-    ticket: str = ""
-    is_match_reused: bool = False
-    shared: SharedSearch | None = None
-    """Set if the update may continue by the id that it finds. Only the first attempt shares its search."""
+
+class _Decision(NamedTuple):
+    """What an attempt proposes. Without checks and writes, the primary shard only records the target, or no match."""
+
+    target_id: DocumentId | None = None
+    checks: Sequence[TransactionCheck] = ()
+    writes: Sequence[TransactionWrite] = ()
+    undecided: frozenset[str] = SEARCH_AGAIN_CODES
+    """The rejections that are not recorded."""
+    response: bytes | None = None
+    stored_response: bytes | None = None
 
 
 class ShardedSingleUpdates:
@@ -116,117 +118,71 @@ class ShardedSingleUpdates:
         status_elsewhere: Callable[[Request, str, str], Awaitable[RequestStatus]],
     ) -> None:
         """`sharded` handles all other kinds of change. `status_elsewhere` looks up the status of one key."""
-        self._dispatcher = services.dispatcher
-        self._directory = services.directory
-        self._router = services.router
+        self.services = services
+        self.primary = primary
+        self.transactions = transactions
+        self.search = search
+        self.queries = queries
+        self.shared_searches = SharedSearches(reads.now_ns)
+        self.lines = WriterLines(updates.waits, b"across")
         self._placements = services.placements
-        self._primary = primary
-        self._transactions = transactions
         self._updates = updates
-        self._search = search
-        self._shared = SharedSearches(reads.now_ns)
         self._reads = reads
-        self._queries = queries
         self._sharded = sharded
         self._status_elsewhere = status_elsewhere
-        self._contention = WriterLines(updates.waits, b"across")
 
-    async def change(self, request: Request, database: str, collection: str, spec: UpdateSpec) -> FilterUpdateResult:
+    async def change(
+        self, request: Request, database: str, collection: str, spec: UpdateSpec, lost: LostTargets | None = None
+    ) -> FilterUpdateResult:
         """Update, replace or delete the first matching document, in whichever shard it is, or return its id.
+
+        `lost` is set if earlier calls have returned ids that then no longer matched.
 
         Raises:
             UpdateRefused: the change cannot be applied to the document. Nothing was written.
             AnswerForgotten: an earlier attempt applied the change, but its document was too large to be recorded.
         """
         if spec.multi and spec.upsert and not spec.atomic and spec.single_target_id is None:
-            await self._primary.refresh_collection(request, database, collection, creates=False)
-            if self._spans_shards(database, collection, spec):
+            await self.primary.refresh_collection(request, database, collection, creates=False)
+            if self.spans_shards(database, collection, spec):
                 return await self._change_many_or_insert(request, database, collection, spec)
             if spec.covered and (inserted := await self._find_earlier_insert(request, database, collection, spec)):
                 return inserted
         if spec.multi or spec.single_target_id is not None:
             return await self._sharded.change(request, database, collection, spec)
-        may_target = request.lost_targets < TARGETS_MAX
-        return await self._change_first(request, database, collection, spec, may_target=may_target)
+        return await self._change_first(request, database, collection, spec, lost, may_target=True)
 
     async def _change_first(
-        self, request: Request, database: str, collection: str, spec: UpdateSpec, *, may_target: bool
+        self,
+        request: Request,
+        database: str,
+        collection: str,
+        spec: UpdateSpec,
+        lost: LostTargets | None,
+        *,
+        may_target: bool,
     ) -> FilterUpdateResult:
         while True:
-            if not self._spans_shards(database, collection, spec):
+            if not self.spans_shards(database, collection, spec):
                 try:
                     return await self._sharded.change(request, database, collection, spec)
                 except OnePartOnly:
                     # The collection may have been recreated, and this node has just learned its new distribution.
-                    if not self._spans_shards(database, collection, spec):
+                    if not self.spans_shards(database, collection, spec):
                         raise
             request = self._updates.with_fixed_time(request, spec)
             plan = await self._updates.build_plan(request, database, collection, spec)
-            attempts = _Attempts(self._updates.create_reservation(request, database, collection))
-            # An update that has lost all its targets would lose an attempt without a reservation too.
-            attempts.failed_count = int(request.lost_targets >= TARGETS_MAX)
-            if may_target and _can_target(request, spec, plan):
-                # The plan's filter includes the caller's row filters.
-                attempts.shared = SharedSearch((database, collection, request.user, encode_json(plan.spec.filter)))
-            with self._mark_unknown_on_interrupt(request, database):
-                outcome = await self._attempt_until_decided(request, database, collection, plan, attempts)
-                if outcome is not None:
-                    redacted = redact_outcome(request, database, collection, outcome)
-                    check_outcome(redacted, {"collection": collection})
-                    return await build_single_result(self._queries, redacted, plan)
+            loop = UpdateLoop(self._updates.waits, request, database, collection)
+            with self._mark_unknown_on_interrupt(request, database), suppress(_InOneGroup):
+                update = CrossShardUpdate(self, loop, plan, lost)
+                outcome = await update.change(may_target=may_target and _can_target(request, spec, plan))
+                redacted = redact_outcome(request, database, collection, outcome)
+                check_outcome(redacted, {"collection": collection})
+                return await build_single_result(self.queries, redacted, plan)
 
-    def _spans_shards(self, database: str, collection: str, spec: UpdateSpec) -> bool:
+    def spans_shards(self, database: str, collection: str, spec: UpdateSpec) -> bool:
         is_sharded = len(self._placements.shard_groups(database, collection)) > 1
         return is_sharded and not is_keyed_change(spec, self._placements.shard_key(database, collection))
-
-    async def _attempt_until_decided(
-        self, request: Request, database: str, collection: str, plan: UpdatePlan, attempts: _Attempts
-    ) -> Outcome | None:
-        """Attempt a change, in turns with its competitors. Return None if the collection no longer spans shards."""
-        take_turn = partial(self._contention.take_turn, request, (database, collection, b""))
-        has_turn = False
-        async with AsyncExitStack() as turn:
-            while self._spans_shards(database, collection, plan.spec):
-                # A sorted write would probably want the same document as the writers in the queue.
-                is_late = plan.has_sort and self._contention.is_busy((database, collection, b""))
-                if not has_turn and (attempts.failed_count or is_late):
-                    has_turn = True
-                    await turn.enter_async_context(take_turn())
-                try:
-                    outcome = await self._attempt_change(request, database, collection, plan, attempts)
-                except REJECTION_ERRORS as error:
-                    if attempts.is_match_reused:
-                        # Safety: nothing has validated the document that rejects the change.
-                        attempts.is_match_reused, attempts.failed_count = False, 1
-                        continue
-                    await self._check_not_applied_before_drop(request, database, error)
-                    # An earlier attempt may have succeeded on another document, or before the collection was dropped.
-                    reject = partial(
-                        self._transactions.record_rejection, database=database, error=error, collection=collection
-                    )
-                    outcome = await self._record_in_primary(
-                        attempts.reservation.request, database, collection, plan.spec, reject
-                    )
-                except DeadlineExceeded as error:
-                    if attempts.failed_count:
-                        add_contention_cause(error)
-                    raise
-                finally:
-                    attempts.reservation.release()
-                    self._share_result(attempts)
-                if outcome.code not in SEARCH_AGAIN_CODES:
-                    return outcome
-                await self._sleep_backoff(request, attempts.failed_count)
-                attempts.failed_count += 1
-        return None
-
-    async def _check_not_applied_before_drop(self, request: Request, database: str, rejection: RaftdocError) -> None:
-        """Raise KeyExpired if the collection is gone, and the shard of a value of its key has executed the change."""
-        is_gone = isinstance(rejection, NotFound) and rejection.what == "collection"
-        has_fresh_key = request.idempotency is not None and request.has_fresh_key
-        if is_gone and has_fresh_key:
-            primary = (await self._placements.fetch_record(database, deadline_ns=request.deadline_ns)).group
-            await self._primary.reject_if_applied_elsewhere(request, database, primary)
 
     async def _change_many_or_insert(
         self, request: Request, database: str, collection: str, spec: UpdateSpec
@@ -248,10 +204,10 @@ class ShardedSingleUpdates:
         try:
             if not changed.matched:
                 upsert = replace(spec, multi=False)
-                return await self._change_first(step, database, collection, upsert, may_target=False)
+                return await self._change_first(step, database, collection, upsert, None, may_target=False)
             # The shards' records do not show that no insert is needed, so commit an empty transaction as a record for
             # `get_status`.
-            await self._transactions.commit(step, database, [], [], bytes_max=spec.bytes_max, answer=None)
+            await self.transactions.commit(step, database, [], [], bytes_max=spec.bytes_max, answer=None)
             return changed
         finally:
             request.report.merge(step.report)
@@ -269,7 +225,7 @@ class ShardedSingleUpdates:
             status = await self._status_elsewhere(request, database, _upsert_key(request.idempotency.key))
             outcome = redact_outcome(request, database, collection, status.outcome._replace(replayed=True))
             plan = await self._updates.build_plan(request, database, collection, replace(spec, multi=False))
-            return await build_single_result(self._queries, check_outcome(outcome, {"collection": collection}), plan)
+            return await build_single_result(self.queries, check_outcome(outcome, {"collection": collection}), plan)
         return None
 
     async def get_status(self, request: Request, database: str, key: str) -> RequestStatus:
@@ -288,16 +244,6 @@ class ShardedSingleUpdates:
             return (await self._status_elsewhere(request, database, _upsert_key(key)))._replace(key=key)
         return found
 
-    async def _sleep_backoff(self, request: Request, attempt: int) -> None:
-        """Back off before the next attempt, unless it is the first retry.
-
-        Raises:
-            DeadlineExceeded: there is no time left for another attempt.
-        """
-        if attempt:
-            last = PreconditionFailed("other writes have changed each document that was found")
-            await self._router.back_off(attempt, request.deadline_ns, last)
-
     @contextmanager
     def _mark_unknown_on_interrupt(self, request: Request, database: str) -> Iterator[None]:
         """Set an interrupted attempt's outcome to unknown if an earlier one may have applied the write."""
@@ -315,176 +261,216 @@ class ShardedSingleUpdates:
                     error.outcome = "unknown"
             raise
 
-    async def _attempt_change(
-        self, request: Request, database: str, collection: str, plan: UpdatePlan, attempts: _Attempts
-    ) -> Outcome:
-        """Try to change the currently matching document. With a code in SEARCH_AGAIN_CODES, nothing was recorded."""
-        plan.spec.check_not_rejected()
-        shared = None if attempts.failed_count else attempts.shared
-        if shared is not None and (id := await self._shared.find_target(shared, request.deadline_ns)) is not None:
-            return await self._record_answer(request, database, collection, plan.spec, id)
-        match = await self._search_shards(request, database, collection, plan, attempts)
-        request = attempts.reservation.request
-        if match is None:
-            return Outcome(PreconditionFailed.code)
-        if match.found is not None or plan.spec.upsert:
-            return await self._write_match(request, database, collection, plan, attempts, match)
-        self._share_result(attempts)
-        if not match.read_sets:
-            return await self._record_answer(request, database, collection, plan.spec, None)
-        checks = _build_search_checks(collection, plan, match)
-        return await self._transactions.commit(
-            request, database, checks, [], bytes_max=plan.spec.bytes_max, answer=None, undecided=SEARCH_AGAIN_CODES
-        )
 
-    async def _write_match(
-        self,
-        request: Request,
-        database: str,
-        collection: str,
-        plan: UpdatePlan,
-        attempts: _Attempts,
-        match: ShardedMatch,
-    ) -> Outcome:
-        """Change the document that a search has found, or insert the document of an upsert."""
-        found = match.found
-        size = plan.estimated_growth_bytes + (0 if found is None else found.size)
-        effect = await self._queries.run_in_thread_if_large(
-            size, plan.compute_effect, None if found is None else found.body, is_brief=plan.is_entirely_cheap
-        )
-        step = plan.build_effect_step(effect, None if found is None else found.revision)
+class CrossShardUpdate:
+    """The `UpdateMethod` for one document in any shard. Its result is the outcome in the primary shard."""
+
+    def __init__(
+        self, service: ShardedSingleUpdates, loop: UpdateLoop, plan: UpdatePlan, lost: LostTargets | None
+    ) -> None:
+        self._service = service
+        self._placements = service.services.placements
+        self._loop = loop
+        self._database = loop.database
+        self._collection = loop.collection
+        self._plan = plan
+        self._lost = lost
+        self._ticket = ""
+        self._duplicate_count = 0
+        """How often a unique index has rejected the upsert. The filter may match the other document, so it retries."""
+        self._is_match_reused = False
+        self._shared: SharedSearch | None = None
+        """Set if the update may continue by the id that it finds. Only the first attempt shares its search."""
+
+    async def change(self, *, may_target: bool) -> Outcome:
+        """Attempt the change, and after a loss take turns with its competitors."""
+        loop, plan, subject = self._loop, self._plan, (self._database, self._collection, b"")
+        if self._lost is not None and self._lost.total >= TARGETS_MAX:
+            # An update that has lost all its targets would lose an attempt without a reservation too.
+            loop.lost_count = 1
+        elif may_target:
+            # The plan's filter includes the caller's row filters. The search for a second target holds the collection.
+            key = *subject, self._loop.request.user, encode_json(plan.spec.filter), self._lost is None
+            self._shared = SharedSearch(key)
+        # A sorted write would probably want the same document as the writers in the queue.
+        is_late = loop.lost_count or (plan.has_sort and self._service.lines.is_busy(subject))
+        try:
+            outcome = None if is_late else await loop.attempt(self)
+        finally:
+            self._share_result()
+        if outcome is not None:
+            return outcome
+        return await loop.run_in_turn(self, self._service.lines.take_turn(self._loop.request, subject))
+
+    def _check_spans_shards(self) -> None:
+        if not self._service.spans_shards(self._database, self._collection, self._plan.spec):
+            raise _InOneGroup
+
+    async def prepare(self) -> _Decision:
+        request, plan, lost_count = self._loop.request, self._plan, self._loop.lost_count
+        self._is_match_reused = False
+        if lost_count > 1:
+            last = PreconditionFailed("each document that it found had changed")
+            await self._service.services.router.back_off(lost_count - 1, request.deadline_ns, last)
+        self._check_spans_shards()
+        plan.spec.check_not_rejected()
+        if self._shared is not None and not lost_count:
+            target_id = await self._service.shared_searches.find_target(self._shared, request.deadline_ns)
+            if target_id is not None:
+                return _Decision(target_id)
+        if (match := await self._search_shards()) is None:
+            raise LostRace
+        if match.found is not None or plan.spec.upsert:
+            return await self._compute(match)
+        self._share_result()
+        return _Decision(checks=self._build_search_checks(match))
+
+    async def _search_shards(self) -> ShardedMatch | None:
+        """Search, and reserve what the earlier attempts have lost a race for. Return None to start over."""
+        plan, search, lost_count = self._plan, self._service.search, self._loop.lost_count
+        shards = self._placements.shard_groups(self._database, self._collection)
+        groups, distribution = [*shards], self._placements.distribution(self._database, self._collection)
+        if not plan.spec.upsert and plan.spec.collation is None:
+            groups = [groups[number] for number in target_shards(plan.filter, to_query_shards(shards, distribution))]
+        self._ticket = self._ticket or self._service.services.router.new_idempotency_key(groups[0]).key
+        arguments = self._loop.request, self._database, self._collection, plan, groups, self._ticket, distribution
+        reservation = self._loop.reservation if lost_count else self._lost and self._lost.hold
+        try:
+            if len(groups) == len(shards) and not reservation and (match := await search.find_by_claim(*arguments)):
+                return match
+            match = await search.find_first(*arguments, may_reuse=not lost_count)
+            self._is_match_reused = match is not None and match.is_reused
+            if match is None or reservation is None:
+                return match
+            document = None if match.found is None else (match.group, match.found.key)
+            is_reserved = await reservation.reserve_after_loss(
+                groups, match.read_sets, document, keeps_losing=lost_count > 1, has_moved=self._lost is not None
+            )
+            return await search.find_first(*arguments) if is_reserved else match
+        except Moved as moved:
+            self._placements.update_distribution(self._database, self._collection, moved)
+            return None
+
+    async def _compute(self, match: ShardedMatch) -> _Decision:
+        """Return the change of the document that a search has found, or the insert of an upsert."""
+        plan, found, run = self._plan, match.found, self._service.queries.run_in_thread_if_large
+        before, revision = (None, None) if found is None else (found.body, found.revision)
+        size = plan.estimated_growth_bytes + len(before or b"")
+        effect = await run(size, plan.compute_effect, before, is_brief=plan.is_entirely_cheap)
         id, after = effect.id, effect.after or JSON_NULL
-        is_relevant = (match.is_unique or attempts.shared is not None) and len(after) <= LARGE_DOCUMENT_BYTES
+        is_relevant = (match.is_unique or self._shared is not None) and len(after) <= LARGE_DOCUMENT_BYTES
         stays_matching = is_relevant and plan.competes_for(decode_json(after))
         # If the update took the document out of the filter, all but one of its writers would have to search again.
-        target_id = id if stays_matching and attempts.shared is not None else None
+        target_id = id if stays_matching and self._shared is not None else None
         # If an upsert inserts, the others wait for its document instead of racing to insert their own.
         if found is not None:
-            self._share_result(attempts, target_id)
+            self._share_result(target_id)
             if target_id is not None:
-                return await self._record_answer(request, database, collection, plan.spec, id)
-        # An id is rarely taken, and the commit would find out. So look only if an attempt has failed.
-        if found is None and attempts.failed_count:
-            await self._check_upsert_id_free(request, database, collection, plan, id)
-        answer, remembered = await self._queries.run_in_thread_if_large(
-            max(size, len(after)), _build_responses, plan, effect, is_brief=plan.is_entirely_cheap
-        )
-        if not self._spans_shards(database, collection, plan.spec):
-            # Safety: this node has just learned that the collection is in a single group, so start over. In a
-            # transaction, the primary shard would record a rejection under the key if another write changed the
-            # document or took a unique value first.
-            return Outcome(PreconditionFailed.code)
+                return _Decision(target_id)
+        elif self._loop.lost_count:
+            # An id is rarely taken, and the commit would find out. So look only if an attempt has failed.
+            await self._check_upsert_id_free(id)
+        responses = await run(max(size, len(after)), _build_responses, plan, effect, is_brief=plan.is_entirely_cheap)
+        # Safety: in a transaction for a single group, the primary shard would record a rejection under the key if
+        # another write changed the document or took a unique value first.
+        self._check_spans_shards()
         # A unique index rejects the new document if another match appears, so the other shards need no locks.
-        is_guarded_by_index = match.is_unique and stays_matching and not attempts.failed_count
+        is_guarded_by_index = match.is_unique and stays_matching and not self._loop.lost_count
         if match.is_unclaimed and not is_guarded_by_index:
             # The next attempt searches all shards, for their read sets.
-            return Outcome(PreconditionFailed.code)
-        checks = [] if is_guarded_by_index else _build_search_checks(collection, plan, match)
-        looks_again = found is None and attempts.duplicate_count < UPSERT_RETRIES_MAX
-        undecided = (SEARCH_AGAIN_CODES if checks else STALE_MATCH_CODES) | (
-            {DuplicateKey.code} if looks_again else set()
-        )
-        writes = [TransactionWrite(collection, BulkItem(id, step, None, len(after)))]
-        outcome = await self._transactions.commit(
-            request, database, checks, writes, bytes_max=plan.spec.bytes_max, answer=remembered, undecided=undecided
-        )
-        if looks_again and outcome.code == DuplicateKey.code and not outcome.replayed:
-            attempts.duplicate_count += 1
-            return Outcome(PreconditionFailed.code)
-        if not outcome.is_ok or outcome.replayed:
-            return outcome
-        self._share_result(attempts, target_id)
-        return outcome._replace(data={**outcome.data, "answer": answer})
+            raise LostRace
+        checks = [] if is_guarded_by_index else self._build_search_checks(match)
+        undecided = SEARCH_AGAIN_CODES if checks else STALE_MATCH_CODES
+        if found is None and self._duplicate_count < UPSERT_RETRIES_MAX:
+            undecided |= {DuplicateKey.code}
+        item = BulkItem(id, plan.build_effect_step(effect, revision), None, len(after))
+        return _Decision(target_id, checks, [TransactionWrite(self._collection, item)], undecided, *responses)
 
-    def _share_result(self, attempts: _Attempts, target_id: DocumentId | None = None) -> None:
+    def _build_search_checks(self, match: ShardedMatch) -> list[TransactionCheck]:
+        if not match.read_sets:
+            return []
+        check = search_check(self._plan.build_search_condition(match.found), match.read_sets)
+        return [TransactionCheck(self._collection, None, check)]
+
+    async def _check_upsert_id_free(self, id: DocumentId) -> None:
+        """Raise DuplicateKey if a document has the id of the upsert, and does not match the filter."""
+        dispatcher, plan = self._service.services.dispatcher, self._plan
+        # Use an internal request: a document that the caller may not read also occupies the id.
+        own = dispatcher.internal_subrequest(self._loop.request)
+        try:
+            stored = await dispatcher.dispatch(rpcs.GET, own, self._database, self._collection, id)
+        except NotFound:
+            return
+        writable = grant_filter_of(self._loop.request, Verb.WRITE, self._database, self._collection)
+        if stored is not None and await self._service.queries.run_in_thread_if_large(
+            len(stored.body), _is_upsert_duplicate, plan, stored, writable, is_brief=plan.is_filter_cheap
+        ):
+            raise error_from_code(DuplicateKey.code, {"collection": self._collection, "document": format_id(id)})
+
+    def _share_result(self, target_id: DocumentId | None = None) -> None:
         """Give a target to the requests that share the search, or without one, finish the search."""
-        if attempts.shared is not None and target_id is not None:
-            attempts.shared.share(target_id)
-        elif attempts.shared is not None:
-            self._shared.finish(attempts.shared)
+        if self._shared is not None and target_id is not None:
+            self._shared.share(target_id)
+        elif self._shared is not None:
+            self._service.shared_searches.finish(self._shared)
 
-    async def _record_answer(
-        self, request: Request, database: str, collection: str, spec: UpdateSpec, target: DocumentId | None
-    ) -> Outcome:
-        """Record under the request's key that nothing matched, or the id by which it continues (`updates.targets`)."""
-        answer = None if target is None else encode_target(target)
-        if request.idempotency is None:
-            return Outcome(OK, data={"results": ()} if answer is None else {"results": (), "answer": answer})
-        record = partial(self._transactions.record_answer, database=database, collection=collection, answer=answer)
-        return await self._record_in_primary(request, database, collection, spec, record)
+    async def commit(self, decision: _Decision) -> Outcome:
+        try:
+            if not decision.checks and not decision.writes:
+                return await self._record(None if decision.target_id is None else encode_target(decision.target_id))
+            outcome = await self._service.transactions.commit(
+                self._loop.request,
+                self._database,
+                decision.checks,
+                decision.writes,
+                bytes_max=self._plan.spec.bytes_max,
+                answer=decision.stored_response,
+                undecided=decision.undecided,
+            )
+        except REJECTION_ERRORS as error:
+            return await self.reject(error)
+        is_duplicate = outcome.code == DuplicateKey.code and outcome.code in decision.undecided and not outcome.replayed
+        self._duplicate_count += is_duplicate
+        if is_duplicate or outcome.code in SEARCH_AGAIN_CODES:
+            raise LostRace
+        if not outcome.is_ok or outcome.replayed or not decision.writes:
+            return outcome
+        self._share_result(decision.target_id)
+        return outcome._replace(data={**outcome.data, "answer": decision.response})
 
-    async def _record_in_primary(
-        self,
-        request: Request,
-        database: str,
-        collection: str,
-        spec: UpdateSpec,
-        record: Callable[[Request], Awaitable[Outcome]],
-    ) -> Outcome:
-        """Call `record`, which stores an outcome that involves no other shard."""
-        if not self._spans_shards(database, collection, spec):
-            return Outcome(PreconditionFailed.code)
+    async def reject(self, error: RaftdocError) -> Outcome:
+        request = self._loop.request
+        if not isinstance(error, REJECTION_ERRORS):
+            raise error
+        if self._is_match_reused:
+            # Safety: nothing has validated the document that rejects the change.
+            raise LostRace
+        if is_collection_not_found(error) and request.idempotency is not None and request.has_fresh_key:
+            # The shard of a value of the dropped collection's key may have executed the change.
+            primary = (await self._placements.fetch_record(self._database, deadline_ns=request.deadline_ns)).group
+            await self._service.primary.reject_if_applied_elsewhere(request, self._database, primary)
+        # An earlier attempt may have succeeded on another document, or before the collection was dropped.
+        return await self._record(error)
+
+    async def _record(self, result: RaftdocError | bytes | None) -> Outcome:
+        """Record a rejection, an encoded target, or that nothing matched. That involves only the primary shard."""
+        request, database, collection = self._loop.request, self._database, self._collection
+        if request.idempotency is None and not isinstance(result, RaftdocError):
+            return Outcome(OK, data={"results": ()} if result is None else {"results": (), "answer": result})
+        self._check_spans_shards()
         # Safety: if a split has placed the collection since the search, another attempt may have run in the shard of
         # the filter's value. So the primary shard checks which shard key this attempt has assumed.
         shard_key = self._placements.shard_key(database, collection)
-        routes = () if shard_key is None else (Route(collection, shard_key, {}),)
-        outcome = await record(request._replace(routes=routes))
-        if outcome.code != Moved.code or outcome.data == RESHARDED:
+        request = request._replace(routes=() if shard_key is None else (Route(collection, shard_key, {}),))
+        if isinstance(result, RaftdocError):
+            outcome = await self._service.transactions.record_rejection(request, database, result, collection)
+        else:
+            outcome = await self._service.transactions.record_answer(request, database, collection, result)
+        if outcome.code == Moved.code and outcome.data != RESHARDED:
+            self._placements.update_distribution(database, collection, Distribution(*outcome.data).to_moved())
+        elif outcome.code not in SEARCH_AGAIN_CODES:
             return outcome
-        self._placements.update_distribution(database, collection, Distribution(*outcome.data).to_moved())
-        return Outcome(PreconditionFailed.code)
-
-    async def _search_shards(
-        self, request: Request, database: str, collection: str, plan: UpdatePlan, attempts: _Attempts
-    ) -> ShardedMatch | None:
-        """Search, and reserve what the earlier attempts have lost a race for. Return None to start over."""
-        shards = self._placements.shard_groups(database, collection)
-        groups, distribution = [*shards], self._placements.distribution(database, collection)
-        if not plan.spec.upsert and plan.spec.collation is None:
-            groups = [groups[number] for number in target_shards(plan.filter, to_query_shards(shards, distribution))]
-        attempts.ticket = attempts.ticket or self._router.new_idempotency_key(groups[0]).key
-        search = partial(
-            self._search.find_first, request, database, collection, plan, groups, attempts.ticket, distribution
-        )
-        try:
-            if len(groups) == len(shards) and not attempts.failed_count:
-                find = self._search.find_by_claim
-                if match := await find(request, database, collection, plan, groups, attempts.ticket, distribution):
-                    return match
-            match = await search(may_reuse=not attempts.failed_count)
-            attempts.is_match_reused = match is not None and match.is_reused
-            if match is None or not attempts.failed_count:
-                return match
-            document = None if match.found is None else (match.group, match.found.key)
-            is_reserved = await attempts.reservation.reserve_after_loss(
-                groups, match.read_sets, document, keeps_losing=attempts.failed_count > 1
-            )
-            return await search() if is_reserved else match
-        except Moved as moved:
-            self._placements.update_distribution(database, collection, moved)
-            return None
-
-    async def _check_upsert_id_free(
-        self, request: Request, database: str, collection: str, plan: UpdatePlan, id: DocumentId
-    ) -> None:
-        """Check that an upsert can create its document.
-
-        Raises:
-            DuplicateKey: a document with this id exists, and does not match the filter.
-        """
-        # Use an internal request: a document that the caller may not read also occupies the id.
-        own = self._dispatcher.internal_subrequest(request)
-        try:
-            stored = await self._dispatcher.dispatch(rpcs.GET, own, database, collection, id)
-        except NotFound:
-            return
-        if stored is None:
-            return
-        writable = grant_filter_of(request, Verb.WRITE, database, collection)
-        if await self._queries.run_in_thread_if_large(
-            len(stored.body), _is_upsert_duplicate, plan, stored, writable, is_brief=plan.is_filter_cheap
-        ):
-            raise error_from_code(DuplicateKey.code, {"collection": collection, "document": format_id(id)})
+        raise LostRace
 
 
 def _can_target(request: Request, spec: UpdateSpec, plan: UpdatePlan) -> bool:
@@ -496,12 +482,6 @@ def _can_target(request: Request, spec: UpdateSpec, plan: UpdatePlan) -> bool:
     is_guardable = is_plain and plan.can_be_guarded and plan.is_filter_cheap and not spec.is_delete
     has_callers_key = request.idempotency is not None and not request.has_fresh_key
     return is_guardable and not has_callers_key
-
-
-def _build_search_checks(collection: str, plan: UpdatePlan, match: ShardedMatch) -> list[TransactionCheck]:
-    if not match.read_sets:
-        return []
-    return [TransactionCheck(collection, None, search_check(plan.build_search_condition(match.found), match.read_sets))]
 
 
 def _upsert_key(key: str) -> str:

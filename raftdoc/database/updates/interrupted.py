@@ -8,7 +8,8 @@ rest then runs under a derived key.
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import replace
 from functools import partial
 
@@ -31,20 +32,22 @@ from raftdoc.database.statements.results import (
     build_all_rejected_error,
     build_single_result,
 )
+from raftdoc.database.updates.cross_shard import ShardedSingleUpdates
 from raftdoc.database.updates.rpcs import CHANGE_BY_FILTER
-from raftdoc.database.updates.targets import run_targeted_update
+from raftdoc.database.updates.targets import TARGETS_MAX, LostTargets, build_shared_ticket, step_key
 from raftdoc.database.updates.updates import UpdateService
 from raftdoc.database.waits.reservation import DocumentReservation
 from raftdoc.database.writes.predecessors import PreSplitAttempt, PreSplitKeyLookup, remainder_key
 from raftdoc.database.writes.primary_shard import PrimaryShard
 from raftdoc.database.writes.writes import CommandWriter
-from raftdoc.document import check_id
+from raftdoc.document import check_id, id_to_json_value
 from raftdoc.document.key import decode_key
 from raftdoc.document.shard_hash import shard_hash_ranges
-from raftdoc.errors import RaftdocError, Resharded
+from raftdoc.errors import TRANSIENT_ERRORS, RaftdocError, Resharded, suppress_missing
 from raftdoc.ids import GroupId
 from raftdoc.routing.outcomes import COLLECTION_NOT_FOUND, earliest_time_ms, error_from_code, outcome_to_error
 from raftdoc.routing.requests import Request
+from raftdoc.routing.retries import ROUTING_ERRORS
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.documents.update_steps import STALE_MATCH_CODES, StepFlag, decode_results
 from raftdoc.statemachine.idempotency.records import is_chunk
@@ -65,6 +68,7 @@ class SplitAwareUpdates:
         primary: PrimaryShard,
         writes: CommandWriter,
         updates: UpdateService,
+        single_updates: ShardedSingleUpdates,
         queries: QueryRunner,
     ) -> None:
         self._placements = services.placements
@@ -74,12 +78,8 @@ class SplitAwareUpdates:
         self._primary = primary
         self._writes = writes
         self._updates = updates
+        self._single_updates = single_updates
         self._queries = queries
-
-    async def _reserve_collection(self, request: Request, database: str, collection: str) -> DocumentReservation:
-        reservation = self._updates.create_reservation(request, database, collection)
-        await reservation.reserve_collection(self._placements.shard_groups(database, collection))
-        return reservation
 
     def change(
         self, request: Request, database: str, collection: str, spec: UpdateSpec
@@ -89,17 +89,47 @@ class SplitAwareUpdates:
             request = request._replace(is_deletion=True)
         if spec.multi:
             return self._change_many(request, database, collection, spec)
-        attempt: Callable[[Request, str, str, UpdateSpec], Awaitable[FilterUpdateResult]] = self._run_step
-        if isinstance(spec.filter, dict) and "_id" not in spec.filter:
-            attempt = partial(run_targeted_update, self._run_step, self._reserve_collection)
+        run = self._run_with_targets if isinstance(spec.filter, dict) and "_id" not in spec.filter else self._run_step
         # Safety: bind all steps to one database. A later one with this name would not have the target.
-        return self._retries.run_bound(attempt, request, database, collection, spec)
+        return self._retries.run_bound(run, request, database, collection, spec)
 
     def _run_step(
-        self, request: Request, database: str, collection: str, spec: UpdateSpec, is_retry: bool = False
+        self, request: Request, database: str, collection: str, spec: UpdateSpec
     ) -> Awaitable[FilterUpdateResult]:
-        send = partial(self._retry_step if is_retry else self._send_or_replay, database, collection, spec)
+        send = partial(self._send_or_replay, database, collection, spec)
         return self._predecessors.run_write(request, database, send)
+
+    async def _run_with_targets(
+        self, request: Request, database: str, collection: str, spec: UpdateSpec
+    ) -> FilterUpdateResult:
+        """Run an update, and if its result is a target, the remaining steps: see `updates.targets`."""
+        changed = await self._run_step(request, database, collection, spec)
+        if changed.target_id is None:
+            return changed
+        assert isinstance(spec.filter, dict), collection
+        is_retry, lost_count = changed.replayed and request.idempotency is not None, 0
+        alone, shared = replace(spec, following=()), build_shared_ticket(request.user, spec.filter)
+        hold = DocumentReservation(self._updates.waits, request._replace(hold_ticket=shared), database, collection)
+        ticket = request.hold_ticket
+        try:
+            while changed.target_id is not None:
+                by_id = replace(alone, filter={"_id": id_to_json_value(changed.target_id), **spec.filter}, upsert=False)
+                changed = FilterUpdateResult()
+                with suppress_missing("collection"), _begin_step(request, 2 * lost_count + 1, ticket, is_retry) as step:
+                    send = partial(self._retry_step if is_retry else self._send_or_replay, database, collection, by_id)
+                    changed = await self._predecessors.run_write(step, database, send)
+                hold.release()
+                if changed.matched:
+                    break
+                lost_count += 1
+                lost = LostTargets(lost_count, hold)
+                ticket = shared if lost_count < TARGETS_MAX else request.hold_ticket
+                with _begin_step(request, 2 * lost_count, ticket, is_retry) as step:
+                    search = partial(self._send_or_replay, database, collection, alone, lost=lost)
+                    changed = await self._predecessors.run_write(step, database, search)
+        finally:
+            hold.release()
+        return changed
 
     async def _retry_step(
         self, database: str, collection: str, spec: UpdateSpec, request: Request, earlier: PreSplitAttempt | None
@@ -145,8 +175,17 @@ class SplitAwareUpdates:
         )
 
     def _send_or_replay(
-        self, database: str, collection: str, spec: UpdateSpec, request: Request, earlier: PreSplitAttempt | None
+        self,
+        database: str,
+        collection: str,
+        spec: UpdateSpec,
+        request: Request,
+        earlier: PreSplitAttempt | None,
+        lost: LostTargets | None = None,
     ) -> Awaitable[FilterUpdateResult]:
+        if earlier is None and lost is not None:
+            # Only a sharded database has targets, and this is the handler that the dispatcher would choose there.
+            return self._single_updates.change(request, database, collection, spec, lost)
         if earlier is None:
             return self._dispatcher.dispatch_once(CHANGE_BY_FILTER, request, database, collection, spec)
         if spec.multi:
@@ -258,6 +297,21 @@ class SplitAwareUpdates:
             return await self.change(step, database, collection, rest)
         finally:
             request.report.merge(step.report)
+
+
+@contextmanager
+def _begin_step(request: Request, number: int, ticket: str, is_retry: bool) -> Iterator[Request]:
+    """Yield the request for a step of a targeted update. `is_retry` means that an earlier attempt may have run it."""
+    key = request.idempotency
+    step = request.fork()._replace(idempotency=key and key._replace(key=step_key(key.key, number)), hold_ticket=ticket)
+    try:
+        yield step
+    except TRANSIENT_ERRORS as error:
+        if is_retry and not isinstance(error, ROUTING_ERRORS):
+            error.outcome = "unknown"
+        raise
+    finally:
+        request.report.merge(step.report)
 
 
 def _has_only_inserted(spec: UpdateSpec, earlier: PreSplitAttempt) -> bool:

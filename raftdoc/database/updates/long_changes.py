@@ -11,12 +11,14 @@ same large document run one at a time.
 from __future__ import annotations
 
 from collections.abc import Awaitable, Sequence
+from dataclasses import dataclass
 from functools import partial
 from typing import Final, NamedTuple
 
 from raftdoc.database.reads.documents import DocumentReads
 from raftdoc.database.reads.queries import QueryRunner
 from raftdoc.database.statements.plan import UpdatePlan
+from raftdoc.database.updates.loop import LostRace, UpdateLoop
 from raftdoc.database.waits.lines import WriterLines
 from raftdoc.database.waits.turns import TURN_NS_MAX
 from raftdoc.database.waits.writers import Waits
@@ -74,19 +76,6 @@ class DocumentModification(NamedTuple):
         document = check_id(decode_key(step[1])[0]) if spec.upsert else spec.named
         return cls(collection, document, step, plan.changes_used_by([step]), spec.answer, spec.bytes_max, aim, search)
 
-    def encode_command(self, request: Request) -> bytes:
-        """Return the command for this change."""
-        return commands.modify(
-            self.collection,
-            self.step,
-            self.changes,
-            answer=self.answer,
-            bytes_max=self.bytes_max,
-            aim=self.aim,
-            search=self.search,
-            idempotency=request.idempotency,
-        )
-
 
 class _ReadDocument(NamedTuple):
     """A document as this node has read it.
@@ -102,6 +91,7 @@ class _ReadDocument(NamedTuple):
 
 class ExpensiveUpdates:
     def __init__(self, waits: Waits, writes: CommandWriter, reads: DocumentReads, queries: QueryRunner) -> None:
+        self._waits = waits
         self._writes = writes
         self._reads = reads
         self._queries = queries
@@ -112,7 +102,7 @@ class ExpensiveUpdates:
         collection, step = modification.collection, modification.step
         # A search has read its document, and would have computed an expensive change itself.
         if step[0] != StepKind.UPDATE or (modification.aim == DocumentSelection.FOUND and step[2] is not None):
-            return self._propose(request, database, modification)
+            return _propose(self._writes, request, database, modification)
         reading = self._reads.route_to_local_shard(request, database, collection, modification.document)
         uncached = self._reads.find_uncached_documents(reading, database, collection, step[1:2])
         if uncached is None:
@@ -137,14 +127,18 @@ class ExpensiveUpdates:
         """`reading` is the request, addressed to the local replica of the document."""
         seen = self._read_if_expensive(reading, database, modification)
         if seen is None:
-            return self._propose(request, database, modification)
-        if seen.byte_count > SINGLE_DECODE_BYTES_MAX:
-            request = request.extended_for_size(seen.byte_count)
-            # If this change has to wait, drop the document: the running change will outdate it, and each waiter would
-            # hold its own copy.
-            is_behind = self._turns.is_busy((database, modification.collection, modification.step[1]))
-            return self._modify_serially(request, database, modification, None if is_behind else seen)
-        return self._compute_and_propose(request, database, modification, seen)
+            return _propose(self._writes, request, database, modification)
+        request = request.extended_for_size(seen.byte_count)
+        loop = UpdateLoop(self._waits, request, database, modification.collection)
+        method = _PrecomputedChange(loop, modification, seen, self._writes, self._reads, self._queries)
+        if seen.byte_count <= SINGLE_DECODE_BYTES_MAX:
+            return loop.run(method)
+        # Wait for earlier changes to the same large document. Only one concurrent change could succeed.
+        subject = database, modification.collection, modification.step[1]
+        if self._turns.is_busy(subject):
+            # The running change will outdate the document, and each waiter would hold its own copy.
+            method.seen = None
+        return loop.run_in_turn(method, self._turns.take_turn(request, subject))
 
     def _read_if_expensive(
         self, reading: Request, database: str, modification: DocumentModification
@@ -162,44 +156,62 @@ class ExpensiveUpdates:
             return None
         return _ReadDocument(stored, self._reads.get_local_version(reading, database), byte_count)
 
-    async def _modify_serially(
-        self, request: Request, database: str, modification: DocumentModification, seen: _ReadDocument | None
-    ) -> Outcome:
-        """Wait for earlier changes to the same large document. Only one concurrent change could succeed."""
-        async with self._turns.take_turn(request, (database, modification.collection, modification.step[1])):
-            return await self._compute_and_propose(request, database, modification, seen)
 
-    async def _compute_and_propose(
-        self, request: Request, database: str, modification: DocumentModification, seen: _ReadDocument | None
-    ) -> Outcome:
-        reading = self._reads.route_to_local_shard(request, database, modification.collection, modification.document)
-        for _ in range(ATTEMPTS_MAX):
-            await self._reads.read_barrier(reading, database)
-            if seen is not None and seen.version == self._reads.get_local_version(reading, database):
-                stored: StoredDocument | None = seen.stored
-            else:
-                stored = self._reads.get_local_document(
-                    reading, database, modification.collection, modification.step[1]
-                )
-            if stored is None or modification.step[2] not in (None, stored.revision):
-                break
-            request = request._replace(now_ms=(now_ms := self._reads.wall_ms()))
-            result = await self._queries.run_in_thread(_precompute_modification, modification, stored, now_ms)
-            if result is None:
-                break
-            try:
-                return await self._propose(request, database, result)
-            except (NotFound, PreconditionFailed):
-                # Either a concurrent write intervened, which is not recorded under the key, or this is the replayed
-                # result of a first attempt.
-                continue
-        return await self._propose(request, database, modification)
+@dataclass(slots=True)
+class _PrecomputedChange:
+    """The `UpdateMethod` for an expensive change. Its step is the change itself if the state machine has to decide."""
 
-    def _propose(self, request: Request, database: str, modification: DocumentModification) -> Awaitable[Outcome]:
-        command = modification.encode_command(request)
-        return self._writes.write(
-            request, database, command, collection=modification.collection, document=modification.document
-        )
+    loop: UpdateLoop
+    change: DocumentModification
+    seen: _ReadDocument | None
+    writes: CommandWriter
+    reads: DocumentReads
+    queries: QueryRunner
+
+    async def prepare(self) -> DocumentModification:
+        request, database, change = self.loop.request, self.loop.database, self.change
+        if self.loop.lost_count >= ATTEMPTS_MAX:
+            return change
+        reading = self.reads.route_to_local_shard(request, database, change.collection, change.document)
+        await self.reads.read_barrier(reading, database)
+        if self.seen is not None and self.seen.version == self.reads.get_local_version(reading, database):
+            stored: StoredDocument | None = self.seen.stored
+        else:
+            stored = self.reads.get_local_document(reading, database, change.collection, change.step[1])
+        if stored is None or change.step[2] not in (None, stored.revision):
+            return change
+        now_ms = self.reads.wall_ms()
+        self.loop.reservation.request = request._replace(now_ms=now_ms)
+        return await self.queries.run_in_thread(_precompute_modification, change, stored, now_ms) or change
+
+    async def reject(self, error: RaftdocError) -> Outcome:
+        raise error
+
+    async def commit(self, step: DocumentModification) -> Outcome:
+        try:
+            return await _propose(self.writes, self.loop.request, self.loop.database, step)
+        except (NotFound, PreconditionFailed):
+            if step is self.change:
+                raise
+            # Either a concurrent write intervened, which is not recorded under the key, or this is the replayed result
+            # of a first attempt.
+            raise LostRace from None
+
+
+def _propose(
+    writes: CommandWriter, request: Request, database: str, change: DocumentModification
+) -> Awaitable[Outcome]:
+    command = commands.modify(
+        change.collection,
+        change.step,
+        change.changes,
+        answer=change.answer,
+        bytes_max=change.bytes_max,
+        aim=change.aim,
+        search=change.search,
+        idempotency=request.idempotency,
+    )
+    return writes.write(request, database, command, collection=change.collection, document=change.document)
 
 
 def _precompute_modification(

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from contextlib import AsyncExitStack
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from raftdoc.auth.permissions import redact_reason
 from raftdoc.database.bulks.earlier_chunks import RECORDS_PER_YIELD
@@ -23,7 +23,8 @@ from raftdoc.database.statements.results import (
     add_changed_count,
     build_all_rejected_error,
 )
-from raftdoc.database.updates.search import CollectionReplaced, CommandLimits, FirstMatchChanged
+from raftdoc.database.updates.loop import LostRace
+from raftdoc.database.updates.search import Batch, CollectionReplaced, CommandLimits
 from raftdoc.database.updates.task import IMPOSSIBLE_REVISION, UpdateTask, step_or_raise
 from raftdoc.database.waits.lines import WriterLines
 from raftdoc.database.writes.bulk import chunk_key
@@ -35,7 +36,6 @@ from raftdoc.node.tenants import yield_to_others
 from raftdoc.routing.outcomes import error_from_code
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.documents import update_steps
-from raftdoc.statemachine.documents.searches import SearchCheck
 from raftdoc.statemachine.documents.update_steps import (
     ATOMIC_STEPS_MAX,
     STALE_MATCH_CODES,
@@ -70,36 +70,52 @@ ATOMIC_LOSSES_MAX: Final = 2
 """One loss finds the busy documents, and the next reserves them. After more, the whole collection is reserved."""
 
 
+class _Chunk(NamedTuple):
+    """The steps of one command."""
+
+    steps: list[WriteStep]
+    new_id: DocumentId | None = None
+    """Set if the only step is the insert of an upsert."""
+    refused: Sequence[RejectedUpdate] = ()
+    """The documents that were rejected on this node."""
+    after: bytes | None = None
+    is_last: bool = True
+    """See the fields of `ResumeState` with these names."""
+
+
 class MultiUpdate:
-    def __init__(self, task: UpdateTask) -> None:
+    """The `UpdateMethod` for all matches. Each attempt is one chunk, or the insert of an upsert."""
+
+    def __init__(self, task: UpdateTask, shares: WriterLines | None) -> None:
+        """If `shares` is given, each new chunk waits for its turn there."""
         self._task = task
-        self._database = task.database
-        self._collection = task.collection
+        self._loop = task.loop
         self._plan = task.plan
         self._search = task.search
-        self._shares: WriterLines | None = None
+        self._shares = shares
+        self._turn = AsyncExitStack()
         self._changed = FilterUpdateResult()
-        self._reached = ResumeState(), list[bytes]()
-        """The progress of a chunked change, and the id keys of the documents that have to be read again."""
+        self._resume = ResumeState()
+        self._left: list[bytes] = []
+        """The id keys of the documents that have to be read again."""
         self._found: dict[bytes, MatchedDocument] = {}
         """The documents of the current chunk, by id key."""
 
-    async def change_in_chunks(self, shares: WriterLines | None) -> FilterUpdateResult:
-        """Change all matching documents in chunks. If `shares` is given, each new chunk waits for its turn there."""
-        self._shares = shares
-        changed = self._changed
+    async def change(self) -> FilterUpdateResult:
+        changed, is_upsert, request = self._changed, self._plan.spec.upsert, self._loop.request
         try:
-            await self._process_all_chunks()
+            async with self._turn:
+                while not self._is_search_done or (is_upsert and not changed.matched and changed.upserted_id is None):
+                    await self._loop.attempt(self)
         except RaftdocError as failure:
-            error = (
-                Resharded(encode_progress([self._current_progress()]))
-                if self._task.is_interrupted_by_split(failure)
-                else failure
-            )
+            error = failure
+            if self._task.is_interrupted_by_split(failure):
+                progress = self._build_resume_state(self._resume.after, self._left, (), is_last=self._resume.is_last)
+                error = Resharded(encode_progress([progress]))
             error.changed_before = changed.modified
             if not self._plan.spec.is_share:
-                add_changed_count(error, self._task.request.idempotency)
-            elif changed.modified and self._task.request.idempotency is None:
+                add_changed_count(error, request.idempotency)
+            elif changed.modified and request.idempotency is None:
                 # Safety: without a key, another node that continued this share would change documents twice.
                 error.outcome = "unknown"
             if error is failure:
@@ -108,125 +124,169 @@ class MultiUpdate:
         if self._plan.spec.is_share or self._plan.spec.covered:
             return changed
         if changed.refused and not changed.modified:
-            raise build_all_rejected_error(changed, self._task.request.idempotency)
-        if self._task.request.idempotency is not None and self._task.request.report.group is not None:
-            changed.operation = operation_id(self._task.request.report.group, self._task.request.idempotency.key)
+            raise build_all_rejected_error(changed, request.idempotency)
+        if request.idempotency is not None and request.report.group is not None:
+            changed.operation = operation_id(request.report.group, request.idempotency.key)
         return changed
 
-    def _current_progress(self) -> ResumeState:
-        resume, left = self._reached
-        return self._build_resume_state(resume.after, left, (), is_last=resume.is_last)
+    @property
+    def _is_search_done(self) -> bool:
+        return self._resume.is_last and not self._left
 
-    async def _process_all_chunks(self) -> None:
-        """Change all matching documents in chunks. If none matches and the request is an upsert, create one."""
-        changed = self._changed
-        resume, left = ResumeState(), list[bytes]()
-        while True:
-            while left or not resume.is_last:
-                tried_count = len(left)
-                async with AsyncExitStack() as turn:
-                    resume, left = self._reached = await self._change_chunk(resume, left, turn)
-                self._task.reservation.release()
-                # Large documents are also postponed to the next chunk, but their number decreases, so that is not
-                # contention.
-                self._task.is_overtaken = 0 < tried_count <= len(left)
-            if not self._plan.spec.upsert or changed.matched or changed.upserted_id is not None:
-                return
-            resume, left = self._reached = await self._upsert()
+    def _restart(self) -> None:
+        self._search.restart()
+        self._resume, self._left = ResumeState(), []
 
-    async def _change_chunk(
-        self, before: ResumeState, left: list[bytes], turn: AsyncExitStack
-    ) -> tuple[ResumeState, list[bytes]]:
-        """Execute one chunk. Return the overall progress, and the id keys of the documents to read again."""
-        unread: list[bytes] = []
-        is_guarded = bool(left) and self._task.is_overtaken and self._plan.can_be_guarded
-        try:
-            # Recorded chunks skip the queue. Otherwise a retry could run out of time before it reached new chunks.
-            if self._shares is not None and self._get_recorded_chunk_outcome() is None:
-                subject = self._database, self._collection, b""
-                await turn.enter_async_context(self._shares.take_turn(self._task.request, subject))
-            if left:
-                if self._task.is_overtaken and not is_guarded:
-                    await self._task.reservation.reserve(await self._search.find_group(), left)
-                found, unread = await self._search.reread_matches(left, CHUNK_RESULT_BYTES)
-                after, is_last = before.after, before.is_last
+    async def prepare(self) -> _Chunk:
+        await self._turn.aclose()
+        self._found = {}
+        if self._is_search_done:
+            try:
+                step, new_id = await self._task.prepare_insert()
+            except LostRace:
+                self._restart()
+                raise
+            return _Chunk([step], new_id)
+        # Recorded chunks skip the queue. Otherwise a retry could run out of time before it reached new chunks.
+        if self._shares is not None and self._get_recorded_chunk_outcome() is None:
+            subject = self._loop.database, self._loop.collection, b""
+            await self._turn.enter_async_context(self._shares.take_turn(self._loop.request, subject))
+        if not self._left:
+            found, after = await self._find_next_batch()
+            return await self._build_chunk(found, after, is_last=after is None)
+        is_guarded = self._loop.lost_count > 0 and self._plan.can_be_guarded
+        if self._loop.lost_count and not is_guarded:
+            await self._loop.reservation.reserve(await self._search.find_group(), self._left)
+        found, unread = await self._search.reread_matches(self._left, CHUNK_RESULT_BYTES)
+        chunk = await self._build_chunk(found, self._resume.after, is_last=self._resume.is_last, is_guarded=is_guarded)
+        chunk.steps.extend(map(_build_postponed_step, unread))
+        return chunk
+
+    async def _find_next_batch(self) -> Batch:
+        if self._plan.spec.stops_at_rejection and self._changed.refused:
+            return [], None
+        # For a recorded chunk, do not spend time searching. The log ignores what is found, and the next match may be
+        # far away by now.
+        bounds = CHUNK_LIMITS if self._get_recorded_chunk_outcome() is None else CHUNK_LIMITS._replace(search_ns=0)
+        return await self._task.next_batch(self._resume.after, bounds)
+
+    async def _build_chunk(
+        self, found: list[MatchedDocument], after: bytes | None, *, is_last: bool, is_guarded: bool = False
+    ) -> _Chunk:
+        steps, refused = [], []
+        made: list[WriteStep | RaftdocError]
+        if is_guarded:
+            made = [self._plan.build_guarded_step(each.key) for each in found]
+        else:
+            made = await self._search.build_steps(found, CHUNK_RESULT_BYTES)
+        made += [_build_postponed_step(each.key) for each in found[len(made) :]]
+        for each, step in zip(found, made, strict=True):
+            if isinstance(step, RaftdocError):
+                refused.append(RejectedUpdate(each.id, step))
+                if self._plan.spec.stops_at_rejection:
+                    break
             else:
-                is_stopped = self._plan.spec.stops_at_rejection and self._changed.refused
-                found, after = ([], None) if is_stopped else await self._find_next_batch(before.after)
-                is_last = after is None
-            if is_guarded:
-                steps, kept, refused = (
-                    [self._plan.build_guarded_step(each.key) for each in found],
-                    found,
-                    list[RejectedUpdate](),
-                )
-            else:
-                steps, kept, refused = await self._build_chunk_steps(found)
-            steps += map(_build_postponed_step, unread)
-        except RaftdocError as error:
-            may_restart = self._plan.spec.collection_id is None and not self._changed.matched
-            if isinstance(error, CollectionReplaced) and may_restart:
-                self._search.restart()
-                return ResumeState(), []
+                steps.append(step)
+                self._found[each.key] = each
+        return _Chunk(steps, None, refused, after, is_last)
+
+    async def reject(self, error: RaftdocError) -> None:
+        if (
+            isinstance(error, CollectionReplaced)
+            and self._plan.spec.collection_id is None
+            and not self._changed.matched
+        ):
+            self._restart()
+        elif self._is_search_done and isinstance(error, InvalidRequest) and (key := self._next_chunk_key()):
+            # Record the error, because the previous chunk recorded that an insert is pending. Another attempt may have
+            # been decided first.
+            command = commands.record_rejection(error.code, error_to_reason(error), idempotency=key)
+            self._count_chunk_results(await self._task.write_command(command))
+        else:
             await self._task.raise_unless_decided(error)
-            steps, kept, refused, after, is_last = [], [], [], None, True
+            await self.commit(_Chunk([]))
+
+    async def commit(self, chunk: _Chunk) -> None:
+        steps, new_id, refused, after, is_last = chunk
+        if new_id is not None:
+            await self._upsert(steps[0], new_id)
+            return
         if not steps:
-            await turn.aclose()
-        key = self._next_chunk_key()
-        self._found = {each.key: each for each in kept}
+            await self._turn.aclose()
+        key, tried_count = self._next_chunk_key(), len(self._left)
         resume = self._build_resume_state(after, [step[1] for step in steps], refused, is_last=is_last)
-        if not steps and key is None:
+        if steps or key is not None:
+            await self._send_chunk(steps, resume, key, refused)
+        else:
             self._count_rejected(refused)
-            return resume, []
-        return await self._send_chunk(steps, resume, key, refused)
+            self._resume, self._left = resume, []
+        # Large documents are also postponed to the next chunk, but their number decreases, so that is not contention.
+        if 0 < tried_count <= len(self._left):
+            raise LostRace
+        self._loop.lost_count = 0
+
+    async def _upsert(self, step: WriteStep, id_: DocumentId) -> None:
+        """Insert the new document. If its id exists, that is a rejection, unless the filter matches that document."""
+        number, key = self._task.number, self._next_chunk_key()
+        resume = self._build_resume_state(None, [id_key(id_)], (), is_last=True)
+        resume = resume._replace(upserted=encode_json(id_), upserts=False)
+        try:
+            outcome = await self._task.write_many([step], resume, key, BulkMode.ATOMIC, self._task.prepare_write(step))
+        except (PreconditionFailed, DuplicateKey) as error:
+            self._loop.reservation.release()
+            try:
+                is_in_the_way = await self._task.is_blocked_by_match(error, id_)
+            except DuplicateKey as taken:
+                if key is None:
+                    raise
+                # Record the rejection, because the previous chunk recorded that an insert is pending.
+                refused = [RejectedUpdate(id_, taken)]
+                await self._send_chunk([], self._build_resume_state(None, [], refused, is_last=True), key, refused)
+                return
+            if is_in_the_way:
+                # Nothing was recorded under the key, so reuse it for whatever the new search finds.
+                self._task.number, self._loop.keeps_losing = number, True
+                self._restart()
+                raise LostRace from None
+        else:
+            self._count_chunk_results(outcome)
+            return
+        await self._send_chunk([step], resume, key, [])
+        if self._left:
+            await self._task.check_upsert_retryable(id_)
 
     async def _send_chunk(
-        self, steps: list[WriteStep], resume: ResumeState, key: Idempotency | None, refused: list[RejectedUpdate]
-    ) -> tuple[ResumeState, list[bytes]]:
+        self, steps: list[WriteStep], resume: ResumeState, key: Idempotency | None, refused: Sequence[RejectedUpdate]
+    ) -> None:
         mode = BulkMode.UNTIL_REJECTED if self._plan.spec.stops_at_rejection else BulkMode.UNORDERED
-        outcome = await self._task.write_command(self._build_chunk_command(steps, resume, key, mode))
-        reached = self._count_chunk_results(outcome, refused)
+        outcome = await self._task.write_many(steps, resume, key, mode)
+        self._count_chunk_results(outcome, refused)
         # Read the recorded chunks locally. A retry that searched and sent each one again would run out of time before
         # it reached new chunks.
         while outcome.replayed and (recorded := self._get_recorded_chunk_outcome()) is not None:
             # Safety: a lagging node may have older records, from an earlier request with this key.
             # The last chunk always goes through the log, so that the response's index covers all chunks.
-            if recorded.time_ms < outcome.time_ms or reached[0].is_last or resume_state_of(recorded).is_last:
+            if recorded.time_ms < outcome.time_ms or self._resume.is_last or resume_state_of(recorded).is_last:
                 break
-            reached = self._count_chunk_results(recorded, [])
+            self._count_chunk_results(recorded)
             self._task.number += 1
             if self._task.number % RECORDS_PER_YIELD == 0:
                 await yield_to_others()
-        return reached
+
+    def _next_chunk_key(self) -> Idempotency | None:
+        key = chunk_key(self._loop.request.idempotency, self._task.number)
+        self._task.number += 1
+        return key
 
     def _get_recorded_chunk_outcome(self) -> Outcome | None:
         """Return an earlier attempt's outcome for the next chunk, if this node has it and it has all fields."""
-        key = chunk_key(self._task.request.idempotency, self._task.number)
+        key = chunk_key(self._loop.request.idempotency, self._task.number)
         outcome = None if key is None else self._search.get_recorded_outcome(key)
         if outcome is None or not is_chunk(outcome):
             return None
         # A record of release 0.1.0 lacks the documents that were rejected before the chunk was sent. Only a search
         # finds them.
         return None if resume_state_of(outcome).matched is None else outcome
-
-    def _build_chunk_command(
-        self,
-        steps: list[WriteStep],
-        resume: ResumeState,
-        key: Idempotency | None,
-        mode: BulkMode,
-        search: SearchCheck | None = None,
-    ) -> bytes:
-        return commands.write_many(
-            self._collection,
-            steps,
-            self._plan.changes_used_by(steps),
-            mode=mode,
-            resume=resume.encode(),
-            bytes_max=self._plan.spec.bytes_max,
-            search=search,
-            idempotency=key,
-        )
 
     def _build_resume_state(
         self, after: bytes | None, keys: list[bytes], refused: Sequence[RejectedUpdate], *, is_last: bool
@@ -247,41 +307,8 @@ class MultiUpdate:
             epoch=self._search.epoch,
         )
 
-    async def _find_next_batch(self, after: bytes | None) -> tuple[list[MatchedDocument], bytes | None]:
-        # For a recorded chunk, do not spend time searching. The log ignores what is found, and the next match may be
-        # far away by now.
-        bounds = CHUNK_LIMITS if self._get_recorded_chunk_outcome() is None else CHUNK_LIMITS._replace(search_ns=0)
-        try:
-            return await self._search.next_batch(after, bounds)
-        except NotFound as error:
-            if after is not None or not self._task.should_create_collection(error):
-                raise
-            return [], None
-
-    async def _build_chunk_steps(
-        self, found: list[MatchedDocument]
-    ) -> tuple[list[WriteStep], list[MatchedDocument], list[RejectedUpdate]]:
-        """Return the steps of a chunk, their documents, and the documents that were rejected on this node."""
-        steps, kept, refused = [], [], []
-        made = await self._search.build_steps(found, CHUNK_RESULT_BYTES)
-        made += [_build_postponed_step(each.key) for each in found[len(made) :]]
-        for each, step in zip(found, made, strict=True):
-            if isinstance(step, RaftdocError):
-                refused.append(RejectedUpdate(each.id, step))
-                if self._plan.spec.stops_at_rejection:
-                    break
-            else:
-                steps.append(step)
-                kept.append(each)
-        return steps, kept, refused
-
-    def _count_chunk_results(
-        self, outcome: Outcome, refused: Sequence[RejectedUpdate]
-    ) -> tuple[ResumeState, list[bytes]]:
-        """Count the results of a chunk, and the documents that were rejected before it was sent.
-
-        Return the overall progress, and the id keys of the documents that changed concurrently.
-        """
+    def _count_chunk_results(self, outcome: Outcome, refused: Sequence[RejectedUpdate] = ()) -> None:
+        """Advance past a chunk. Count its results, and the documents that were rejected before it was sent."""
         changed, resume = self._changed, resume_state_of(outcome)
         changed.merge_outcome(outcome)
         if outcome.replayed and resume.matched is not None:
@@ -303,7 +330,7 @@ class MultiUpdate:
             else:
                 changed.matched += 1
                 changed.modified += bool(result.flags & modified)
-        return resume, find_keys_to_reread(resume, results)
+        self._resume, self._left = resume, find_keys_to_reread(resume, results)
 
     def _id_for_key(self, key: bytes) -> DocumentId:
         """Return an id as it appears in its document, if known. A key does not distinguish 1 from 1.0."""
@@ -328,154 +355,71 @@ class MultiUpdate:
         changed.errors += refused[: max(0, ERRORS_REPORTED_MAX - len(changed.errors))]
 
     def _build_error(self, code: str, reason: dict[str, Any] | None) -> RaftdocError:
-        redacted = redact_reason(self._task.request, self._database, self._collection, code, reason)
-        return error_from_code(code, {"collection": self._collection}, redacted)
+        redacted = redact_reason(self._loop.request, self._loop.database, self._loop.collection, code, reason)
+        return error_from_code(code, {"collection": self._loop.collection}, redacted)
 
-    async def _upsert(self) -> tuple[ResumeState, list[bytes]]:
-        """Insert the upserted document.
 
-        If its id exists, that is a rejection, unless the filter matches that document.
-        """
-        if not await self._is_still_unmatched():
-            self._search.restart()
-            return ResumeState(), []
-        number, key = self._task.number, self._next_chunk_key()
-        try:
-            step, id_ = await self._search.build_upsert_step()
-        except InvalidRequest as error:
-            if key is None:
-                raise
-            # Record the error, because the previous chunk recorded that an insert is pending. Another attempt may have
-            # been decided first.
-            return self._count_chunk_results(
-                await self._task.write_command(
-                    commands.record_rejection(error.code, error_to_reason(error), idempotency=key)
-                ),
-                [],
-            )
-        resume = self._build_resume_state(None, [id_key(id_)], (), is_last=True)
-        resume = resume._replace(upserted=encode_json(id_), upserts=False)
-        try:
-            command = self._build_chunk_command([step], resume, key, BulkMode.ATOMIC, self._task.prepare_write(step))
-            outcome = await self._task.write_command(command)
-        except (PreconditionFailed, DuplicateKey) as error:
-            self._task.reservation.release()
-            try:
-                is_in_the_way = await self._task.is_blocked_by_match(error, id_)
-            except DuplicateKey as taken:
-                if key is None:
-                    raise
-                # Record the rejection, because the previous chunk recorded that an insert is pending.
-                refused = [RejectedUpdate(id_, taken)]
-                return await self._send_chunk(
-                    [], self._build_resume_state(None, [], refused, is_last=True), key, refused
-                )
-            if is_in_the_way:
-                # Nothing was recorded under the key, so reuse it for whatever the new search finds.
-                self._task.number, self._task.keeps_losing = number, True
-                self._search.restart()
-                return ResumeState(), []
-        else:
-            return self._count_chunk_results(outcome, [])
-        resume, left = await self._send_chunk([step], resume, key, [])
-        if left:
-            await self._task.check_upsert_retryable(id_)
-        return resume, left
+class AtomicUpdate:
+    """The `UpdateMethod` that changes all matches in one command, or none of them."""
 
-    async def _is_still_unmatched(self) -> bool:
-        """Return whether a multi-document upsert may insert. Its chunks were not read from one snapshot."""
-        if not self._plan.can_check_search or self._plan.spec.covered:
-            return True
-        try:
-            is_unmatched = await self._task.find_first() is None
-        except FirstMatchChanged:
-            is_unmatched = False
-        except RaftdocError as error:
-            await self._task.raise_unless_decided(error)
-            return True
-        if not is_unmatched:
-            self._task.reservation.release()
-        return is_unmatched
+    def __init__(self, task: UpdateTask) -> None:
+        self._task = task
+        self._revisions: dict[bytes, int | None] = {}
+        """The revisions that the previous attempt expected, by id key."""
+        self._busy: list[bytes] = []
+        """The id keys of the documents that have changed between two attempts."""
 
-    async def change_atomically(self) -> FilterUpdateResult:
-        """Change all matching documents in one command, or none of them."""
-        steps: list[WriteStep] = []
-        busy: list[bytes] = []
-        lost_count = 0
-        while True:
-            new_id: DocumentId | None = None
-            self._search.check = None
-            revisions = {step[1]: step[2] for step in steps}
-            try:
-                if lost_count > ATOMIC_LOSSES_MAX:
-                    await self._task.reservation.reserve_collection([await self._search.find_group()])
-                elif busy:
-                    await self._task.reservation.reserve(await self._search.find_group(), busy)
-                steps = await self._build_atomic_steps()
-                if not steps and self._plan.spec.upsert:
-                    if not await self._is_still_unmatched():
-                        self._search.restart()
-                        continue
-                    step, new_id = await self._search.build_upsert_step()
-                    steps = [step]
-            except CollectionReplaced:
-                self._search.restart()
-                continue
-            except RaftdocError as error:
-                await self._task.raise_unless_decided(error)
-                steps = []
-            changed = [step[1] for step in steps if revisions.get(step[1], step[2]) != step[2]]
-            busy = [*dict.fromkeys(changed + busy)]
-            search = self._task.prepare_write(steps[0]) if steps else None
-            resume = ResumeState(None, True, (), None if new_id is None else encode_json(new_id))
-            command = self._build_chunk_command(steps, resume, self._task.request.idempotency, BulkMode.ATOMIC, search)
-            try:
-                outcome = await self._task.write_command(command)
-            except NotFound as error:
-                if error.what != "document":
-                    raise
-            except (PreconditionFailed, DuplicateKey) as error:
-                is_refused = isinstance(error, DuplicateKey) and error.index is not None
-                if is_refused if new_id is None else not await self._task.is_blocked_by_match(error, new_id):
-                    raise
-            else:
-                return self._count_atomic_results(outcome)
-            # A concurrent write intervened. Nothing was applied or recorded, so retry.
-            self._task.is_overtaken = self._task.keeps_losing = True
-            lost_count += 1
-            self._search.restart()
-
-    async def _build_atomic_steps(self) -> list[WriteStep]:
-        try:
-            found, after = await self._search.next_batch(None, ATOMIC_LIMITS)
-        except NotFound as error:
-            if not self._task.should_create_collection(error):
-                raise
-            return []
+    async def prepare(self) -> _Chunk:
+        loop, search = self._task.loop, self._task.search
+        search.restart()
+        search.check, loop.keeps_losing = None, loop.lost_count > 0
+        if loop.lost_count > ATOMIC_LOSSES_MAX:
+            await loop.reservation.reserve_collection([await search.find_group()])
+        elif self._busy:
+            await loop.reservation.reserve(await search.find_group(), self._busy)
+        found, after = await self._task.next_batch(None, ATOMIC_LIMITS)
         if after is not None:
             raise TooLarge("an atomic update", limit=ATOMIC_STEPS_MAX, unit="documents, or 8 MiB")
-        steps = [step_or_raise(step) for step in await self._search.build_steps(found, COMMAND_BYTES_MAX)]
+        steps = [step_or_raise(step) for step in await search.build_steps(found, COMMAND_BYTES_MAX)]
         if len(steps) < len(found):
             raise TooLarge("what is to be written at once", limit=COMMAND_BYTES_MAX)
-        return steps
+        changed = [step[1] for step in steps if self._revisions.get(step[1], step[2]) != step[2]]
+        self._busy, self._revisions = [*dict.fromkeys(changed + self._busy)], {step[1]: step[2] for step in steps}
+        if steps or not self._task.plan.spec.upsert:
+            return _Chunk(steps)
+        step, new_id = await self._task.prepare_insert()
+        return _Chunk([step], new_id)
 
-    def _count_atomic_results(self, outcome: Outcome) -> FilterUpdateResult:
-        changed = self._changed
+    async def reject(self, error: RaftdocError) -> FilterUpdateResult:
+        if isinstance(error, CollectionReplaced):
+            raise LostRace
+        await self._task.raise_unless_decided(error)
+        return await self.commit(_Chunk([]))
+
+    async def commit(self, chunk: _Chunk) -> FilterUpdateResult:
+        task, steps, new_id = self._task, chunk.steps, chunk.new_id
+        search = task.prepare_write(steps[0]) if steps else None
+        resume = ResumeState(None, True, (), None if new_id is None else encode_json(new_id))
+        try:
+            outcome = await task.write_many(steps, resume, task.loop.request.idempotency, BulkMode.ATOMIC, search)
+        except NotFound as error:
+            if error.what != "document":
+                raise
+            raise LostRace from None
+        except (PreconditionFailed, DuplicateKey) as error:
+            is_refused = isinstance(error, DuplicateKey) and error.index is not None
+            if is_refused if new_id is None else not await task.is_blocked_by_match(error, new_id):
+                raise
+            raise LostRace from None
+        changed = FilterUpdateResult()
         changed.merge_outcome(outcome)
-        resume = resume_state_of(outcome)
         for result in decode_results(outcome.data["results"]):
             if result.flags & StepFlag.CREATED:
-                assert resume.upserted is not None
-                changed.upserted_id = resume.upserted_id
+                changed.upserted_id = resume_state_of(outcome).upserted_id
             else:
                 changed.matched += 1
                 changed.modified += bool(result.flags & StepFlag.MODIFIED)
         return changed
-
-    def _next_chunk_key(self) -> Idempotency | None:
-        key = chunk_key(self._task.request.idempotency, self._task.number)
-        self._task.number += 1
-        return key
 
 
 def _build_postponed_step(key: bytes) -> WriteStep:

@@ -7,7 +7,7 @@ resume. A first query determines the ranges of ids that have the matches, and ea
 from __future__ import annotations
 
 from bisect import bisect_right
-from collections.abc import Awaitable, Callable, Generator, Sequence
+from collections.abc import Awaitable, Generator, Sequence
 from functools import partial
 from heapq import merge
 from itertools import islice
@@ -17,6 +17,7 @@ from raftdoc.database.reads.documents import DocumentReads
 from raftdoc.database.reads.queries import QueryRunner
 from raftdoc.database.statements.first_match import FirstMatch, find_first_match
 from raftdoc.database.statements.plan import STEP_EFFORT_MAX, MatchedDocument, UpdatePlan
+from raftdoc.database.updates.loop import LostRace
 from raftdoc.document import DocumentId
 from raftdoc.document.bulky_fields import WIDE_DOCUMENT_BYTES
 from raftdoc.document.pieces import decode_json
@@ -73,10 +74,6 @@ class CommandLimits(NamedTuple):
     """Whether the parts of wide documents that apply does not parse count less towards `document_bytes`."""
 
 
-class FirstMatchChanged(Exception):
-    """Another write has changed the first match since the query, so a different document may now be first."""
-
-
 class CollectionReplaced(NotFound):
     """Another collection has taken over the name since the search began."""
 
@@ -119,8 +116,9 @@ class UpdateTargetSearch:
         self._plan = plan
         self.routing_key = routing_key
         self._first: FirstMatch | None = None
+        self._is_repeated = False
         self.check: SearchCheck | None = None
-        """What apply has to validate about the last `find_first`, if anything."""
+        """What apply has to validate about the last `query_first`, if anything."""
         self._ids: _Candidates | None = None
         self._counters: QueryCounters | None = None
         """The costs of the id query and of the subsequent scan, for the slow query log."""
@@ -131,40 +129,33 @@ class UpdateTargetSearch:
         self.total = 0
         """The estimated number of documents to process. Known after the first batch."""
 
-    async def find_first(
-        self, reserve: Callable[[FirstMatch], Awaitable[bool]] | None = None
-    ) -> MatchedDocument | None:
+    async def query_first(self) -> FirstMatch:
+        """Search for one document. Raise NotFound if there is no such collection."""
+        self.check, self._is_repeated = None, self._first is not None
+        self._first = await self._run_query(partial(find_first_match, self._plan, self._first, is_share=False))
+        return self._first
+
+    async def confirm_first(self, first: FirstMatch) -> MatchedDocument | None:
         """Return the document to change, or None if none matches. The command that uses it must carry `check`.
 
-        `reserve` is called with the result of the query. If it returns True, the query is repeated.
-
         Raises:
-            NotFound: there is no such collection.
             Moved: see `_check_routing`.
             PreconditionFailed: the document does not have the required revision.
-            FirstMatchChanged: the caller has to search again.
+            LostRace: the match has changed since the query, so a different document may now be first.
         """
-        self.check, is_repeated = None, self._first is not None
-        first = await self._query_first()
-        if reserve is not None and await reserve(first):
-            first = await self._query_first()
         self._check_deadline()
         found = first.found
         if found is None:
             await self._check_routing()
         else:
             self._owner.request = self._owner.request.extended_for_size(found.size)
-            if is_repeated:
+            if self._is_repeated:
                 found = await self._reread_first(found)
             if self._plan.spec.if_match not in (None, found.revision):
                 raise PreconditionFailed("the document does not have the revision that the request names")
         if first.read_set is not None:
             self.check = SearchCheck(self._plan.build_search_condition(found), first.read_set)
         return found
-
-    async def _query_first(self) -> FirstMatch:
-        self._first = await self._run_query(partial(find_first_match, self._plan, self._first, is_share=False))
-        return self._first
 
     async def _reread_first(self, queried: MatchedDocument) -> MatchedDocument:
         """Return the current version of a match. Otherwise a long search would lose every race for a busy document."""
@@ -175,7 +166,7 @@ class UpdateTargetSearch:
             if not await self._queries.run_in_thread_if_large(found.size, self._plan.may_sort_later, found, queried):
                 return found
         await yield_to_others(0)  # The queries are charged already.
-        raise FirstMatchChanged
+        raise LostRace
 
     def _run_query(self, work: ReadWork[ResultT]) -> Awaitable[ResultT]:
         return self._queries.run(

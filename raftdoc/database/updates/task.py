@@ -1,4 +1,4 @@
-"""The state and the steps that all updates with a search share. `one_document` and `many_documents` drive them.
+"""The steps that the updates with a search in one group share: `one_document` and `many_documents`.
 
 The result of each command is derived only from its outcome, never from what this attempt meant to send. Under an
 idempotency key, the outcome may be from an earlier attempt, which found different documents.
@@ -7,13 +7,13 @@ idempotency key, the outcome may be from an earlier attempt, which found differe
 from __future__ import annotations
 
 from collections.abc import Awaitable
-from dataclasses import dataclass
-from typing import Final
+from typing import Any, Final
 
 from raftdoc.database.statements.first_match import FirstMatch
 from raftdoc.database.statements.plan import MatchedDocument, UpdatePlan
-from raftdoc.database.updates.search import CollectionReplaced, UpdateTargetSearch
-from raftdoc.database.waits.reservation import DocumentReservation
+from raftdoc.database.statements.progress import ResumeState
+from raftdoc.database.updates.loop import LostRace, UpdateLoop
+from raftdoc.database.updates.search import Batch, CollectionReplaced, CommandLimits, UpdateTargetSearch
 from raftdoc.database.writes.bulk import chunk_key
 from raftdoc.database.writes.writes import CommandWriter
 from raftdoc.document import DocumentId, format_id, id_key
@@ -29,52 +29,42 @@ from raftdoc.errors import (
     Resharded,
 )
 from raftdoc.routing.outcomes import error_from_code
-from raftdoc.routing.requests import Request
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.documents.searches import SearchCheck, SearchReadSet
 from raftdoc.statemachine.documents.shard_keys import RESERVED_ID_DETAIL
-from raftdoc.statemachine.documents.update_steps import WriteStep
-from raftdoc.statemachine.outcome import Outcome
+from raftdoc.statemachine.documents.update_steps import BulkMode, WriteStep
+from raftdoc.statemachine.outcome import Idempotency, Outcome
 
 IMPOSSIBLE_REVISION: Final = 1
 """A revision that no document has, so a step that expects it changes nothing."""
 
 
-@dataclass(slots=True)
 class UpdateTask:
     """A running update or deletion that has to search for its documents."""
 
-    database: str
-    collection: str
-    plan: UpdatePlan
-    search: UpdateTargetSearch
-    reservation: DocumentReservation
-    writes: CommandWriter
-    number: int = 0
-    """The number of the next command, from which its idempotency key is derived."""
-    is_overtaken: bool = False
-    """True while the task is retrying because another write has changed a document that it found."""
-    has_turn: bool = False
-    """True once the task has reached the front of the queue of competing writers."""
-    keeps_losing: bool = False
-    """True once a search was invalidated although no other writer in the queue can have been the cause."""
-
-    @property
-    def request(self) -> Request:
-        """The request, with the ticket of the reservation and the deadline that the search has extended."""
-        return self.reservation.request
+    def __init__(self, loop: UpdateLoop, plan: UpdatePlan, search: UpdateTargetSearch, writes: CommandWriter) -> None:
+        self.loop = loop
+        self.plan = plan
+        self.search = search
+        self._collection = loop.collection
+        self._writes = writes
+        self.number = 0
+        """The number of the next command, from which its idempotency key is derived."""
 
     @property
     def may_use_guard(self) -> bool:
         """Whether a guard may replace the check of the revision. A task that keeps losing needs a reservation."""
-        return self.plan.can_be_guarded and not self.keeps_losing
+        return self.plan.can_be_guarded and not self.loop.keeps_losing
 
     async def find_first(self) -> MatchedDocument | None:
-        self.reservation.release()
+        """Return the first match. Raises like `UpdateTargetSearch.confirm_first`."""
         try:
-            return await self.search.find_first(self._reserve if self.has_turn or self.keeps_losing else None)
+            first = await self.search.query_first()
+            if (self.loop.has_turn or self.loop.keeps_losing) and await self._reserve(first):
+                first = await self.search.query_first()
+            return await self.search.confirm_first(first)
         except NotFound as error:
-            if not self.should_create_collection(error):
+            if not self._should_create_collection(error):
                 raise
             if self.plan.can_check_search:
                 self.search.check = SearchCheck(None, SearchReadSet())
@@ -82,12 +72,27 @@ class UpdateTask:
 
     async def _reserve(self, first: FirstMatch) -> bool:
         """Have the leader hold back the writes that would probably defeat this attempt. Return whether it does."""
-        group = await self.search.find_group()
+        loop, group = self.loop, await self.search.find_group()
         read_sets = {} if first.read_set is None else {group: first.read_set}
         document = None if first.key is None or self.may_use_guard else (group, first.key)
-        return await self.reservation.reserve_after_loss([group], read_sets, document, keeps_losing=self.keeps_losing)
+        return await loop.reservation.reserve_after_loss([group], read_sets, document, keeps_losing=loop.keeps_losing)
 
-    def should_create_collection(self, error: NotFound) -> bool:
+    async def next_batch(self, after: bytes | None, bounds: CommandLimits) -> Batch:
+        """Like `UpdateTargetSearch.next_batch`, but an upsert finds nothing if the collection is missing."""
+        try:
+            return await self.search.next_batch(after, bounds)
+        except NotFound as error:
+            if after is not None or not self._should_create_collection(error):
+                raise
+            return [], None
+
+    async def prepare_insert(self) -> tuple[WriteStep, DocumentId]:
+        """Return the insert of a multi-document upsert. Search once more, as its batches were not from one snapshot."""
+        if self.plan.can_check_search and not self.plan.spec.covered and await self.find_first() is not None:
+            raise LostRace
+        return await self.search.build_upsert_step()
+
+    def _should_create_collection(self, error: NotFound) -> bool:
         """Return whether an upsert continues after its search has failed with this error.
 
         Safety: not if the database is gone, because the write would go to a new database with the same name, which was
@@ -99,12 +104,41 @@ class UpdateTask:
         """Return the check that a step's command has to carry, and release the reservation if it needs none."""
         if self.search.check is None and step[2] is None:
             # No other write can defeat a step that checks neither a search nor a revision.
-            self.reservation.release()
+            self.loop.reservation.release()
         return self.search.check
 
     def write_command(self, command: bytes) -> Awaitable[Outcome]:
         named = self.plan.spec.named
-        return self.writes.write(self.request, self.database, command, collection=self.collection, document=named)
+        return self._writes.write(
+            self.loop.request, self.loop.database, command, collection=self._collection, document=named
+        )
+
+    def write_many(
+        self,
+        steps: list[WriteStep],
+        resume: ResumeState,
+        key: Idempotency | None,
+        mode: BulkMode,
+        search: SearchCheck | None = None,
+    ) -> Awaitable[Outcome]:
+        command = commands.write_many(
+            self._collection,
+            steps,
+            self.plan.changes_used_by(steps),
+            mode=mode,
+            resume=resume.encode(),
+            bytes_max=self.plan.spec.bytes_max,
+            search=search,
+            idempotency=key,
+        )
+        return self.write_command(command)
+
+    def record_rejection(self, code: str, reason: dict[str, Any] | None = None) -> Awaitable[Outcome]:
+        """Record a rejection under the request's key, and raise it. Return the outcome of an earlier success."""
+        key, routing_key = self.loop.request.idempotency, self.search.routing_key
+        assert key is not None
+        about = None if routing_key is None else (self._collection, routing_key)
+        return self.write_command(commands.record_rejection(code, reason, about=about, idempotency=key))
 
     async def raise_unless_decided(self, error: RaftdocError) -> None:
         """Raise an error from the search or the computation, unless an earlier attempt has already been decided.
@@ -116,14 +150,12 @@ class UpdateTask:
         Raises:
             RaftdocError: `error`, because nothing was decided, or there is no time left to fetch the outcome.
         """
-        key = chunk_key(self.request.idempotency, self.number)
+        key = chunk_key(self.loop.request.idempotency, self.number)
         # Not for a share: a shard may merely lag behind the primary shard, which decides for all shares whether the
         # collection is missing.
         is_first = self.number == 0 and not self.plan.spec.is_share
         if key is not None and is_first and is_collection_not_found(error):
-            routing_key = self.search.routing_key
-            about = None if routing_key is None else (self.collection, routing_key)
-            await self.write_command(commands.record_rejection(error.code, about=about, idempotency=key))
+            await self.record_rejection(error.code)
             return
         is_gone = isinstance(error, NotFound) and error.what == "database"
         if (
@@ -139,7 +171,7 @@ class UpdateTask:
 
     def is_interrupted_by_split(self, error: RaftdocError) -> bool:
         """Return whether an error means that a split has moved the documents out of this group."""
-        is_undivided = self.request.shard is None or self.request.is_undivided
+        is_undivided = self.loop.request.shard is None or self.loop.request.is_undivided
         is_refusal = isinstance(error, Resharded) or (is_undivided and isinstance(error, Moved | OnePartOnly))
         return is_refusal and error.outcome == "not_applied"
 
@@ -166,7 +198,7 @@ class UpdateTask:
             DuplicateKey: a document with the new id exists, and does not match the filter.
         """
         if await self.search.exists_without_matching(id_key(id_)):
-            raise error_from_code(DuplicateKey.code, {"collection": self.collection, "document": format_id(id_)})
+            raise error_from_code(DuplicateKey.code, {"collection": self._collection, "document": format_id(id_)})
 
 
 def is_collection_not_found(error: RaftdocError) -> bool:

@@ -13,8 +13,7 @@ outcomes determine how far the first attempt got: where to continue, and which d
 from __future__ import annotations
 
 from collections.abc import Awaitable
-from contextlib import suppress
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from functools import partial
 from itertools import chain
 from typing import Final
@@ -28,13 +27,13 @@ from raftdoc.database.statements import batch as statement_batch
 from raftdoc.database.statements.plan import UpdatePlan, UpdateSpec
 from raftdoc.database.statements.results import FilterUpdateResult, build_single_result
 from raftdoc.database.updates.long_changes import DocumentModification, ExpensiveUpdates
-from raftdoc.database.updates.many_documents import CHUNK_BYTES, MultiUpdate
+from raftdoc.database.updates.loop import LostRace, UpdateLoop
+from raftdoc.database.updates.many_documents import CHUNK_BYTES, AtomicUpdate, MultiUpdate
 from raftdoc.database.updates.one_document import FirstMatchUpdate
 from raftdoc.database.updates.rpcs import CHANGE_BY_FILTER
 from raftdoc.database.updates.search import UpdateTargetSearch
 from raftdoc.database.updates.task import UpdateTask
-from raftdoc.database.waits.lines import WriterLines, add_contention_cause
-from raftdoc.database.waits.reservation import DocumentReservation
+from raftdoc.database.waits.lines import WriterLines
 from raftdoc.database.waits.writers import Waits
 from raftdoc.database.writes.writes import CommandWriter
 from raftdoc.document import DocumentId, JsonValue, id_key
@@ -50,10 +49,6 @@ from raftdoc.statemachine.outcome import Outcome
 
 INLINE_PARSE_VALUES_MAX: Final = 500
 """The maximum number of values in a filter and an update that are parsed on the event loop. That takes about 3 ms."""
-
-
-class _BatchInvalidated(Exception):
-    """A concurrent write may have changed what the query of a batch would find."""
 
 
 class UpdateService:
@@ -114,7 +109,12 @@ class UpdateService:
             # Each statement needs its own lookup of files.
             spec = replace(spec, following=())
         if spec.following and routing_key is None:
-            changed = await self._change_as_batch(request, database, collection, plan)
+            loop = UpdateLoop(self.waits, request, database, collection)
+            batch = _StatementBatch(loop, plan, self._reads, self._queries, self._writes)
+            changed = await loop.attempt(batch)
+            # One statement at a time would search once for each. So after a loss, try once more without competition.
+            if loop.lost_count:
+                changed = await loop.attempt(batch)
             if changed is not None:
                 return changed
             spec = replace(spec, following=())
@@ -123,108 +123,28 @@ class UpdateService:
             modification = DocumentModification.from_plan(collection, plan, step, DocumentSelection.FILTERED)
             outcome = await self._long_changes.modify(request, database, modification)
             return await build_single_result(self._queries, outcome, plan)
-        reservation = self.create_reservation(request, database, collection)
-        search = UpdateTargetSearch(self._queries, self._reads, reservation, database, collection, plan, routing_key)
-        task = UpdateTask(database, collection, plan, search, reservation, self._writes)
-        return await self._search_and_change(task, spec)
-
-    async def _search_and_change(self, task: UpdateTask, spec: UpdateSpec) -> FilterUpdateResult:
-        """Run a change that needs a search. `spec` is not restricted to the caller's rights, so it can be forwarded."""
-        database, collection = task.database, task.collection
-        try:
-            if not spec.multi:
-                first_match = FirstMatchUpdate(task, self._long_changes, self._queries, self._contention)
-                return await first_match.change(
-                    lambda: self._forward_to_leader(task.request, database, collection, spec)
-                )
-            if spec.atomic:
-                return await MultiUpdate(task).change_atomically()
-            # A chunk has at least one document. If every shard sent a large one concurrently, nodes would miss
-            # heartbeats.
-            is_large = spec.is_share and self._placements.mean_document_bytes(database, collection) > CHUNK_BYTES
-            return await MultiUpdate(task).change_in_chunks(self._large_shares if is_large else None)
-        except DeadlineExceeded as error:
-            if task.is_overtaken:
-                add_contention_cause(error)
-            raise
-        finally:
-            task.reservation.release()
-
-    def create_reservation(self, request: Request, database: str, collection: str) -> DocumentReservation:
-        """Return a new, empty reservation for an update."""
-        return DocumentReservation(self.waits, request, database, collection)
-
-    async def _change_as_batch(
-        self, request: Request, database: str, collection: str, first: UpdatePlan
-    ) -> FilterUpdateResult | None:
-        """Execute a statement and some following ones in one command. Return None if it has to be executed alone."""
-        reservation = self.create_reservation(request, database, collection)
-        attempt = partial(self._attempt_batch, database, collection, first, reservation)
-        with suppress(_BatchInvalidated):
-            return await attempt()
-        # One statement at a time would search once for each. So try once more, without competition.
-        try:
-            await reservation.reserve_collection([(await self._reads.find_replica(request, database)).group])
-            return await attempt()
-        except _BatchInvalidated:
-            return None
-        finally:
-            reservation.release()
-
-    async def _attempt_batch(
-        self, database: str, collection: str, first: UpdatePlan, reservation: DocumentReservation
-    ) -> FilterUpdateResult | None:
-        request = reservation.request
-        now_ms, seed = self._time_and_seed(request)
-        following = (
-            UpdatePlan(restrict_spec_to_rights(request, database, collection, spec), now_ms, seed + number)
-            for number, spec in enumerate(first.spec.following, 1)
+        loop = UpdateLoop(self.waits, request, database, collection)
+        search = UpdateTargetSearch(
+            self._queries, self._reads, loop.reservation, database, collection, plan, routing_key
         )
-        is_long = any(map(_is_large_spec, [first.spec, *first.spec.following]))
-        work = partial(statement_batch.evaluate_batch, chain([first], following), is_long=is_long)
-        try:
-            decided, read_set = await self._queries.run(
-                request, database, collection, work, max_time_ms=None, takes_default=first.spec.uses_default_collation
-            )
-            # A search that ends on the event loop does not notice a cancellation.
-            request.check_not_cancelled()
-        except (NotFound, DeadlineExceeded, Cancelled, Unavailable):
-            # Executed alone, the statement hits the same error, and can handle an earlier attempt correctly.
-            return None
-        if len(decided) < 2:
-            return None
-        search = None
-        if read_set is not None:
-            search = SearchCheck(None, read_set)
-        else:
-            reservation.release()
-        command = commands.write_many(
-            collection,
-            [one.step for one in decided if one.step is not None],
-            mode=BulkMode.PREFIX,
-            resume=statement_batch.build_batch_resume_state(decided).encode(),
-            search=search,
-            idempotency=request.idempotency,
-        )
-        try:
-            outcome = await self._writes.write(request, database, command, collection=collection)
-        except RaftdocError as error:
-            if search is not None and isinstance(error, PreconditionFailed) and not error.replayed:
-                raise _BatchInvalidated from None
-            # A recorded rejection belongs to the first statement. Executed alone, it reports the error with the right
-            # names.
-            if isinstance(error, PreconditionFailed) or error.replayed:
-                return None
-            raise
-        return await build_single_result(self._queries, outcome, first)
+        task = UpdateTask(loop, plan, search, self._writes)
+        if not spec.multi:
+            first_match = FirstMatchUpdate(task, self._long_changes, self._queries, self._contention)
+            changed = await first_match.try_without_turn()
+            # `spec` is not restricted to the caller's rights, so it can be forwarded.
+            return changed or await self._forward_to_leader(loop, spec) or await first_match.change_in_turn()
+        if spec.atomic:
+            return await loop.run(AtomicUpdate(task))
+        # A chunk has at least one document. If every shard sent a large one concurrently, nodes would miss heartbeats.
+        is_large = spec.is_share and self._placements.mean_document_bytes(database, collection) > CHUNK_BYTES
+        return await MultiUpdate(task, self._large_shares if is_large else None).change()
 
-    async def _forward_to_leader(
-        self, request: Request, database: str, collection: str, spec: UpdateSpec
-    ) -> FilterUpdateResult | None:
+    async def _forward_to_leader(self, loop: UpdateLoop, spec: UpdateSpec) -> FilterUpdateResult | None:
         """Forward a single-document change to the leader. Return None if this node is the leader, or it cannot forward.
 
         Writers on the leader find and write a document without a network round trip, so they would win every race.
         """
+        request, database, collection = loop.request, loop.database, loop.collection
         replica = await self._reads.find_replica(request, database)
         leader = replica.core.leader
         if request.is_forwarded or replica.is_leader or leader is None:
@@ -237,6 +157,7 @@ class UpdateService:
             )
         except RaftdocError as error:
             if not should_try_next_node(error):
+                loop.add_contention_cause(error)
                 raise
             return None
 
@@ -257,14 +178,77 @@ class UpdateService:
                 request, database, collection, spec.filter, READ_AND_WRITE
             )
             spec = restrict_spec_to_rights(permitted, database, collection, spec)
-        now_ms, seed = self._time_and_seed(request)
+        now_ms, seed = _time_and_seed(request, self._reads)
         if _is_large_spec(spec):
             return await self._queries.run_in_thread(UpdatePlan, spec, now_ms, seed)
         return UpdatePlan(spec, now_ms, seed)
 
-    def _time_and_seed(self, request: Request) -> tuple[int, int]:
-        """Return the current time and the random seed for a request's plan."""
-        return request.now_ms or self._reads.wall_ms(), self._reads.now_ns()
+
+@dataclass(slots=True)
+class _StatementBatch:
+    """The `UpdateMethod` for a statement and some following ones. Its result is None if the first has to run alone."""
+
+    loop: UpdateLoop
+    first: UpdatePlan
+    reads: DocumentReads
+    queries: QueryRunner
+    writes: CommandWriter
+
+    async def prepare(self) -> statement_batch.EvaluatedBatch:
+        loop, spec = self.loop, self.first.spec
+        if loop.lost_count:
+            replica = await self.reads.find_replica(loop.request, loop.database)
+            await loop.reservation.reserve_collection([replica.group])
+        request, database, collection = loop.request, loop.database, loop.collection
+        now_ms, seed = _time_and_seed(request, self.reads)
+        following = (
+            UpdatePlan(restrict_spec_to_rights(request, database, collection, each), now_ms, seed + number)
+            for number, each in enumerate(spec.following, 1)
+        )
+        is_long = any(map(_is_large_spec, [spec, *spec.following]))
+        work = partial(statement_batch.evaluate_batch, chain([self.first], following), is_long=is_long)
+        batch = await self.queries.run(
+            request, database, collection, work, max_time_ms=None, takes_default=spec.uses_default_collation
+        )
+        # A search that ends on the event loop does not notice a cancellation.
+        request.check_not_cancelled()
+        return batch
+
+    async def reject(self, error: RaftdocError) -> None:
+        # Executed alone, the statement hits the same error, and can handle an earlier attempt correctly.
+        if not isinstance(error, NotFound | DeadlineExceeded | Cancelled | Unavailable):
+            raise error
+
+    async def commit(self, batch: statement_batch.EvaluatedBatch) -> FilterUpdateResult | None:
+        loop, (decided, read_set) = self.loop, batch
+        if len(decided) < 2:
+            return None
+        if read_set is None:
+            loop.reservation.release()
+        command = commands.write_many(
+            loop.collection,
+            [one.step for one in decided if one.step is not None],
+            mode=BulkMode.PREFIX,
+            resume=statement_batch.build_batch_resume_state(decided).encode(),
+            search=None if read_set is None else SearchCheck(None, read_set),
+            idempotency=loop.request.idempotency,
+        )
+        try:
+            outcome = await self.writes.write(loop.request, loop.database, command, collection=loop.collection)
+        except RaftdocError as error:
+            if read_set is not None and isinstance(error, PreconditionFailed) and not error.replayed:
+                raise LostRace from None
+            # A recorded rejection belongs to the first statement. Executed alone, it reports the error with the right
+            # names.
+            if isinstance(error, PreconditionFailed) or error.replayed:
+                return None
+            raise
+        return await build_single_result(self.queries, outcome, self.first)
+
+
+def _time_and_seed(request: Request, reads: DocumentReads) -> tuple[int, int]:
+    """Return the current time and the random seed for a request's plan."""
+    return request.now_ms or reads.wall_ms(), reads.now_ns()
 
 
 def _is_large_spec(spec: UpdateSpec) -> bool:

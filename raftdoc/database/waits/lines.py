@@ -22,12 +22,10 @@ from raftdoc.database.statements.plan import MatchedDocument
 from raftdoc.database.waits.leader import STALL_NS
 from raftdoc.database.waits.writers import Waits
 from raftdoc.document import JsonValue
-from raftdoc.errors import DeadlineExceeded
 from raftdoc.ids import GroupId
 from raftdoc.query.plans.inline_cost import LARGE_DOCUMENT_BYTES
 from raftdoc.routing.requests import Request
 
-CONCURRENT_CHANGE_MESSAGE: Final = "other writes changed what this request had found, so it tried again: "
 RIVALS_REASON: Final = "other writers changed the documents that the filter matches"
 
 ContentionKey: TypeAlias = tuple[str, str, bytes]
@@ -39,15 +37,6 @@ class TurnHolder(NamedTuple):
 
     filter: JsonValue
     wants: Callable[[dict[str, Any]], bool]
-
-
-def add_contention_cause(error: DeadlineExceeded) -> None:
-    """Add contention as the cause to a writer's timeout error.
-
-    The error would otherwise blame only what the last attempt was waiting for.
-    """
-    # The leader may have added it already.
-    error.detail = CONCURRENT_CHANGE_MESSAGE + error.detail.removeprefix(CONCURRENT_CHANGE_MESSAGE)
 
 
 class WriterLines:

@@ -35,7 +35,7 @@ class DocumentReservation:
         self._collection = collection
         self._writer: Writer | None = None
         self._tried_key: bytes | None = None
-        self._lost_count = request.lost_targets
+        self._lost_count = 0
 
     async def reserve(self, group: GroupId, id_keys: Sequence[bytes]) -> None:
         """Hold up to HELD_DOCUMENTS_MAX of these documents. Raises like `Waits.wait`."""
@@ -54,18 +54,20 @@ class DocumentReservation:
         document: tuple[GroupId, bytes] | None,
         *,
         keeps_losing: bool,
+        has_moved: bool = False,
     ) -> bool:
         """Hold what would probably defeat the next attempt of a search. Return whether to repeat the search.
 
         The search covers `groups`. `read_sets` are those that the write has to validate, and `document` is the one that
-        it has to find unchanged. Raises like `Waits.wait`.
+        it has to find unchanged. `has_moved` means that the match is known to have moved to another document.
+        Raises like `Waits.wait`.
         """
         key = None if document is None else document[1]
         is_lost_again = key is not None and key == self._tried_key
         self._lost_count += key is not None and not is_lost_again
         self._tried_key = key or self._tried_key
         is_invalidated = read_sets and (keeps_losing or any(each.searched is None for each in read_sets.values()))
-        is_wide = is_invalidated or self._lost_count > LOST_DOCUMENTS_MAX
+        is_wide = is_invalidated or has_moved or self._lost_count > LOST_DOCUMENTS_MAX
         if not (is_wide or is_lost_again):
             self.release()
             return False
@@ -88,3 +90,6 @@ class DocumentReservation:
         """Let the other writes continue."""
         if self._writer is not None:
             self._waits.release(self._writer)
+            # The release may reach a leader after the next hold, and must not end that one.
+            terms, count = self._writer.terms, self._writer.take_count
+            self._writer.terms = terms._replace(name=f"{terms.name.partition('+')[0]}+{count}")

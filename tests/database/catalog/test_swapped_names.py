@@ -28,7 +28,7 @@ from raftdoc.database.store import find_first_page, find_first_page_raw, get_doc
 from raftdoc.database.transactions import intent_resolver
 from raftdoc.database.transactions.coordinator import TwoPhaseCoordinator
 from raftdoc.database.updates import many_documents
-from raftdoc.database.updates.cross_shard import ShardedSingleUpdates
+from raftdoc.database.updates.cross_shard import CrossShardUpdate
 from raftdoc.database.updates.search import UpdateTargetSearch
 from raftdoc.database.writes.primary_shard import PrimaryShard
 from raftdoc.errors import DeadlineExceeded, NoLeader, NotFound, PreconditionFailed, RaftdocError
@@ -133,8 +133,8 @@ async def test_delete_that_has_changed_nothing_restarts_in_the_swapped_in_collec
 async def test_upsert_does_not_insert_into_a_database_that_it_has_not_searched(
     world: InProcessCluster, after: Any
 ) -> None:
-    after(UpdateTargetSearch, "find_first", 1, partial(swap_databases, world))
-    after(ShardedSingleUpdates, "_search_shards", 1, partial(swap_databases, world))
+    after(UpdateTargetSearch, "confirm_first", 1, partial(swap_databases, world))
+    after(CrossShardUpdate, "_search_shards", 1, partial(swap_databases, world))
     await change_documents(world, filter={"n": 101}, update={"$setOnInsert": {"_id": 9}}, upsert=True)
     assert await read_n_values(world) == NEW
 
@@ -320,7 +320,7 @@ async def test_out_is_not_validated_against_the_schema_of_a_swapped_in_database(
 async def test_upsert_reports_no_id_conflict_from_a_database_that_it_has_not_searched(
     world: InProcessCluster, after: Any
 ) -> None:
-    after(ShardedSingleUpdates, "_search_shards", 1, partial(swap_databases, world))
+    after(CrossShardUpdate, "_search_shards", 1, partial(swap_databases, world))
     assert (
         await change_documents(world, filter={"n": 101}, update={"$setOnInsert": {"_id": 5}}, upsert=True)
     ).matched == 1

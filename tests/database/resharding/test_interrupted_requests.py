@@ -56,7 +56,7 @@ class ScriptedShards:
         """What the next writes leave in their requests."""
         self.learned_count = 0
         self.at_switch: Callable[[], object] = lambda: None
-        self.changes = SplitAwareUpdates(fake_services(self), *[self] * 5)
+        self.changes = SplitAwareUpdates(fake_services(self), *[self] * 6)
         self.bulks = SplitAwareBulks(fake_services(self), *[self] * 4, SimpleNamespace(write=self._write_joined))
 
     async def fetch_record(self, database: str, *, deadline_ns: int) -> Any:

@@ -16,12 +16,11 @@ from raftdoc.access.grants import Grant, Verb
 from raftdoc.access.rights import Rights
 from raftdoc.database.statements.plan import UpdateSpec
 from raftdoc.database.statements.results import FilterUpdateResult
-from raftdoc.database.updates.cross_shard import ShardedSingleUpdates
+from raftdoc.database.updates.cross_shard import CrossShardUpdate
 from raftdoc.database.updates.shard_search import ShardedSearch
 from raftdoc.errors import AccessDenied, AnswerForgotten, DeadlineExceeded, DuplicateKey, NotFound, UpdateRefused
 from raftdoc.limits import TRANSACTION_ANSWER_BYTES_MAX
 from raftdoc.statemachine.documents.update_steps import ReturnDocument
-from raftdoc.statemachine.outcome import Outcome
 from tests.database.virtual_time import let_pass
 from tests.database.world import DEADLINE_S, InProcessCluster
 
@@ -132,7 +131,7 @@ async def test_a_retry_that_times_out_reports_an_unknown_outcome(
     await change(world, "n1", "k", filter=FREE, update=TAKE)
     # After this, the node's own replica has the outcome.
     await world.database("n1").get_request_status(world.request(), "work", "k")
-    monkeypatch.setattr(ShardedSingleUpdates, "_search_shards", time_out)
+    monkeypatch.setattr(CrossShardUpdate, "_search_shards", time_out)
     for key, outcome in (("k", "unknown"), ("another", "not_applied")):
         with pytest.raises(DeadlineExceeded) as late:
             await change(world, "n1", key, filter=FREE, update=TAKE)
@@ -167,14 +166,14 @@ async def test_a_worker_that_loses_a_race_is_queued_and_does_not_starve(
     world: InProcessCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A queued worker can conflict only with the first attempt of another worker, and with each at most once."""
-    attempt, attempt_count = ShardedSingleUpdates._attempt_change, 0
+    attempt, attempt_count = CrossShardUpdate.prepare, 0
 
-    async def count_attempt(changes: ShardedSingleUpdates, *arguments: Any) -> Outcome:
+    async def count_attempt(changes: CrossShardUpdate, *arguments: Any) -> Any:
         nonlocal attempt_count
         attempt_count += 1
         return await attempt(changes, *arguments)
 
-    monkeypatch.setattr(ShardedSingleUpdates, "_attempt_change", count_attempt)
+    monkeypatch.setattr(CrossShardUpdate, "prepare", count_attempt)
     await asyncio.gather(*(change(world, "n1", filter=FREE, sort={"n": 1}, update=TAKE) for _ in JOBS))
     assert await job_states(world) == ["taken"] * len(JOBS)
     assert attempt_count <= 2 * len(JOBS)
@@ -252,14 +251,14 @@ async def test_a_writer_that_loses_a_race_while_learning_the_whole_option_takes_
     await database.create_collection(world.request(), "work", "jobs", {"whole": True})
     for id in JOBS[:2]:
         await database.create_document(world.request(), "work", "jobs", id, orjson.dumps({"_id": id, **FREE}))
-    find = ShardedSingleUpdates._search_shards
+    find = CrossShardUpdate._search_shards
 
     async def find_then_lose_race(*arguments: Any) -> Any:
         found = await find(*arguments)
         await change(world, "n1", filter={"_id": JOBS[0]}, **rival)
         return found
 
-    monkeypatch.setattr(ShardedSingleUpdates, "_search_shards", find_then_lose_race)
+    monkeypatch.setattr(CrossShardUpdate, "_search_shards", find_then_lose_race)
     taken = await change(world, "n2", "k", filter=FREE, update=TAKE, sort={"_id": 1}, answer=ReturnDocument.AFTER)
     assert orjson.loads(taken.document or b"") == {"_id": JOBS[1], "state": "taken"}
 

@@ -12,7 +12,7 @@ import pytest_asyncio
 
 from raftdoc.database.descriptions import UNFINISHED_OUTCOME_CODE
 from raftdoc.database.statements.plan import UpdateSpec
-from raftdoc.database.updates.cross_shard import ShardedSingleUpdates
+from raftdoc.database.updates.cross_shard import CrossShardUpdate
 from raftdoc.database.updates.many_documents import MultiUpdate
 from raftdoc.errors import KeyReused, NoLeader, NotFound, OnePartOnly, RaftdocError, UpdateRefused
 from raftdoc.query.reads.answers import make_find_work
@@ -132,7 +132,7 @@ async def test_the_status_of_a_multi_upsert_includes_its_insert(
 
     wanted = {"filter": {"n": -5}, "update": {"$inc": {"n": 1}}, "upsert": True, "new_id": "new"}
     with monkeypatch.context() as patch:
-        patch.setattr(ShardedSingleUpdates, "_attempt_change", raise_no_leader)
+        patch.setattr(CrossShardUpdate, "prepare", raise_no_leader)
         with pytest.raises(RaftdocError):
             await change(world, "n1", "insert", **wanted)
     assert await status("insert") == ("insert", UNFINISHED_OUTCOME_CODE, 0)

@@ -11,7 +11,7 @@ import pytest_asyncio
 
 from raftdoc.database.statements.plan import UpdateSpec
 from raftdoc.database.store import find_first_page
-from raftdoc.database.updates.many_documents import MultiUpdate
+from raftdoc.database.updates.task import UpdateTask
 from raftdoc.errors import DeadlineExceeded, InvalidQuery, NotFound
 from raftdoc.statemachine.documents.update_steps import STEPS_MAX, ReturnDocument
 from tests.database.world import InProcessCluster
@@ -122,15 +122,15 @@ async def test_an_upsert_rejected_by_an_existing_document_does_not_insert_on_ret
     world: InProcessCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Regression test: the retry ignored the rejected document, concluded that nothing matched, and inserted one."""
-    database, upsert = world.database("n1"), MultiUpdate._upsert
+    database, upsert = world.database("n1"), UpdateTask.prepare_insert
 
-    async def insert_then_upsert(task: MultiUpdate) -> Any:
-        monkeypatch.setattr(MultiUpdate, "_upsert", upsert)
+    async def insert_then_upsert(task: UpdateTask) -> Any:
+        monkeypatch.setattr(UpdateTask, "prepare_insert", upsert)
         document = orjson.dumps({"_id": "home", "n": "text"})
         await database.create_document(world.request(), "shop", "c", "home", document)
         return await upsert(task)
 
-    monkeypatch.setattr(MultiUpdate, "_upsert", insert_then_upsert)
+    monkeypatch.setattr(UpdateTask, "prepare_insert", insert_then_upsert)
     update = [{"$set": {"n": {"$add": [{"$ifNull": ["$n", 0]}, 1]}}}]
     wanted = {"filter": {"_id": "home"}, "update": update, "multi": True, "upsert": True}
     with pytest.raises(InvalidQuery):

@@ -15,6 +15,7 @@ import pytest_asyncio
 from raftdoc.database.statements.items import BulkItem
 from raftdoc.database.statements.plan import UpdatePlan, UpdateSpec
 from raftdoc.database.statements.results import FilterUpdateResult
+from raftdoc.database.updates.loop import LostRace
 from raftdoc.database.updates.many_documents import CHUNK_LIMITS
 from raftdoc.database.updates.one_document import FirstMatchUpdate
 from raftdoc.database.updates.search import CommandLimits, UpdateTargetSearch
@@ -456,12 +457,14 @@ async def test_an_update_that_loses_a_race_is_forwarded_to_the_leader(
     """Writers on the leader always win the race, so otherwise one of three workers would get all the jobs."""
     await load_documents(world, 1, state="new")
     leader = await world.wait_for_leader()
-    at_leader, change_first = world.database(leader).components.updates, FirstMatchUpdate._change_first
+    at_leader, prepare = world.database(leader).components.updates, FirstMatchUpdate.prepare
 
-    async def lose_race_unless_on_leader(task: FirstMatchUpdate) -> FilterUpdateResult | None:
-        return await change_first(task) if task._contention is at_leader._contention else None
+    async def lose_race_unless_on_leader(update: FirstMatchUpdate) -> Any:
+        if update._contention is not at_leader._contention:
+            raise LostRace
+        return await prepare(update)
 
-    monkeypatch.setattr(FirstMatchUpdate, "_change_first", lose_race_unless_on_leader)
+    monkeypatch.setattr(FirstMatchUpdate, "prepare", lose_race_unless_on_leader)
     for number, id in enumerate(world.ids):
         changed = await change(world, on=id, filter={}, update={"$inc": {"count": 1}}, answer=ReturnDocument.AFTER)
         assert orjson.loads(changed.document or b"{}")["count"] == number + 1

@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import suppress
+from itertools import cycle, pairwise, takewhile
 from typing import Any
 
 import pytest
 from bson import Binary, Int64
 
+from raftdoc.database.updates.cross_shard import ShardedSingleUpdates
 from raftdoc.database.waits.leader import LEASE_NS
+from raftdoc.database.waits.reservation import DocumentReservation
 from raftdoc.database.waits.rpcs import TAKE_WRITE_INTENTS
 from raftdoc.gateway.settings import GatewaySettings
 from raftdoc.levels import Feature
@@ -210,3 +213,46 @@ async def test_write_intent_of_the_previous_release_conflicts_only_while_its_own
     assert [await intend("old", 1), await intend("young", 2)] == [True, False]
     is_writing[0] = False
     assert await intend("young", 2)
+
+
+async def test_update_loses_at_most_one_target_to_the_transactions_that_move_its_match(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    change, losses = ShardedSingleUpdates.change, list[int]()
+    async with InProcessCluster(1) as world:
+        await world.database("n1").create_database(world.request(), "shop", {"parts": 3})
+        shop = Shop(world)
+        client, mover = shop.connect(), shop.connect()
+        await client.send(insert="stock", documents=[{"_id": id, "n": int(id == "a")} for id in "abcd"])
+        monkeypatch.setattr(
+            ShardedSingleUpdates, "change", lambda *args: losses.append(args[-1].total) or change(*args)
+        )
+
+        async def count_views() -> None:
+            for _ in range(10):
+                update = {"q": {"n": 1}, "u": {"$inc": {"views": 1}}}
+                assert (await client.send(update="stock", updates=[update]))["n"] == 1
+
+        views = asyncio.ensure_future(count_views())
+        for current, following in takewhile(lambda _: not views.done(), pairwise(cycle("abcd"))):
+            while True:
+                mover.begin()
+                with suppress(Conflict):
+                    await mover.write(current, 0)
+                    await mover.write(following, 1)
+                    await mover.commit()
+                    break
+        await views
+    assert set(losses) == {1}
+
+
+@unsharded
+async def test_release_of_a_reservation_on_another_node_does_not_end_the_next_one(shop: Shop) -> None:
+    world = shop.world
+    database = world.database(min({"n1", "n2"} - {await world.wait_for_leader()}))
+    reservation = DocumentReservation(database.waits, world.request(), "shop", "stock")
+    for _ in range(2):
+        reservation.release()
+        await reservation.reserve_collection([database.record_of("shop").group])
+    await let_pass(0.1)
+    assert count_holds(world) == 1

@@ -1,0 +1,95 @@
+"""The loop of every update that reads its documents before it writes them.
+
+An attempt reserves what earlier attempts have lost, searches, computes its step, and commits that on the condition that
+nothing it depends on has changed. If it loses that race, the next attempt starts. An `UpdateMethod` provides the search
+and the commit, which depend on the statement and on where its documents are.
+"""
+
+from __future__ import annotations
+
+from contextlib import AbstractAsyncContextManager
+from typing import Final, Protocol, TypeVar
+
+from raftdoc.database.waits.reservation import DocumentReservation
+from raftdoc.database.waits.writers import Waits
+from raftdoc.errors import DeadlineExceeded, RaftdocError
+from raftdoc.routing.requests import Request
+
+CONCURRENT_CHANGE_MESSAGE: Final = "other writes changed what this request had found, so it tried again: "
+
+Step = TypeVar("Step")
+Result_co = TypeVar("Result_co", covariant=True)
+
+
+class LostRace(Exception):
+    """Another write has changed what an attempt has read, or is about to."""
+
+
+class UpdateMethod(Protocol[Step, Result_co]):
+    """Each of these functions may raise LostRace."""
+
+    async def prepare(self) -> Step:
+        """Find the documents, and compute what to write. This changes no document."""
+
+    async def commit(self, step: Step, /) -> Result_co: ...
+
+    async def reject(self, error: RaftdocError, /) -> Result_co:
+        """Raise an error of `prepare`, unless an earlier request with the same idempotency key has an outcome."""
+
+
+class UpdateLoop:
+    """The attempts of one update."""
+
+    def __init__(self, waits: Waits, request: Request, database: str, collection: str) -> None:
+        self.database = database
+        self.collection = collection
+        self.reservation = DocumentReservation(waits, request, database, collection)
+        """What `UpdateMethod.prepare` reserves is held until the end of its attempt."""
+        self.lost_count = 0
+        self.has_turn = False
+        """True once the update has reached the front of the line of competing writers."""
+        self.keeps_losing = False
+        """True once it has lost a race although no other writer in that line can have been the cause."""
+
+    @property
+    def request(self) -> Request:
+        """The request, with the ticket of the reservation and the deadline that the search has extended."""
+        return self.reservation.request
+
+    async def run_in_turn(
+        self, method: UpdateMethod[Step, Result_co], turn: AbstractAsyncContextManager[None]
+    ) -> Result_co:
+        """Like `run`, after waiting for a turn from `WriterLines.take_turn`."""
+        async with turn:
+            self.has_turn = True
+            return await self.run(method)
+
+    async def run(self, method: UpdateMethod[Step, Result_co]) -> Result_co:
+        """Repeat attempts until one has a result."""
+        while (result := await self.attempt(method)) is None:
+            self.keeps_losing |= self.has_turn
+        return result
+
+    async def attempt(self, method: UpdateMethod[Step, Result_co]) -> Result_co | None:
+        """Make one attempt, and return its result, or None if it has lost its race."""
+        try:
+            try:
+                step = await method.prepare()
+            except RaftdocError as error:
+                self.reservation.release()
+                return await method.reject(error)
+            return await method.commit(step)
+        except LostRace:
+            self.lost_count += 1
+            return None
+        except DeadlineExceeded as error:
+            self.add_contention_cause(error)
+            raise
+        finally:
+            self.reservation.release()
+
+    def add_contention_cause(self, error: RaftdocError) -> None:
+        """Mention the lost races in a timeout. It would otherwise blame only what the last attempt was waiting for."""
+        if self.lost_count and isinstance(error, DeadlineExceeded):
+            # The leader may have added the message already.
+            error.detail = CONCURRENT_CHANGE_MESSAGE + error.detail.removeprefix(CONCURRENT_CHANGE_MESSAGE)
