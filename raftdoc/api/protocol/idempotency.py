@@ -31,10 +31,14 @@ def attach_idempotency_key(call: Call, retention_ms: int) -> None:
     if key is not None:
         fingerprint = begin_fingerprint(call)
         fingerprint.update(call.body)
-        call.request = call.request._replace(
-            idempotency=Idempotency(key, fingerprint.digest(), retention_ms, owner=call.request.key_owner),
-            is_key_fresh=is_key_fresh(call.fields),
-        )
+        set_idempotency(call, key, fingerprint, retention_ms)
+
+
+def set_idempotency(call: Call, key: str, fingerprint: Fingerprint, retention_ms: int) -> Idempotency:
+    """Give a call's request its idempotency key, once the fingerprint covers the body. Return the key."""
+    idempotency = Idempotency(key, fingerprint.digest(), retention_ms, owner=call.request.key_owner)
+    call.request = call.request._replace(idempotency=idempotency, is_key_fresh=is_key_fresh(call.fields))
+    return idempotency
 
 
 def exclude_from_fingerprint(call: Call, body: dict[str, Any], secret: str) -> None:

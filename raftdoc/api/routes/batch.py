@@ -250,9 +250,8 @@ class BatchRoutes:
                 put(failure)
             else:
                 span = results.spans.get(number, call.request.span)
-                self._start_line(
-                    Request(deadline_ns, RequestReport(), caller=call.request.caller, span=span), database, line, put
-                )
+                request = Request(deadline_ns, RequestReport(), caller=call.request.caller, span=span)
+                self._start_line(request, database, line, put)
 
     async def _receive_lines(self, call: Call) -> list[BatchLine]:
         """Read and parse all lines. Nothing is executed until the last line is known to be valid."""

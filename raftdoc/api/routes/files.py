@@ -40,7 +40,7 @@ from raftdoc.api.protocol.file_headers import (
     parse_range,
     reject_trailing_digests,
 )
-from raftdoc.api.protocol.idempotency import begin_fingerprint
+from raftdoc.api.protocol.idempotency import begin_fingerprint, set_idempotency
 from raftdoc.api.protocol.names import validate_database_name
 from raftdoc.api.protocol.preconditions import parse_tags
 from raftdoc.api.protocol.request_fields import idempotency_key, is_key_fresh
@@ -365,14 +365,13 @@ class FileRoutes:
         key = idempotency_key(call.fields)
         if key is None:
             return None
-        call.request = call.request._replace(is_key_fresh=is_key_fresh(call.fields))
+        # Reject an invalid scope before the body is read.
+        is_key_fresh(call.fields)
 
         def build_idempotency(sha256: bytes) -> Idempotency:
             fingerprint = begin_fingerprint(call)
             fingerprint.update(sha256)
-            idempotency = Idempotency(key, fingerprint.digest(), self._retention_ms, owner=call.request.key_owner)
-            call.request = call.request._replace(idempotency=idempotency)
-            return idempotency
+            return set_idempotency(call, key, fingerprint, self._retention_ms)
 
         return build_idempotency
 

@@ -23,9 +23,9 @@ import orjson
 from raftdoc.api.operation import COLLECTION_PATH, JSON, POST, WRITE, BodyKind, ResponseSpec
 from raftdoc.api.protocol.bodies import read_body_chunks
 from raftdoc.api.protocol.exchange import JSON_HEADER, Call, Response
-from raftdoc.api.protocol.idempotency import begin_fingerprint
+from raftdoc.api.protocol.idempotency import begin_fingerprint, set_idempotency
 from raftdoc.api.protocol.names import validate_namespace
-from raftdoc.api.protocol.request_fields import accepted_media, idempotency_key, is_key_fresh
+from raftdoc.api.protocol.request_fields import accepted_media, idempotency_key
 from raftdoc.api.protocol.responses import format_replay_headers
 from raftdoc.api.protocol.rights import check_rights
 from raftdoc.api.protocol.targets import read_flag
@@ -64,7 +64,7 @@ from raftdoc.query.reads.prepared import PreparedRead
 from raftdoc.query.reads.requests import parse_get_many
 from raftdoc.routing.cancellation import Cancellation
 from raftdoc.statemachine.documents.update_steps import BulkMode, StepFlag, StepResult, insert_step, replace_step
-from raftdoc.statemachine.outcome import OK, Idempotency
+from raftdoc.statemachine.outcome import OK
 
 FLAG_OPTIONS: Final = ("infer", "short_rows", "ignore_blanks", "verbatim")
 VALUE_OPTIONS: Final = (
@@ -238,11 +238,7 @@ class ImportRoutes:
             if slices.is_expired():
                 await slices.start_next_slice()
         if (key := idempotency_key(call.fields)) is not None:
-            retention_ms = settings.idempotency_retention_ms
-            call.request = call.request._replace(
-                idempotency=Idempotency(key, fingerprint.digest(), retention_ms, owner=call.request.key_owner),
-                is_key_fresh=is_key_fresh(call.fields),
-            )
+            set_idempotency(call, key, fingerprint, settings.idempotency_retention_ms)
         return rows
 
     async def _check_id_types(self, call: Call, rows: Sequence[_Row]) -> None:

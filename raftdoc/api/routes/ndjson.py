@@ -17,16 +17,15 @@ import orjson
 from raftdoc.api.protocol.bodies import is_body_buffered, read_body_chunks, take_buffered_body
 from raftdoc.api.protocol.errors import describe_error
 from raftdoc.api.protocol.exchange import Call
-from raftdoc.api.protocol.idempotency import begin_fingerprint
+from raftdoc.api.protocol.idempotency import begin_fingerprint, set_idempotency
 from raftdoc.api.protocol.parsing import CallBodyParser, is_large
-from raftdoc.api.protocol.request_fields import idempotency_key, is_key_fresh
+from raftdoc.api.protocol.request_fields import idempotency_key
 from raftdoc.api.routes.generated_ids import IdGenerator, derive_id, derive_line_id
 from raftdoc.api.settings import HttpSettings
 from raftdoc.document import DocumentId, with_id
 from raftdoc.document.document import ParsedDocument, check_text_length, input_slack_bytes
 from raftdoc.errors import DeadlineExceeded, InvalidLine, InvalidRequest, RaftdocError, TooLarge
 from raftdoc.node.tenants import yield_to_others
-from raftdoc.statemachine.outcome import Idempotency
 
 TIME_SLICE_NS: Final = 1_000_000
 """How long lines are parsed, or results are written, before yielding to the event loop."""
@@ -292,10 +291,5 @@ async def receive_lines(
         fingerprint.update(b"ids in the order of the lines")
     key = idempotency_key(call.fields)
     if key is not None:
-        call.request = call.request._replace(
-            idempotency=Idempotency(
-                key, fingerprint.digest(), settings.idempotency_retention_ms, owner=call.request.key_owner
-            ),
-            is_key_fresh=is_key_fresh(call.fields),
-        )
+        set_idempotency(call, key, fingerprint, settings.idempotency_retention_ms)
     return items

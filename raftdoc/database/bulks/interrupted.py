@@ -8,7 +8,6 @@ bulk with a derived key.
 from __future__ import annotations
 
 from collections.abc import Awaitable, Sequence
-from functools import partial
 from typing import Any, Final
 
 from raftdoc.cluster.services import NodeServices
@@ -74,7 +73,7 @@ class SplitAwareBulks:
         self, request: Request, database: str, bulk: Bulk[Any, R], lines: Sequence[int]
     ) -> BulkResult[R]:
         known = await self._placements.fetch_record(database, deadline_ns=request.deadline_ns)
-        done, earlier = await self._predecessors.run_write(request, database, partial(self._attempt_write, bulk, lines))
+        done, earlier = await self._attempt_write(bulk, request, lines)
         codes = (
             PRIMARY_INTERRUPTED_CODES
             if (not known.parts if earlier is None else earlier.is_on_primary)
@@ -132,12 +131,13 @@ class SplitAwareBulks:
             request.report.merge(step.report)
 
     async def _attempt_write(
-        self, bulk: Bulk[Any, R], lines: Sequence[int], request: Request, earlier: PreSplitAttempt | None
+        self, bulk: Bulk[Any, R], request: Request, lines: Sequence[int]
     ) -> tuple[BulkResult[R], PreSplitAttempt | None]:
         """Write the items to the current shards, or to the old groups of an earlier attempt.
 
         In the latter case, also return that attempt.
         """
+        request, earlier = await self._predecessors.prepare_write(request, bulk.database)
         if earlier is None:
             return await self._sharded.write(request, bulk.select(lines)), None
         data = earlier.status.outcome.data

@@ -69,10 +69,8 @@ class PlacementPolicies:
     async def _write(self, request: Request, group: GroupId, change: PolicyChange) -> Outcome:
         command = commands.change_policy(group, change, idempotency=request.idempotency)
         # `request` may be bound to a database, and the router would then reject a write to the catalog's group.
-        sender, has_key = (
-            Request(request.deadline_ns, RequestReport(), caller=request.caller),
-            request.idempotency is not None,
-        )
+        sender = Request(request.deadline_ns, RequestReport(), caller=request.caller)
+        has_key = request.idempotency is not None
         outcome = await self._router.write(CATALOG_GROUP, command, request.deadline_ns, has_key=has_key, request=sender)
         request.report.merge_outcome_index(CATALOG_GROUP, outcome)
         return outcome

@@ -69,11 +69,8 @@ class SnapshotPins:
         kept = self._kept.get(request.snapshot.pin, {}).get(group)
         if kept is None or kept.is_read or not self._node.is_hosting(kept.replica):
             raise NoLeader(f"this node does not keep the state of group {group} that is asked for, or not any more")
-        request.report.group, request.report.leader, request.report.indexes = (
-            group,
-            kept.replica.core.leader,
-            ((group, kept.index),),
-        )
+        request.report.group, request.report.leader = group, kept.replica.core.leader
+        request.report.indexes = ((group, kept.index),)
         kept.is_read = True
         try:
             yield kept.reader

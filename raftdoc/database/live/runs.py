@@ -182,14 +182,9 @@ class RunTable:
                 await self._resources.throttle.wait()
                 self._resources.run_count.value += 1
                 started_ns = self._now_ns()
-                request = Request(
-                    started_ns + LIVE_RUN_MS_MAX * NS_PER_MS + STEP_TIMEOUT_NS,
-                    RequestReport(),
-                    caller=run.caller,
-                    at=snapshot,
-                )
-                if wanted.query.is_lookup:
-                    request = request._replace(caller=self._store.components.callers.node_caller())
+                caller = self._store.components.callers.node_caller() if wanted.query.is_lookup else run.caller
+                deadline_ns = started_ns + LIVE_RUN_MS_MAX * NS_PER_MS + STEP_TIMEOUT_NS
+                request = Request(deadline_ns, RequestReport(), caller=caller, at=snapshot)
                 evaluation = await evaluate(self._store, request, self._database, wanted.query, wanted.cover)
                 await self._watch_read_set(run, evaluation, is_brief=wanted.query.work.can_run_inline)
                 self._charge_memory(run, evaluation)

@@ -173,15 +173,10 @@ class QueryRunner:
                 raise DefaultCollation.for_name(collection)
             start = partial(self._start_work, work, documents, context)
             steps = self._start_in_shard(request, reader, collection, start) if request.route else start()
-            answer = None
+            answer, group = None, request.report.group
             try:
                 answer = await self.run_steps(
-                    steps,
-                    context.budget,
-                    deadline_ns,
-                    request.report.group,
-                    request.cancellation,
-                    is_fast_path=is_fast_path,
+                    steps, context.budget, deadline_ns, group, request.cancellation, is_fast_path=is_fast_path
                 )
             finally:
                 steps.close()

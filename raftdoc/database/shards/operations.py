@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Sequence
+from collections.abc import Sequence
 from itertools import chain
 from typing import Any
 
@@ -17,7 +17,6 @@ from raftdoc.database.descriptions import (
     has_succeeded,
 )
 from raftdoc.database.request_status import combine_shard_statuses, combine_split_statuses, progress_of_change
-from raftdoc.database.writes.locator import run_routed
 from raftdoc.database.writes.predecessors import build_layout_lookups, remainder_key
 from raftdoc.database.writes.primary_shard import PrimaryShard
 from raftdoc.document import DocumentId, id_key
@@ -49,16 +48,16 @@ class ShardedOperations:
     # Documents ------------------------------------------------------------------------------------
 
     async def get(self, request: Request, database: str, collection: str, id: DocumentId) -> StoredDocument | None:
-        def get_in(group: GroupId, step: Request) -> Awaitable[StoredDocument | None]:
-            return self._dispatcher.dispatch_to_group(group, rpcs.GET, step, database, collection, id)
-
         async def get_from_owner() -> StoredDocument | None:
             if (shard_key := self._placements.shard_key(database, collection)) is not None:
                 found = await self._primary.locator.locate_reads(request, database, collection, shard_key, [id_key(id)])
-                is_bound = None not in found.places.values()
-                return await run_routed(request, found.group_of(id), found.route, get_in) if is_bound else None
-            owner = await self._placements.find(database, collection, id, deadline_ns=request.deadline_ns)
-            return await self._dispatcher.dispatch_to_group(owner.group, rpcs.GET, request, database, collection, id)
+                if None in found.places.values():
+                    return None
+                group, routed = found.group_of(id), request._replace(routes=(found.route,))
+            else:
+                owner = await self._placements.find(database, collection, id, deadline_ns=request.deadline_ns)
+                group, routed = owner.group, request
+            return await self._dispatcher.dispatch_to_group(group, rpcs.GET, routed, database, collection, id)
 
         return await self._primary.run_following_redirects(request, database, collection, get_from_owner)
 

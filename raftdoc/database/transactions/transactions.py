@@ -26,7 +26,7 @@ from raftdoc.database.reads.queries import QueryRunner
 from raftdoc.database.statements.commits import ON_LOOP_STEPS_MAX, TransactionCheck, TransactionWrite
 from raftdoc.database.statements.items import BulkResult, encode_items, restrict_items_to_rights
 from raftdoc.database.transactions.cross_shard import CrossShardTransactions
-from raftdoc.database.writes.predecessors import PreSplitAttempt, PreSplitKeyLookup
+from raftdoc.database.writes.predecessors import PreSplitKeyLookup
 from raftdoc.database.writes.writes import CommandWriter, ErrorBuilder
 from raftdoc.document import encode_json, format_id, id_to_json_value, with_id
 from raftdoc.document.value import NULL_ID
@@ -112,30 +112,20 @@ class TransactionCommitter:
 
         is_deletion = has_only_deletes((write.collection, write.item.step) for write in writes)
         request = request._replace(is_deletion=is_deletion, is_check_only=not writes)
-
-        async def send(request: Request, earlier: PreSplitAttempt | None) -> Outcome:
-            # A fence from before a split may not have reached all groups.
-            if earlier is not None and request.key_scope != "all_groups":
-                return await self._replay_earlier_outcome(request, database, earlier.group, refusal)
-            if not await self._placements.has_shards(database, request.deadline_ns):
-                encode = partial(
-                    encode_transaction,
-                    bytes_max=bytes_max,
-                    answer=answer,
-                    session=session,
-                    idempotency=request.idempotency,
-                )
-                return await self._writes.write(
-                    request, database, await beside(encode, checks, writes), refusal=refusal
-                )
+        request, earlier = await self._predecessors.prepare_write(request, database)
+        # A fence from before a split may not have reached all groups.
+        if earlier is not None and request.key_scope != "all_groups":
+            outcome = await self._replay_earlier_outcome(request, database, earlier.group, refusal)
+        elif await self._placements.has_shards(database, request.deadline_ns):
             outcome = await self._over_groups.commit(
                 request, database, checks, writes, bytes_max=bytes_max, answer=answer, session=session
             )
             if not outcome.is_ok:
                 raise refusal(outcome)
-            return outcome
-
-        outcome = await self._predecessors.run_write(request, database, send)
+        else:
+            key = request.idempotency
+            encode = partial(encode_transaction, bytes_max=bytes_max, answer=answer, session=session, idempotency=key)
+            outcome = await self._writes.write(request, database, await beside(encode, checks, writes), refusal=refusal)
         return BulkResult(await beside(decode_results, outcome.data["results"]), outcome.replayed, outcome.time_ms)
 
     async def restrict_checks(

@@ -11,7 +11,6 @@ from __future__ import annotations
 from collections.abc import Awaitable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
-from functools import partial
 
 from raftdoc.auth.permissions import redact_outcome, redact_reason
 from raftdoc.cluster.services import NodeServices
@@ -93,12 +92,6 @@ class SplitAwareUpdates:
         # Safety: bind all steps to one database. A later one with this name would not have the target.
         return self._retries.run_bound(run, request, database, collection, spec)
 
-    def _run_step(
-        self, request: Request, database: str, collection: str, spec: UpdateSpec
-    ) -> Awaitable[FilterUpdateResult]:
-        send = partial(self._send_or_replay, database, collection, spec)
-        return self._predecessors.run_write(request, database, send)
-
     async def _run_with_targets(
         self, request: Request, database: str, collection: str, spec: UpdateSpec
     ) -> FilterUpdateResult:
@@ -116,8 +109,7 @@ class SplitAwareUpdates:
                 by_id = replace(alone, filter={"_id": id_to_json_value(changed.target_id), **spec.filter}, upsert=False)
                 changed = FilterUpdateResult()
                 with suppress_missing("collection"), _begin_step(request, 2 * lost_count + 1, ticket, is_retry) as step:
-                    send = partial(self._retry_step if is_retry else self._send_or_replay, database, collection, by_id)
-                    changed = await self._predecessors.run_write(step, database, send)
+                    changed = await self._run_step(step, database, collection, by_id, is_retry=is_retry)
                 hold.release()
                 if changed.matched:
                     break
@@ -125,19 +117,33 @@ class SplitAwareUpdates:
                 lost = LostTargets(lost_count, hold)
                 ticket = shared if lost_count < TARGETS_MAX else request.hold_ticket
                 with _begin_step(request, 2 * lost_count, ticket, is_retry) as step:
-                    search = partial(self._send_or_replay, database, collection, alone, lost=lost)
-                    changed = await self._predecessors.run_write(step, database, search)
+                    changed = await self._run_step(step, database, collection, alone, lost=lost)
         finally:
             hold.release()
         return changed
 
-    async def _retry_step(
-        self, database: str, collection: str, spec: UpdateSpec, request: Request, earlier: PreSplitAttempt | None
+    async def _run_step(
+        self,
+        request: Request,
+        database: str,
+        collection: str,
+        spec: UpdateSpec,
+        *,
+        is_retry: bool = False,
+        lost: LostTargets | None = None,
     ) -> FilterUpdateResult:
-        """Replay a targeted update from any group, because a recreated collection may map the id to another one."""
-        if earlier is None and (found := await self._primary.find_outcomes(request, database)):
+        request, earlier = await self._predecessors.prepare_write(request, database)
+        # Replay a targeted update from any group, because a recreated collection may map the id to another one.
+        if is_retry and earlier is None and (found := await self._primary.find_outcomes(request, database)):
             return await self._replay_earlier_result(request, database, collection, spec, next(iter(found)))
-        return await self._send_or_replay(database, collection, spec, request, earlier)
+        if earlier is None and lost is not None:
+            # Only a sharded database has targets, and this is the handler that the dispatcher would choose there.
+            return await self._single_updates.change(request, database, collection, spec, lost)
+        if earlier is None:
+            return await self._dispatcher.dispatch_once(CHANGE_BY_FILTER, request, database, collection, spec)
+        if spec.multi:
+            return await self._continue_earlier_attempt(request, database, collection, spec, earlier)
+        return await self._replay_earlier_result(request, database, collection, spec, earlier.group)
 
     async def _change_many(
         self, request: Request, database: str, collection: str, spec: UpdateSpec
@@ -174,24 +180,6 @@ class SplitAwareUpdates:
             0 if known is None else known.layout,
         )
 
-    def _send_or_replay(
-        self,
-        database: str,
-        collection: str,
-        spec: UpdateSpec,
-        request: Request,
-        earlier: PreSplitAttempt | None,
-        lost: LostTargets | None = None,
-    ) -> Awaitable[FilterUpdateResult]:
-        if earlier is None and lost is not None:
-            # Only a sharded database has targets, and this is the handler that the dispatcher would choose there.
-            return self._single_updates.change(request, database, collection, spec, lost)
-        if earlier is None:
-            return self._dispatcher.dispatch_once(CHANGE_BY_FILTER, request, database, collection, spec)
-        if spec.multi:
-            return self._continue_earlier_attempt(request, database, collection, spec, earlier)
-        return self._replay_earlier_result(request, database, collection, spec, earlier.group)
-
     async def _continue_earlier_attempt(
         self, request: Request, database: str, collection: str, spec: UpdateSpec, earlier: PreSplitAttempt
     ) -> FilterUpdateResult:
@@ -199,7 +187,7 @@ class SplitAwareUpdates:
         if earlier.is_on_primary and (
             _has_only_inserted(spec, earlier) or await self._is_still_on_primary(request, database, collection)
         ):
-            return await self._send_or_replay(database, collection, spec, request, None)
+            return await self._dispatcher.dispatch_once(CHANGE_BY_FILTER, request, database, collection, spec)
         assert request.idempotency is not None
         changed, shares = FilterUpdateResult(), []
         for group in earlier.groups if spec.single_target_id is None else [earlier.group]:

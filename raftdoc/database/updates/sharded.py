@@ -98,16 +98,18 @@ class ShardedUpdates:
         alone = replace(spec, following=()) if spec.following else spec
         id, locator = spec.single_target_id, self._primary.locator
 
-        def send(group: GroupId, step: Request) -> Awaitable[FilterUpdateResult]:
-            return self._dispatcher.dispatch_to_group(group, CHANGE_BY_FILTER, step, database, collection, alone)
+        def send(group: GroupId, route: Route) -> Awaitable[FilterUpdateResult]:
+            routed = request._replace(routes=(route,))
+            return self._dispatcher.dispatch_to_group(group, CHANGE_BY_FILTER, routed, database, collection, alone)
 
         if (place := find_filter_place(spec, shard_key)) is not None:
             if spec.multi and id is None and request.has_fresh_key:
                 # Safety: register even a fresh key. In a recreated collection, a retry might go to all shards.
                 await self._primary.register_key(request._replace(is_key_fresh=False), database, collection)
-            return await locator.run_by_value(request, database, Route(collection, shard_key, {}, place=place), send)
+            group = await locator.locate_place(request, database, place)
+            return await send(group, Route(collection, shard_key, {}, place=place))
         if id is not None and (use := find_id_use(spec, shard_key)) is not None:
-            return await locator.run_by_id(request, database, collection, shard_key, id, use, send)
+            return await send(*await locator.locate_write(request, database, collection, shard_key, id, use))
         if not spec.upsert:
             raise OnePartOnly(f"the filter does not name one value of the shard key {shard_key}")
         await self._primary.refresh_collection(request, database, collection, creates=False)

@@ -5,8 +5,8 @@ An id that a request may create is bound first, and any other is looked up in it
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
-from typing import NamedTuple, TypeVar
+from collections.abc import Iterable, Mapping, Sequence
+from typing import NamedTuple
 
 from raftdoc.cluster.services import NodeServices
 from raftdoc.database.rpcs import LOOK_UP_BINDINGS
@@ -23,8 +23,6 @@ from raftdoc.statemachine.commands.bindings import Places, Route
 from raftdoc.statemachine.documents.update_steps import ChangeKind, EncodedChange, StepKind, WriteStep, replace_step
 from raftdoc.statemachine.outcome import Idempotency
 from raftdoc.statemachine.shards.bindings import IdUse
-
-T = TypeVar("T")
 
 
 class LocatedIds(NamedTuple):
@@ -100,29 +98,19 @@ class DocumentLocator:
         places = {key: uses[key].place if bound is None else bound for key, bound in located.places.items()}
         return located._replace(places=places)
 
-    async def run_by_id(
-        self,
-        request: Request,
-        database: str,
-        collection: str,
-        shard_key: str,
-        id: DocumentId,
-        use: IdUse,
-        act: Callable[[GroupId, Request], Awaitable[T]],
-    ) -> T:
-        """Run a write of one id in the shard of its binding, or in the home if that has to give the response."""
+    async def locate_write(
+        self, request: Request, database: str, collection: str, shard_key: str, id: DocumentId, use: IdUse
+    ) -> tuple[GroupId, Route]:
+        """Return where a write of one id runs: in the shard of its binding, or in the home if that has to respond."""
         located = await self.locate_writes(request, database, collection, shard_key, {id_key(id): use})
         if KeyExpired.code in located.recorded.values():
             raise error_from_code(KeyExpired.code, {})
-        return await run_routed(request, next(iter(located.recorded), located.group_of(id)), located.route, act)
+        return next(iter(located.recorded), located.group_of(id)), located.route
 
-    async def run_by_value(
-        self, request: Request, database: str, route: Route, act: Callable[[GroupId, Request], Awaitable[T]]
-    ) -> T:
-        """Run a request in the shard of the only value that its filter allows."""
-        assert route.place is not None, route
+    async def locate_place(self, request: Request, database: str, place: int) -> GroupId:
+        """Return the shard of a value of the shard key."""
         shards = (await self._get_record(request, database)).parts
-        return await run_routed(request, shards[shard_of_place(route.place, len(shards))], route, act)
+        return shards[shard_of_place(place, len(shards))]
 
     async def _get_record(self, request: Request, database: str) -> DatabaseRecord:
         record = await self._placements.fetch_record(database, deadline_ns=request.deadline_ns)
@@ -162,14 +150,3 @@ def expose_inserted_fields(step: WriteStep, change: EncodedChange | None) -> Wri
         case {"$setOnInsert": dict(fields)}:
             return (*step[:4], encode_json(fields | decode_json(step[4])), *step[5:])
     return step
-
-
-async def run_routed(
-    request: Request, group: GroupId, route: Route, act: Callable[[GroupId, Request], Awaitable[T]]
-) -> T:
-    """Call `act` with a shard, and with a copy of the request that says how that shard was chosen."""
-    step = request.for_shard(group)._replace(routes=(route,))
-    try:
-        return await act(group, step)
-    finally:
-        request.report.merge(step.report)

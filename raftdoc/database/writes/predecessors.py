@@ -9,8 +9,8 @@ From then on, only the primary shard is queried.
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
-from typing import NamedTuple, TypeVar
+from collections.abc import Awaitable
+from typing import NamedTuple
 
 from raftdoc.cluster.services import NodeServices
 from raftdoc.database.descriptions import RequestStatus, RetiredShardStatuses
@@ -26,8 +26,6 @@ from raftdoc.statemachine.catalog.records import DatabaseRecord
 from raftdoc.statemachine.idempotency.records import DERIVED_KEY_SEPARATOR, uuid7_time_ms
 from raftdoc.statemachine.outcome import Idempotency
 from raftdoc.statemachine.shards.service import REGISTERED_FIELD, is_key_registration
-
-T = TypeVar("T")
 
 
 class PreSplitAttempt(NamedTuple):
@@ -71,22 +69,21 @@ class PreSplitKeyLookup:
         record = self._directory.database_record(database) if database in self._directory.resharded else None
         return record is not None and bool(self._find_candidate_layouts(record, key))
 
-    async def run_write(
-        self, request: Request, database: str, act: Callable[[Request, PreSplitAttempt | None], Awaitable[T]]
-    ) -> T:
-        """Run a write. `act` receives the request to use, and the records of an earlier attempt if there was one.
+    async def prepare_write(self, request: Request, database: str) -> tuple[Request, PreSplitAttempt | None]:
+        """Return the request for a write's commands, and the records of an earlier attempt if there was one.
+
+        If a split happens after this lookup, the commands fail with Resharded. `RoutingRetries` then starts over.
 
         Raises:
-            Resharded: a split happened between the lookup and the write. `RoutingRetries` then starts over.
             KeyReused, KeyExpired: the old groups reject the key.
         """
         key = request.idempotency
         if key is None or request.layout is not None:
-            return await act(request, None)
+            return request, None
         record = self._directory.database_record(database)
         record = record or await self._placements.fetch_record(database, deadline_ns=request.deadline_ns)
         earlier = await self._find_earlier_attempt(request, record, key) if record.resharding.layouts else None
-        return await act(request._replace(layout=record.layout), earlier)
+        return request._replace(layout=record.layout), earlier
 
     def _find_candidate_layouts(self, record: DatabaseRecord, key: Idempotency) -> list[int]:
         """Return the earlier layouts in which a key may have been used and has not expired."""

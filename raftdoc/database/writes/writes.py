@@ -12,7 +12,7 @@ from typing import TypeAlias
 
 from raftdoc.auth.permissions import add_write_guards, redact_outcome
 from raftdoc.database.chunk_access import ChunkAccess, limits_writes
-from raftdoc.database.writes.predecessors import PreSplitAttempt, PreSplitKeyLookup
+from raftdoc.database.writes.predecessors import PreSplitKeyLookup
 from raftdoc.database.writes.primary_shard import PrimaryShard
 from raftdoc.document import DocumentId, format_id, id_key
 from raftdoc.errors import Moved, NotFound, RaftdocError
@@ -242,40 +242,25 @@ class CommandWriter:
         if document is None:
             # Reject an impossible write before its key is used.
             self._placements.cached_placement(database, collection)
-        write = partial(self._write_to_owner, command, names, moved)
-        return await self._predecessors.run_write(request, database, write)
-
-    def _write_to_owner(
-        self,
-        command: bytes,
-        names: WriteErrorContext,
-        moved: Moved | NotFound | None,
-        request: Request,
-        earlier: PreSplitAttempt | None,
-    ) -> Awaitable[Outcome]:
-        database, collection, document, *_ = names
-
-        def send(group: GroupId) -> Awaitable[Outcome]:
-            return self._send(request, group, command, names)
-
-        def send_keyed(shard_key: str) -> Awaitable[Outcome]:
-            assert document is not None, collection
-            steps = [step for _, step in list_named_steps(decode(unwrap_guard(command)))]
-            use = list_id_uses(shard_key, steps).get(id_key(document), IdUse())
-            return self._primary.locator.run_by_id(
-                request,
-                database,
-                collection,
-                shard_key,
-                document,
-                use,
-                lambda group, step: self._send(step, group, command, names),
-            )
-
+        request, earlier = await self._predecessors.prepare_write(request, database)
+        send = partial(self._send, request, command=command, names=names)
         if earlier is not None:
-            return send(earlier.group)
-        ids = () if document is None else (document,)
-        return self._primary.write(request, database, collection, ids, send, send_keyed, moved)
+            return await send(earlier.group)
+        ids, send_keyed = () if document is None else (document,), partial(self._send_keyed, request, command, names)
+        return await self._primary.write(request, database, collection, ids, send, send_keyed, moved)
+
+    async def _send_keyed(self, request: Request, command: bytes, names: WriteErrorContext, shard_key: str) -> Outcome:
+        """Send a command to the shard of its document, in a collection with a shard key."""
+        database, collection, id, *_ = names
+        assert id is not None, collection
+        steps = [step for _, step in list_named_steps(decode(unwrap_guard(command)))]
+        use = list_id_uses(shard_key, steps).get(id_key(id), IdUse())
+        group, route = await self._primary.locator.locate_write(request, database, collection, shard_key, id, use)
+        step = request.for_shard(group)._replace(routes=(route,))
+        try:
+            return await self._send(step, group, command, names)
+        finally:
+            request.report.merge(step.report)
 
     def _send(
         self,

@@ -78,8 +78,8 @@ class ScriptedShards:
     async def wait_for_split_record(self, *_: object) -> None:
         self.at_switch()
 
-    async def run_write(self, request: Request, database: str, act: Any) -> Any:
-        return await act(request, self.earlier if request.idempotency == KEY else None)
+    async def prepare_write(self, request: Request, database: str) -> Any:
+        return request, self.earlier if request.idempotency == KEY else None
 
     async def dispatch(self, kind: object, request: Request, database: str, collection: str, spec: UpdateSpec) -> Any:
         return await self.write(request, spec)
