@@ -149,7 +149,8 @@ class SplitAwareUpdates:
         self, request: Request, database: str, collection: str, spec: UpdateSpec
     ) -> FilterUpdateResult:
         """Run a multi-document change, and continue it in the new shards if a split interrupts it."""
-        known = None
+        # The documents that are changed after a split must get the same `$$NOW`.
+        request, known = self._updates.with_fixed_time(request, spec), None
 
         def attempt_in_layout(bound: Request, database: str) -> Awaitable[FilterUpdateResult]:
             nonlocal known

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import replace
+from itertools import count
 from types import SimpleNamespace
 from typing import Any
 
@@ -16,6 +17,7 @@ from raftdoc.database.statements.plan import UpdateSpec
 from raftdoc.database.statements.progress import ProcessedRange, ResumeState, encode_progress, operation_id
 from raftdoc.database.statements.results import FilterUpdateResult, RejectedUpdate
 from raftdoc.database.updates.interrupted import SplitAwareUpdates
+from raftdoc.database.updates.updates import UpdateService
 from raftdoc.database.writes.predecessors import PreSplitAttempt, remainder_key
 from raftdoc.document import id_key
 from raftdoc.document.shard_hash import hash_of, shard_hash_ranges, shard_of
@@ -56,6 +58,7 @@ class ScriptedShards:
         """What the next writes leave in their requests."""
         self.learned_count = 0
         self.at_switch: Callable[[], object] = lambda: None
+        self._reads = SimpleNamespace(wall_ms=count(1000).__next__)
         self.changes = SplitAwareUpdates(fake_services(self), *[self] * 6)
         self.bulks = SplitAwareBulks(fake_services(self), *[self] * 4, SimpleNamespace(write=self._write_joined))
 
@@ -74,6 +77,7 @@ class ScriptedShards:
         return await operation(*arguments)
 
     run_bound = run
+    with_fixed_time: Any = UpdateService.with_fixed_time
 
     async def wait_for_split_record(self, *_: object) -> None:
         self.at_switch()
@@ -173,6 +177,14 @@ async def test_new_shards_get_only_the_remainder_and_upsert_only_if_nothing_matc
     done = await run_change(script, replace(MANY, upsert=is_upsert, atomic=True))
     assert [spec.upsert for _, spec in script.sent] == ([] if rest_upserts is None else [rest_upserts])
     assert done == FilterUpdateResult(*[int(result == MODIFIED)] * 2, upserted_id, revision=40, time_ms=700)
+
+
+@pytest.mark.parametrize("key", [KEY, None])
+@pytest.mark.parametrize("update", [{"$currentDate": {"at": True}}, [{"$set": {"at": "$$NOW"}}]])
+async def test_an_update_stores_the_same_time_before_and_after_a_split(update: Any, key: Idempotency | None) -> None:
+    script = ScriptedShards(Resharded(encode_progress([ResumeState(A, False)])), FilterUpdateResult())
+    await run_change(script, replace(MANY, update=update), key)
+    assert [request.now_ms for request, _ in script.sent] == [1000, 1000]
 
 
 async def test_a_change_of_one_id_continues_only_the_group_that_has_the_document() -> None:
