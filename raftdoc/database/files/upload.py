@@ -385,7 +385,7 @@ class _Upload:
         before = self._revision
         try:
             put = partial(self._put_document, UPKEEP, self.id, note, if_match=before, if_none_match=before is None)
-            self._revision = (await self._versions.run_with_retries(self.request, put)).revision
+            self._revision = (await self._versions.run_with_retries(lambda: self.request, put)).revision
         except PreconditionFailed:
             request = self._versions.build_request_for(self.request, UPKEEP)
             stored = await get_document_or_none(self._store, request, self._database, UPKEEP, self.id)
@@ -405,7 +405,7 @@ class _Upload:
     async def _store_chunk(self, n: int, data: bytes) -> None:
         document = encode_chunk_document(self.id, n, data)
         put = partial(self._put_document, CHUNKS, chunk_id(self.id, n), document, if_match=None, if_none_match=False)
-        await self._versions.run_with_retries(self.request, put)
+        await self._versions.run_with_retries(lambda: self.request, put)
 
     def _put_document(
         self, collection: str, id: DocumentId, document: bytes, *, if_match: int | None, if_none_match: bool

@@ -376,7 +376,7 @@ class FileVersions:
             # The commit was retried after a lost response, or a copy of this request ran concurrently.
             with mark_errors_applied():
                 _, earlier = await self.run_with_retries(
-                    request, partial(self.find_earlier_attempts, request, database, name, key)
+                    lambda: request, partial(self.find_earlier_attempts, request, database, name, key)
                 )
             if earlier is None:
                 raise _ConcurrentFileChange(OutcomeUnknown("the idempotency key has expired, and is not forgotten yet"))
@@ -493,14 +493,14 @@ class FileVersions:
             except OnePartOnly:
                 await self._store.create_index(self.build_step_request(request), database, collection, index)
 
-    async def run_with_retries(self, request: Request, act: Callable[[], Awaitable[T]]) -> T:
-        """Run an idempotent operation, retrying transient errors until the deadline."""
+    async def run_with_retries(self, get_request: Callable[[], Request], act: Callable[[], Awaitable[T]]) -> T:
+        """Run an idempotent operation, retrying transient errors until the deadline, which an upload may extend."""
         attempt = 0
         while True:
             try:
                 return await act()
             except (Unavailable, OutcomeUnknown) as error:
-                await self._sleep_backoff(request, attempt, error)
+                await self._sleep_backoff(get_request(), attempt, error)
             attempt += 1
 
     def build_step_request(self, request: Request) -> Request:

@@ -162,8 +162,9 @@ class UpdateService:
             return None
 
     def with_fixed_time(self, request: Request, spec: UpdateSpec) -> Request:
-        """Fix `$$NOW` if an update can store it. This node may compute the document, and a validator must agree."""
-        if isinstance(spec.update, list) or (isinstance(spec.update, dict) and "$currentDate" in spec.update):
+        """Fix `$$NOW` if a validator must agree with the time that an update stores, or if it may search repeatedly."""
+        may_store = isinstance(spec.update, list) or (isinstance(spec.update, dict) and "$currentDate" in spec.update)
+        if may_store or spec.multi:
             return request._replace(now_ms=request.now_ms or self._reads.wall_ms())
         return request
 

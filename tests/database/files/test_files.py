@@ -11,6 +11,7 @@ from collections.abc import AsyncIterator
 from functools import partial
 from itertools import chain
 from random import Random
+from types import SimpleNamespace
 from typing import Any
 
 import orjson
@@ -692,6 +693,22 @@ async def test_upload_retries_after_transient_errors(world: InProcessCluster, co
     database.put_document = stored
     assert await content_of(world, "film") == content
     assert not await cleanup_records(world)
+
+
+async def test_chunk_is_retried_for_as_long_as_the_upload_extends_its_deadline(world: InProcessCluster) -> None:
+    database = world.database("n1")
+    request, stored = world.request(), database.put_document
+    owner, failing_until_ns = SimpleNamespace(request=request), request.deadline_ns + 10**9
+
+    async def put_later(*arguments: Any, **conditions: Any) -> Outcome:
+        owner.request = world.request()
+        if arguments[2] == "fs.chunks" and database.now_ns() < failing_until_ns:
+            raise Unavailable("there is no leader")
+        return await stored(*arguments, **conditions)
+
+    database.put_document = put_later
+    await database.files.write(request, "shop", "film", stream_of(LARGE), media_type="x/y", owner=owner)
+    assert await content_of(world, "film") == LARGE
 
 
 async def test_retried_upload_and_delete_are_replayed_in_a_sharded_database(world: InProcessCluster) -> None:

@@ -180,8 +180,8 @@ async def test_new_shards_get_only_the_remainder_and_upsert_only_if_nothing_matc
 
 
 @pytest.mark.parametrize("key", [KEY, None])
-@pytest.mark.parametrize("update", [{"$currentDate": {"at": True}}, [{"$set": {"at": "$$NOW"}}]])
-async def test_an_update_stores_the_same_time_before_and_after_a_split(update: Any, key: Idempotency | None) -> None:
+@pytest.mark.parametrize("update", [{"$currentDate": {"at": True}}, [{"$set": {"at": "$$NOW"}}], {"$inc": {"n": 1}}])
+async def test_an_update_has_the_same_time_before_and_after_a_split(update: Any, key: Idempotency | None) -> None:
     script = ScriptedShards(Resharded(encode_progress([ResumeState(A, False)])), FilterUpdateResult())
     await run_change(script, replace(MANY, update=update), key)
     assert [request.now_ms for request, _ in script.sent] == [1000, 1000]
