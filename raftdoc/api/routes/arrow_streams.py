@@ -17,7 +17,7 @@ import orjson
 from raftdoc.api.operation import ARROW, JSON, NDJSON
 from raftdoc.api.protocol.exchange import Call, StreamedResponse
 from raftdoc.api.protocol.request_fields import accepted_media
-from raftdoc.api.routes.dependencies import RouteDependencies
+from raftdoc.api.routes.dependencies import Resource
 from raftdoc.arrow import kinds, library
 from raftdoc.arrow.batches import STREAM_END, encode_record_batch, encode_stream_start
 from raftdoc.arrow.schemas import NESTING_DEPTH_MAX
@@ -58,11 +58,7 @@ def result_media(call: Call) -> str:
         raise NotAcceptable(error.available, reason) from None
 
 
-class ArrowStreams:
-    def __init__(self, dependencies: RouteDependencies) -> None:
-        self._database = dependencies.database
-        self._parser = dependencies.parser
-
+class ArrowStreams(Resource):
     async def stream_page(self, call: Call, documents: Sequence[bytes], about: dict[str, Any]) -> StreamedResponse:
         async def pages() -> AsyncGenerator[Sequence[bytes], None]:
             yield documents

@@ -32,7 +32,7 @@ from raftdoc.api.protocol.names import validate_collection_name, validate_databa
 from raftdoc.api.protocol.request_fields import accepted_media, check_idempotency_key, is_key_fresh, media_type
 from raftdoc.api.routes.bulk_lines import VERBS, UnconditionalPut, parse_put, parse_write
 from raftdoc.api.routes.bulk_writes import result_line
-from raftdoc.api.routes.dependencies import RouteDependencies
+from raftdoc.api.routes.dependencies import Resource, RouteDependencies
 from raftdoc.api.routes.ndjson import NdjsonParser, make_id_assigner, read_lines
 from raftdoc.api.routes.openapi_schemas import (
     COUNT_SCHEMA,
@@ -124,13 +124,9 @@ class BatchLine(NamedTuple):
     traceparent: bytes
 
 
-class BatchRoutes:
+class BatchRoutes(Resource):
     def __init__(self, dependencies: RouteDependencies) -> None:
-        self._database = dependencies.database
-        self._settings = dependencies.settings
-        self._now_ns = dependencies.database.now_ns
-        self._ids = dependencies.ids
-        self._parser = dependencies.parser
+        super().__init__(dependencies)
         self._count_read_lines = dependencies.count_read_lines
 
     @POST(

@@ -25,7 +25,7 @@ from raftdoc.api.protocol.preconditions import format_etag
 from raftdoc.api.protocol.request_fields import accepted_media, idempotency_key, media_type
 from raftdoc.api.protocol.responses import format_replay_headers
 from raftdoc.api.protocol.targets import read_flag
-from raftdoc.api.routes.dependencies import RouteDependencies
+from raftdoc.api.routes.dependencies import Resource, RouteDependencies
 from raftdoc.api.routes.documents import build_created_response
 from raftdoc.api.routes.ndjson import (
     IdAssigner,
@@ -59,14 +59,10 @@ SCHEMAS: Final[dict[str, Schema]] = {
 }
 
 
-class InsertRoutes:
+class InsertRoutes(Resource):
     def __init__(self, dependencies: RouteDependencies) -> None:
-        self._database = dependencies.database
-        self._parser = dependencies.parser
-        self._settings = dependencies.settings
+        super().__init__(dependencies)
         self._parse = partial(parse_document, bytes_max=dependencies.settings.document_bytes_max)
-        self._now_ns = dependencies.database.now_ns
-        self._ids = dependencies.ids
 
     @POST(
         path=DOCUMENTS_PATH,

@@ -21,7 +21,7 @@ from raftdoc.api.protocol.request_fields import accepted_media, media_type
 from raftdoc.api.protocol.responses import format_replay_headers
 from raftdoc.api.protocol.targets import read_flag
 from raftdoc.api.routes.bulk_lines import parse_bulk_line
-from raftdoc.api.routes.dependencies import RouteDependencies
+from raftdoc.api.routes.dependencies import Resource
 from raftdoc.api.routes.ndjson import LineIdAssigner, NdjsonParser, receive_lines, stream_lines
 from raftdoc.api.routes.openapi_schemas import (
     ARRAY_FILTERS,
@@ -94,14 +94,7 @@ SCHEMAS: Final[dict[str, Schema]] = {
 }
 
 
-class BulkWriteRoutes:
-    def __init__(self, dependencies: RouteDependencies) -> None:
-        self._database = dependencies.database
-        self._parser = dependencies.parser
-        self._settings = dependencies.settings
-        self._now_ns = dependencies.database.now_ns
-        self._ids = dependencies.ids
-
+class BulkWriteRoutes(Resource):
     @POST(
         path=COLLECTION_PATH + "/bulk",
         summary="Insert, replace, update and delete documents by id, one per line.",

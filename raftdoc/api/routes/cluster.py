@@ -21,7 +21,7 @@ from raftdoc.api.operation import (
 from raftdoc.api.protocol.bodies import parse_body_fields, parse_object
 from raftdoc.api.protocol.exchange import Call, Response
 from raftdoc.api.protocol.responses import format_replay_headers, json_response
-from raftdoc.api.routes.dependencies import RouteDependencies
+from raftdoc.api.routes.dependencies import Resource
 from raftdoc.api.routes.openapi_schemas import (
     ADDRESSES,
     COUNT_SCHEMA,
@@ -122,10 +122,7 @@ SCHEMAS: Final[dict[str, Schema]] = {
 _FEW_GROUPS_PATTERN: Final = re.compile(r"(?:^|,)[ \t]*+groups=few[ \t]*+(?:,|$)", re.IGNORECASE)
 
 
-class ClusterRoutes:
-    def __init__(self, dependencies: RouteDependencies) -> None:
-        self._database = dependencies.database
-
+class ClusterRoutes(Resource):
     @GET(
         path="/v1/cluster",
         summary="Show the cluster as this node sees it.",

@@ -24,7 +24,7 @@ from raftdoc.api.protocol.exchange import Call, Response
 from raftdoc.api.protocol.names import validate_collection_name, validate_database_name, validate_namespace
 from raftdoc.api.protocol.responses import format_replay_headers, json_response
 from raftdoc.api.routes.databases import parse_new_name, put_response
-from raftdoc.api.routes.dependencies import RouteDependencies
+from raftdoc.api.routes.dependencies import Resource
 from raftdoc.api.routes.openapi_schemas import COUNT_SCHEMA, STRING_SCHEMA, TIME_MS, Schema, array_of, object_of, ref
 from raftdoc.auth.permissions import can_read_all
 from raftdoc.document import check_id, id_key
@@ -109,10 +109,7 @@ SCHEMAS: Final[dict[str, Schema]] = {
 }
 
 
-class CollectionRoutes:
-    def __init__(self, dependencies: RouteDependencies) -> None:
-        self._database = dependencies.database
-
+class CollectionRoutes(Resource):
     @GET(
         path=COLLECTIONS_PATH,
         summary="List the collections of a database, by name, with their sizes.",

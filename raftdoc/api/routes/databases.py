@@ -31,7 +31,7 @@ from raftdoc.api.protocol.exchange import Call, Response
 from raftdoc.api.protocol.names import validate_database_name
 from raftdoc.api.protocol.responses import format_replay_headers, json_response
 from raftdoc.api.routes.cluster import describe_load
-from raftdoc.api.routes.dependencies import RouteDependencies
+from raftdoc.api.routes.dependencies import Resource
 from raftdoc.api.routes.openapi_schemas import (
     COUNT_SCHEMA,
     CPU_LOAD_SCHEMA,
@@ -196,11 +196,7 @@ SCHEMAS: Final[dict[str, Schema]] = {
 }
 
 
-class DatabaseRoutes:
-    def __init__(self, dependencies: RouteDependencies) -> None:
-        self._database = dependencies.database
-        self._keep_ms_min = dependencies.settings.changes_keep_ms_min
-
+class DatabaseRoutes(Resource):
     @GET(
         path=DATABASES_PATH,
         summary="List the databases, by name.",
@@ -255,7 +251,7 @@ class DatabaseRoutes:
         name, body = validate_database_name(call.parameters[0]), parse_object(call.body)
         wanted = parse_change_log_options(
             {member: value for member, value in body.items() if member not in ("parts", "placement", "quota")},
-            self._keep_ms_min,
+            self._settings.changes_keep_ms_min,
         )
         if len(given := [member for member in ("parts", "placement", "quota", "changes") if member in body]) > 1:
             raise InvalidRequest(f"{' and '.join(given)} must be set in separate requests", pointer=f"/{given[-1]}")

@@ -31,3 +31,15 @@ class RouteDependencies:
     """Passes a write of a sequence to the dispatcher."""
     describe_api: Callable[[], Mapping[str, Any]]
     """Returns the OpenAPI description. It is injected because it is built from all resources, so none can import it."""
+
+
+class Resource:
+    """The base of a class of handlers. It has the dependencies that most of them use."""
+
+    def __init__(self, dependencies: RouteDependencies) -> None:
+        self._database = dependencies.database
+        self._parser = dependencies.parser
+        self._ids = dependencies.ids
+        self._settings = dependencies.settings
+        self._bytes_max = dependencies.settings.document_bytes_max
+        self._now_ns = dependencies.database.now_ns

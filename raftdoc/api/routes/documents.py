@@ -15,7 +15,7 @@ from raftdoc.api.protocol.preconditions import evaluate_read_preconditions, is_c
 from raftdoc.api.protocol.representations import VARY_ACCEPT_ENCODING
 from raftdoc.api.protocol.responses import format_location_header, format_replay_headers, http_date
 from raftdoc.api.protocol.targets import is_json_segment
-from raftdoc.api.routes.dependencies import RouteDependencies
+from raftdoc.api.routes.dependencies import Resource
 from raftdoc.api.routes.openapi_schemas import ENTITY_TAG_SCHEMA, Parameter, Schema, object_of, ref
 from raftdoc.api.routes.read_snapshots import PREFERS_SNAPSHOT, read_and_compare
 from raftdoc.database.statements.commits import TransactionCheck
@@ -70,12 +70,7 @@ def reject_update_operators(body: Mapping[str, object]) -> None:
         raise InvalidName(detail, pointer=f"/{first}")
 
 
-class DocumentRoutes:
-    def __init__(self, dependencies: RouteDependencies) -> None:
-        self._database = dependencies.database
-        self._parser = dependencies.parser
-        self._bytes_max = dependencies.settings.document_bytes_max
-
+class DocumentRoutes(Resource):
     @GET(
         path=DOCUMENT_PATH,
         summary="Get a document.",

@@ -21,7 +21,7 @@ from raftdoc.api.protocol.names import validate_namespace
 from raftdoc.api.protocol.responses import json_response
 from raftdoc.api.routes import queries, updates
 from raftdoc.api.routes.bulk_lines import parse_write
-from raftdoc.api.routes.dependencies import RouteDependencies
+from raftdoc.api.routes.dependencies import Resource, RouteDependencies
 from raftdoc.api.routes.openapi_schemas import COUNT_SCHEMA, ID, Schema, array_of, optional_object_of, ref
 from raftdoc.api.routes.transactions import require_document_id
 from raftdoc.database.statements.plan import DocumentEffect, UpdatePlan, UpdateSpec
@@ -72,12 +72,9 @@ class _DryRun(NamedTuple):
     """The SEARCH_FIELDS of the request."""
 
 
-class DryRunRoutes:
+class DryRunRoutes(Resource):
     def __init__(self, dependencies: RouteDependencies) -> None:
-        self._database = dependencies.database
-        self._parser = dependencies.parser
-        self._ids = dependencies.ids
-        self._bytes_max = dependencies.settings.document_bytes_max
+        super().__init__(dependencies)
         self._queries = queries.QueryRoutes(dependencies)
 
     @POST(

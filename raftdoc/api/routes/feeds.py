@@ -33,7 +33,7 @@ from raftdoc.api.protocol.names import validate_collection_name, validate_databa
 from raftdoc.api.protocol.request_fields import accepted_media, parse_index_token
 from raftdoc.api.protocol.rights import check_rights
 from raftdoc.api.protocol.targets import read_flag
-from raftdoc.api.routes.dependencies import RouteDependencies
+from raftdoc.api.routes.dependencies import Resource, RouteDependencies
 from raftdoc.api.routes.ndjson import format_error_line
 from raftdoc.api.routes.openapi_schemas import (
     COUNT_SCHEMA,
@@ -234,11 +234,11 @@ class IdleLine(NamedTuple):
         )
 
 
-class FeedRoutes:
+class FeedRoutes(Resource):
     """The handlers of feeds. `end_streams` makes every stream end after its current batch."""
 
     def __init__(self, dependencies: RouteDependencies) -> None:
-        self._database = dependencies.database
+        super().__init__(dependencies)
         self._timeout_ms = dependencies.settings.request_timeout_ms
         self._waiting: set[asyncio.Task[Any]] = set()
         self._is_ending = False

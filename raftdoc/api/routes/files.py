@@ -53,7 +53,7 @@ from raftdoc.api.protocol.signed_urls import (
     identify_signer,
     sign_url,
 )
-from raftdoc.api.routes.dependencies import RouteDependencies
+from raftdoc.api.routes.dependencies import Resource
 from raftdoc.api.routes.openapi_schemas import (
     COUNT_SCHEMA,
     STRING_SCHEMA,
@@ -164,11 +164,7 @@ class Checksum(Protocol):
     def digest(self) -> bytes: ...
 
 
-class FileRoutes:
-    def __init__(self, dependencies: RouteDependencies) -> None:
-        self._database = dependencies.database
-        self._retention_ms = dependencies.settings.idempotency_retention_ms
-
+class FileRoutes(Resource):
     @GET(
         path=FILES_PATH,
         summary="List files by name.",
@@ -371,7 +367,7 @@ class FileRoutes:
         def build_idempotency(sha256: bytes) -> Idempotency:
             fingerprint = begin_fingerprint(call)
             fingerprint.update(sha256)
-            return set_idempotency(call, key, fingerprint, self._retention_ms)
+            return set_idempotency(call, key, fingerprint, self._settings.idempotency_retention_ms)
 
         return build_idempotency
 

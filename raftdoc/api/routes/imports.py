@@ -30,7 +30,7 @@ from raftdoc.api.protocol.responses import format_replay_headers
 from raftdoc.api.protocol.rights import check_rights
 from raftdoc.api.protocol.targets import read_flag
 from raftdoc.api.routes.bulk_writes import result_line
-from raftdoc.api.routes.dependencies import RouteDependencies
+from raftdoc.api.routes.dependencies import Resource, RouteDependencies
 from raftdoc.api.routes.ndjson import LineIdAssigner, TimeSlicer
 from raftdoc.api.routes.openapi_schemas import (
     COUNT_SCHEMA,
@@ -118,13 +118,9 @@ class _Row(NamedTuple):
     """The ids of other types that a file would spell like the document's `_id`."""
 
 
-class ImportRoutes:
+class ImportRoutes(Resource):
     def __init__(self, dependencies: RouteDependencies) -> None:
-        self._database = dependencies.database
-        self._parser = dependencies.parser
-        self._settings = dependencies.settings
-        self._now_ns = dependencies.database.now_ns
-        self._ids = dependencies.ids
+        super().__init__(dependencies)
         self._child_lock = asyncio.Lock()
         """Allows one child at a time, which bounds the memory and the CPU time that imports take from the node."""
         self._owners: list[str] = []

@@ -22,7 +22,7 @@ from raftdoc.api.protocol.exchange import Call, Response
 from raftdoc.api.protocol.names import validate_namespace
 from raftdoc.api.protocol.responses import format_location_header, format_replay_headers, json_response
 from raftdoc.api.protocol.targets import is_json_segment
-from raftdoc.api.routes.dependencies import RouteDependencies
+from raftdoc.api.routes.dependencies import Resource
 from raftdoc.api.routes.openapi_schemas import (
     COLLATION,
     COUNT_OR_NULL_SCHEMA,
@@ -144,10 +144,7 @@ SCHEMAS: Final[dict[str, Schema]] = {
 }
 
 
-class IndexRoutes:
-    def __init__(self, dependencies: RouteDependencies) -> None:
-        self._database = dependencies.database
-
+class IndexRoutes(Resource):
     @GET(
         path=INDEXES_PATH,
         summary="List the indexes of a collection, in the order of their creation.",

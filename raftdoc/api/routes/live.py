@@ -25,7 +25,7 @@ from raftdoc.api.protocol.errors import describe_error
 from raftdoc.api.protocol.exchange import JSON_HEADER, Call, Reply, StreamedResponse
 from raftdoc.api.protocol.names import validate_database_name
 from raftdoc.api.protocol.request_fields import accepted_media
-from raftdoc.api.routes.dependencies import RouteDependencies
+from raftdoc.api.routes.dependencies import Resource
 from raftdoc.api.routes.feeds import EVENT_STREAM_HEADERS, format_sse_error
 from raftdoc.api.routes.openapi_schemas import (
     COLLATION,
@@ -93,11 +93,7 @@ SCHEMAS: Final[dict[str, Schema]] = {
 }
 
 
-class LiveRoutes:
-    def __init__(self, dependencies: RouteDependencies) -> None:
-        self._live = dependencies.database.live
-        self._parser = dependencies.parser
-
+class LiveRoutes(Resource):
     @POST(
         path=DATABASE_PATH + "/live",
         summary="Keep the results of several queries current.",
@@ -119,7 +115,7 @@ class LiveRoutes:
             _parse_body, call.body, request.deadline_ns, at_once_bytes=QUERY_PARSED_AT_ONCE_BYTES_MAX
         )
         wants_tags = tags or _PREFERS_TAGS.search(call.header(b"prefer"))
-        states = self._live.follow(request, database, queries, tags if wants_tags else None)
+        states = self._database.live.follow(request, database, queries, tags if wants_tags else None)
         if accepted_media(call.fields, MEDIA_TYPES) == JSON:
             async with aclosing(states):
                 while (only := await anext(states)) is None:

@@ -17,7 +17,7 @@ from raftdoc.api.operation import (
 from raftdoc.api.protocol.bodies import get_flag, parse_body_fields
 from raftdoc.api.protocol.exchange import Call, Response
 from raftdoc.api.protocol.responses import format_catalog_replay_headers, json_response
-from raftdoc.api.routes.dependencies import RouteDependencies
+from raftdoc.api.routes.dependencies import Resource
 from raftdoc.api.routes.openapi_schemas import (
     ADDRESSES,
     COUNT_SCHEMA,
@@ -118,10 +118,7 @@ SCHEMAS: Final[dict[str, Schema]] = {
 }
 
 
-class MemberRoutes:
-    def __init__(self, dependencies: RouteDependencies) -> None:
-        self._database = dependencies.database
-
+class MemberRoutes(Resource):
     @GET(
         path=MEMBERS_PATH,
         summary="List the nodes, including removed ones.",

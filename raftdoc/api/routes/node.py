@@ -12,7 +12,7 @@ import raftdoc
 from raftdoc.api.operation import GET, MONITOR, PLAIN_TEXT, AccessKind, Audience, ResponseSpec
 from raftdoc.api.protocol.exchange import JSON_HEADER, Call, Response
 from raftdoc.api.protocol.responses import json_response
-from raftdoc.api.routes.dependencies import RouteDependencies
+from raftdoc.api.routes.dependencies import Resource, RouteDependencies
 from raftdoc.api.routes.openapi_schemas import NODE, STRING_SCHEMA, Schema, object_of
 from raftdoc.errors import NotReady
 from raftdoc.telemetry.metrics import CONTENT_TYPE
@@ -41,9 +41,9 @@ SCHEMAS: Final[dict[str, Schema]] = {
 }
 
 
-class NodeRoutes:
+class NodeRoutes(Resource):
     def __init__(self, dependencies: RouteDependencies) -> None:
-        self._database = dependencies.database
+        super().__init__(dependencies)
         self._registry = dependencies.registry
         self._description = cache(lambda: Response(200, JSON_HEADER, orjson.dumps(dependencies.describe_api())))
 

@@ -24,7 +24,7 @@ from raftdoc.api.protocol.names import validate_namespace
 from raftdoc.api.protocol.preconditions import revision_to_match
 from raftdoc.api.protocol.request_fields import media_type
 from raftdoc.api.protocol.responses import format_replay_headers
-from raftdoc.api.routes.dependencies import RouteDependencies
+from raftdoc.api.routes.dependencies import Resource
 from raftdoc.api.routes.documents import build_write_response, parse_path_document_id, reject_update_operators
 from raftdoc.api.routes.openapi_schemas import UPDATE_VALUE, Schema
 from raftdoc.database.statements.plan import UpdateSpec
@@ -62,12 +62,7 @@ SCHEMAS: Final[dict[str, Schema]] = {
 }
 
 
-class PatchRoutes:
-    def __init__(self, dependencies: RouteDependencies) -> None:
-        self._database = dependencies.database
-        self._parser = dependencies.parser
-        self._bytes_max = dependencies.settings.document_bytes_max
-
+class PatchRoutes(Resource):
     @PATCH(
         path=DOCUMENT_PATH,
         summary="Change a document: by a merge patch, a JSON patch, or update operators.",

@@ -40,7 +40,7 @@ from raftdoc.api.protocol.exchange import (
 from raftdoc.api.protocol.names import validate_collection_name, validate_database_name, validate_namespace
 from raftdoc.api.protocol.responses import format_replay_headers
 from raftdoc.api.routes.arrow_streams import RESULT_MEDIA_TYPES, ArrowStreams, result_media
-from raftdoc.api.routes.dependencies import RouteDependencies
+from raftdoc.api.routes.dependencies import Resource, RouteDependencies
 from raftdoc.api.routes.generated_ids import derive_line_id
 from raftdoc.api.routes.ndjson import format_error_line
 from raftdoc.api.routes.openapi_schemas import (
@@ -316,15 +316,12 @@ SCHEMAS: Final[dict[str, Schema]] = {
 }
 
 
-class QueryRoutes:
+class QueryRoutes(Resource):
     """The handlers of the read operations over one collection."""
 
     def __init__(self, dependencies: RouteDependencies) -> None:
-        self._database = dependencies.database
+        super().__init__(dependencies)
         self._audit = dependencies.audit
-        self._ids = dependencies.ids
-        self._bytes_max = dependencies.settings.document_bytes_max
-        self._parser = dependencies.parser
         self._arrow = ArrowStreams(dependencies)
 
     @GET(

@@ -14,7 +14,7 @@ from raftdoc.api.protocol.names import validate_database_name
 from raftdoc.api.protocol.preconditions import format_etag
 from raftdoc.api.protocol.request_fields import check_idempotency_key
 from raftdoc.api.protocol.responses import json_response
-from raftdoc.api.routes.dependencies import RouteDependencies
+from raftdoc.api.routes.dependencies import Resource
 from raftdoc.api.routes.openapi_schemas import STRING_SCHEMA, TIME_MS, Schema, object_of
 from raftdoc.database.descriptions import RequestStatus
 from raftdoc.database.files.layout import parse_file_document
@@ -57,10 +57,7 @@ SCHEMAS: Final[dict[str, Schema]] = {
 }
 
 
-class RequestStatusRoutes:
-    def __init__(self, dependencies: RouteDependencies) -> None:
-        self._database = dependencies.database
-
+class RequestStatusRoutes(Resource):
     @GET(
         path=DATABASE_PATH + "/requests/{key}",
         summary="Show the result of the write with this idempotency key.",

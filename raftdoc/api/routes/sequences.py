@@ -15,7 +15,7 @@ from raftdoc.api.operation import POST, Audience, BodyKind, ResponseSpec
 from raftdoc.api.protocol.bodies import parse_request_fields
 from raftdoc.api.protocol.exchange import Call, Response
 from raftdoc.api.protocol.responses import json_response
-from raftdoc.api.routes.dependencies import RouteDependencies
+from raftdoc.api.routes.dependencies import Resource, RouteDependencies
 from raftdoc.api.routes.openapi_schemas import STRING_SCHEMA, Schema, array_of, object_of
 from raftdoc.errors import InvalidRequest, OutcomeUnknown, TooLarge, check_known_fields, invalid_field_error
 from raftdoc.http.bodies import BodyBuffer
@@ -81,11 +81,10 @@ class _Collector:
             self.response.set_result(response)
 
 
-class SequenceRoutes:
+class SequenceRoutes(Resource):
     def __init__(self, dependencies: RouteDependencies) -> None:
+        super().__init__(dependencies)
         self._serve = dependencies.serve
-        self._parser = dependencies.parser
-        self._now_ns = dependencies.database.now_ns
 
     @POST(
         id="write_sequence",

@@ -28,7 +28,7 @@ from raftdoc.api.protocol.request_fields import parse_index_token, parse_turn_ti
 from raftdoc.api.protocol.responses import format_replay_headers, json_response
 from raftdoc.api.routes.bulk_lines import VERBS, parse_write
 from raftdoc.api.routes.bulk_writes import result_line
-from raftdoc.api.routes.dependencies import RouteDependencies
+from raftdoc.api.routes.dependencies import Resource
 from raftdoc.api.routes.ndjson import IdAssigner, LineIdAssigner
 from raftdoc.api.routes.openapi_schemas import (
     ETAG,
@@ -154,13 +154,7 @@ class _Transaction(NamedTuple):
     answer: bytes | None
 
 
-class TransactionRoutes:
-    def __init__(self, dependencies: RouteDependencies) -> None:
-        self._database = dependencies.database
-        self._parser = dependencies.parser
-        self._ids = dependencies.ids
-        self._bytes_max = dependencies.settings.document_bytes_max
-
+class TransactionRoutes(Resource):
     @POST(
         path=DATABASE_PATH + "/txn",
         summary="Write to several collections if all checks pass: everything, or nothing.",

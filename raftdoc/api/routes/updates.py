@@ -22,7 +22,7 @@ from raftdoc.api.protocol.names import validate_namespace
 from raftdoc.api.protocol.preconditions import format_etag
 from raftdoc.api.protocol.responses import format_replay_headers, json_response
 from raftdoc.api.protocol.targets import read_flag
-from raftdoc.api.routes.dependencies import RouteDependencies
+from raftdoc.api.routes.dependencies import Resource
 from raftdoc.api.routes.generated_ids import derive_id
 from raftdoc.api.routes.openapi_schemas import (
     ARRAY_FILTERS,
@@ -121,13 +121,7 @@ SCHEMAS: Final[dict[str, Schema]] = {
 }
 
 
-class UpdateRoutes:
-    def __init__(self, dependencies: RouteDependencies) -> None:
-        self._database = dependencies.database
-        self._parser = dependencies.parser
-        self._bytes_max = dependencies.settings.document_bytes_max
-        self._ids = dependencies.ids
-
+class UpdateRoutes(Resource):
     @POST(
         path=COLLECTION_PATH + "/update",
         summary="Update all documents that a filter matches, or the first one.",
