@@ -16,7 +16,7 @@ from raftdoc.client.options import CallOptions
 from raftdoc.ids import REVISION_ORDINAL_BITS
 from raftdoc.statemachine.checksum import SEPARATOR
 from raftdoc.tools.backup.manifest import StoredCollection, format_time, have_same_definitions
-from raftdoc.tools.backup.new_database import INSERT_BATCH_SIZE, CannotFollow, NewDatabase
+from raftdoc.tools.backup.new_database import INSERT_BATCH_SIZE, NewDatabase
 from raftdoc.tools.backup.records import Record
 from raftdoc.tools.backup.take import CHANGES_LOST_CODES, COMPACTED, BackupReader, EndState, read_checksums
 from raftdoc.tools.console import format_count, print_best_effort, print_error
@@ -139,8 +139,8 @@ async def _make_initial_copy(
 ) -> DatabaseCopy:
     """Make the initial copy, which equals one state of the source database, and return it.
 
-    An interrupted attempt is resumed if the change log still has the changes since then. A sharded copy restarts if a
-    collection is renamed. An attempt that already has all documents is replaced only by a copy of the same database.
+    An interrupted attempt is resumed if the change log still has the changes since then. An attempt that already has
+    all documents is replaced only by a copy of the same database.
     """
     note, reader = await new.left(), BackupReader(client, database, crosses_splits=True)
     state = CopyCheckpoint(await reader.cluster_id(), database, parts)
@@ -168,15 +168,12 @@ async def _make_initial_copy(
             async with new:
                 await copy.catch_up_and_compare()
             return copy
-        except CannotFollow as error:
-            reason = str(error)
         except RaftdocError as error:
             if left is None or error.code not in CHANGES_LOST_CODES:
                 raise
             if copy.has_all_documents and error.code != COMPACTED:
                 new.refuse_to_replace(f"{database} was created again or restored, or has lost changes")
-            reason = error.detail
-        print_error(f"{reason}: the copy starts again")
+            print_error(f"{error.detail}: the copy starts again")
         left = None
 
 

@@ -16,7 +16,6 @@ from contextlib import contextmanager, suppress
 from http import HTTPStatus
 from itertools import groupby
 from operator import attrgetter
-from types import TracebackType
 from typing import Any, Final, NamedTuple, NoReturn, Self
 
 import orjson
@@ -71,12 +70,7 @@ PAUSE_S: Final = 0.5
 VIOLATION: Final = "schema_violation"
 TRANSIENT_STATUSES: Final = frozenset({HTTPStatus.SERVICE_UNAVAILABLE, HTTPStatus.GATEWAY_TIMEOUT})
 """The statuses of a bulk line that hit a leader change or a busy node. Its document is not at fault."""
-ONE_PART_ONLY: Final = "one_part_only"
 NO_DATABASE: Final = "database_not_found"
-
-
-class CannotFollow(ArchiveError):
-    """The new database cannot apply a record of the feed."""
 
 
 class Rule(NamedTuple):
@@ -131,7 +125,6 @@ class NewDatabase:
         self._path = build_path("dbs", self.stored_name)
         self._created_ms: int | None = None
         """The database's creation time, known once it has been created or found."""
-        """Whether the database is sharded, and the cluster supports unique indexes only in `whole` collections."""
         self._attempt = secrets.token_hex(8)
         self._holder: str | None = None
         """The attempt last known to own the database, or None if unknown. Each write sends it as a fencing token."""
@@ -165,9 +158,7 @@ class NewDatabase:
             self._has_other_placement = False
         return self
 
-    async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    async def __aexit__(self, *_: object) -> None:
         left, self._in_flight = self._in_flight, set()
         for task in left:
             task.cancel()
@@ -567,21 +558,11 @@ class NewDatabase:
             await self._send_call("DELETE", path)
 
     async def _rename(self, collection: str, to: str) -> None:
-        """Rename a collection. A retry finds no source collection, which is safe because nothing runs in between.
-
-        Raises:
-            CannotFollow: this database is sharded, and the source database is not.
-        """
+        """Rename a collection. A retry finds no source collection, which is safe because nothing runs in between."""
         self._made.discard(collection)
         body = orjson.dumps({"to": to, "drop_target": True})
-        try:
-            with suppress(NotFound):
-                await self._send_call("POST", f"{_collection_path(collection)}/rename", body)
-        except Conflict as error:
-            if error.code != ONE_PART_ONLY:
-                raise
-            detail = f"{collection} was renamed to {to}, which a copy with several shards cannot follow"
-            raise CannotFollow(detail) from None
+        with suppress(NotFound):
+            await self._send_call("POST", f"{_collection_path(collection)}/rename", body)
 
     # Finishing --------------------------------------------------------------------------------------
 
@@ -621,9 +602,6 @@ class NewDatabase:
         """Make the options and indexes of the collections match `collections` exactly.
 
         Return the names of the collections whose options cannot be changed to match.
-
-        Raises:
-            CannotFollow: this database is sharded, and cannot have a unique index.
         """
         differing = await self._sync_views([each for each in collections if "view_on" in each.options])
         for collection in [each for each in collections if "view_on" not in each.options]:
@@ -656,14 +634,8 @@ class NewDatabase:
                     await self._delete(f"{path}/indexes/{encode_last_segment(name, 'name_type')}")
                 # Safety: a delayed duplicate of the delete would remove the new index with the same name.
                 await self.fence_late_writes()
-            try:
-                for index in missing:
-                    await self._send_call("POST", f"{path}/indexes", orjson.dumps(index))
-            except Conflict as error:
-                if error.code != ONE_PART_ONLY:
-                    raise
-                detail = f"{collection.name} has got a unique index, which a copy with several shards cannot have"
-                raise CannotFollow(detail) from None
+            for index in missing:
+                await self._send_call("POST", f"{path}/indexes", orjson.dumps(index))
         self.has_lifted = False
         return [*dict.fromkeys(differing)]
 

@@ -585,7 +585,7 @@ def test_a_copy_with_shards_follows_a_rename(
         await copy_database.copy_and_publish(client, "plain", new, Progress("records"), 2)
 
     _run(cluster, work)
-    assert "cannot follow" not in capsys.readouterr().err
+    assert "starts again" not in capsys.readouterr().err
     assert _contents(client["spread"]) == _contents(plain)
 
 
