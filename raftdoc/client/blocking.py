@@ -27,16 +27,14 @@ from concurrent.futures import Future
 from contextlib import closing, suppress
 from functools import partial, update_wrapper
 from os import PathLike
-from types import TracebackType
 from typing import TYPE_CHECKING, Any, Concatenate, Generic, ParamSpec, Protocol, TypeVar, cast, overload
 
 from raftdoc.client.client import AsyncClient, AsyncClientView, AsyncClusterMethods
 from raftdoc.client.collection import AsyncCollection
 from raftdoc.client.copies import deep_copy
-from raftdoc.client.cursor import AsyncCursor, AsyncPipelineCursor, Collation, Sort, first_documents, has_last_page
+from raftdoc.client.cursor import AsyncCursor, AsyncPipelineCursor, Sort, first_documents, has_last_page
 from raftdoc.client.database import AsyncDatabase
 from raftdoc.client.errors import InvalidUse
-from raftdoc.client.exchange import Projection
 from raftdoc.client.files import AsyncDownload, FileInfo, UploadBody, UploadContent
 from raftdoc.client.frames import is_frame
 from raftdoc.client.iterators import stays_failed
@@ -44,9 +42,9 @@ from raftdoc.client.live import LiveState
 from raftdoc.client.model_types import is_model
 from raftdoc.client.notebooks import ROWS_MAX, render_html_table
 from raftdoc.client.options import CallOptions, ClientOptions, Session
-from raftdoc.client.projections import Filter, Find, FindAndDelete, FindAndReplace, FindAndUpdate, Search, TypedAs
+from raftdoc.client.projections import Filter, Find, FindAndDelete, FindAndReplace, FindAndUpdate, Search
 from raftdoc.client.pymongo_names import PymongoHintsMixin
-from raftdoc.client.searches import search_arguments
+from raftdoc.client.tables import AsyncTables
 from raftdoc.client.transaction import AsyncTransaction, Isolation
 from raftdoc.client.transaction_collection import AsyncTransactionCollection
 from raftdoc.client.values import Document, DocumentT, IdT_co, InsertOneResult, StoresIds
@@ -54,6 +52,7 @@ from raftdoc.client.watch import AsyncWatch, Change
 
 P = ParamSpec("P")
 T = TypeVar("T")
+ResultT = TypeVar("ResultT")
 Inner = TypeVar("Inner")
 Inner_co = TypeVar("Inner_co", covariant=True)
 
@@ -219,18 +218,25 @@ class Facade(Protocol[Inner_co]):
 
 def _make_blocking(method: Callable[Concatenate[Inner, P], Awaitable[T]]) -> Callable[Concatenate[Facade[Inner], P], T]:
     """Wrap an async method as a blocking method."""
-    act: Callable[..., Awaitable[T]] = method
+    return _delegate(method, lambda portal, running: portal.run(running))
+
+
+def _delegate(
+    method: Callable[Concatenate[Inner, P], ResultT], convert: Callable[[Portal, ResultT], T]
+) -> Callable[Concatenate[Facade[Inner], P], T]:
+    """Return a method that calls `method` of the wrapped object. `convert` turns its result into the blocking form."""
+    act: Callable[..., ResultT] = method
 
     def call(self: Facade[Inner], /, *args: P.args, **kwargs: P.kwargs) -> T:
         given = [_materialize(value) for value in args]
         named = {name: _materialize(kwargs[name]) for name in kwargs}
         try:
-            running = act(self._inner, *given, **named)
+            result = act(self._inner, *given, **named)
         except TypeError as error:
             # The arguments do not fit. Python's message names the async method, which the caller did not call.
             name = f"{type(self).__name__}.{method.__name__}"
             raise TypeError(str(error).replace(method.__qualname__, name)) from None
-        return self._portal.run(running)
+        return convert(self._portal, result)
 
     return _copy_name_and_doc(method, call)
 
@@ -278,17 +284,9 @@ class Tables:
     _inner: AsyncCursor[Any] | AsyncPipelineCursor
     _table: Any = None
 
-    def to_arrow(self, schema: Any = None) -> Any:
-        """Return all documents as a `pyarrow.Table`; see `AsyncTables.to_arrow`."""
-        return self._portal.run(self._inner.to_arrow(schema))
-
-    def to_pandas(self, schema: Any = None) -> Any:
-        """Return all documents as a `pandas.DataFrame`; see `AsyncTables.to_pandas`."""
-        return self._portal.run(self._inner.to_pandas(schema))
-
-    def to_polars(self, schema: Any = None) -> Any:
-        """Return all documents as a `polars.DataFrame`; see `AsyncTables.to_arrow`."""
-        return self._portal.run(self._inner.to_polars(schema))
+    to_arrow = _make_blocking(AsyncTables.to_arrow)
+    to_pandas = _make_blocking(AsyncTables.to_pandas)
+    to_polars = _make_blocking(AsyncTables.to_polars)
 
     def _repr_html_(self) -> str:
         """Render the first documents as HTML for a notebook. This does not consume the cursor."""
@@ -484,51 +482,12 @@ class Collection(PymongoHintsMixin, Generic[DocumentT]):
         """Return a handle to this collection with different call options; see `CallOptions`."""
         return Collection(self._portal, self._inner.with_options(**changes))
 
-    @TypedAs[Find[Cursor[DocumentT], Cursor[Document]]]()
-    def find(
-        self,
-        filter: Filter | None = None,
-        projection: Projection | None = None,
-        *,
-        sort: Sort | None = None,
-        limit: int = 0,
-        skip: int = 0,
-        collation: Collation | None = None,
-        hint: str | None = None,
-        max_time_ms: int | None = None,
-        max_docs_examined: int | None = None,
-        require_index: bool = False,
-    ) -> Cursor[DocumentT]:
-        """Return a cursor over the matching documents. This sends no request until the cursor is read."""
-        found: AsyncCursor[Any] = self._inner.find(
-            filter,
-            projection,
-            sort=sort,
-            limit=limit,
-            skip=skip,
-            collation=collation,
-            hint=hint,
-            max_time_ms=max_time_ms,
-            max_docs_examined=max_docs_examined,
-            require_index=require_index,
-        )
-        return Cursor(self._portal, found)
-
-    @TypedAs[Search[Cursor[DocumentT], Cursor[Document]]]()
-    def search(self, text: str, filter: Filter | None = None, **options: Any) -> Cursor[DocumentT]:
-        """Run a full-text search, and return a cursor with the best matches first. See `AsyncCollection.search`."""
-        return self.find(**search_arguments(text, filter, options))
-
     def aggregate_pages(self, /, pipeline: Sequence[Mapping[str, Any]], **options: Any) -> Iterator[list[Document]]:
         """Iterate over the result of a pipeline page by page. The request is sent on the first read.
 
         Use this for results that are too large for a list.
         """
         return self.aggregate_cursor(pipeline, **options).pages()
-
-    def aggregate_cursor(self, /, pipeline: Sequence[Mapping[str, Any]], **options: Any) -> PipelineCursor:
-        """Return a cursor over the result of a pipeline. No request is sent until the cursor is read."""
-        return PipelineCursor(self._portal, self._inner.aggregate_cursor(pipeline, **options))
 
     def watch(
         self,
@@ -594,11 +553,14 @@ class Collection(PymongoHintsMixin, Generic[DocumentT]):
     cap = _make_blocking(AsyncCollection[DocumentT].cap)
     tail = _make_blocking(AsyncCollection[DocumentT].tail)
     violations = _make_blocking(AsyncCollection[DocumentT].violations)
+    find = cast("Find[Cursor[DocumentT], Cursor[Document]]", _delegate(AsyncCollection.find, Cursor))
+    search = cast("Search[Cursor[DocumentT], Cursor[Document]]", _delegate(AsyncCollection.search, Cursor))
     find_one = cast("Find[DocumentT | None, Document | None]", _make_blocking(AsyncCollection.find_one))
     count_documents = _make_blocking(AsyncCollection[DocumentT].count_documents)
     estimated_document_count = _make_blocking(AsyncCollection[DocumentT].estimated_document_count)
     distinct = _make_blocking(AsyncCollection[DocumentT].distinct)
     aggregate = _make_blocking(AsyncCollection[DocumentT].aggregate)
+    aggregate_cursor = _delegate(AsyncCollection[DocumentT].aggregate_cursor, PipelineCursor)
     nearest = _make_blocking(AsyncCollection[DocumentT].nearest)
     get_many = _make_blocking(AsyncCollection[DocumentT].get_many)
     drop = _make_blocking(AsyncCollection[DocumentT].drop)
@@ -619,16 +581,8 @@ class TransactionCollection(PymongoHintsMixin, Generic[DocumentT]):
         self.update_one = inner.update_one
         self.delete_one = inner.delete_one
 
-    @TypedAs[Find[Cursor[DocumentT], Cursor[Document]]]()
-    def find(self, filter: Filter | None = None, projection: Any = None, **options: Any) -> Cursor[DocumentT]:
-        """Return a cursor over the documents that match."""
-        return Cursor(self._portal, self._inner.find(filter, projection, **options))
-
-    @TypedAs[Search[Cursor[DocumentT], Cursor[Document]]]()
-    def search(self, text: str, filter: Filter | None = None, **options: Any) -> Cursor[DocumentT]:
-        """Run a full-text search, and return a cursor with the best matches first. See `AsyncCollection.search`."""
-        return self.find(**search_arguments(text, filter, options))
-
+    find = cast("Find[Cursor[DocumentT], Cursor[Document]]", _delegate(AsyncTransactionCollection.find, Cursor))
+    search = cast("Search[Cursor[DocumentT], Cursor[Document]]", _delegate(AsyncTransactionCollection.search, Cursor))
     get = _make_blocking(AsyncTransactionCollection[DocumentT].get)
     find_one = cast("Find[DocumentT | None, Document | None]", _make_blocking(AsyncTransactionCollection.find_one))
     count_documents = _make_blocking(AsyncTransactionCollection[DocumentT].count_documents)
@@ -898,9 +852,7 @@ class Client(ClusterMethods):
     def __enter__(self) -> Client:
         return self
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    def __exit__(self, *_: object) -> None:
         self.close()
 
     def close(self) -> None:

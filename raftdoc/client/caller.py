@@ -38,7 +38,6 @@ class RequestSender(Protocol):
         path: str,
         options: CallOptions,
         *,
-        is_write: bool = False,
         silence_s: float | None = None,
         on_head: Callable[[ResponseHead], None] | None = None,
         **details: Any,

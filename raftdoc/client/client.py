@@ -15,7 +15,6 @@ from contextlib import nullcontext
 from dataclasses import replace
 from os import PathLike
 from random import Random
-from types import TracebackType
 from typing import TYPE_CHECKING, Any
 
 from raftdoc.client.access import (
@@ -316,9 +315,7 @@ class AsyncClusterMethods(PymongoHintsMixin):
         Raises:
             Conflict: the user is the last administrator.
         """
-        with missing_is_answer("user_not_found"):
-            return parse_access_change(await self._send_admin_request("DELETE", build_path("users", name)))
-        return None
+        return await self._drop("user", name)
 
     async def roles(self) -> list[dict[str, Any]]:
         """Return all roles, including the built-in ones."""
@@ -344,9 +341,7 @@ class AsyncClusterMethods(PymongoHintsMixin):
         Raises:
             Conflict: a user, a token or another role still has the role.
         """
-        with missing_is_answer("role_not_found"):
-            return parse_access_change(await self._send_admin_request("DELETE", build_path("roles", name)))
-        return None
+        return await self._drop("role", name)
 
     async def tokens(self) -> list[dict[str, Any]]:
         """Return this user's tokens, or all tokens for an administrator. The secret values are not included."""
@@ -372,9 +367,7 @@ class AsyncClusterMethods(PymongoHintsMixin):
 
     async def drop_token(self, name: str) -> AccessChange | None:
         """Delete a token, so that the cluster no longer accepts it; return None if it did not exist."""
-        with missing_is_answer("token_not_found"):
-            return parse_access_change(await self._send_admin_request("DELETE", build_path("tokens", name)))
-        return None
+        return await self._drop("token", name)
 
     async def issuers(self) -> list[dict[str, Any]]:
         """Return the identity providers whose tokens the cluster accepts."""
@@ -433,9 +426,7 @@ class AsyncClusterMethods(PymongoHintsMixin):
 
     async def drop_issuer(self, name: str) -> AccessChange | None:
         """Delete an issuer, so that the cluster no longer accepts its tokens; return None if it did not exist."""
-        with missing_is_answer("issuer_not_found"):
-            return parse_access_change(await self._send_admin_request("DELETE", build_path("issuers", name)))
-        return None
+        return await self._drop("issuer", name)
 
     # Internals ------------------------------------------------------------------------------------
 
@@ -469,6 +460,11 @@ class AsyncClusterMethods(PymongoHintsMixin):
         conditions = [] if replace else [("If-None-Match", "*")]
         response = await self._send_admin_request("PUT", build_path(kind, name), settings, conditions=conditions)
         return parse_access_change(response)
+
+    async def _drop(self, kind: str, name: str) -> AccessChange | None:
+        with missing_is_answer(f"{kind}_not_found"):
+            return parse_access_change(await self._send_admin_request("DELETE", build_path(f"{kind}s", name)))
+        return None
 
     async def _change_members(
         self, method: str, path: str, settings: Mapping[str, Any] | None = None
@@ -544,9 +540,7 @@ class AsyncClient(AsyncClusterMethods):
     async def __aenter__(self) -> AsyncClient:
         return self
 
-    async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    async def __aexit__(self, *_: object) -> None:
         await self.aclose()
 
     async def aclose(self) -> None:
@@ -639,13 +633,12 @@ class AsyncClient(AsyncClusterMethods):
         path: str,
         options: CallOptions,
         *,
-        is_write: bool = False,
         silence_s: float | None = None,
         is_endless: bool = False,
         on_head: Callable[[ResponseHead], None] | None = None,
         **details: Any,
     ) -> AsyncGenerator[bytes, None]:
-        """Send a request and yield the body of its response as it arrives.
+        """Send a read and yield the body of its response as it arrives.
 
         With `silence_s`, the body has no deadline, but each piece must arrive within that time of the previous one.
         """
@@ -653,8 +646,8 @@ class AsyncClient(AsyncClusterMethods):
             asyncio.get_running_loop().time() + options.timeout_s + options.extra_time_s(details.get("body", b""))
         )
         with start_span(method, path) or nullcontext() as span:
-            retrier = await self._ensure_ready(deadline_s, details.get("database") if is_write else None)
-            call = self._build_call(method, path, options, span, is_write=is_write, **details)
+            retrier = await self._ensure_ready(deadline_s, None)
+            call = self._build_call(method, path, options, span, is_write=False, **details)
             assert self._topology is not None
             async for piece in retrier.stream(
                 call, deadline_s, silence_s=silence_s, is_endless=is_endless, on_head=on_head

@@ -8,7 +8,7 @@ from types import EllipsisType
 from typing import Any, Literal, TypeVar, overload
 
 from raftdoc.client import files
-from raftdoc.client.call import build_path
+from raftdoc.client.call import Response, build_path
 from raftdoc.client.caller import RequestSender
 from raftdoc.client.collection import AsyncCollection
 from raftdoc.client.collection_schemas import create_collection
@@ -276,23 +276,14 @@ class AsyncDatabase(PymongoHintsMixin):
         settings: dict[str, Any] = {} if isinstance(keep, bool) else {"keep": keep}
         if old is not None:
             settings["old"] = old
-        await self._caller.call(
-            "PATCH",
-            build_path("dbs", self.name),
-            self._options,
-            is_write=True,
-            database=self.name,
-            body=encode({"changes": False if keep is False else settings or True}),
-        )
+        await self._change({"changes": False if keep is False else settings or True}, database=self.name)
 
     async def split(self, parts: int | Literal["auto"]) -> dict[str, Any]:
         """Start an online split of the database into `parts` shards. With `"auto"`, it is split as it grows.
 
         This returns the database's description without waiting. `info()["split"]` shows the progress and the result.
         """
-        path, body = build_path("dbs", self.name), encode({"parts": parts})
-        response = await self._caller.call("PATCH", path, self._options, is_write=True, database=self.name, body=body)
-        return response.json_object()
+        return (await self._change({"parts": parts}, database=self.name)).json_object()
 
     async def set_placement(
         self, /, placement: Mapping[str, Any] | None = NO_PLACEMENT_CHANGE, **fields: Any
@@ -306,8 +297,7 @@ class AsyncDatabase(PymongoHintsMixin):
         Raises:
             InvalidRequest: the nodes cannot meet the placement. The message lists the regions that exist.
         """
-        path, body = build_path("dbs", self.name), encode({"placement": build_placement_change(placement, fields)})
-        return (await self._caller.call("PATCH", path, self._options, is_write=True, body=body)).json_object()
+        return (await self._change({"placement": build_placement_change(placement, fields)})).json_object()
 
     async def set_quota(
         self,
@@ -323,11 +313,12 @@ class AsyncDatabase(PymongoHintsMixin):
             AccessDenied: a limit is raised or removed, and the user is not an administrator.
         """
         limits = {"bytes": bytes, "requests_per_s": requests_per_s}
-        body = encode({"quota": {name: limit for name, limit in limits.items() if limit is not ...}})
-        response = await self._caller.call(
-            "PATCH", build_path("dbs", self.name), self._options, is_write=True, body=body
-        )
-        return response.json_object()
+        given = {name: limit for name, limit in limits.items() if limit is not ...}
+        return (await self._change({"quota": given})).json_object()
+
+    async def _change(self, settings: Mapping[str, Any], **details: Any) -> Response:
+        path = build_path("dbs", self.name)
+        return await self._caller.call("PATCH", path, self._options, is_write=True, body=encode(settings), **details)
 
     async def cancel_split(self) -> None:
         """Cancel the split that is in progress. The database keeps its current shards."""

@@ -12,7 +12,6 @@ import os
 from collections.abc import Coroutine, Generator
 from importlib import import_module
 from pathlib import Path
-from types import TracebackType
 from typing import TYPE_CHECKING, Any, TypeAlias
 
 from raftdoc.client.errors import CannotOpen, InvalidUse
@@ -91,9 +90,7 @@ class PendingOpen:
         self._client = await self._opening
         return self._client
 
-    async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    async def __aexit__(self, *_: object) -> None:
         await self._client.aclose()
 
 

@@ -11,9 +11,9 @@ import orjson
 from raftdoc.client.call import Response
 from raftdoc.client.collection import AsyncCollection
 from raftdoc.client.copies import deep_copy
-from raftdoc.client.cursor import AsyncCursor, Collation, Sort, separate_reads
+from raftdoc.client.cursor import AsyncCursor, Collation, separate_reads
 from raftdoc.client.errors import InvalidUse, missing_is_answer
-from raftdoc.client.exchange import Projection, to_list_checked
+from raftdoc.client.exchange import to_list_checked
 from raftdoc.client.frames import DataFrameLike, frame_to_documents, is_frame
 from raftdoc.client.model_checks import validate_document
 from raftdoc.client.model_fields import to_generated_id
@@ -255,67 +255,21 @@ class AsyncTransactionCollection(PymongoHintsMixin, Generic[DocumentT]):
 
     @TypedAs[FindAndUpdate[Pending[DocumentT], PendingDict]]()
     @_must_be_awaited
-    async def find_one_and_update(
-        self,
-        filter: Filter,
-        update: Update,
-        *,
-        projection: Projection | None = None,
-        sort: Sort | None = None,
-        upsert: bool = False,
-        array_filters: Sequence[Filter] | None = None,
-        return_after: bool = False,
-        collation: Collation | None = None,
-    ) -> Any:
-        """Update the first matching document, and return its old version, or with `return_after` its new one."""
-        return await self._collection_for_statement().find_one_and_update(
-            filter,
-            update,
-            projection=projection,
-            sort=sort,
-            upsert=upsert,
-            array_filters=array_filters,
-            return_after=return_after,
-            collation=collation,
-        )
+    async def find_one_and_update(self, /, filter: Filter, update: Update, **options: Any) -> Any:
+        """Update the first matching document, and return it. See `AsyncCollection.find_one_and_update`."""
+        return await self._collection_for_statement().find_one_and_update(filter, update, **options)
 
     @TypedAs[FindAndReplace[DocumentT | Mapping[str, Any], Pending[DocumentT], PendingDict]]()
     @_must_be_awaited
-    async def find_one_and_replace(
-        self,
-        filter: Filter,
-        replacement: DocumentT | Mapping[str, Any],
-        *,
-        projection: Projection | None = None,
-        sort: Sort | None = None,
-        upsert: bool = False,
-        return_after: bool = False,
-        collation: Collation | None = None,
-    ) -> Any:
-        """Replace the first matching document, and return its old version, or with `return_after` its new one."""
-        return await self._collection_for_statement().find_one_and_replace(
-            filter,
-            replacement,
-            projection=projection,
-            sort=sort,
-            upsert=upsert,
-            return_after=return_after,
-            collation=collation,
-        )
+    async def find_one_and_replace(self, /, filter: Filter, replacement: Any, **options: Any) -> Any:
+        """Replace the first matching document, and return it. See `AsyncCollection.find_one_and_replace`."""
+        return await self._collection_for_statement().find_one_and_replace(filter, replacement, **options)
 
     @TypedAs[FindAndDelete[Pending[DocumentT], PendingDict]]()
     @_must_be_awaited
-    async def find_one_and_delete(
-        self,
-        filter: Filter,
-        *,
-        projection: Projection | None = None,
-        sort: Sort | None = None,
-        collation: Collation | None = None,
-    ) -> Any:
-        """Delete the first document that matches, and return it."""
-        find_one_and_delete = self._collection_for_statement().find_one_and_delete
-        return await find_one_and_delete(filter, projection=projection, sort=sort, collation=collation)
+    async def find_one_and_delete(self, /, filter: Filter, **options: Any) -> Any:
+        """Delete the first matching document, and return it. See `AsyncCollection.find_one_and_delete`."""
+        return await self._collection_for_statement().find_one_and_delete(filter, **options)
 
     # Internals ------------------------------------------------------------------------------------
 

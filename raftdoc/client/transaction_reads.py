@@ -303,9 +303,7 @@ class TransactionRead:
             if probed is None or set(indexes_of_documents(probed)) != set(indexes_of_documents(index)):
                 run.add_query_check(name, filter, index, ids, None if number else self._projection)
 
-    def stream(
-        self, method: str, path: str, options: CallOptions, *, is_write: bool = False, **details: Any
-    ) -> AsyncIterator[bytes]:
+    def stream(self, method: str, path: str, options: CallOptions, **details: Any) -> AsyncIterator[bytes]:
         raise InvalidUse("a transaction reads pages, no streams")
 
 

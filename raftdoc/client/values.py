@@ -288,15 +288,6 @@ def _is_finite(value: object) -> bool:
     return not is_enum_written_as_value(value) or _is_finite(value.value)
 
 
-def encode_document(document: object) -> bytes:
-    """Encode a document as JSON. This is public API.
-
-    Raises:
-        InvalidUse: it is not a mapping, or contains something that JSON cannot represent.
-    """
-    return encode(as_dict(document), is_document=True)
-
-
 def as_dict(document: object) -> dict[str, Any]:
     """Return a document as a dict. A plain dict is returned without copying.
 

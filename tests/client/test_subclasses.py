@@ -15,7 +15,7 @@ from multidict import MultiDict
 
 from raftdoc.client.copies import deep_copy
 from raftdoc.client.errors import InvalidUse
-from raftdoc.client.values import encode, encode_document
+from raftdoc.client.values import as_dict, encode
 
 
 @pytest.mark.parametrize("typed", [False, True])
@@ -83,7 +83,14 @@ def test_datetime_whose_tzinfo_has_no_offset_is_rejected() -> None:
         encode(datetime(2020, 1, 1, tzinfo=unknown()))
 
 
-@pytest.mark.parametrize("write", [encode_document, lambda form: encode({"a": form}), lambda f: encode(deep_copy(f))])
+@pytest.mark.parametrize(
+    "write",
+    [
+        lambda form: encode(as_dict(form), is_document=True),
+        lambda form: encode({"a": form}),
+        lambda f: encode(deep_copy(f)),
+    ],
+)
 def test_name_with_several_values_is_rejected(write: Any) -> None:
     class Form(dict[str, Any]):
         """Has the layout of Werkzeug's and Django's forms."""

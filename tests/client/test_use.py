@@ -24,7 +24,7 @@ from raftdoc.client.collection import WRITING_STAGES, AsyncCollection
 from raftdoc.client.cursor import AsyncCursor
 from raftdoc.client.operations import InsertOne
 from raftdoc.client.options import CallOptions, ClientOptions
-from raftdoc.client.values import OperationResult, Versioned, WriteResult, encode, encode_document
+from raftdoc.client.values import OperationResult, Versioned, WriteResult, as_dict, encode
 from raftdoc.errors import ERROR_CLASSES_BY_CODE
 from raftdoc.query.pipeline_specs import WRITE_STAGES
 from tests.client.scripted import Received, ScriptedServer, echo, http_response, run_servers
@@ -171,7 +171,7 @@ def test_dates_bytes_and_decimals_are_encoded_as_tagged_values() -> None:
 @pytest.mark.parametrize("document", [[], "a", None, 3])
 def test_a_document_must_be_a_mapping(document: object) -> None:
     with pytest.raises(errors.InvalidUse, match="a document must be a dict"):
-        encode_document(document)
+        as_dict(document)
 
 
 def test_ids_that_cannot_be_a_path_segment_are_sent_as_json() -> None:
