@@ -476,9 +476,9 @@ async def test_out_into_its_source_keeps_a_document_whose_owner_changes_concurre
         assert (await bobs("PUT", DOCS + "/2", {"customer": customer, "qty": 2}, by="ada", on="n2")).status == 200
 
     async def write(self: PipelineOutputWriter, request: Any, output: Any, pipeline: Any, **options: Any) -> Any:
-        async def run_while_hidden() -> Any:
+        async def run_while_hidden(step: Any) -> Any:
             await set_owner("eve")
-            documents = await pipeline()
+            documents = await pipeline(step)
             await set_owner(after)
             return documents
 
