@@ -32,7 +32,7 @@ async def test_stale_and_session_reads_stay_in_the_region_also_when_the_group_is
         await world.create_shop({"ap": 1})
         (reader,) = world.records()[0].read_replicas
         (neighbour,) = {N4, N5} - {reader}
-        token = (await world.put("a", 1)).indexes
+        token = (await world.put("a", 1)).report.indexes
         assert (await world.get("a", on=reader))[0] == 1, "a linearizable read"
         for on in (reader, neighbour):
             for terms in ({}, {"min_index": token}, {"max_staleness_ms": 400}):
@@ -41,7 +41,7 @@ async def test_stale_and_session_reads_stay_in_the_region_also_when_the_group_is
                 await assert_local_read(world, on, 1, **terms)
                 await assert_local_read(world, on, 1, **terms)
                 await let_pass(ROUND_TRIP_S * 2)
-        token = (await world.put("a", 2)).indexes
+        token = (await world.put("a", 2)).report.indexes
         assert (await world.get("a", on=neighbour, **STALE, min_index=token))[0] == 2
 
 
@@ -218,7 +218,7 @@ async def test_a_session_read_on_a_lagging_replica_is_served_by_the_leader() -> 
         await world.put("a", 1)
         await world.get("a", on=N4)
         world.processes[N4].persister.is_stuck = True
-        token = (await world.put("a", 2)).indexes
+        token = (await world.put("a", 2)).report.indexes
         assert (await world.get("a", on=N4, **STALE, min_index=token))[0] == 2
         await assert_local_read(world, N4, 1)
 

@@ -49,9 +49,7 @@ def prepare_query(kind: str, body: dict[str, Any]) -> PreparedRead[Any]:
 def try_fast_path(
     world: InProcessCluster, work: PreparedRead[Any], *, on: str = "n1", of: str = "shop.c", **members: Any
 ) -> Any:
-    request = world.request()
-    for name, value in members.items():
-        setattr(request, name, value)
+    request = world.request()._replace(**members)
     return world.database(on).query_fast_path(request, *of.split("."), work, max_time_ms=None)
 
 
