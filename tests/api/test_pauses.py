@@ -33,10 +33,13 @@ pytestmark = pytest.mark.usefixtures("shop")
 
 
 async def read_response(client: socket.socket) -> bytes:
+    """Read until the connection ends, because a client that has half-closed it may get the first byte early."""
     client.setblocking(False)
+    response = b""
     with suppress(ConnectionResetError):
-        return await asyncio.wait_for(asyncio.get_running_loop().sock_recv(client, 1000), 60)
-    return b""
+        while piece := await asyncio.wait_for(asyncio.get_running_loop().sock_recv(client, 1000), 60):
+            response += piece
+    return response
 
 
 @pytest.mark.parametrize("sent_before", [0, 20, len(WRITE) - 1], ids=["nothing", "a part of the head", "the head"])
