@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import threading
 from collections.abc import AsyncIterator
+from functools import partial
 from typing import Any
 
 import orjson
@@ -64,8 +66,8 @@ async def test_a_slow_write_is_applied_off_the_event_loop_on_every_node(world: I
     assert counted.members == {"count": 1}
 
 
-async def run_count(world: InProcessCluster, body: dict[str, Any]) -> Any:
-    work = PreparedRead.from_request(requests.parse_count(body), answers.make_count_work)
+async def run_count(world: InProcessCluster, body: dict[str, Any], make_work: Any = answers.make_count_work) -> Any:
+    work = PreparedRead.from_request(requests.parse_count(body), make_work)
     return (await world.database("n1").run_query(world.request(), "busy", "c", work, max_time_ms=None)).members["count"]
 
 
@@ -73,8 +75,21 @@ async def test_a_slow_query_runs_in_a_thread_and_a_quick_one_on_the_event_loop(w
     slices = world.node("n1").metrics.query_slices
     assert await run_count(world, {"filter": {"_id": "short", "a": 1}}) == 1
     assert slices.value == 0
-    long = asyncio.create_task(run_count(world, LONG))
-    assert await count_concurrent_writes(world, long) > 0
+    is_in_thread, is_written = threading.Event(), threading.Event()
+
+    def count_after_write(query: Any, *arguments: Any) -> Any:
+        """Hold the thread, which could otherwise finish before a write on a busy machine."""
+        for step in answers.make_count_work(query)(*arguments):
+            if threading.current_thread() is not threading.main_thread():
+                is_in_thread.set()
+                assert is_written.wait(60)
+            yield step
+
+    long = asyncio.create_task(run_count(world, LONG, lambda query: partial(count_after_write, query)))
+    await world.wait_until("the query is in a thread", is_in_thread.is_set)
+    await world.database("n1").create_document(world.request(), "small", "c", "d", b'{"_id":"d"}')
+    assert not long.done()
+    is_written.set()
     assert await long == 2
     assert slices.value > 0
 
