@@ -108,7 +108,7 @@ class LatestWriteTime:
 
 @dataclass(slots=True, kw_only=True)
 class RequestReport:
-    """What the database reports besides a result: the state that served a request, and what diagnostics show."""
+    """The metadata of a response: the state that served the request, and the costs that diagnostics show."""
 
     group: GroupId | None = None
     """The group that served the request. None if no group has yet, or if more than one did."""

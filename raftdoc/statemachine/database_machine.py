@@ -467,7 +467,7 @@ class DatabaseMachine:
         return self._state.collection(name).info()
 
     def key_makers(self, collection: str) -> list[tuple[IndexDefinition, KeyMaker]]:
-        """Return each index of an existing collection with its maker. Only apply may use that of a partial index."""
+        """Return each index of an existing collection with its key maker. Only apply may use a partial index's."""
         return [(index.definition, index.maker) for index in self._state.collections[collection].indexes]
 
     def indexes(self, collection: str) -> tuple[IndexDefinition, ...]:

@@ -1,4 +1,4 @@
-"""Interactive transactions: those of drivers, which stay open on one node from their first command to their commit.
+"""Interactive transactions. A driver's transaction stays open on one node from its first command to its commit.
 
 They are optimistic: nothing is written before the commit. The node buffers the writes, and the transaction's later
 reads see them as if they had been applied. The commit is one request to `database.transactions`, which applies all the

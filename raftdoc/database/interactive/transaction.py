@@ -106,7 +106,7 @@ class InteractiveTransaction:
     caller: Caller | None = None
     """The sender of the first command, with its rights at that time."""
     snapshot: TransactionSnapshot | None = None
-    """What all reads see. None for a serializable transaction, which reads the current state."""
+    """The snapshot that all reads use. None for a serializable transaction, which reads the current state."""
     has_lost_snapshot: bool = False
     """Whether a run has failed because of its snapshot. A rerun then takes one that any replica can serve."""
     read_phase: ReadPhase | None = field(default_factory=ReadPhase)

@@ -14,7 +14,6 @@ from typing import Any, Final, NamedTuple
 from orjson import dumps
 
 from raftdoc.database.interactive.aborts import (
-    SnapshotLost,
     WriteConflict,
     translate_pending_write_errors,
     translate_snapshot_errors,
@@ -32,7 +31,7 @@ from raftdoc.document import check_id
 from raftdoc.document.key import decode_key
 from raftdoc.document.path import MISSING, is_object
 from raftdoc.document.pieces import decode_json
-from raftdoc.errors import Compacted, DuplicateKey, NotFound, RaftdocError
+from raftdoc.errors import DuplicateKey, NotFound, RaftdocError
 from raftdoc.ids import GroupId
 from raftdoc.node.parser import InputParser
 from raftdoc.query.plans.inline_cost import LARGE_DOCUMENT_BYTES
@@ -45,7 +44,7 @@ from raftdoc.routing.requests import Request
 UNTRIED_WRITES_MAX: Final = 64
 """More writes than this always get a trial, which can leave the event loop while it looks up their keys."""
 UNTRIED_BYTES_MAX: Final = 8 * LARGE_DOCUMENT_BYTES
-"""The same for the size of their documents. Comparing this much on the event loop takes about 1 ms."""
+"""Writes with more bytes of documents always get a trial. Comparing this much on the event loop takes about 1 ms."""
 UNHELD_MAX: Final = 500
 """The later statements of a command take their holds together, once they lack this many."""
 HELD_VALUES_MAX: Final = 4096
@@ -241,7 +240,7 @@ class WriteChecks:
         step, ids = self._request.subrequest(), [write.item.id for write in self.writes]
         step, try_here = step._replace(at=(), needs_token=False), database.precommit_checks.dry_run_locally
         try:
-            with translate_pending_write_errors(len(earlier)):
+            with translate_snapshot_errors(), translate_pending_write_errors(len(earlier)):
                 if snapshot or not await try_here(step, self._name, collection, ids, pending):
                     # In a sharded database, this queries only the shards of these documents.
                     read = replace(parse_get_many({"ids": ids, "projection": {"_id": 1}}), pending=pending)
@@ -250,12 +249,7 @@ class WriteChecks:
                         await snapshot.run_covered(step, collection, work, is_rough=True)
                     else:
                         await database.run_query(step, self._name, collection, work, max_time_ms=None)
-        except Compacted as error:
-            raise SnapshotLost(error.detail) from None
         except RaftdocError as error:
-            if isinstance(error, NotFound) and error.what == "database":
-                # The database was dropped. The retried transaction will create it again.
-                raise WriteConflict(error.detail) from None
             position = rejected_write_position(error)
             if position is None:
                 raise

@@ -34,8 +34,10 @@ from raftdoc.routing.outcomes import mark_errors_not_applied
 from raftdoc.routing.requests import Request
 
 PipelineRunner = Callable[[Request], Awaitable[FindResult | Sequence[bytes]]]
-"""Takes the request of the write, which has its `$$NOW` and is bound to its database."""
-"""Runs the pipeline. Returns either the first page of the result, possibly with a bookmark, or all of its documents."""
+"""Runs the pipeline with the request of the write, which has its `$$NOW` and is bound to its database.
+
+Returns either the first page of the result, possibly with a bookmark, or all of its documents.
+"""
 
 MERGE_STEP_DOCUMENTS_MAX: Final = 1000
 """The maximum number of documents in one step of a $merge. Larger steps would delay other writes and make conflicts

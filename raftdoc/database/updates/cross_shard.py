@@ -93,7 +93,7 @@ class _InOneGroup(Exception):
 
 
 class _Decision(NamedTuple):
-    """What an attempt proposes. Without checks and writes, the primary shard only records the target, or no match."""
+    """The transaction of one attempt. If it is empty, the primary shard records only the target id, or no match."""
 
     target_id: DocumentId | None = None
     checks: Sequence[TransactionCheck] = ()
@@ -188,7 +188,7 @@ class ShardedSingleUpdates:
         self, request: Request, database: str, collection: str, spec: UpdateSpec
     ) -> FilterUpdateResult:
         """Change all matching documents. If none matches, upsert a single document under a derived key."""
-        request = request._replace(now_ms=request.now_ms or self._reads.wall_ms())
+        request = self._updates.with_fixed_time(request, spec)
         try:
             changed = await self._sharded.change(request, database, collection, spec)
         except NotFound as error:
@@ -198,7 +198,7 @@ class ShardedSingleUpdates:
         key = request.idempotency
         if changed.modified or changed.upserted_id is not None or (changed.matched and key is None):
             return changed
-        # The record of the insert expires together with those of the shards.
+        # The insert's idempotency record must expire together with the records of the shards.
         key = key and key._replace(key=_upsert_key(key.key), begun_ms=request.report.key_begun_ms or key.begun_ms)
         step = request.fork()._replace(idempotency=key, is_key_fresh=False)
         try:

@@ -44,7 +44,7 @@ class UpdateLoop:
         self.database = database
         self.collection = collection
         self.reservation = DocumentReservation(waits, request, database, collection)
-        """What `UpdateMethod.prepare` reserves is held until the end of its attempt."""
+        """The holds that `UpdateMethod.prepare` takes. They are released when the attempt ends."""
         self.lost_count = 0
         self.has_turn = False
         """True once the update has reached the front of the line of competing writers."""

@@ -29,7 +29,7 @@ which can reserve its document.
 
 
 class LostTargets(NamedTuple):
-    """What a search needs to know about the earlier steps of its update."""
+    """The number of targets that an update has lost, and its reservation for the next one."""
 
     total: int
     hold: DocumentReservation
