@@ -6,4 +6,5 @@ durations      parses and formats durations such as `90m`
 key_scale      interpolates between byte keys
 backoff        exponential backoff between attempts
 shared_budget  limits that one database or user cannot exhaust for the others
+generated      compiles generated Python source into functions
 """

@@ -1,0 +1,46 @@
+"""Compiles generated Python source into functions.
+
+The source must never contain text from a user. Field names and values reach a function as variables. Besides being
+safe, this lets all functions with the same structure share one compiled code object.
+"""
+
+from __future__ import annotations
+
+import linecache
+import weakref
+from collections.abc import Callable, Mapping, Sequence
+from functools import lru_cache
+from hashlib import blake2b
+from typing import Any
+
+SOURCES_MAX = 1024
+"""The number of compiled sources that are cached. Compiling one costs as much as several small queries."""
+
+
+def compile_function(lines: Sequence[str], namespace: Mapping[str, object]) -> Callable[..., Any]:
+    """Return the function that `lines` define. The first line is its `def`, and `namespace` has its free variables.
+
+    A traceback through the function shows its source.
+    """
+    name = lines[0].removeprefix("def ").partition("(")[0]
+    # The variables are a closure: the interpreter specialises a code object for only one dictionary of globals.
+    source = "\n    ".join([f"def create({', '.join(namespace)}):", *lines, f"return {name}\n"])
+    return _compile_factory(source)(*namespace.values())
+
+
+@lru_cache(maxsize=SOURCES_MAX)
+def _compile_factory(source: str) -> Callable[..., Callable[..., Any]]:
+    filename = f"<generated {blake2b(source.encode(), digest_size=8).hexdigest()}>"
+    scope: dict[str, Any] = {}
+    exec(compile(source, filename, "exec", dont_inherit=True), scope)
+    create: Callable[..., Callable[..., Any]] = scope["create"]
+    entry = linecache.cache[filename] = (len(source), None, source.splitlines(keepends=True), filename)
+    # Every function of this source refers to `create` through its globals, so the source lives as long as they do.
+    weakref.finalize(create, _evict_source, filename, entry)
+    return create
+
+
+def _evict_source(filename: str, entry: object) -> None:
+    # The same source may have been compiled again since, and then the entry belongs to the newer function.
+    if linecache.cache.get(filename) is entry:
+        del linecache.cache[filename]
