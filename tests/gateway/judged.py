@@ -14,12 +14,13 @@ from contextlib import suppress
 from random import Random
 from typing import Any
 
-from raftdoc.gateway.dispatcher import TRANSACTION_END_COMMANDS, CommandDispatcher
+from raftdoc.gateway.dispatcher import CommandDispatcher
 from raftdoc.gateway.protocol.failures import TRANSIENT_TRANSACTION_LABEL, CommandRefused
 from raftdoc.gateway.protocol.framing import Body, WireMessage
 from raftdoc.gateway.request.command import ConnectionSession
 from raftdoc.gateway.server import GatewayServer
 from raftdoc.gateway.settings import GatewaySettings
+from raftdoc.gateway.transaction_runner import TRANSACTION_END_COMMANDS
 from raftdoc.routing.fast_path import maybe_await
 from raftdoc.telemetry.metrics import Registry
 from tests.database.world import InProcessCluster

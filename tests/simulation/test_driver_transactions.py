@@ -50,7 +50,7 @@ BUGS = (
         "G2",
         InjectedBug(
             "a setting that is ignored",
-            "raftdoc.gateway.dispatcher",
+            "raftdoc.gateway.transaction_runner",
             'settings.mongo_isolation == "snapshot"',
             "True",
             level="nodes",
@@ -61,7 +61,7 @@ BUGS = (
         "G2",
         InjectedBug(
             "a read concern that is ignored",
-            "raftdoc.gateway.dispatcher",
+            "raftdoc.gateway.transaction_runner",
             'concern.get("level") == "linearizable"',
             "False",
             level="nodes",

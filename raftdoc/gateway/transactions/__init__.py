@@ -2,5 +2,5 @@
 
     open_transactions  the open transactions of this node, by session
 
-`gateway.dispatcher` begins a transaction, and `gateway.commands.commits` commits it.
+`gateway.transaction_runner` begins a transaction, and `gateway.commands.commits` commits it.
 """
