@@ -8,7 +8,7 @@ from typing import Final
 
 from raftdoc.query.reads.columnar import ColumnarEngine
 
-REQUIRED_PACKAGES: Final = ("msgspec", "numpy", "pyarrow")
+REQUIRED_PACKAGES: Final = ("numpy", "pyarrow")
 
 
 def _create_engine(bytes_max: int, documents_min: int) -> ColumnarEngine:

@@ -1,4 +1,4 @@
-"""Decoding only the ends of a document yields the same requested fields as decoding all of it."""
+"""Decoding some fields of a document yields the same values for them as decoding all of it."""
 
 from __future__ import annotations
 
@@ -9,10 +9,12 @@ from raftdoc.document import encode_json
 from raftdoc.document.members import decode_fields
 from tests.support.long import scale_example_count
 
-_names = st.sampled_from(["a", "b", "c", ":", ",", "é"])
+_names = st.sampled_from(["a", "b", "c", ":", ",", "é", '"', "\\", "\n", "\0", "", "__class__"])
 _texts = st.sampled_from(["", ",", ',"a":', '},"b":{', "x" * 40])
 _values = st.recursive(
-    st.integers(0, 9) | _texts, lambda inner: st.lists(inner, max_size=2) | st.dictionaries(_names, inner), max_leaves=4
+    st.integers(-(1 << 63), (1 << 63) - 1) | st.floats(allow_nan=False, allow_infinity=False) | st.text() | _texts,
+    lambda inner: st.lists(inner, max_size=2) | st.dictionaries(_names, inner),
+    max_leaves=4,
 )
 LONG = "x" * 1000
 
@@ -23,20 +25,19 @@ LONG = "x" * 1000
         [{}, {"a": 1, "b": 2, "c": LONG}, {"c": LONG, "b": 1, "a": 2}, {"a": 1, ":": LONG}, {"a": 1, "c": LONG, "b": 2}]
     ),
     st.lists(st.dictionaries(_names, _values), max_size=2),
-    st.sampled_from([{"a"}, {"b"}, {"a", "b"}, {"_id", "a"}]),
+    st.sets(_names | st.just("_id"), max_size=3),
     st.sampled_from([{}, {"_id": {"$oid": "0" * 24}}]),
 )
 def test_partial_decode_returns_the_same_requested_fields_as_a_full_decode(first, others, names, head) -> None:
     documents = [head | document for document in (first, *others)]
     decoded = decode_fields([encode_json(document) for document in documents], names)
     for part, whole in zip(decoded, documents, strict=True):
-        assert part.items() <= whole.items()
-        assert [name for name in part if name in names] == [name for name in whole if name in names]
+        assert repr([*part.items()]) == repr([each for each in whole.items() if each[0] in names])
 
 
 def test_long_fields_before_after_or_between_the_requested_ones_are_not_decoded() -> None:
     documents = [encode_json({"_id": id, "a": 1, "text": LONG, "z": 2}) for id in range(2)]
-    assert decode_fields(documents, {"a"}) == [{"_id": 0, "a": 1}, {"_id": 1, "a": 1}]
+    assert decode_fields(documents, {"a"}) == [{"a": 1}] * 2
     assert decode_fields(documents, {"z"}) == [{"z": 2}] * 2
     assert decode_fields(documents, {"_id", "z"}) == [{"_id": 0, "z": 2}, {"_id": 1, "z": 2}]
 
