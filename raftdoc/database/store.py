@@ -30,7 +30,7 @@ from raftdoc.database.indexes.indexes import find_index_by_name
 from raftdoc.database.reads.documents import DocumentPage
 from raftdoc.database.reads.views import SUPPORTED_READ_KINDS as VIEWED_KINDS
 from raftdoc.database.reads.views import ViewReader
-from raftdoc.database.statements.commits import TransactionCheck, TransactionWrite
+from raftdoc.database.statements.commits import KeyScope, TransactionCheck, TransactionWrite
 from raftdoc.database.statements.items import BulkItem, BulkResult, restrict_items_to_rights
 from raftdoc.database.statements.plan import UpdateSpec
 from raftdoc.database.statements.results import FilterUpdateResult
@@ -226,6 +226,7 @@ class DocumentStore:
         bytes_max: int,
         answer: bytes | None = None,
         session: bytes = b"",
+        key_scope: KeyScope = "primary",
         turn: Turn | None = None,
     ) -> BulkResult[StepResult]:
         """Apply all writes if all checks hold. `answer` is JSON that is stored with the idempotency key.
@@ -236,7 +237,8 @@ class DocumentStore:
             TransactionConflict: a check does not hold.
             RaftdocError: a write was rejected, and nothing was applied.
         """
-        commit = partial(self.components.transactions.commit, bytes_max=bytes_max, answer=answer, session=session)
+        transactions = self.components.transactions
+        commit = partial(transactions.commit, bytes_max=bytes_max, answer=answer, session=session, key_scope=key_scope)
         if turn is None:
             return await self._retries.run(commit, request, database, checks, writes)
         return await self.turns.commit(turn, request, checks, writes, partial(self._retries.run, commit))

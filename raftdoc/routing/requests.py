@@ -8,15 +8,16 @@ sees the change. The results of the work travel up in the request's `RequestRepo
     request.for_shard(group)                 a fork that runs in one group
     request.subrequest()                     a fork for a step: no idempotency key, and linearizable reads
 
-The caller of a fork merges its report if the client should get it. A `RequestOwner`, such as a call of the HTTP API,
-replaces its request when the caller is renewed or the deadline moves. So do not keep `owner.request` in a variable or
-a closure across such a change.
+The caller of a fork merges its report if the client should get it (`merging`). A `RequestOwner`, such as a call of the
+HTTP API, replaces its request when the caller is renewed or the deadline moves. So do not keep `owner.request` in a
+variable or a closure across such a change.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Any, Final, Literal, NamedTuple, Protocol
 
@@ -135,9 +136,12 @@ class RequestReport:
     """The collection and pipeline of the latest query, with views expanded. Diagnostics check rights on them."""
     scatter: Scatter | None = None
     """Set if a query or an update by filter was sent to all shards. Diagnostics report it."""
+    extended_for_bytes: int = 0
+    """The largest size for which a step has extended its deadline. An attempt after a split gets that time too."""
 
     def merge(self, other: RequestReport) -> None:
         """Merge in the state that served a fork, and its violations."""
+        self.extended_for_bytes = max(self.extended_for_bytes, other.extended_for_bytes)
         is_first = not self.indexes
         self.group, self.leader = (other.group, other.leader) if is_first else (None, None)
         reached, oldest = dict(self.indexes), dict(self.oldest)
@@ -195,11 +199,6 @@ class Request(NamedTuple):
     """True if the idempotency key was generated for this request, so no other request will ever use it.
 
     Code that decides where a key is recorded uses `has_fresh_key`.
-    """
-    key_scope: Literal["primary", "one_shard", "all_groups"] = "primary"
-    """Where a transaction without checks and writes records its idempotency key in a sharded database.
-
-    `one_shard` is the shard of the key's hash. `all_groups` fences off a transaction with a fresh key.
     """
     is_deletion: bool = False
     """True if the request only deletes documents, so its idempotency key may be registered on a full disk."""
@@ -315,6 +314,7 @@ class Request(NamedTuple):
         more_ns = byte_count // MIB * REQUEST_TIMEOUT_MS_PER_MIB * NS_PER_MS - self.allowed_ns
         if more_ns <= 0 or self.deadline_max_ns <= self.deadline_ns:
             return self
+        self.report.extended_for_bytes = max(self.report.extended_for_bytes, byte_count)
         deadline_ns = min(self.deadline_ns + more_ns, self.deadline_max_ns)
         return self._replace(deadline_ns=deadline_ns, allowed_ns=self.allowed_ns + more_ns)
 
@@ -359,11 +359,33 @@ class Request(NamedTuple):
         """Return a fork for one group of a sharded database."""
         return self._replace(report=RequestReport(), is_key_fresh=self.has_fresh_key, shard=group)
 
+    @contextmanager
+    def merging(self, fork: Request) -> Iterator[Request]:
+        """Yield a fork of this request, and merge its report afterwards, even if its work has failed."""
+        try:
+            yield fork
+        finally:
+            self.report.merge(fork.report)
+
     def with_shard_span(self) -> Request:
         """Return a request from `for_shard` with a span of its own, if it is traced. The caller ends that span."""
         if self.span is None or self.shard is None:
             return self
         return self._replace(span=self.span.start_child("shard", {GROUP_ATTRIBUTE: self.shard}))
+
+
+_FIELD_POSITIONS: Final = {name: position for position, name in enumerate(Request._fields)}
+
+
+def _derive_request(request: Request, /, **changes: Any) -> Request:
+    values = [*request]
+    for name, value in changes.items():
+        values[_FIELD_POSITIONS[name]] = value
+    return tuple.__new__(Request, values)
+
+
+# A named tuple looks up every field among the changes, which takes twice as long. Its class cannot override that.
+Request._replace = _derive_request  # type: ignore[method-assign, assignment]
 
 
 class RequestOwner(Protocol):

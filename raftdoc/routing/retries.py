@@ -77,6 +77,7 @@ class RoutingRetries:
             except ROUTING_ERRORS as error:
                 if not is_whole:
                     raise
+                request = request.extended_for_size(request.report.extended_for_bytes)
                 if not was_replaced and await self._was_replaced(request, database, known, error):
                     was_replaced = True
                 elif not await self._was_split(request, database, known, error):

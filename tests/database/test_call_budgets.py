@@ -48,7 +48,7 @@ BUDGETS = {
     "find_by_fields": 270,
     "join_page": 2050,
     "find_page": 248,
-    "transaction": 1160,
+    "transaction": 1170,
 }
 """The calls that each method of `Clients` may cost. Python 3.12 needs fewer, because it inlines comprehensions."""
 MODULE_BUDGETS = {"update_by_id": 122}

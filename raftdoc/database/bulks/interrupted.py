@@ -124,11 +124,8 @@ class SplitAwareBulks:
                 key=remainder_key(key.key, earlier.layout),
                 fingerprint=digest[:USER_HASH_OFFSET] + key.fingerprint[USER_HASH_OFFSET:],
             )
-        step = request.fork()._replace(idempotency=key)
-        try:
+        with request.merging(request.fork()._replace(idempotency=key)) as step:
             return await self._retries.run(self._write_items, step, bulk.database, bulk, lines)
-        finally:
-            request.report.merge(step.report)
 
     async def _attempt_write(
         self, bulk: Bulk[Any, R], request: Request, lines: Sequence[int]
@@ -168,11 +165,8 @@ class SplitAwareBulks:
         return BulkResult([results[number] for number in range(len(lines))], True, time_ms), earlier
 
     async def _write_to_group(self, bulk: Bulk[Any, R], request: Request, group: GroupId) -> BulkResult[R]:
-        step = request.for_shard(group)
-        try:
+        with request.merging(request.for_shard(group)) as step:
             return await self._group.write(step, bulk)
-        finally:
-            request.report.merge(step.report)
 
     async def _divide_among_old_shards(
         self, bulk: Bulk[Any, R], request: Request, lines: Sequence[int], earlier: PreSplitAttempt

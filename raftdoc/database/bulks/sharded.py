@@ -107,11 +107,9 @@ class ShardedBulks:
             if key is None or not await self._primary.is_registered_for(request, bulk.database, bulk.collection):
                 raise
         # No old shard has a record, or the bulk would have been sent there. So all of it is left for the new ones.
-        rest = request.fork()._replace(idempotency=key._replace(key=remainder_key(key.key, 0)), is_key_fresh=False)
-        try:
+        key = key._replace(key=remainder_key(key.key, 0))
+        with request.merging(request.fork()._replace(idempotency=key, is_key_fresh=False)) as rest:
             return await bulk.run_as_operations(self._joined.write, rest)
-        finally:
-            request.report.merge(rest.report)
 
     async def _write_shares(
         self, request: Request, bulk: Bulk[Any, R], ids: Sequence[DocumentId], bodies: Sequence[bytes]

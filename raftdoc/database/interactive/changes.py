@@ -11,7 +11,7 @@ from typing import Any, Final, NamedTuple
 from raftdoc.database.interactive.write_set import BufferedWrite
 from raftdoc.database.statements.batch import can_match_in_memory, find_candidates
 from raftdoc.database.statements.items import BulkItem
-from raftdoc.database.statements.plan import UpdatePlan, UpdateSpec
+from raftdoc.database.statements.plan import CURRENT_DATE, UpdatePlan, UpdateSpec
 from raftdoc.database.statements.results import FilterUpdateResult
 from raftdoc.database.statements.step import compute_statement
 from raftdoc.document.pieces import decode_json
@@ -30,7 +30,6 @@ from raftdoc.statemachine.documents import update_steps
 from raftdoc.statemachine.documents.update_steps import STEPS_MAX, EncodedChange
 from raftdoc.statemachine.transactions.transaction_limits import LARGE_LIMITS
 
-CURRENT_DATE: Final = "$currentDate"
 REPEATED_UPDATE_BYTES_MAX: Final = 512
 """The largest filter and update that a multi-document update repeats in each buffered write.
 
@@ -62,11 +61,6 @@ def has_same_matches(plan: UpdatePlan, changed: Set[str] | None) -> bool:
     if (tested := plan.filter.fields) is None or plan.sorts_by_metadata or not changed.isdisjoint(tested):
         return False
     return plan.sort is None or changed.isdisjoint([field.path[0] for field in plan.sort.fields])
-
-
-def may_store_time(wanted: UpdateSpec) -> bool:
-    """Return whether a statement has `$currentDate`, or is a pipeline, which may use `$$NOW`."""
-    return isinstance(wanted.update, list) or (isinstance(wanted.update, dict) and CURRENT_DATE in wanted.update)
 
 
 def build_plans(specs: Sequence[UpdateSpec], now_ms: int, seed: int) -> list[UpdatePlan]:

@@ -8,6 +8,7 @@ from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from itertools import accumulate
+from operator import attrgetter
 from typing import Any, Final, TypeVar
 
 from raftdoc.database.chunk_access import READ_AND_WRITE
@@ -19,7 +20,6 @@ from raftdoc.database.interactive.changes import (
     compute_statements,
     has_same_matches,
     make_shared_search,
-    may_store_time,
 )
 from raftdoc.database.interactive.pending import TransactionQueryState, TransactionReader
 from raftdoc.database.interactive.transaction import InteractiveTransaction, UncheckedAccesses, drop_read_barriers
@@ -96,7 +96,8 @@ class StatementBuffer:
         if wanted.following and (unchecked := self._transaction.unchecked) and unchecked.statement_count > 1:
             await yield_to_others()
         plans = await self._build_plans(wanted)
-        if self._database.level >= Feature.STATEMENT_TIMES and any(map(may_store_time, (wanted, *wanted.following))):
+        may_store_time = wanted.may_store_time or any(map(attrgetter("may_store_time"), wanted.following))
+        if may_store_time and self._database.level >= Feature.STATEMENT_TIMES:
             self._transaction.record_time(plans[0].now_ms)
         computed: list[BufferedStatement] = []
         if len(plans) > 1:

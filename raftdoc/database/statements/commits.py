@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Final, NamedTuple
+from typing import Final, Literal, NamedTuple, TypeAlias
 
 from raftdoc.database.statements.items import BulkItem
 from raftdoc.document import DocumentId
@@ -11,6 +11,12 @@ from raftdoc.statemachine.transactions.checks import Check
 
 ON_LOOP_STEPS_MAX: Final = 500
 """A transaction with more checks and writes than this is encoded in a thread."""
+
+KeyScope: TypeAlias = Literal["primary", "one_shard", "all_groups"]
+"""Where a transaction without checks and writes records its idempotency key in a sharded database.
+
+`one_shard` is the shard of the key's hash. `all_groups` fences off a transaction with a fresh key.
+"""
 
 
 class TransactionCheck(NamedTuple):

@@ -74,6 +74,7 @@ up to 128 changes.
 CHANGE_BYTES_MAX = 1 * MIB
 """A larger update or replacement is computed here. Otherwise every replica would parse it while other writes wait."""
 ID_PATH = ("_id",)
+CURRENT_DATE = "$currentDate"
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -152,6 +153,11 @@ class UpdateSpec:
     def has_operators(self) -> bool:
         """False for a deletion, a replacement and a pipeline."""
         return isinstance(self.update, dict) and next(iter(self.update), "").startswith("$")
+
+    @property
+    def may_store_time(self) -> bool:
+        """Whether the update has `$currentDate`, or is a pipeline, which may use `$$NOW`."""
+        return isinstance(self.update, list) or (isinstance(self.update, dict) and CURRENT_DATE in self.update)
 
     @cached_property
     def single_target_id(self) -> DocumentId | None:

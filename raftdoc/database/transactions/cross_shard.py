@@ -32,7 +32,7 @@ from raftdoc.cluster.services import NodeServices
 from raftdoc.database.chunk_access import ChunkAccess, limits_writes
 from raftdoc.database.descriptions import has_succeeded
 from raftdoc.database.reads.queries import QueryRunner
-from raftdoc.database.statements.commits import ON_LOOP_STEPS_MAX, TransactionCheck, TransactionWrite
+from raftdoc.database.statements.commits import ON_LOOP_STEPS_MAX, KeyScope, TransactionCheck, TransactionWrite
 from raftdoc.database.statements.items import encode_items
 from raftdoc.database.transactions.coordinator import (
     CommandSender,
@@ -117,6 +117,7 @@ class CrossShardTransactions:
         skipped: Sequence[StepResult] = (),
         skips_missing: bool = False,
         session: bytes = b"",
+        key_scope: KeyScope = "primary",
     ) -> Outcome:
         """Commit a transaction and return its outcome. A rejection refers to positions in the request.
 
@@ -125,7 +126,6 @@ class CrossShardTransactions:
 
         `skipped` has the results of the last writes, if those were already rejected or deferred. They are not sent, and
         their results are recorded under the key with the others. For the other options, see `ParticipantShare`.
-
 
         Raises:
             TooLarge: a group's share is too large for one command.
@@ -139,9 +139,9 @@ class CrossShardTransactions:
             participants, located = await self._divide_by_group(
                 request, database, checks, writes[: -len(skipped)] if skipped else writes
             )
-            if request.key_scope == "all_groups":
+            if key_scope == "all_groups":
                 await self._fence_shards(request, record)
-            elif request.key_scope == "one_shard" and record.parts:
+            elif key_scope == "one_shard" and record.parts:
                 return await self._record_in_shard(request, record)
             if skips_missing or session:
                 participants = {

@@ -23,7 +23,7 @@ from raftdoc.auth.permissions import (
 from raftdoc.cluster.services import NodeServices
 from raftdoc.database.reads.documents import DocumentReads
 from raftdoc.database.reads.queries import QueryRunner
-from raftdoc.database.statements.commits import ON_LOOP_STEPS_MAX, TransactionCheck, TransactionWrite
+from raftdoc.database.statements.commits import ON_LOOP_STEPS_MAX, KeyScope, TransactionCheck, TransactionWrite
 from raftdoc.database.statements.items import BulkResult, encode_items, restrict_items_to_rights
 from raftdoc.database.transactions.cross_shard import CrossShardTransactions
 from raftdoc.database.writes.predecessors import PreSplitKeyLookup
@@ -85,6 +85,7 @@ class TransactionCommitter:
         bytes_max: int,
         answer: bytes | None = None,
         session: bytes = b"",
+        key_scope: KeyScope = "primary",
     ) -> BulkResult[StepResult]:
         """Apply all writes if all checks hold, and return a result for each. `bytes_max` limits the size of a document.
 
@@ -114,11 +115,18 @@ class TransactionCommitter:
         request = request._replace(is_deletion=is_deletion, is_check_only=not writes)
         request, earlier = await self._predecessors.prepare_write(request, database)
         # A fence from before a split may not have reached all groups.
-        if earlier is not None and request.key_scope != "all_groups":
+        if earlier is not None and key_scope != "all_groups":
             outcome = await self._replay_earlier_outcome(request, database, earlier.group, refusal)
         elif await self._placements.has_shards(database, request.deadline_ns):
             outcome = await self._over_groups.commit(
-                request, database, checks, writes, bytes_max=bytes_max, answer=answer, session=session
+                request,
+                database,
+                checks,
+                writes,
+                bytes_max=bytes_max,
+                answer=answer,
+                session=session,
+                key_scope=key_scope,
             )
             if not outcome.is_ok:
                 raise refusal(outcome)
@@ -144,13 +152,9 @@ class TransactionCommitter:
     ) -> Outcome:
         """Return the outcome that a group recorded for an earlier attempt, before a split."""
         assert request.idempotency is not None
-        step = request.for_shard(group)
-        try:
-            return await self._writes.write(
-                step, database, commands.look_up_outcome(request.idempotency), refusal=refusal
-            )
-        finally:
-            request.report.merge(step.report)
+        command = commands.look_up_outcome(request.idempotency)
+        with request.merging(request.for_shard(group)) as step:
+            return await self._writes.write(step, database, command, refusal=refusal)
 
     def _validate_and_restrict(
         self,

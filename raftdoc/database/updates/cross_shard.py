@@ -170,7 +170,6 @@ class ShardedSingleUpdates:
                     # The collection may have been recreated, and this node has just learned its new distribution.
                     if not self.spans_shards(database, collection, spec):
                         raise
-            request = self._updates.with_fixed_time(request, spec)
             plan = await self._updates.build_plan(request, database, collection, spec)
             loop = UpdateLoop(self._updates.waits, request, database, collection)
             with self._mark_unknown_on_interrupt(request, database), suppress(_InOneGroup):
@@ -188,7 +187,6 @@ class ShardedSingleUpdates:
         self, request: Request, database: str, collection: str, spec: UpdateSpec
     ) -> FilterUpdateResult:
         """Change all matching documents. If none matches, upsert a single document under a derived key."""
-        request = self._updates.with_fixed_time(request, spec)
         try:
             changed = await self._sharded.change(request, database, collection, spec)
         except NotFound as error:
@@ -200,8 +198,7 @@ class ShardedSingleUpdates:
             return changed
         # The insert's idempotency record must expire together with the records of the shards.
         key = key and key._replace(key=_upsert_key(key.key), begun_ms=request.report.key_begun_ms or key.begun_ms)
-        step = request.fork()._replace(idempotency=key, is_key_fresh=False)
-        try:
+        with request.merging(request.fork()._replace(idempotency=key, is_key_fresh=False)) as step:
             if not changed.matched:
                 upsert = replace(spec, multi=False)
                 return await self._change_first(step, database, collection, upsert, None, may_target=False)
@@ -209,8 +206,6 @@ class ShardedSingleUpdates:
             # `get_status`.
             await self.transactions.commit(step, database, [], [], bytes_max=spec.bytes_max, answer=None)
             return changed
-        finally:
-            request.report.merge(step.report)
 
     async def _find_earlier_insert(
         self, request: Request, database: str, collection: str, spec: UpdateSpec

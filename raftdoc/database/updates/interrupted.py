@@ -86,6 +86,8 @@ class SplitAwareUpdates:
         """Run an update or a deletion: see `UpdateService.change`."""
         if spec.is_delete:
             request = request._replace(is_deletion=True)
+        # All shards, and the attempts before and after a split, must use the same `$$NOW`.
+        request = self._updates.with_fixed_time(request, spec)
         if spec.multi:
             return self._change_many(request, database, collection, spec)
         run = self._run_with_targets if isinstance(spec.filter, dict) and "_id" not in spec.filter else self._run_step
@@ -149,8 +151,7 @@ class SplitAwareUpdates:
         self, request: Request, database: str, collection: str, spec: UpdateSpec
     ) -> FilterUpdateResult:
         """Run a multi-document change, and continue it in the new shards if a split interrupts it."""
-        # The documents that are changed after a split must get the same `$$NOW`.
-        request, known = self._updates.with_fixed_time(request, spec), None
+        known = None
 
         def attempt_in_layout(bound: Request, database: str) -> Awaitable[FilterUpdateResult]:
             nonlocal known
@@ -163,6 +164,7 @@ class SplitAwareUpdates:
             if not interruption.progress:
                 raise
             shares = decode_progress(interruption.progress)
+        request = request.extended_for_size(request.report.extended_for_bytes)
         try:
             await self._placements.wait_for_split_record(database, known, request.deadline_ns)
             if request.idempotency is not None:
@@ -218,12 +220,10 @@ class SplitAwareUpdates:
         This sends a command, because a large document is returned only through the log.
         """
         assert request.idempotency is not None
-        plan, step = await self._updates.build_plan(request, database, collection, spec), request.for_shard(group)
-        try:
+        plan = await self._updates.build_plan(request, database, collection, spec)
+        with request.merging(request.for_shard(group)) as step:
             command = commands.look_up_outcome(request.idempotency)
             outcome = await self._writes.write(step, database, command, collection=collection, document=spec.named)
-        finally:
-            request.report.merge(step.report)
         return await build_single_result(self._queries, outcome, plan)
 
     async def _resume_in_new_shards(
@@ -280,12 +280,8 @@ class SplitAwareUpdates:
             for span, share in zip(shard_hash_ranges(len(shares)), shares, strict=True)
         ]
         key = request.idempotency and request.idempotency._replace(key=remainder_key(request.idempotency.key, layout))
-        step = request.fork()._replace(idempotency=key, layout=None)
-        rest = replace(spec, covered=(*spec.covered, *covered))
-        try:
-            return await self.change(step, database, collection, rest)
-        finally:
-            request.report.merge(step.report)
+        with request.merging(request.fork()._replace(idempotency=key, layout=None)) as step:
+            return await self.change(step, database, collection, replace(spec, covered=(*spec.covered, *covered)))
 
 
 @contextmanager

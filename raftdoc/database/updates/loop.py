@@ -56,6 +56,10 @@ class UpdateLoop:
         """The request, with the ticket of the reservation and the deadline that the search has extended."""
         return self.reservation.request
 
+    def extend_for_size(self, byte_count: int) -> None:
+        """Give the remaining attempts more time if a document is large: see `Request.extended_for_size`."""
+        self.reservation.request = self.reservation.request.extended_for_size(byte_count)
+
     async def run_in_turn(
         self, method: UpdateMethod[Step, Result_co], turn: AbstractAsyncContextManager[None]
     ) -> Result_co:

@@ -17,7 +17,7 @@ from raftdoc.database.reads.documents import DocumentReads
 from raftdoc.database.reads.queries import QueryRunner
 from raftdoc.database.statements.first_match import FirstMatch, find_first_match
 from raftdoc.database.statements.plan import STEP_EFFORT_MAX, MatchedDocument, UpdatePlan
-from raftdoc.database.updates.loop import LostRace
+from raftdoc.database.updates.loop import LostRace, UpdateLoop
 from raftdoc.document import DocumentId
 from raftdoc.document.bulky_fields import WIDE_DOCUMENT_BYTES
 from raftdoc.document.pieces import decode_json
@@ -39,7 +39,6 @@ from raftdoc.query.reads.find import may_have_more_rows
 from raftdoc.query.reads.selection import Selection, select_unordered_rows
 from raftdoc.routing.directory import database_machine
 from raftdoc.routing.pacing import ITEMS_PER_YIELD
-from raftdoc.routing.requests import RequestOwner
 from raftdoc.statemachine.documents.searches import SearchCheck
 from raftdoc.statemachine.documents.update_steps import STEPS_MAX, StepKind, WriteStep
 from raftdoc.statemachine.effort import UPDATE_BYTES_PER_US
@@ -98,21 +97,19 @@ class UpdateTargetSearch:
         self,
         queries: QueryRunner,
         reads: DocumentReads,
-        owner: RequestOwner,
-        database: str,
-        collection: str,
+        loop: UpdateLoop,
         plan: UpdatePlan,
         routing_key: bytes | None = None,
     ) -> None:
         """`routing_key` is the id key by which the request was routed to this shard, if any.
 
-        If the search finds a large document, it extends the deadline of the `owner`.
+        If the search finds a large document, it extends the deadline of the `loop`.
         """
         self._queries = queries
         self._reads = reads
-        self._owner = owner
-        self._database = database
-        self._collection = collection
+        self._loop = loop
+        self._database = loop.database
+        self._collection = loop.collection
         self._plan = plan
         self.routing_key = routing_key
         self._first: FirstMatch | None = None
@@ -148,7 +145,7 @@ class UpdateTargetSearch:
         if found is None:
             await self._check_routing()
         else:
-            self._owner.request = self._owner.request.extended_for_size(found.size)
+            self._loop.extend_for_size(found.size)
             if self._is_repeated:
                 found = await self._reread_first(found)
             if self._plan.spec.if_match not in (None, found.revision):
@@ -159,7 +156,7 @@ class UpdateTargetSearch:
 
     async def _reread_first(self, queried: MatchedDocument) -> MatchedDocument:
         """Return the current version of a match. Otherwise a long search would lose every race for a busy document."""
-        stored = self._reads.get_local_document(self._owner.request, self._database, self._collection, queried.key)
+        stored = self._reads.get_local_document(self._loop.request, self._database, self._collection, queried.key)
         if stored is not None and stored.revision == queried.revision:
             return queried
         for found in (await self.reread_matches([queried.key], NO_LIMIT))[0]:
@@ -170,7 +167,7 @@ class UpdateTargetSearch:
 
     def _run_query(self, work: ReadWork[ResultT]) -> Awaitable[ResultT]:
         return self._queries.run(
-            self._owner.request,
+            self._loop.request,
             self._database,
             self._collection,
             work,
@@ -196,7 +193,7 @@ class UpdateTargetSearch:
         return batch
 
     async def _count_deletions_max(self, bounds: CommandLimits) -> int:
-        machine = database_machine(await self._reads.read_barrier(self._owner.request, self._database))
+        machine = database_machine(await self._reads.read_barrier(self._loop.request, self._database))
         entry_count = sum([index.entry_count for index in machine.index_infos(self._collection)])
         mean = entry_count // max(1, machine.collection(self._collection).document_count)
         return max(1, min(bounds.documents, bounds.deleted_entries // max(1, mean)))
@@ -214,8 +211,8 @@ class UpdateTargetSearch:
         found, after = await self._run_query(partial(self._collect_batch, ids, after, bounds))
         self._check_deadline()
         if self._counters is not None:
-            self._owner.request.report.work = self._counters.budget
-        self._owner.request = self._owner.request.extended_for_size(max([each.size for each in found], default=0))
+            self._loop.request.report.work = self._counters.budget
+        self._loop.extend_for_size(max([each.size for each in found], default=0))
         return found, after
 
     def _collect_batch(
@@ -319,8 +316,8 @@ class UpdateTargetSearch:
         `index` is a unique index that has rejected an upsert because of this document. In that case the document must
         also still have the conflicting value, because it may have matched while it had that value.
         """
-        machine = database_machine(await self._reads.read_barrier(self._owner.request, self._database))
-        stored = machine.get(self._collection, key, self._owner.request.routes)
+        machine = database_machine(await self._reads.read_barrier(self._loop.request, self._database))
+        stored = machine.get(self._collection, key, self._loop.request.routes)
         definition = next((each for each in machine.indexes(self._collection) if each.name == index), None)
         return stored is not None and await self._queries.run_in_thread(self._blocks_upsert, stored, definition)
 
@@ -339,26 +336,26 @@ class UpdateTargetSearch:
     async def has_recorded_outcome(self, key: str) -> bool:
         """Return whether an outcome is recorded under an idempotency key. If time has run out, use the local state."""
         try:
-            await self._reads.read_barrier(self._owner.request, self._database)
+            await self._reads.read_barrier(self._loop.request, self._database)
         except DeadlineExceeded:
             pass
         except Unavailable as error:
             # Safety: a node with a full disk lacks entries, so its record for the key may be left over from another
             # request.
             if error.code == Unavailable.code and self._reads.has_local_outcome(
-                self._owner.request, self._database, key
+                self._loop.request, self._database, key
             ):
                 error.outcome = "unknown"
             raise
-        return bool(self._reads.has_local_outcome(self._owner.request, self._database, key))
+        return bool(self._reads.has_local_outcome(self._loop.request, self._database, key))
 
     async def find_group(self) -> GroupId:
         """Return the group that has the documents."""
-        return (await self._reads.find_replica(self._owner.request, self._database)).group
+        return (await self._reads.find_replica(self._loop.request, self._database)).group
 
     def get_recorded_outcome(self, key: Idempotency) -> Outcome | None:
         """Return the outcome of an earlier attempt of a command, if this node has it."""
-        return self._reads.get_local_outcome(self._owner.request, self._database, key)
+        return self._reads.get_local_outcome(self._loop.request, self._database, key)
 
     def restart(self, epoch: int | None = None) -> None:
         """Make the next batch repeat the index lookup, and determine the end of the collection again.
@@ -399,10 +396,10 @@ class UpdateTargetSearch:
         Raises:
             Moved: the routing node was wrong about the collection's distribution, so nothing would ever match here.
         """
-        routes = self._owner.request.routes
+        routes = self._loop.request.routes
         if self.routing_key is None and not routes:
             return
-        machine = database_machine(await self._reads.read_barrier(self._owner.request, self._database))
+        machine = database_machine(await self._reads.read_barrier(self._loop.request, self._database))
         for route in routes:
             machine.check_route(route)
         if self.routing_key is not None:
@@ -432,8 +429,8 @@ class UpdateTargetSearch:
 
     def _check_deadline(self) -> None:
         """Raise DeadlineExceeded if the request's deadline has passed, and Cancelled if it was cancelled."""
-        self._owner.request.check_not_cancelled()
-        if self._reads.now_ns() >= self._owner.request.deadline_ns:
+        self._loop.request.check_not_cancelled()
+        if self._reads.now_ns() >= self._loop.request.deadline_ns:
             raise DeadlineExceeded("the deadline passed during the search for the documents")
 
 

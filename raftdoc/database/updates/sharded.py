@@ -54,7 +54,6 @@ class ShardedUpdates:
         self._placements = services.placements
         self._dispatcher = services.dispatcher
         self._primary = primary
-        self._wall_ms = services.node.time_ms
 
     async def change(self, request: Request, database: str, collection: str, spec: UpdateSpec) -> FilterUpdateResult:
         """Change one document in the group that has it, or many documents in all groups that may have some.
@@ -171,7 +170,6 @@ class ShardedUpdates:
         share = replace(spec, is_share=True, upsert=False, collection_id=collection_id)
         in_shards = request._replace(
             idempotency=request.idempotency if key_record is None else key_record.key_for_shares,
-            now_ms=request.now_ms or self._wall_ms(),
             routes=() if distribution.shard_key is None else (Route(collection, distribution.shard_key, {}),),
         )
 

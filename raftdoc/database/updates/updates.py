@@ -101,6 +101,7 @@ class UpdateService:
             NotFound: the database is missing, or the collection is missing and this is not an upsert.
             TooLarge: the change is atomic, and does not fit in one command.
         """
+        # A node of 0.6.0 forwards a change of one document without a time.
         request = self.with_fixed_time(request, spec)
         plan = await self.build_plan(request, database, collection, spec)
         id = None if request.shard is None else spec.single_target_id
@@ -124,9 +125,7 @@ class UpdateService:
             outcome = await self._long_changes.modify(request, database, modification)
             return await build_single_result(self._queries, outcome, plan)
         loop = UpdateLoop(self.waits, request, database, collection)
-        search = UpdateTargetSearch(
-            self._queries, self._reads, loop.reservation, database, collection, plan, routing_key
-        )
+        search = UpdateTargetSearch(self._queries, self._reads, loop, plan, routing_key)
         task = UpdateTask(loop, plan, search, self._writes)
         if not spec.multi:
             first_match = FirstMatchUpdate(task, self._long_changes, self._queries, self._contention)
@@ -163,9 +162,8 @@ class UpdateService:
 
     def with_fixed_time(self, request: Request, spec: UpdateSpec) -> Request:
         """Fix `$$NOW` if a validator must agree with the time that an update stores, or if it may search repeatedly."""
-        may_store = isinstance(spec.update, list) or (isinstance(spec.update, dict) and "$currentDate" in spec.update)
-        if may_store or spec.multi:
-            return request._replace(now_ms=request.now_ms or self._reads.wall_ms())
+        if not request.now_ms and (spec.multi or spec.may_store_time):
+            return request._replace(now_ms=self._reads.wall_ms())
         return request
 
     async def build_plan(self, request: Request, database: str, collection: str, spec: UpdateSpec) -> UpdatePlan:

@@ -16,7 +16,7 @@ from raftdoc.database.interactive.transaction import (
     STATEMENT_TIMES_MAX,
     no_such_transaction_error,
 )
-from raftdoc.database.statements.commits import TransactionCheck, TransactionWrite
+from raftdoc.database.statements.commits import KeyScope, TransactionWrite
 from raftdoc.database.waits.turns import TURN_DOCUMENTS_MAX
 from raftdoc.database.waits.writers import build_session_ticket
 from raftdoc.errors import (
@@ -127,7 +127,7 @@ class CommitCommands:
         """
         fingerprint = Fingerprint([owner.encode()], request.caller)
         own = Idempotency(f"{key}:node", fingerprint.digest(), ASSIGNMENT_RETENTION_MS, owner=request.key_owner)
-        await self._send_commit(request._replace(idempotency=own, key_scope="one_shard"), database)
+        await self._consume_key(request._replace(idempotency=own), database, "one_shard")
 
     async def commit(self, command: MongoCommand) -> Body:
         try:
@@ -258,28 +258,22 @@ class CommitCommands:
 
     async def _commit(self, request: Request, transaction: OpenTransaction, writes: Sequence[TransactionWrite]) -> None:
         request = request._replace(bound_to=transaction.record, write_times_ms=transaction.times_ms)
-        session = encode_session(transaction.key)
+        session, bytes_max = encode_session(transaction.key), self._settings.document_bytes_max
         checked = transaction.checks
         if writes or transaction.lost is not None:
             request = request._replace(hold_ticket=build_session_ticket(transaction.session, transaction.number))
         try:
-            await self._send_commit(request, transaction.database, checked, writes, session)
+            await self._database.commit_transaction(
+                request, transaction.database, checked, writes, bytes_max=bytes_max, session=session
+            )
         except TransactionConflict as conflict:
             transaction.failed_checks = [checked[position] for position, _ in conflict.failed[:TURN_DOCUMENTS_MAX]]
             raise
 
-    async def _send_commit(
-        self,
-        request: Request,
-        database: str,
-        checked: Sequence[TransactionCheck] = (),
-        writes: Sequence[TransactionWrite] = (),
-        session: bytes = b"",
-    ) -> None:
-        """Commit checks and writes. If there are none, this only consumes the request's idempotency key."""
-        await self._database.commit_transaction(
-            request, database, checked, writes, bytes_max=self._settings.document_bytes_max, session=session
-        )
+    async def _consume_key(self, request: Request, database: str, scope: KeyScope) -> None:
+        """Commit an empty transaction. Raise KeyReused if another request has used the idempotency key."""
+        bytes_max = self._settings.document_bytes_max
+        await self._database.commit_transaction(request, database, (), (), bytes_max=bytes_max, key_scope=scope)
 
     def _defer_ordered_collections(self, command: MongoCommand, transaction: OpenTransaction) -> None:
         """Have the commit create the missing collections with an insertion order, after those created explicitly."""
@@ -393,7 +387,7 @@ class CommitCommands:
         request = self._build_short_request(command, record)
         fence = _build_idempotency(key, FENCE_PAYLOAD, request)
         try:
-            await self._send_commit(request._replace(idempotency=fence, key_scope="all_groups"), record.name)
+            await self._consume_key(request._replace(idempotency=fence), record.name, "all_groups")
         except NotFound as error:
             raise OutcomeUnknown(error.detail) from None
         except KeyReused:

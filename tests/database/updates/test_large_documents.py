@@ -13,10 +13,11 @@ import pytest_asyncio
 from raftdoc.database.statements.plan import UpdateSpec
 from raftdoc.database.statements.results import FilterUpdateResult
 from raftdoc.document import pieces
-from raftdoc.errors import QueryOverBudget
+from raftdoc.errors import QueryOverBudget, Resharded
 from raftdoc.limits import FILTER_TESTS_MAX, MIB, NS_PER_S
 from raftdoc.query.filters.filter import parse_filter
 from raftdoc.query.spec_size import SHORT_QUERY_LIMITS
+from raftdoc.routing.placement import PlacementResolver
 from raftdoc.routing.requests import Request, RequestReport
 from raftdoc.routing.router import Router
 from tests.database.world import InProcessCluster
@@ -101,6 +102,27 @@ async def test_only_a_default_timeout_grows_with_the_document(
         request = request._replace(deadline_max_ns=deadline_ns + 100 * NS_PER_S * has_room)
         await change(world, request, filter={"_id": "a"}, update={"$inc": {"n": 1}})
         assert deadlines.pop() == deadline_ns + NS_PER_S * has_room
+
+
+@pytest.mark.parametrize("wanted", [{"filter": {"_id": "a"}}, {"filter": {"k": 1}}, {"filter": {}, "multi": True}])
+async def test_an_extended_timeout_also_covers_the_wait_for_a_split(
+    world: InProcessCluster, monkeypatch: pytest.MonkeyPatch, wanted: dict[str, Any]
+) -> None:
+    deadlines = []
+
+    def reject_write(*_: object, **__: object) -> None:
+        raise Resharded
+
+    async def record_deadline(_: object, database: str, known: object, deadline_ns: int) -> None:
+        deadlines.append(deadline_ns)
+        monkeypatch.undo()
+
+    monkeypatch.setattr(Router, "start_write", reject_write)
+    monkeypatch.setattr(PlacementResolver, "wait_for_split_record", record_deadline)
+    request = world.request(timeout_ms=60_000)
+    request = request._replace(deadline_max_ns=request.deadline_ns + 100 * NS_PER_S)
+    assert (await change(world, request, update={"$inc": {"n": 1}}, **wanted)).modified == 1
+    assert deadlines == [request.deadline_ns + NS_PER_S]
 
 
 def test_a_timeout_is_extended_only_for_the_largest_size_and_up_to_its_limit() -> None:

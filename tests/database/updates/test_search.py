@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from types import SimpleNamespace
 from typing import Any
 
 import orjson
@@ -10,6 +9,7 @@ import pytest
 
 from raftdoc.database.statements.plan import UpdatePlan, UpdateSpec
 from raftdoc.database.updates import search
+from raftdoc.database.updates.loop import UpdateLoop
 from raftdoc.database.updates.many_documents import CHUNK_BYTES, CHUNK_LIMITS
 from raftdoc.database.updates.search import CommandLimits, UpdateTargetSearch
 from raftdoc.document import id_key
@@ -42,7 +42,7 @@ async def load_documents(world: InProcessCluster, documents: list[dict[str, Any]
 def start_search(world: InProcessCluster, filter: Any, update: Any = SET_FLAG) -> UpdateTargetSearch:
     database, plan = world.database("n1"), UpdatePlan(UpdateSpec(filter=filter, update=update, multi=True), 0)
     return UpdateTargetSearch(
-        database._queries, database._reads, SimpleNamespace(request=world.request()), "shop", "c", plan
+        database._queries, database._reads, UpdateLoop(database.waits, world.request(), "shop", "c"), plan
     )
 
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import suppress
-from types import SimpleNamespace
 from typing import Any
 
 import orjson
@@ -15,7 +14,7 @@ import pytest_asyncio
 from raftdoc.database.statements.items import BulkItem
 from raftdoc.database.statements.plan import UpdatePlan, UpdateSpec
 from raftdoc.database.statements.results import FilterUpdateResult
-from raftdoc.database.updates.loop import LostRace
+from raftdoc.database.updates.loop import LostRace, UpdateLoop
 from raftdoc.database.updates.many_documents import CHUNK_LIMITS
 from raftdoc.database.updates.one_document import FirstMatchUpdate
 from raftdoc.database.updates.search import CommandLimits, UpdateTargetSearch
@@ -261,7 +260,7 @@ async def test_an_update_does_not_continue_in_a_new_collection_of_the_same_name(
     )
     await load_documents(world, 3)
     search = UpdateTargetSearch(
-        database._queries, database._reads, SimpleNamespace(request=world.request()), "shop", "c", plan
+        database._queries, database._reads, UpdateLoop(database.waits, world.request(), "shop", "c"), plan
     )
     found, after = await search.next_batch(None, CommandLimits(1, MIB, MIB))
     assert [each.document["_id"] for each in found] == ["0000"]
@@ -279,7 +278,7 @@ async def test_an_update_does_not_continue_in_a_new_database_of_the_same_name(wo
     )
     await load_documents(world, 3)
     search = UpdateTargetSearch(
-        database._queries, database._reads, SimpleNamespace(request=world.request()), "shop", "c", plan
+        database._queries, database._reads, UpdateLoop(database.waits, world.request(), "shop", "c"), plan
     )
     _, after = await search.next_batch(None, CommandLimits(1, MIB, MIB))
     await database.rename_database(world.request(), "shop", "archive")
