@@ -260,15 +260,6 @@ def try_parse_utc_dates_ms(values: Sequence[Any]) -> list[int] | None:
     return None if texts is None else try_parse_utc_times_ms(texts)
 
 
-def try_parse_utc_datetimes(values: list[Any]) -> list[datetime] | None:
-    """Like `try_parse_utc_dates_ms`, but return `datetime` objects."""
-    texts = _try_extract_utc_times(values)
-    try:
-        return None if texts is None else [*map(_parse_iso_datetime, texts)]
-    except ValueError:
-        return None
-
-
 def _try_extract_utc_times(values: Sequence[Any]) -> list[str] | None:
     try:
         texts = [value[DATE_TAG] for value in values]

@@ -18,7 +18,7 @@ from bson import Binary, Code, DBRef, Decimal128, Int64, MaxKey, ObjectId, Regex
 from raftdoc.document.document import ParsedDocument
 from raftdoc.errors import InvalidDocument, InvalidId, InvalidName, TooLarge
 from raftdoc.gateway.codec.documents import convert_and_validate, to_stored_document
-from raftdoc.gateway.codec.encoding import encode_documents
+from raftdoc.gateway.codec.encoding import encode_document
 from raftdoc.gateway.codec.references import decode_documents
 from raftdoc.gateway.codec.values import DEPTH_MAX, bson_to_json
 from raftdoc.gateway.protocol import compression, framing
@@ -113,7 +113,7 @@ def check_document(document: dict[str, Any]) -> None:
         return
     assert general is not None, stored
     assert stored == general[0], (stored, general)
-    (returned,) = encode_documents([stored])
+    returned = encode_document(stored)
     (sent_back,) = decode_documents(returned, framing.LOSSLESS_CODEC_OPTIONS)
     again = to_stored_document(sent_back, lambda: 1, DOCUMENT_BYTES_MAX)[1]
     assert orjson.loads(again) == orjson.loads(stored), (again, stored)

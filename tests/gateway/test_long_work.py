@@ -14,7 +14,7 @@ from pymongo.errors import OperationFailure
 
 from raftdoc.database.transactions import cross_shard
 from raftdoc.gateway.change_streams import streams as change_streams
-from raftdoc.gateway.codec import converter, documents
+from raftdoc.gateway.codec import encoding
 from raftdoc.gateway.codec.documents import INLINE_CONVERSION_BYTES_MAX
 from raftdoc.gateway.commands import bulk_writes, reads
 from raftdoc.gateway.request import command
@@ -79,7 +79,7 @@ async def test_document_is_converted_on_the_loop_only_if_small(
     orders: Any, monkeypatch: pytest.MonkeyPatch, method: str, document: Any, place: str
 ) -> None:
     await orders.insert_one(document)
-    places = track_loop_or_thread(monkeypatch, "encode_documents", documents, converter)
+    places = track_loop_or_thread(monkeypatch, "_decode_documents", encoding)
     assert await getattr(orders, method)({"_id": 1}) == document
     assert places == {place}
 

@@ -18,7 +18,7 @@ from raftdoc.document.json_writer import encode_each
 from raftdoc.document.strict_json import is_too_deep
 from raftdoc.document.types import check_tagged
 from raftdoc.errors import InvalidDocument, TooLarge
-from raftdoc.gateway.codec.encoding import DocumentArray, encode_documents
+from raftdoc.gateway.codec.encoding import DocumentArray, encode_document
 from raftdoc.gateway.codec.pieces import encode_in_pieces
 from raftdoc.gateway.codec.values import JSON_CONVERTERS_BY_TYPE, bson_to_json, json_to_bson
 from raftdoc.limits import DOCUMENT_DEPTH_MAX, KIB, MONGO_MESSAGE_BYTES_MAX
@@ -178,7 +178,7 @@ def encode_changed_document(text: bytes, *, is_held: bool) -> Any:
     if text == b"null":
         return None
     try:
-        return RawBSONDocument(encode_documents([text])[0])
+        return RawBSONDocument(encode_document(text))
     except InvalidDocument as error:
         if not is_held:
             error.detail = f"the change was made, but {error.detail}"

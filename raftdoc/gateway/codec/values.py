@@ -9,7 +9,7 @@ it, and is never converted to another type.
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
 from datetime import datetime, timedelta
 from types import MappingProxyType
@@ -84,37 +84,37 @@ _REGEX_OPTIONS: Final = ((2, "i"), (4, "l"), (8, "m"), (16, "s"), (32, "u"), (64
 """The `re` flag and the letter of each option that the codec preserves. Queries reject `l`."""
 
 
-def bson_to_json(value: Any) -> Any:
+def bson_to_json(value: Any, levels_left: int = DEPTH_MAX) -> Any:
     """Convert a BSON value to a JSON value.
 
     Raises:
         InvalidDocument: a type cannot be stored, or the nesting is too deep. The error has a pointer to the value.
         InvalidName: a field has the name of a tag, so its object would be read back as another type.
     """
-    return _bson_to_json(value, DEPTH_MAX)
-
-
-def _bson_to_json(value: Any, levels_left: int) -> Any:
-    kind = type(value)
-    if kind in _PASS_THROUGH_TYPES:
-        return value
-    if not levels_left and (kind is dict or kind is list):
+    made: Any
+    fields: Iterable[tuple[Any, Any]]
+    if type(value) is dict:
+        fields = value.items()
+    elif type(value) is list:
+        if len(value) > _SHORT_LIST_MAX and levels_left and (made := _convert_uniform_list(value)) is not None:
+            return made
+        fields = enumerate(value)
+    else:
+        return value if type(value) in _PASS_THROUGH_TYPES else JSON_CONVERTERS_BY_TYPE[type(value)](value)
+    if not levels_left:
         raise InvalidDocument(f"more than {DEPTH_MAX} levels", pointer="")
-    if kind is dict:
-        made = {}
-        for name, member in value.items():
-            if name in TAGS:
-                raise InvalidName(f"the field name {name!r} is reserved", pointer=f"/{escape_pointer_token(name)}")
-            made[name] = member if type(member) in _PASS_THROUGH_TYPES else _convert_child(name, member, levels_left)
-        return made
-    if kind is list:
-        if len(value) > _SHORT_LIST_MAX and (made_at_once := _convert_uniform_list(value)) is not None:
-            return made_at_once
-        return [
-            element if type(element) in _PASS_THROUGH_TYPES else _convert_child(position, element, levels_left)
-            for position, element in enumerate(value)
-        ]
-    return JSON_CONVERTERS_BY_TYPE[kind](value)
+    made = value.copy()
+    try:
+        for step, member in fields:
+            if step in TAGS:
+                raise InvalidName(f"the field name {step!r} is reserved", pointer="")
+            if type(member) not in _PASS_THROUGH_TYPES:
+                convert = JSON_CONVERTERS_BY_TYPE.get(type(member))
+                made[step] = bson_to_json(member, levels_left - 1) if convert is None else convert(member)
+    except (InvalidDocument, InvalidName) as error:
+        error.pointer = f"/{escape_pointer_token(str(step))}{error.pointer or ''}"
+        raise
+    return made
 
 
 def _convert_uniform_list(values: list[Any]) -> list[Any] | None:
@@ -130,15 +130,6 @@ def _convert_uniform_list(values: list[Any]) -> list[Any] | None:
         with suppress(InvalidDocument):
             return [*map(write, values)]
     return None
-
-
-def _convert_child(step: str | int, member: Any, levels_left: int) -> Any:
-    """Convert a field or an element to JSON, and prepend `step` to the pointer of any error."""
-    try:
-        return _bson_to_json(member, levels_left - 1)
-    except (InvalidDocument, InvalidName) as error:
-        error.pointer = f"/{escape_pointer_token(str(step))}{error.pointer or ''}"
-        raise
 
 
 def _date_to_json(value: DatetimeMS) -> JsonValue:
@@ -238,13 +229,22 @@ def _binary_to_bson(value: dict[str, Any]) -> bytes:
     return Binary(data, subtype)
 
 
+def encode_plain_decimal(text: str) -> bytes | None:
+    """Return the decimal128 of a short decimal without an exponent, or None for any other text.
+
+    This is several times as fast as `Decimal128(text)`. Source: IEEE 754-2008, the binary encoding of decimal128.
+    """
+    if (plain := _PLAIN_DECIMAL.fullmatch(text)) is None:
+        return None
+    sign, whole, fraction = plain.groups("")
+    bits = len(sign) << 127 | (-DECIMAL_EXPONENT_MIN - len(fraction)) << 113 | int(whole + fraction)
+    return bits.to_bytes(16, "little")
+
+
 def _decimal_to_bson(value: dict[str, Any]) -> Decimal128:
     if type(text := value[DECIMAL_TAG]) is str:
-        if plain := _PLAIN_DECIMAL.fullmatch(text):
-            # Several times as fast as the constructor. Source: IEEE 754-2008, the binary encoding of decimal128.
-            sign, whole, fraction = plain.groups("")
-            bits = len(sign) << 127 | (-DECIMAL_EXPONENT_MIN - len(fraction)) << 113 | int(whole + fraction)
-            return Decimal128.from_bid(bits.to_bytes(16, "little"))
+        if bits := encode_plain_decimal(text):
+            return Decimal128.from_bid(bits)
         with suppress(ArithmeticError, ValueError):
             return Decimal128(text)
     # `decimal_of` raises the proper error. It comes last, because its check is slower than the conversion.

@@ -22,7 +22,7 @@ from raftdoc.errors.mongo_codes import BAD_VALUE, FAILED_TO_PARSE, INVALID_NAMES
 from raftdoc.gateway.change_streams.streams import CHANGE_STREAM_STAGE, ChangeStream
 from raftdoc.gateway.codec.converter import BsonBatchConverter
 from raftdoc.gateway.codec.documents import INLINE_CONVERSION_BYTES_MAX, encode_values
-from raftdoc.gateway.codec.encoding import DocumentArray
+from raftdoc.gateway.codec.encoding import DocumentArray, encode_array
 from raftdoc.gateway.commands.batches import (
     CursorDependencies,
     FindBatchSource,
@@ -195,7 +195,7 @@ class ReadCommands:
         if found is None:
             return self._start_find(command, collection, filter_, projection, limit)
         if isinstance(found, list) and (not found or len(found[0].body) <= INLINE_CONVERSION_BYTES_MAX):
-            batch: list[Any] | DocumentArray = self._converter.convert_one(found[0].body) if found else []
+            batch: list[Any] | DocumentArray = encode_array([found[0].body]) if found else []
             return _build_single_batch_response(command.namespace(collection), batch)
         return self._finish_find_by_key(command, collection, filter_, limit, found)
 

@@ -1,0 +1,200 @@
+"""Replaces the tagged scalars in decoded JSON documents with values that `bson` encodes.
+
+Walking a document in Python costs more than decoding and encoding it. But the documents of a collection have their
+tagged scalars in the same few places. A `Layout` learns these paths, and compiles a function that visits only them.
+
+The function checks each value that it replaces, so it is correct for any document. It may miss values, but the caller
+has counted them in the JSON text, and a walk finds the rest. So what a layout has learned affects only the speed.
+"""
+
+from __future__ import annotations
+
+import re
+from binascii import unhexlify
+from collections import defaultdict
+from collections.abc import Callable, Iterator, Sequence
+from datetime import datetime
+from functools import lru_cache
+from itertools import islice, repeat
+from typing import Any, Final, TypeAlias
+
+from bson.int64 import Int64
+
+from raftdoc.document.tagged import OBJECT_ID_DIGITS, UTC_TIME_PATTERN, tag_of
+from raftdoc.gateway.codec.values import BSON_CONVERTERS_BY_TAG, encode_plain_decimal
+from raftdoc.primitives.generated import compile_function
+from raftdoc.primitives.type_tags import DATE_TAG, DECIMAL_TAG, LONG_TAG, OBJECT_ID_TAG, TAGS
+
+Path: TypeAlias = tuple[str | None, ...]
+"""The field names that lead to a tagged scalar, and then its tag. None stands for every element of an array."""
+
+LAYOUTS_MAX: Final = 1024
+KEY_NAMES: Final = 4
+"""A layout is selected by this many leading field names. Optional fields tend to come later, and so share a layout."""
+PATHS_MAX: Final = 32
+PATH_STEPS_MAX: Final = 8
+NAME_CHARS_MAX: Final = 64
+"""These limit the memory of a layout, and the time that it wastes on objects whose field names are data."""
+WALKS_BEFORE_LEARNING_MIN: Final = 32
+WALKS_BEFORE_LEARNING_MAX: Final = 4096
+"""Compiling costs about as much as the minimum of walks. The count doubles, because some paths are never learned."""
+
+
+class _ObjectIdBytes(bytes):
+    """Has the two attributes by which `bson` encodes an `ObjectId`, but runs no Python code."""
+
+    __slots__ = ()
+    _type_marker = 7
+    binary = property(bytes.__bytes__)
+
+
+class _DecimalBytes(bytes):
+    """Like `_ObjectIdBytes`, for a `Decimal128`."""
+
+    __slots__ = ()
+    _type_marker = 19
+    bid = property(bytes.__bytes__)
+
+
+_USUAL_FORMS: Final = {
+    OBJECT_ID_TAG: f"object_id(unhexlify(content)) if type(content) is str and len(content) == {OBJECT_ID_DIGITS}",
+    # `bson` treats a datetime without a time zone as UTC.
+    DATE_TAG: "parse_time(content[:-1]) if type(content) is str and is_utc_time(content)",
+    LONG_TAG: "long(content) if type(content) is str and is_long(content)",
+    DECIMAL_TAG: "decimal(bits) if type(content) is str and (bits := encode_decimal(content))",
+}
+"""For the common tags, the source that converts the `content` that drivers write. It may raise ValueError."""
+_HELPERS: Final = {
+    "object_id": _ObjectIdBytes,
+    "unhexlify": unhexlify,
+    "parse_time": datetime.fromisoformat,
+    "is_utc_time": UTC_TIME_PATTERN.fullmatch,
+    "long": Int64,
+    "is_long": re.compile(r"-?[0-9]{1,18}").fullmatch,
+    "decimal": _DecimalBytes,
+    "encode_decimal": encode_plain_decimal,
+    "converters": BSON_CONVERTERS_BY_TAG,
+}
+
+
+def _conversion_source(tag: str, value: str) -> str:
+    """Return the expression that converts the tagged scalar in a variable, whose content is in `content`."""
+    general = f"converters[{tag!r}]({value})"
+    return f"{_USUAL_FORMS[tag]} else {general}" if tag in _USUAL_FORMS else general
+
+
+_CONVERTERS: Final = {
+    tag: compile_function(["def convert(value, content):", f"    return {_conversion_source(tag, 'value')}"], _HELPERS)
+    for tag in BSON_CONVERTERS_BY_TAG
+}
+
+
+class Layout:
+    """The known paths of one kind of documents. Threads may share it: a lost update only delays the learning."""
+
+    def __init__(self) -> None:
+        self._paths: tuple[Path, ...] = ()
+        self._walk_count = 0
+        self._walk_count_max = WALKS_BEFORE_LEARNING_MIN
+        self.replace_known: Callable[[list[Any], int], int] = lambda documents, count: count
+        """Replaces the tagged scalars at the known paths, and deducts them from the count."""
+
+    def replace_others(self, documents: list[Any], count: int) -> None:
+        """Replace the tagged scalars that `replace_known` has left."""
+        self._walk_count += len(documents)
+        if self._walk_count >= self._walk_count_max:
+            self._walk_count, self._walk_count_max = 0, min(2 * self._walk_count_max, WALKS_BEFORE_LEARNING_MAX)
+            found = [path for document in documents for path in islice(_iter_paths(document, ()), 100 * PATHS_MAX)]
+            # Prefer the shallow paths, of which a collection has few.
+            paths = tuple(sorted(dict.fromkeys([*self._paths, *found]), key=len)[:PATHS_MAX])
+            if paths != self._paths:
+                self._paths, self.replace_known = paths, _compile_paths(paths)
+                count = self.replace_known(documents, count)
+        if count:
+            _replace_by_walking(documents, count)
+
+
+@lru_cache(maxsize=LAYOUTS_MAX)
+def _layout_of(key: int) -> Layout:
+    return Layout()
+
+
+def replace_tagged(documents: list[Any], count: int) -> None:
+    """Replace the tagged scalars in documents. `count` is how many of their objects have a first name with `$`.
+
+    Raises:
+        InvalidDocument, ValueError: a tagged scalar is not valid.
+    """
+    layout = _layout_of(hash((*documents[0],)[:KEY_NAMES]))
+    if count := layout.replace_known(documents, count):
+        layout.replace_others(documents, count)
+
+
+def _replace_by_walking(documents: list[Any], count: int) -> None:
+    """Walk breadth first, because most tagged scalars are near the top, and stop after the last one."""
+    holders = documents.copy()
+    for holder in holders:
+        for step, member in holder.items() if type(holder) is dict else enumerate(holder):
+            if type(member) is list:
+                holders.append(member)
+            elif type(member) is dict:
+                if len(member) != 1 or _CONVERTERS.keys().isdisjoint(member):
+                    holders.append(member)
+                    continue
+                ((tag, content),) = member.items()
+                holder[step] = _CONVERTERS[tag](member, content)
+                # A date can contain a tagged long.
+                count -= 1 + (type(content) is dict and tag == DATE_TAG)
+                if not count:
+                    return
+
+
+def _iter_paths(holder: dict[str, Any] | list[Any], path: Path) -> Iterator[Path]:
+    for step, member in holder.items() if isinstance(holder, dict) else zip(repeat(None), holder):
+        # Safety: in another document, a path through the name of a tag could lead into a tagged scalar.
+        if not isinstance(member, dict | list) or step in TAGS or len(step or "") > NAME_CHARS_MAX:
+            continue
+        if isinstance(member, dict) and (tag := tag_of(member)) is not None:
+            yield (*path, step, tag)
+        elif len(path) + 1 < PATH_STEPS_MAX:
+            yield from _iter_paths(member, (*path, step))
+
+
+def _compile_paths(paths: Sequence[Path]) -> Callable[[list[Any], int], int]:
+    names: dict[str, str] = {}
+    body = _indent(_indent(_visit_source(paths, 0, names)))
+    lines = ["def replace_known(documents, count):", "    for value0 in documents:", *body, "    return count"]
+    return compile_function(lines, _HELPERS | names)
+
+
+def _visit_source(paths: Sequence[Path], depth: int, names: dict[str, str]) -> list[str]:
+    """Return the statements that follow paths from the container `value{depth}`. `names` collects the field names."""
+    by_step = defaultdict[str | None, list[Path]](list)
+    for path in paths:
+        by_step[path[0]].append(path[1:])
+    holder, value, lines = f"value{depth}", f"value{depth + 1}", []
+    for name, rests in by_step.items():
+        step = f"position{depth}" if name is None else f"name{len(names)}"
+        if name is not None:
+            names[step] = name
+        branches = []
+        for tag in [str(rest[0]) for rest in rests if len(rest) == 1]:
+            branches += [
+                f"elif type({value}) is dict and {tag!r} in {value} and len({value}) == 1:",
+                f"    content = {value}[{tag!r}]",
+                f"    {holder}[{step}] = {_conversion_source(tag, value)}",
+                "    count -= 1 if type(content) is str else 2" if tag == DATE_TAG else "    count -= 1",
+            ]
+        for kind in ("dict", "list"):
+            if inner := [rest for rest in rests if len(rest) > 1 and (rest[0] is None) == (kind == "list")]:
+                branches += [f"elif type({value}) is {kind}:", *_indent(_visit_source(inner, depth + 1, names))]
+        branches[0] = branches[0].removeprefix("el")
+        if name is None:
+            lines += [f"for {step}, {value} in enumerate({holder}):", *_indent(branches)]
+        else:
+            lines += [f"{value} = {holder}.get({step})", *branches]
+    return lines
+
+
+def _indent(lines: list[str]) -> list[str]:
+    return [f"    {line}" for line in lines]
