@@ -119,7 +119,7 @@ def ascending_keys(values: Sequence[Any]) -> list[bytes]:
     if kinds == {str}:
         keys = _try_encode_strings(values)
     elif kinds == {dict}:
-        keys = _try_encode_object_ids(values) or _encode_date_keys(try_parse_utc_dates_ms(values))
+        keys = try_encode_object_ids(values) or _encode_date_keys(try_parse_utc_dates_ms(values))
     elif kinds and kinds <= {int, float} and min(values) >= 0 and max(values) <= _DOUBLE_EXACT_MAX:
         keys = [*map(_NUMBER_KEY.pack, repeat(KEY_NUMBER), map(copysign, values, repeat(-1.0)), repeat(0x00))]
     return keys or [*map(ascending_key, values)]
@@ -132,7 +132,8 @@ def _try_encode_strings(values: Sequence[str]) -> list[bytes] | None:
     return (b"\x30%b\x00" % "\x00\x01\x30".join(values).encode()).split(b"\x01")
 
 
-def _try_encode_object_ids(values: Sequence[Any]) -> list[bytes] | None:
+def try_encode_object_ids(values: Sequence[Any]) -> list[bytes] | None:
+    """Return the ascending keys of values, or None unless all of them are valid ObjectIds."""
     try:
         texts = [*map(itemgetter(OBJECT_ID_TAG), values)]
         return None if sum(map(len, values)) > len(values) else try_encode_object_id_keys(texts)

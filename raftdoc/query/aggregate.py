@@ -143,6 +143,10 @@ class Pipeline:
         """Return the first stage and the others."""
         return Pipeline(self.stages[:1]), Pipeline(self.stages[1:])
 
+    def with_stages(self, stages: Iterable[Stage]) -> Pipeline:
+        """Return a pipeline of other stages, for the stages that contain one and cannot import this module."""
+        return Pipeline(tuple(stages))
+
     def run(self, documents: Iterable[Document | None], context: EvaluationContext) -> DocumentStream:
         """Return the output of the last stage. A None item is a pause; pauses in the input are passed through.
 

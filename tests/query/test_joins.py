@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from itertools import product
+from random import Random
 from typing import Any
 
 import orjson
@@ -183,6 +185,38 @@ def test_join_returns_the_same_result_with_and_without_indexes(
             patch.setattr(DatabaseReader, "get_finder", lambda *_: None)
             assert by_indexes == run_pipeline(plain, pipeline)[0], pipeline
             patch.undo()
+
+
+ID = {"$oid": "ab" * 12}
+JOINED_VALUES = [1, 1.0, 2, True, None, "a", ID, {"$oid": "AB" * 12}, {"$oid": "cd" * 12}, [1], [ID, 2], [], {"x": 1}]
+
+
+def test_join_in_batches_returns_the_same_as_a_filter_for_each_document() -> None:
+    random = Random(1)
+
+    def draw_documents() -> list[Body]:
+        # With few kinds of values, some batches have only scalars, or only ObjectIds.
+        members = [{"k": value} for value in random.sample(JOINED_VALUES, random.randint(1, 4))]
+        members += [{}] * (random.random() < 0.3)
+        return [{"_id": n, "n": n % 3, **random.choice(members), "o": random.choice(members)} for n in range(7)]
+
+    for _ in range(scale_example_count(25)):
+        database, path = InProcessDatabase(), random.choice(["k", "o.k"])
+        database.add_index("others", {"fields": random.choice([{path: 1}, {path: -1, "n": 1}, {"n": 1, path: 1}])})
+        database.insert("others", draw_documents())
+        database.insert("c", draw_documents())
+        equality = {"$eq": ["$" + path, "$$k"]}
+        for other, later in product(
+            ([], [{"$eq": ["$n", 1]}], [{"$gte": ["$n", "$$n"]}], [{"$ne": ["$_id", 3]}]),
+            ([], [{"$skip": 1}, {"$limit": 2}], [{"$sort": {"n": -1}}, {"$limit": 1}, {"$project": {"n": 1}}]),
+        ):
+            results = []
+            # Neither the join nor the planner looks into a `$not`.
+            for condition in (equality, {"$not": {"$not": equality}}):
+                stages = [{"$match": {"$expr": {"$and": [condition, *other]}}}, *later]
+                lookup = {"from": "others", "let": {"k": "$" + path, "n": "$n"}, "pipeline": stages, "as": "j"}
+                results.append(run_pipeline(database, [{"$lookup": lookup}])[0])
+            assert results[0] == results[1], (path, other, later)
 
 
 @pytest.mark.parametrize("index", [{"fields": {"tenant": 1, "k": 1}}, {"fields": {"k": 1}, "partial": {"tenant": 0}}])

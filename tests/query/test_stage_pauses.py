@@ -54,8 +54,8 @@ def test_lookup_searches_for_duplicate_local_values_only_once() -> None:
 def test_lookup_pauses_both_while_probing_values_and_while_collecting_matches(local: Any) -> None:
     lookup = {"$lookup": {"localField": "a", "foreignField": "k", "as": "j", "pipeline": [KEYS]}}
     steps = calls_per_step([{"$set": {"a": {"$literal": local}}}, lookup], [{}])
-    # Skip the first step, which evaluates the foreign documents.
-    assert max(steps[1:]) < 3000
+    # The longest step evaluates the foreign documents.
+    assert sorted(steps)[-2] < 3000
 
 
 def test_lookup_finds_each_document_once_and_in_order_whatever_the_order_of_values() -> None:

@@ -292,7 +292,7 @@ def _equality_filters(equality: JoinEquality | None) -> list[JsonValue]:
     path, values, _ = equality
     # A computed value may look like a regex, which has a different meaning in a filter.
     is_plain = not any(isinstance(value, dict) and PATTERN_TAG in value for value in values)
-    return [{".".join(path): {"$in": values}} if is_plain else None]
+    return [{".".join(path): {"$in": [*values]}} if is_plain else None]
 
 
 def _select_sendable(specs: list[JsonValue]) -> list[JsonValue]:

@@ -12,7 +12,7 @@ builder in the module for its kind, and add it to that module's table.
     fields         `$set`, `$unset`, `$replaceRoot`, `$replaceWith`
     group          `$group`, `$sortByCount`, `$bucket`; with `accumulators` and `group_table`
     bucket_auto    `$bucketAuto`, with `granularity`
-    joins          `$lookup` and `$unionWith`, with `join_source` and `join_table`
+    joins          `$lookup` and `$unionWith`, with `join_source`, `join_table` and `correlation`
     graph_lookup   `$graphLookup`
     join_notes     records what the joins read, for transactions; `bound_filters` substitutes their variables
     windows        `$setWindowFields` and `$fill`; `members` validates their specifications, and that of `$densify`

@@ -29,6 +29,10 @@ def substitute_variables(spec: Any, context: EvaluationContext) -> Any:
     if isinstance(spec, dict) and "$literal" not in spec and _BINDING_OPERATORS.isdisjoint(spec):
         return {name: substitute_variables(member, context) for name, member in spec.items()}
     if isinstance(spec, str) and spec.startswith("$$") and spec[2:].partition(".")[0] in context.variables:
-        value = evaluate(parse_expression(spec, "", variables=context.variables), {}, context)
+        value = (
+            evaluate(parse_expression(spec, "", variables=context.variables), {}, context)
+            if "." in spec
+            else context.variables[spec[2:]]
+        )
         return "$$REMOVE" if value is MISSING else {"$literal": value}
     return spec

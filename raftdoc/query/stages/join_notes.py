@@ -53,7 +53,7 @@ def record_join_read(
         implied_equalities({"$and": substitute_variables(filters.expressions, context)}) if filters.expressions else {}
     )
     if equality is not None:
-        required[".".join(equality.path)] = equality.values
+        required[".".join(equality.path)] = [*equality.values]
     reads.add(collection, filters.constant, required)
 
 

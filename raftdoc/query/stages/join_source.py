@@ -12,26 +12,24 @@ A pipeline that depends on neither the document nor random numbers runs only onc
 
 from __future__ import annotations
 
-from collections import deque
-from collections.abc import Generator, Iterable, Iterator
-from contextlib import suppress
-from itertools import islice
-from typing import Final, NamedTuple
+from bisect import bisect_left
+from collections.abc import Generator, Hashable, Iterable, Iterator, Mapping, Sequence
+from itertools import accumulate, chain, repeat
+from typing import Final, NamedTuple, TypeAlias
 
 from raftdoc.document.path import MISSING, Path, elements_at
 from raftdoc.errors import InvalidQuery
 from raftdoc.limits import MIB
 from raftdoc.query.context import EvaluationContext
-from raftdoc.query.expressions.expression import Expression, evaluate, parse_expression
-from raftdoc.query.expressions.fields_read import find_fields_read, is_field_path
-from raftdoc.query.expressions.scope import SpecParseState, Value
-from raftdoc.query.filters.ast import And, ExprMatch, In
+from raftdoc.query.expressions.expression import Expression, evaluate
+from raftdoc.query.expressions.scope import Value
+from raftdoc.query.filters.ast import And, In
 from raftdoc.query.filters.equalities import is_scalar
-from raftdoc.query.filters.fields import iter_conjuncts
 from raftdoc.query.filters.filter import MATCH_ALL
+from raftdoc.query.stages.correlation import JoinCorrelation
 from raftdoc.query.stages.join_notes import record_collection_access, record_join_read
-from raftdoc.query.stages.join_table import JoinHashTable, filter_by_values, sort_by_id
-from raftdoc.query.stages.plain import Project
+from raftdoc.query.stages.join_table import JoinHashTable, compute_keys, filter_by_values, read_column, sort_by_id
+from raftdoc.query.stages.plain import Match
 from raftdoc.query.stages.stage import (
     DOCUMENTS_PER_PAUSE,
     Document,
@@ -44,7 +42,6 @@ from raftdoc.query.stages.stage import (
 )
 from raftdoc.query.values.collation import Collation
 from raftdoc.query.values.extent import estimate_json_bytes
-from raftdoc.query.values.order import identity_key
 
 FIRST_BATCH_SIZE: Final = 128
 """The size of the first batch, if an index finds the matches. Each later batch is four times as large."""
@@ -53,17 +50,13 @@ TABLE_BYTES_MAX: Final = 32 * MIB
 """The most bytes of JSON for the matches of a batch, or for a whole collection."""
 EVENT_LOOP_VALUES_MAX: Final = 256
 """Planning a lookup of more values takes too long for the event loop."""
-
-
-class JoinCorrelation(NamedTuple):
-    """An equality in a join's pipeline: between the value at a path and an expression over the join's variables."""
-
-    path: Path
-    value: Expression
-    is_list: bool
-    """Whether the value is an array, any element of which may match (`$in`)."""
-    is_alone: bool
-    """Whether the pipeline has no other condition, and only projects. Then it needs every match of the equality."""
+JOINED_PER_PAUSE: Final = 16
+"""The number of input documents between two pauses. Each may have DOCUMENTS_PER_PAUSE matches from a table."""
+RUN_COST_DOCUMENTS: Final = 4
+"""For pausing, a document that is joined without a table counts as this many."""
+VALUES_PER_PAUSE: Final = 256
+_NO_FILTER: Final[list[Value]] = []
+"""Stands for the values of a document whose correlated value cannot be expressed as a filter."""
 
 
 class JoinSpec(NamedTuple):
@@ -83,47 +76,17 @@ class JoinSpec(NamedTuple):
     """Whether the pipeline uses random numbers."""
     correlation: JoinCorrelation | None
     collation: Collation | None
+    needs_few_matches: bool
+    """Whether the pipeline has a limit or a second condition, with which an index may skip some matches."""
+    is_search: bool
+    """Whether the pipeline begins with `$text` or `$geoNear`. Only a plan can evaluate them, so no table helps."""
 
 
-class JoinedDocument(NamedTuple):
-    document: Document
-    others: Iterable[Document | None]
-    """The joined documents. They must be consumed before the next `JoinedDocument` is requested."""
-    are_measured: bool = False
-    """Whether they come from a hash table, which has already accounted for their size."""
+JoinedDocuments: TypeAlias = tuple[Iterable[tuple[Document, Iterable[Document | None]]], bool]
+"""A few documents, each with its joined documents, and whether a hash table has already accounted for their size.
 
-
-class _JoinInput(NamedTuple):
-    document: Document
-    context: EvaluationContext
-    """The context with the `let` variables for this document."""
-    values: list[Value] | None
-    """The values to look up, or None if the correlated value cannot be expressed as a filter."""
-
-
-def find_correlation(
-    pipeline: RunnablePipeline, variables: frozenset[str], collation: Collation | None
-) -> JoinCorrelation | None:
-    """Return the first equality with a variable in the first `$match` of a pipeline."""
-    nodes = () if pipeline.filter is None else iter_conjuncts(pipeline.filter.root)
-    specs: list[Value] = [node.spec for node in nodes if isinstance(node, ExprMatch)]
-    is_alone = len(nodes) == 1 and all(isinstance(stage, Project) for stage in pipeline.stages[1:])
-    for spec in specs:
-        pairs = []
-        match spec:
-            case {"$and": [*operands]}:
-                specs += operands
-                is_alone &= len(operands) == 1
-            case {"$eq": [left, right]}:
-                pairs = [(left, right), (right, left)]
-            case {"$in": [left, right]}:
-                pairs = [(left, right)]
-        for field, operand in pairs:
-            if is_field_path(field) and find_fields_read(operand) == set():
-                value = parse_expression(operand, "", variables=variables, reading=SpecParseState(collation))
-                if not value.is_constant:
-                    return JoinCorrelation(tuple(field[1:].split(".")), value, "$in" in spec, is_alone)
-    return None
+The joined documents must be consumed before the next document is requested, because that changes the variables.
+"""
 
 
 def scan_collection(context: EvaluationContext, collection: str | None) -> DocumentStream:
@@ -157,42 +120,58 @@ def get_finder(collection: str | None, context: EvaluationContext) -> JoinFinder
     return finder
 
 
+def join_documents(
+    join: JoinSpec, documents: Iterable[Document | None], context: EvaluationContext
+) -> Iterator[JoinedDocuments | None]:
+    """Yield the documents with their joined documents, and None as pauses."""
+    # `$documents` may produce different documents each time, so they cannot be cached in a table.
+    is_made = join.own is not None and join.own.has_source_stage and not join.own.has_constant_source
+    if join.fields is not None and not (is_made and (join.let or join.draws)):
+        return _EqualityJoin(join, join.fields[1], context).join_documents(iter(documents))
+    if join.correlation is not None:
+        return _EqualityJoin(join, join.correlation.path, context).join_documents(iter(documents))
+    run = _PipelineJoin(join, context).run_for_document
+    return (None if document is None else ([(document, run(document))], False) for document in documents)
+
+
 def _local_values(document: Document, path: Path) -> list[Value]:
     """Return the values to look up: the elements of arrays, or null if there is no value in the whole document."""
-    if len(path) == 1 and type(value := document.get(path[0])) is not list:
-        return [value]
     return elements_at(document, path) or [None]
 
 
-class JoinSource:
-    """One run of a `$lookup`."""
+def _evaluate_let(join: JoinSpec, document: Document, context: EvaluationContext) -> dict[str, Value]:
+    variables = {**context.variables}
+    for name, expression in join.let:
+        variables[name] = evaluate(expression, document, context)
+    return variables
+
+
+def _bind_filters(pipeline: RunnablePipeline | None, context: EvaluationContext) -> RunnablePipeline | None:
+    """Return a pipeline for many runs in one context, or None if it has no stages."""
+    if pipeline is None or not pipeline.stages:
+        return None
+    return pipeline.with_stages(
+        Match(each.filter, each.spec, each.pointer, each.fields, each.filter.bind(context))
+        if type(each) is Match
+        else each
+        for each in pipeline.stages
+    )
+
+
+class _PipelineJoin:
+    """One run of a join without an equality that a hash table could serve."""
 
     def __init__(self, join: JoinSpec, context: EvaluationContext) -> None:
         self._join = join
         self._context = context
         self._fixed: list[Document] | None = None
 
-    def join_documents(self, documents: Iterable[Document | None]) -> Iterator[JoinedDocument | None]:
-        """Yield each document with its joined documents, and None as pauses."""
-        join = self._join
-        # `$documents` may produce different documents each time, so they cannot be cached in a table.
-        is_made = join.own is not None and join.own.has_source_stage and not join.own.has_constant_source
-        varies = is_made and (bool(join.let) or join.draws)
-        if join.fields is not None and not varies:
-            return _EqualityJoin(join, join.fields[1], self._context).join_documents(documents)
-        if join.correlation is not None:
-            return _EqualityJoin(join, join.correlation.path, self._context).join_documents(documents)
-        return (
-            None if document is None else JoinedDocument(document, self._run_for_document(document))
-            for document in documents
-        )
-
-    def _run_for_document(self, document: Document) -> DocumentStream:
+    def run_for_document(self, document: Document) -> DocumentStream:
         join = self._join
         assert join.pipeline is not None, join.pointer
         if join.fields is None and not join.let and not join.draws:
             return self._run_once_cached(join.pipeline)
-        context = _with_variables(join, document, self._context)
+        context = self._context.with_variables(_evaluate_let(join, document, self._context))
         if join.fields is None or join.own is None:
             return run_on_collection(join.collection, join.pipeline, context)
         local, foreign = join.fields
@@ -213,12 +192,6 @@ class JoinSource:
         yield from with_periodic_pauses(self._fixed, self._context)
 
 
-def _with_variables(join: JoinSpec, document: Document, context: EvaluationContext) -> EvaluationContext:
-    if join.pipeline is None:
-        return context
-    return context.with_variables({name: evaluate(expression, document, context) for name, expression in join.let})
-
-
 class _EqualityJoin:
     """One run of a join by the values at a path of the other collection."""
 
@@ -226,59 +199,62 @@ class _EqualityJoin:
         self._join = join
         self._path = path
         self._context = context
+        self._inner = context if join.pipeline is None else context.with_variables({})
+        """The context of all runs of the pipeline. Its variables are replaced for each document."""
+        self._bound: dict[bool, RunnablePipeline | None] = {}
+        """The pipeline for the matches from a table, by whether they are known to satisfy the correlation."""
         self._finder: JoinFinder | None = None
         self._whole: JoinHashTable | None = None
         self._may_read_whole = True
-        self._batch: deque[_JoinInput] = deque()
         self._size = self._size_max = 0
         """The size of the next batch, and the maximum batch size."""
         self._matches_max: int | None = None
         """If documents have more matches than this, it is cheaper to run the pipeline separately for each."""
         self._sorts_by_id = False
         """Whether the matches from a table are sorted, to be in the order in which a separate lookup finds them."""
+        self._unpaused_count = 0
+        # The batch, as parallel lists. Documents leave it at the front, so that they are freed in steps.
+        self._documents: list[Document] = []
+        self._variables: list[Mapping[str, Value]] = []
+        self._values: list[Sequence[Value]] = []
+        self._keys: list[Sequence[Hashable]] = []
 
-    def join_documents(self, documents: Iterable[Document | None]) -> Iterator[JoinedDocument | None]:
-        inputs = (None if document is None else self._build_input(document) for document in documents)
-        value_count = byte_count = 0
-        while True:
+    def join_documents(self, documents: DocumentStream) -> Iterator[JoinedDocuments | None]:
+        has_more = True
+        while has_more:
             try:
-                each = next(inputs)
-            except StopIteration:
-                break
+                has_more = yield from self._read_batch(documents)
             except InvalidQuery:
                 # Flush first: a `$limit` may end the pipeline before the failing document is needed.
                 yield from self._flush_batch()
                 raise
-            if each is None:
-                yield None
+            yield from self._flush_batch()
+
+    def _read_batch(self, documents: DocumentStream) -> Generator[None, None, bool]:
+        """Read the next batch. Return False at the end of the input."""
+        join, batch, byte_count = self._join, self._documents, 0
+        for document in documents:
+            if document is None:
+                yield
                 continue
-            if self._context.budget.joined_reads is not None:
-                self._record_join_read(each)
             if not self._size:
                 self._initialize()
             elif self._matches_max == 0:
                 # The runs so far may have shown that no index serves them, so choose the strategy again.
                 self._choose_strategy()
-            self._batch.append(each)
-            if self._whole is None and self._finder is not None and len(self._batch) < self._size:
-                value_count, byte_count = (
-                    value_count + len(each.values or ()),
-                    byte_count + estimate_json_bytes(each.document),
-                )
-                if value_count < self._finder.values_max and byte_count < BATCH_BYTES_MAX:
-                    continue
-            yield from self._flush_batch()
-            value_count = byte_count = 0
-        yield from self._flush_batch()
-
-    def _record_join_read(self, each: _JoinInput) -> None:
-        join = self._join
-        equality = None if each.values is None else JoinEquality(self._path, each.values, join.collation)
-        record_join_read(join.collection, () if join.pipeline is None else join.pipeline.stages, each.context, equality)
+            if join.let:
+                self._variables.append(_evaluate_let(join, document, self._context))
+            batch.append(document)
+            if len(batch) >= self._size or (byte_count := byte_count + estimate_json_bytes(document)) > BATCH_BYTES_MAX:
+                return True
+        return False
 
     def _initialize(self) -> None:
         """Choose the join strategy. The other collection is not accessed before the first document."""
         join = self._join
+        if self._context.budget.joined_reads is not None:
+            # Without this, the access would count as a read of the whole collection. Each batch adds its values.
+            record_join_read(join.collection, (), self._context, JoinEquality(self._path, (), join.collation))
         self._finder = None if join.own is not None else get_finder(join.collection, self._context)
         if self._finder is not None:
             conditions = [] if join.fields is None else [In(self._path, (None,))]
@@ -289,116 +265,182 @@ class _EqualityJoin:
     def _choose_strategy(self) -> None:
         join, finder = self._join, self._finder
         cost = None if finder is None else finder.lookup_cost(self._path)
-        is_narrowed = join.correlation is not None and not join.correlation.is_alone
-        if join.pipeline is not None and (is_narrowed or join.pipeline.needed_row_count is not None):
-            self._matches_max = cost
-        if (
-            join.pipeline is not None
-            and (first := join.pipeline.filter) is not None
-            and (first.text or first.near_node)
-        ):
-            # Only a plan can evaluate `$text` and `$geoNear`, so no table helps.
-            self._matches_max = 0
-        self._size_max = 1 if finder is None or self._matches_max == 0 else finder.values_max
+        self._matches_max = 0 if join.is_search else cost if join.needs_few_matches else None
+        self._size_max = 1 if self._matches_max == 0 else DOCUMENTS_PER_PAUSE if finder is None else finder.values_max
         self._size = self._size_max if cost is None else min(FIRST_BATCH_SIZE, self._size_max)
 
-    def _build_input(self, document: Document) -> _JoinInput:
-        join = self._join
-        context = _with_variables(join, document, self._context)
-        if join.fields is not None:
-            return _JoinInput(document, context, _local_values(document, join.fields[0]))
-        assert join.correlation is not None, join.pointer
-        # Ignore errors here: the pipeline raises the same error if the other collection has any document.
-        with suppress(InvalidQuery):
-            value = evaluate(join.correlation.value, {}, context)
-            values = value if join.correlation.is_list else [None if value is MISSING else value]
-            if isinstance(values, list) and all(map(is_scalar, values)):
-                return _JoinInput(document, context, values)
-        return _JoinInput(document, context, None)
-
-    def _flush_batch(self) -> Iterator[JoinedDocument | None]:
+    def _flush_batch(self) -> Iterator[JoinedDocuments | None]:
         """Yield the documents of the batch with their joined documents."""
-        batch = self._batch
-        while batch:
-            table = yield from self._get_full_table()
-            count = len(batch) if table is not None else min(len(batch), self._size)
-            if table is None and count > 1 and (table := (yield from self._build_batch_table(count))) is None:
+        documents = self._documents
+        while (start := len(self._values)) < len(documents):
+            if start:
+                yield None
+            if not self._try_add_column():
+                yield from self._add_values_of_each(min(len(documents), start + VALUES_PER_PAUSE))
+            if self._context.budget.joined_reads is not None:
+                yield from self._record_join_reads(start)
+        while documents:
+            if self._whole is None and self._pays_to_read_whole:
+                yield from self._read_whole_table()
+            table = self._whole
+            count = len(documents) if table is not None else 1 if self._size == 1 else self._count_lookup_documents()
+            if table is None and count > 1 and (table := (yield from self._look_up(count))) is None:
                 continue
-            for position in range(1, count + 1):
-                each = batch.popleft()
-                is_measured = table is not None and self._join.pipeline is None
-                yield JoinedDocument(each.document, self._find_matches(each, table), is_measured)
-                if count > 1 and (
-                    self._context.budget.start_next_document() or not position % (DOCUMENTS_PER_PAUSE // 4)
-                ):
+            while count:
+                if self._unpaused_count >= JOINED_PER_PAUSE:
+                    self._unpaused_count = 0
                     yield None
+                taken = min(count, JOINED_PER_PAUSE)
+                yield self._join_first(taken, table)
+                del documents[:taken], self._variables[:taken], self._values[:taken], self._keys[:taken]
+                count -= taken
+                self._unpaused_count += RUN_COST_DOCUMENTS if table is None else taken
             if table is not None and table is not self._whole:
                 yield from table.clear()
             self._size = min(4 * self._size, self._size_max)
 
+    def _try_add_column(self) -> bool:
+        """Fast path: add the values of the next documents of the batch, if each has one."""
+        join, start = self._join, len(self._values)
+        documents = self._documents[start : start + VALUES_PER_PAUSE]
+        if join.fields is None or (column := read_column(documents, join.fields[0])) is None:
+            return False
+        self._values += zip(column)
+        self._keys += zip(compute_keys(column, join.collation))
+        return True
+
+    def _add_values_of_each(self, stop: int) -> Iterator[None]:
+        join, value_count = self._join, 0
+        for position in range(len(self._values), stop):
+            if join.fields is not None:
+                values = _local_values(self._documents[position], join.fields[0])
+            else:
+                values = self._evaluate_correlation(position)
+            keys: list[Hashable] = []
+            for start in range(0, len(values), VALUES_PER_PAUSE):
+                keys += compute_keys(part := values[start : start + VALUES_PER_PAUSE], join.collation)
+                if (value_count := value_count + len(part)) >= VALUES_PER_PAUSE:
+                    value_count = 0
+                    yield
+            self._values.append(values)
+            self._keys.append(keys)
+            if self._context.budget.start_next_document():
+                yield
+
+    def _evaluate_correlation(self, position: int) -> list[Value]:
+        correlation = self._join.correlation
+        assert correlation is not None, self._join.pointer
+        self._inner.variables = self._variables[position]
+        try:
+            value = evaluate(correlation.value, {}, self._inner)
+        except InvalidQuery:
+            # The pipeline raises the same error if the other collection has any document.
+            values = None
+        else:
+            values = value if correlation.is_list else [None if value is MISSING else value]
+        return values if type(values) is list and all(map(is_scalar, values)) else _NO_FILTER
+
+    def _record_join_reads(self, start: int) -> Iterator[None]:
+        """Record the reads for the documents from `start` on whose values are known."""
+        join, listed = self._join, self._values[start:]
+        pipeline = join.pipeline
+        if join.correlation is not None and not any(values is _NO_FILTER for values in listed):
+            pipeline = join.correlation.rest
+        stages = () if pipeline is None else pipeline.stages
+        may_vary = join.let and any(type(stage) is Match and stage.filter.uses_expressions for stage in stages)
+        if not may_vary and sum(map(len, listed)) <= VALUES_PER_PAUSE:
+            listed = [[*chain.from_iterable(listed)]]
+        for position, values in enumerate(listed, start):
+            if may_vary:
+                self._inner.variables = self._variables[position]
+            equality = None if values is _NO_FILTER else JoinEquality(self._path, values, join.collation)
+            record_join_read(join.collection, stages, self._inner, equality)
+            if len(values) > JOINED_PER_PAUSE or not (position + 1) % JOINED_PER_PAUSE:
+                yield
+
     def _new_table(self) -> JoinHashTable:
         return JoinHashTable(self._path, self._join.pointer, self._context, self._join.collation)
 
-    def _build_equality(self, values: list[Value]) -> JoinEquality:
-        return JoinEquality(self._path, values, self._join.collation)
+    @property
+    def _pays_to_read_whole(self) -> bool:
+        finder = self._finder
+        return self._may_read_whole and (finder is None or (self._matches_max is None and finder.prefers_full_scan))
 
-    def _get_full_table(self) -> Generator[None, None, JoinHashTable | None]:
-        """Return the hash table of the whole collection, building it if that has become worthwhile, or else None."""
-        join, finder = self._join, self._finder
-        pays = finder is None or (self._matches_max is None and finder.prefers_full_scan)
-        if self._may_read_whole and pays:
-            self._may_read_whole = False
-            table, meter = self._new_table(), StageMemoryMeter(join.pointer, self._context)
-            if finder is not None:
-                meter.set_soft_limit(TABLE_BYTES_MAX)
-            documents = (
-                scan_collection(self._context, join.collection) if join.own is None else join.own.run((), self._context)
-            )
-            self._whole = table if (yield from table.fill(documents, meter)) else None
-        return self._whole
+    def _read_whole_table(self) -> Iterator[None]:
+        """Build the hash table of the whole collection, if it fits."""
+        join, context, self._may_read_whole = self._join, self._context, False
+        table, meter = self._new_table(), StageMemoryMeter(join.pointer, context)
+        if self._finder is not None:
+            meter.set_soft_limit(TABLE_BYTES_MAX)
+        documents = scan_collection(context, join.collection) if join.own is None else join.own.run((), context)
+        if (yield from table.fill(documents, meter)):
+            # A larger batch would save nothing any more, and might read input that a `$limit` does not need.
+            self._whole, self._size_max = table, DOCUMENTS_PER_PAUSE
 
-    def _build_batch_table(self, count: int) -> Generator[None, None, JoinHashTable | None]:
+    def _count_lookup_documents(self) -> int:
+        """Return the number of first documents of the batch whose values are looked up together."""
+        assert self._finder is not None, self._join.pointer
+        totals = [*accumulate(map(len, self._values[: self._size]))]
+        return min(len(totals), bisect_left(totals, self._finder.values_max) + 1)
+
+    def _look_up(self, count: int) -> Generator[None, None, JoinHashTable | None]:
         """Return a hash table of the matches for the first `count` documents of the batch. If there are too many,
         shrink the batch size and return None.
         """
-        assert self._finder is not None
-        if count > EVENT_LOOP_VALUES_MAX or any(len(each.values or ()) > 1 for each in islice(self._batch, count)):
+        join, listed = self._join, self._values[:count]
+        assert self._finder is not None, join.pointer
+        if sum(map(len, listed)) > EVENT_LOOP_VALUES_MAX:
             self._context.budget.on_loop = False
             yield
-        values = {identity_key(value): value for each in islice(self._batch, count) for value in each.values or ()}
+        values = dict(zip(chain.from_iterable(self._keys[:count]), chain.from_iterable(listed), strict=True))
+        equality = JoinEquality(self._path, [*values.values()], join.collation)
         count_max = None if self._matches_max is None else self._matches_max * count
         # An `$in` expression is not a condition on `_id`, so looking up its values must not change the order.
-        is_natural = self._path == ("_id",) and self._join.correlation is not None and self._join.correlation.is_list
-        found = self._finder.find_equal(
-            self._build_equality([*values.values()]), self._context, self._join.pipeline, count_max, is_natural
-        )
-        table, meter = self._new_table(), StageMemoryMeter(self._join.pointer)
+        is_natural = self._path == ("_id",) and join.correlation is not None and join.correlation.is_list
+        found = self._finder.find_equal(equality, self._context, join.pipeline, count_max, is_natural)
+        table, meter = self._new_table(), StageMemoryMeter(join.pointer)
         meter.set_soft_limit(TABLE_BYTES_MAX)
         if (yield from table.fill(found, meter, count_max)):
             return table
         self._size = self._size_max = count // 2 if meter.is_full else 1
         return None
 
-    def _find_matches(self, each: _JoinInput, table: JoinHashTable | None) -> Iterable[Document | None]:
-        pipeline = self._join.pipeline
-        if table is not None and each.values is not None:
-            found = table.find(each.values)
-            found = sort_by_id(found, self._context) if self._sorts_by_id else found
-            return found if pipeline is None else pipeline.run(found, each.context)
-        if self._finder is None:
-            assert pipeline is not None, self._join.pointer
-            return run_on_collection(self._join.collection, pipeline, each.context)
-        return self._join_without_table(each, self._finder)
-
-    def _join_without_table(self, each: _JoinInput, finder: JoinFinder) -> DocumentStream:
-        """Yield the joined documents for one input document, without a hash table."""
-        pipeline = self._join.pipeline
-        # The plan of a correlated pipeline takes the equality from its filter.
-        equality = None if self._join.fields is None or each.values is None else self._build_equality(each.values)
-        self._context.budget.on_loop &= len(each.values or ()) <= EVENT_LOOP_VALUES_MAX
-        yield None
-        if pipeline is not None:
-            yield from finder.run(pipeline, each.context, equality)
+    def _join_first(self, count: int, table: JoinHashTable | None) -> JoinedDocuments:
+        is_measured = table is not None and self._join.pipeline is None
+        if table is not None and is_measured and not self._sorts_by_id:
+            matches = map(table.find, self._keys[:count])
         else:
-            assert equality is not None, self._join.pointer
-            yield from filter_by_values(finder.find_equal(equality, each.context), *equality)
+            matches = map(self._find_matches, range(count), repeat(table))
+        return zip(self._documents[:count], matches, strict=True), is_measured
+
+    def _find_matches(self, position: int, table: JoinHashTable | None) -> Iterable[Document | None]:
+        join, context, values = self._join, self._inner, self._values[position]
+        if join.let:
+            context.variables = self._variables[position]
+        if table is not None and values is not _NO_FILTER:
+            found = table.find(self._keys[position])
+            found = sort_by_id(found, self._context) if self._sorts_by_id else found
+            # Unlike the table, an expression distinguishes null from missing.
+            is_exact = join.correlation is not None and not table.may_have_arrays and None not in values
+            if is_exact not in self._bound:
+                pipeline = join.correlation.rest if join.correlation is not None and is_exact else join.pipeline
+                self._bound[is_exact] = _bind_filters(pipeline, context)
+            pipeline = self._bound[is_exact]
+            return found if pipeline is None else pipeline.run(found, context)
+        if self._finder is None:
+            assert join.pipeline is not None, join.pointer
+            return run_on_collection(join.collection, join.pipeline, context)
+        return self._join_without_table(values, self._finder)
+
+    def _join_without_table(self, values: Sequence[Value], finder: JoinFinder) -> DocumentStream:
+        """Yield the joined documents for one input document, without a hash table."""
+        join, context = self._join, self._inner
+        if len(values) > EVENT_LOOP_VALUES_MAX or values is _NO_FILTER:
+            context.budget.on_loop &= len(values) <= EVENT_LOOP_VALUES_MAX
+            yield None
+        equality = JoinEquality(self._path, values, join.collation)
+        if join.pipeline is None:
+            yield from filter_by_values(finder.find_equal(equality, context), *equality)
+        else:
+            # The plan of a correlated pipeline takes the equality from its filter.
+            yield from finder.run(join.pipeline, context, None if join.fields is None else equality)

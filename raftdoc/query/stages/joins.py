@@ -2,18 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Generator, Iterable
 from dataclasses import dataclass, replace
 from typing import Final
 
 from raftdoc.document.path import Path, is_object, parse_path
 from raftdoc.errors.mongo_codes import FAILED_TO_PARSE, INVALID_NAMESPACE, TYPE_MISMATCH
-from raftdoc.query.context import JOINED_BYTES_MAX, EvaluationContext
+from raftdoc.query.context import DOCUMENT_STEPS_MAX, JOINED_BYTES_MAX, EvaluationContext
 from raftdoc.query.expressions.compile import check_outer_variable_name
 from raftdoc.query.expressions.expression import Expression
 from raftdoc.query.expressions.scope import Value
 from raftdoc.query.pipeline_specs import PRE_JOIN_STAGES_FIELD
-from raftdoc.query.stages.join_source import JoinSource, JoinSpec, find_correlation, run_on_collection
+from raftdoc.query.stages.correlation import find_correlation
+from raftdoc.query.stages.join_source import JoinSpec, join_documents, run_on_collection
 from raftdoc.query.stages.stage import (
     Document,
     DocumentStream,
@@ -23,7 +24,7 @@ from raftdoc.query.stages.stage import (
     with_yield_points,
 )
 from raftdoc.query.stages.unwind import Unwind, with_value
-from raftdoc.query.values.extent import encode_result
+from raftdoc.query.values.extent import estimate_json_bytes
 from raftdoc.query.values.literals import check_members, child_pointer, invalid_query_error, wrong_type_error
 from raftdoc.query.values.type_names import type_name
 
@@ -42,25 +43,38 @@ class Lookup:
         return made if self.unwind is None else with_yield_points(made, context)
 
     def _produce_documents(self, documents: Iterable[Document | None], context: EvaluationContext) -> DocumentStream:
-        for joined in JoinSource(self.join, context).join_documents(documents):
+        budget, unwind, target = context.budget, self.unwind, self.target
+        for joined in join_documents(self.join, documents, context):
             if joined is None:
                 yield None
-            elif self.unwind is not None:
-                yield from self.unwind.unwind_elements(joined.document, joined.others)
-            else:
-                found: list[Document] = []
-                meter = StageMemoryMeter(self.join.pointer)
-                # Nested joins can repeat a few documents many times.
-                meter.set_soft_limit(JOINED_BYTES_MAX)
-                for other in joined.others:
-                    if other is None:
-                        yield None
-                        continue
-                    meter.charge_bytes(_REFERENCE_BYTES if joined.are_measured else len(encode_result(other)))
-                    found.append(other)
-                    if meter.is_full and context.budget.on_loop:
-                        yield from context.budget.leave_event_loop()
-                yield with_value(joined.document, self.target, found)
+                continue
+            pairs, are_measured = joined
+            for document, others in pairs:
+                if unwind is not None:
+                    yield from unwind.unwind_elements(document, others)
+                else:
+                    if not are_measured or type(others) is not list:
+                        others = yield from self._collect(others, are_measured, context)  # noqa: PLW2901
+                    yield {**document, target[0]: others} if len(target) == 1 else with_value(document, target, others)
+                if budget.burst_left < DOCUMENT_STEPS_MAX and budget.start_next_document():
+                    yield None
+
+    def _collect(
+        self, others: Iterable[Document | None], are_measured: bool, context: EvaluationContext
+    ) -> Generator[None, None, list[Document]]:
+        found: list[Document] = []
+        meter = StageMemoryMeter(self.join.pointer)
+        # Nested joins can repeat a few documents many times.
+        meter.set_soft_limit(JOINED_BYTES_MAX)
+        for other in others:
+            if other is None:
+                yield
+                continue
+            meter.charge_bytes(_REFERENCE_BYTES if are_measured else estimate_json_bytes(other))
+            found.append(other)
+            if meter.is_full and context.budget.on_loop:
+                yield from context.budget.leave_event_loop()
+        return found
 
 
 _LOOKUP_FIELDS: Final = frozenset(
@@ -106,7 +120,13 @@ def build_lookup(spec: Value, pointer: str, setting: StageParseContext) -> Looku
     correlation = None
     if let and fields is None and pipeline is not None:
         correlation = find_correlation(pipeline, setting.variables | {name for name, _ in let}, setting.collation)
-    join = JoinSpec(collection, fields, let, pipeline, own, pointer, draws, correlation, setting.collation)
+    is_narrowed = correlation is not None and not correlation.is_alone
+    needs_few = is_narrowed or (pipeline is not None and pipeline.needed_row_count is not None)
+    first = None if pipeline is None else pipeline.filter
+    is_search = first is not None and (first.text or first.near_node) is not None
+    join = JoinSpec(
+        collection, fields, let, pipeline, own, pointer, draws, correlation, setting.collation, needs_few, is_search
+    )
     return Lookup(parse_path(target, f"{pointer}/as"), join)
 
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from typing import Final
 
@@ -35,9 +35,11 @@ class Match:
     pointer: str
     fields: frozenset[str] | None
     """See `fields_of_filter`."""
+    bound: Callable[[Document], bool] | None = None
+    """The compiled filter, if the stage runs many times in one context, as in a join."""
 
     def run(self, documents: Iterable[Document | None], context: EvaluationContext) -> DocumentStream:
-        matches = self.filter.bind(context)
+        matches = self.bound or self.filter.bind(context)
         for document in documents:
             if document is None or matches(document):
                 yield document

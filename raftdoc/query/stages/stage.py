@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any, Final, NamedTuple, Protocol, TypeAlias
 
@@ -84,12 +84,16 @@ class RunnablePipeline(Protocol):
         """Return its first stage and the others."""
         ...
 
+    def with_stages(self, stages: Iterable[Stage]) -> RunnablePipeline:
+        """Return a pipeline of other stages."""
+        ...
+
 
 class JoinEquality(NamedTuple):
     """A join condition: the value at `path` equals one of `values`, with the semantics of an equality filter."""
 
     path: tuple[str, ...]
-    values: list[JsonValue]
+    values: Sequence[JsonValue]
     collation: Collation | None
 
 
@@ -288,6 +292,12 @@ class StageMemoryMeter:
         self.charge(value)
         if self._held is not None and type(value) in _CONTAINER_TYPES:
             self._held.append(value)
+
+    def charge_and_retain_all(self, documents: list[Document], byte_count: int) -> None:
+        """Like `charge_and_retain`, for documents whose size is known."""
+        self.charge_bytes(byte_count)
+        if self._held is not None:
+            self._held += documents
 
     def charge_number(self, _value: Value) -> None:
         """Count a value of which only a number is kept.

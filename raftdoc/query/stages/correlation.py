@@ -1,0 +1,87 @@
+"""Finds the equality by which the pipeline of a `$lookup` selects its documents, and the pipeline without it.
+
+    {"$match": {"$expr": {"$and": [{"$eq": ["$user", "$$id"]}, {"$gt": ["$at", 5]}]}}}
+
+The join looks up the values of `$$id` at the path `user`, like those of a `localField`, and then tests only `at`.
+"""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from raftdoc.document.path import Path
+from raftdoc.query.expressions.expression import Expression, parse_expression
+from raftdoc.query.expressions.fields_read import find_fields_read, is_field_path
+from raftdoc.query.expressions.scope import SpecParseState, Value
+from raftdoc.query.filters.ast import ExprMatch
+from raftdoc.query.filters.fields import iter_conjuncts
+from raftdoc.query.filters.filter import parse_filter
+from raftdoc.query.stages.plain import Match, Project
+from raftdoc.query.stages.stage import RunnablePipeline
+from raftdoc.query.values.collation import Collation
+
+
+class JoinCorrelation(NamedTuple):
+    """An equality in a join's pipeline: between the value at a path and an expression over the join's variables."""
+
+    path: Path
+    value: Expression
+    is_list: bool
+    """Whether the value is an array, any element of which may match (`$in`)."""
+    is_alone: bool
+    """Whether the pipeline has no other condition, and only projects. Then it needs every match of the equality."""
+    rest: RunnablePipeline
+    """The pipeline for documents that are known to satisfy the equality."""
+
+
+def find_correlation(
+    pipeline: RunnablePipeline, variables: frozenset[str], collation: Collation | None
+) -> JoinCorrelation | None:
+    """Return the first equality with a variable in the first `$match` of a pipeline."""
+    # A field path begins at `$$CURRENT`, which a `let` can redefine.
+    nodes = () if pipeline.filter is None or "CURRENT" in variables else iter_conjuncts(pipeline.filter.root)
+    specs: list[Value] = [node.spec for node in nodes if isinstance(node, ExprMatch)]
+    is_alone = len(nodes) == 1 and all(isinstance(stage, Project) for stage in pipeline.stages[1:])
+    for spec in specs:
+        pairs = []
+        match spec:
+            case {"$and": [*operands]}:
+                specs += operands
+                is_alone &= len(operands) == 1
+            case {"$eq": [left, right]}:
+                pairs = [(left, right), (right, left)]
+            case {"$in": [left, right]}:
+                pairs = [(left, right)]
+        for field, operand in pairs:
+            if is_field_path(field) and find_fields_read(operand) == set():
+                value = parse_expression(operand, "", variables=variables, reading=SpecParseState(collation))
+                if not value.is_constant:
+                    rest = _remove_condition(pipeline, spec, variables, collation)
+                    return JoinCorrelation(tuple(field[1:].split(".")), value, "$in" in spec, is_alone, rest)
+    return None
+
+
+def _remove_condition(
+    pipeline: RunnablePipeline, condition: Value, variables: frozenset[str], collation: Collation | None
+) -> RunnablePipeline:
+    """Return the pipeline without a part of an expression in its first `$match`, or unchanged if that is a search."""
+    first, *later = pipeline.stages
+    assert isinstance(first, Match), first
+    if first.fields is None or first.filter.text or first.filter.spatial or first.filter.has_vector_search:
+        return pipeline
+    spec = _replace_with_true(first.spec, condition)
+    filter = parse_filter(spec, first.pointer, variables=variables, reading=SpecParseState(collation))
+    if all(isinstance(node, ExprMatch) and node.expression.constant is True for node in iter_conjuncts(filter.root)):
+        return pipeline.with_stages(later)
+    return pipeline.with_stages([Match(filter, spec, first.pointer, filter.fields), *later])
+
+
+def _replace_with_true(spec: Value, condition: Value) -> Value:
+    """Replace a conjunct by an empty `$and`. The planner ignores that, and other conjuncts keep their pointers."""
+    if spec is condition:
+        return {"$and": []}
+    if type(spec) is list:
+        return [_replace_with_true(each, condition) for each in spec]
+    if type(spec) is not dict:
+        return spec
+    return spec | {name: _replace_with_true(spec[name], condition) for name in spec.keys() & {"$and", "$expr"}}
