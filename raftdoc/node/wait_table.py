@@ -94,7 +94,7 @@ def _add_collections(documents: list[DocumentKey]) -> frozenset[DocumentKey]:
 class Hold:
     ticket: str
     age: Age
-    documents: dict[WaitTable, Sequence[DocumentKey]]
+    documents: dict[WaitTable, list[DocumentKey]]
     """The distinct documents in each group of this node."""
     on_grant: Callable[[], None]
     on_block: Callable[[Sequence[Hold], GroupId, Any], None]
@@ -121,6 +121,16 @@ class Hold:
         """Enter the lines. Call `grant_if_first` next, and `leave` in the end."""
         for table, documents in self.documents.items():
             table.add(self, documents)
+
+    def try_extend(self, table: WaitTable, documents: Sequence[DocumentKey]) -> bool:
+        """Add documents to a granted hold of an open transaction. Return False if another writer may want them."""
+        own = self.documents.get(table)
+        if own is None or not self.is_granted or table.leases or not table.lines.keys().isdisjoint(documents):
+            return False
+        for document in dict.fromkeys(documents):
+            table.lines[document] = [self]
+            own.append(document)
+        return True
 
     def leave(self) -> None:
         """Leave the lines, and grant the holds that are next. Leaving twice is harmless."""

@@ -43,21 +43,21 @@ BUDGETS = {
     "find_by_id": 114,
     "insert": 404,
     "update_by_id": 592,
-    "update_by_filter": 850,
+    "update_by_filter": 825,
     "update_ten_by_filter": 3000,
     "find_by_fields": 270,
     "join_page": 2050,
     "find_page": 248,
-    "transaction": 1170,
+    "transaction": 1160,
 }
 """The calls that each method of `Clients` may cost. Python 3.12 needs fewer, because it inlines comprehensions."""
 MODULE_BUDGETS = {"update_by_id": 122}
 """The modules that a request may pass through."""
 DOCUMENT_BUDGETS = {"insert_many": 8.2, "build_index": 0.3, "find_many": 3.6, "read_all": 3.4, "find_by_ids": 5.2}
 """The calls that each further document may add to these methods of `Clients`."""
-TRANSACTION_LINE_BUDGET = 285
+TRANSACTION_LINE_BUDGET = 250
 """The calls that each further update by filter may add to a bulk in a transaction, without its commit."""
-UNIQUE_UPDATE_BUDGET = 690
+UNIQUE_UPDATE_BUDGET = 660
 """The calls of a transaction's first update by filter, if it changes the key of a unique index."""
 BULK_DOCUMENTS = 400
 SAMPLE_COUNT = 11

@@ -2,19 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Generator, Sequence, Set
+from collections.abc import Generator, Sequence
 from contextlib import suppress
 from dataclasses import replace
-from functools import cache
+from itertools import islice
 from typing import Any, Final, NamedTuple
 
 from raftdoc.database.interactive.write_set import BufferedWrite
-from raftdoc.database.statements.batch import can_match_in_memory, find_candidates
+from raftdoc.database.statements.batch import WRITTEN_REVISION, CandidateDocuments, can_match_in_memory, find_candidates
 from raftdoc.database.statements.items import BulkItem
-from raftdoc.database.statements.plan import CURRENT_DATE, UpdatePlan, UpdateSpec
+from raftdoc.database.statements.plan import CURRENT_DATE, MatchedDocument, UpdatePlan, UpdateSpec
 from raftdoc.database.statements.results import FilterUpdateResult
 from raftdoc.database.statements.step import compute_statement
-from raftdoc.document.pieces import decode_json
 from raftdoc.document.tagged import timestamp_from_ms
 from raftdoc.errors import InvalidRequest, TooLarge
 from raftdoc.limits import KIB
@@ -54,15 +53,6 @@ class FoundDocuments(list[bytes]):
     """The matches of each statement, or empty if the search cannot tell them apart."""
 
 
-def has_same_matches(plan: UpdatePlan, changed: Set[str] | None) -> bool:
-    """Return whether updates of these top-level fields leave a statement's matches, and their order, as they are."""
-    if changed is None or plan.only_id_key is not None:
-        return changed is not None
-    if (tested := plan.filter.fields) is None or plan.sorts_by_metadata or not changed.isdisjoint(tested):
-        return False
-    return plan.sort is None or changed.isdisjoint([field.path[0] for field in plan.sort.fields])
-
-
 def build_plans(specs: Sequence[UpdateSpec], now_ms: int, seed: int) -> list[UpdatePlan]:
     """Return the plan of the first statement, and the plans of the next ones if one search can serve them all.
 
@@ -72,11 +62,12 @@ def build_plans(specs: Sequence[UpdateSpec], now_ms: int, seed: int) -> list[Upd
     plans = [_build_plan(specs[0], now_ms, seed)]
     if len(specs) > 1 and _can_share_search(plans[0]):
         with suppress(InvalidRequest):
-            for spec in specs[1:]:
-                plan = _build_plan(spec, now_ms, seed)
+            for number, spec in enumerate(specs[1:], 1):
+                plan = _build_plan(spec, now_ms, seed + number)
                 if not _can_share_search(plan):
                     break
-                plan.context = plans[0].context
+                if not plan.reads_context:
+                    plan.context = plans[0].context
                 plans.append(plan)
     return plans
 
@@ -140,31 +131,19 @@ def compute_statements(
         yield [(yield from _compute_statement(plans[0], found, held_count))]
         return
     # Each document is identified by its first version, because its id would have to be decoded.
-    latest, decode = {text: text for text in found}, cache(decode_json)
-    upserted: dict[bytes, bytes] = {}
-    changed: Set[str] | None = set()
-    computed: list[BufferedStatement] = []
+    stored = [MatchedDocument(text, WRITTEN_REVISION, text) for text in found]
+    documents, computed = CandidateDocuments(stored, None, found.by_statement), list[BufferedStatement]()
     with suppress(InvalidRequest):
         for position, plan in enumerate(plans):
-            if found.by_statement and (plan.only_id_key or has_same_matches(plan, changed)):
-                known = {*found.by_statement[position], upserted.get(plan.only_id_key or b"", b"")}
-                targets = [first for first in known if first in latest]
-            else:
-                matches = plan.filter.bind(None)
-                targets = [first for first, text in latest.items() if matches(decode(text))]
-            if len(targets) > 1:
+            if len(targets := [*islice(documents.iter_matches(plan, position), 2)]) > 1:
                 break
-            computed.append((yield from _compute_statement(plan, [*map(latest.__getitem__, targets)], held_count)))
+            computed.append((yield from _compute_statement(plan, [targets[0].body] if targets else [], held_count)))
             for _, key, _, after, fields in computed[-1].writes:
-                changed = None if changed is None or fields is None else changed | fields
-                if after is None:
-                    del latest[targets[0]]
-                elif len(after) > LARGE_DOCUMENT_BYTES:
+                if len(after or b"") > LARGE_DOCUMENT_BYTES:
                     # The later statements would work on this document, which is too large for the event loop.
                     yield computed
                     return
-                else:
-                    latest[targets[0] if targets else upserted.setdefault(key, after)] = after
+                documents.write(targets[0].key if targets else key, after, fields)
     yield computed
 
 

@@ -9,7 +9,7 @@ from dataclasses import replace
 from functools import partial
 from itertools import accumulate
 from operator import attrgetter
-from typing import Any, Final, TypeVar
+from typing import Final, TypeVar
 
 from raftdoc.database.chunk_access import READ_AND_WRITE
 from raftdoc.database.interactive.aborts import WriteConflict
@@ -18,7 +18,6 @@ from raftdoc.database.interactive.changes import (
     FoundDocuments,
     build_plans,
     compute_statements,
-    has_same_matches,
     make_shared_search,
 )
 from raftdoc.database.interactive.pending import TransactionQueryState, TransactionReader
@@ -39,7 +38,9 @@ from raftdoc.node.tenants import yield_to_others
 from raftdoc.query.context import QueryBudget
 from raftdoc.query.plans.inline_cost import LARGE_DOCUMENT_BYTES, has_too_many_parts
 from raftdoc.query.reads import answers, requests
+from raftdoc.query.reads.find import FindQuery
 from raftdoc.query.reads.prepared import PreparedRead
+from raftdoc.query.reads.requests import ReadRequest
 from raftdoc.routing.requests import Request
 from raftdoc.statemachine.transactions.transaction_limits import LARGE_LIMITS
 
@@ -141,8 +142,12 @@ class StatementBuffer:
             found = await self._search(plans)
         largest = max([plan.estimated_growth_bytes for plan in plans]) + max(map(len, found), default=0)
         is_cheap = all(plan.is_change_cheap if plan.only_id_key else plan.is_entirely_cheap for plan in plans)
-        budget = QueryBudget(on_loop=largest <= LARGE_DOCUMENT_BYTES and is_cheap)
+        on_loop = largest <= LARGE_DOCUMENT_BYTES and is_cheap
         steps, request = compute_statements(plans, found, len(self._transaction.writes)), self._request
+        if on_loop and len(plans) == 1 and len(found) <= 1:
+            # One document is a single step, which needs no time slice.
+            return next(filter(None, steps))
+        budget = QueryBudget(on_loop=on_loop)
         return await self._database.finish_steps(steps, budget, request.deadline_ns, cancellation=request.cancellation)
 
     async def _find_by_keys(self, plans: Sequence[UpdatePlan]) -> FoundDocuments | None:
@@ -192,6 +197,17 @@ class StatementBuffer:
     def _run_parser(self, parse: Callable[[], T], asked: object) -> Awaitable[T]:
         return self._database.aside_if_large(0, parse, is_brief=not has_too_many_parts(asked, INLINE_PARSE_VALUES_MAX))
 
+    async def _build_read(self, plans: Sequence[UpdatePlan], limit: int, bytes_max: int) -> ReadRequest[FindQuery]:
+        """Return the request for the first page of the documents that any of some statements matches."""
+        limit, bytes_max = min(limit, LIST_LIMIT_MAX), min(bytes_max, LIST_BYTES_MAX)
+        body = plans[0].to_find_body() | {"limit": limit}
+        if len(plans) > 1:
+            body["filter"] = {"$or": [plan.normal_filter for plan in plans]}
+        elif (query := plans[0].to_find_query(limit, bytes_max)) is not None:
+            return ReadRequest(query, kind="find", body=body)
+        parse = partial(requests.parse_find, body, bytes_max=bytes_max, is_last_page=limit == 1)
+        return await self._run_parser(parse, body)
+
     async def _search(self, plans: Sequence[UpdatePlan]) -> FoundDocuments:
         """Return the targets of one statement, or all matches of several, as the transaction sees them.
 
@@ -203,15 +219,13 @@ class StatementBuffer:
         count_max, bytes_max = LARGE_LIMITS.write_count, LARGE_LIMITS.work_bytes
         if len(plans) > 1:
             count_max, bytes_max = 2 * len(plans), BATCH_BYTES_MAX
-        body = _build_search_body(plans, min(count_max + 1, LIST_LIMIT_MAX) if takes_all else 1)
-        parse = partial(requests.parse_find, body, bytes_max=min(bytes_max, LIST_BYTES_MAX), is_last_page=not takes_all)
-        read = await self._run_parser(parse, body)
+        read = await self._build_read(plans, count_max + 1 if takes_all else 1, bytes_max)
         written, caller = transaction.written.get(collection), self._request.caller
         is_unfiltered = transaction.snapshot is not None and not (caller and caller.rights.has_filters)
         # If the snapshot alone has the right matches, only their versions have to be replaced.
-        if not (written and is_unfiltered and all(has_same_matches(plan, written.changed_fields) for plan in plans)):
+        if not (written and is_unfiltered and all(plan.has_same_matches(written.changed_fields) for plan in plans)):
             written = None
-            if pending := await self._pending.prepare_read(self._request, collection, body):
+            if pending := await self._pending.prepare_read(self._request, collection, read.body):
                 read = replace(read, pending=pending)
         found = FoundDocuments()
         to_latest: Callable[[Sequence[bytes]], list[bytes]] = list if written is None else written.get_updated_versions
@@ -260,13 +274,6 @@ class StatementBuffer:
                 return rejected._replace(position=count + rejected.position)
             count += len(chunk)
         return None
-
-
-def _build_search_body(plans: Sequence[UpdatePlan], limit: int) -> dict[str, Any]:
-    body = plans[0].to_find_body() | {"limit": limit}
-    if len(plans) > 1:
-        body["filter"] = {"$or": [plan.normal_filter for plan in plans]}
-    return body
 
 
 def _split_into_chunks(writes: Iterable[BufferedWrite]) -> Iterator[list[BufferedWrite]]:

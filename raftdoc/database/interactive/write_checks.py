@@ -187,7 +187,7 @@ class WriteChecks:
         inserted = {write.key: write.after for write in self.writes if write.before is None and write.after}
         if not inserted and not values:
             return True
-        if len(set(values)) < len(values) or written.find_prerequisite_writes(self.writes, self.moves):
+        if len(set(values)) < len(values) or written.has_used_any(inserted, values):
             return False
         shard, keys = None, [*map(split_unique_value, values)]
         if self._is_sharded:

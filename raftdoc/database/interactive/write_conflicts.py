@@ -80,6 +80,12 @@ async def take_holds(database: DocumentStore, transaction: InteractiveTransactio
     if unchecked is None or not unchecked.unheld:
         return
     documents, unchecked.unheld = unchecked.unheld, {}
+    # The next read has to see what the previous holder has committed.
+    drop_read_barriers(request)
+    if transaction.writer is not None and len(documents) == 1:
+        ((group, own),) = documents.items()
+        if waits.try_extend(transaction.writer.terms.name, group, own):
+            return
     if request.slot.continues_transaction:
         # This may wait for another transaction, whose next statement needs a slot in the same lane.
         waits.free_slot(request)
@@ -99,8 +105,6 @@ async def take_holds(database: DocumentStore, transaction: InteractiveTransactio
         collection = transaction.rejected_keys[0][0]
         detail = f"another transaction or write is changing the same document or unique value in {collection}"
         raise WriteConflict(detail)
-    # The next read has to see what the previous holder has committed.
-    drop_read_barriers(request)
 
 
 async def protect_documents(

@@ -149,6 +149,11 @@ class WriteSet:
                 items.append(_build_bulk_item(document.id, key, is_stored=is_stored, text=document.text))
         return [TransactionWrite(self.collection, item) for item in items]
 
+    def has_used_any(self, keys: Iterable[bytes], values: Sequence[bytes]) -> bool:
+        """Return whether a write has had one of these ids, or has taken or released one of these unique values."""
+        is_new = self._takers.keys().isdisjoint(values) and self._givers.keys().isdisjoint(values)
+        return not (is_new and self.documents.keys().isdisjoint(keys))
+
     def find_prerequisite_writes(
         self, writes: Sequence[BufferedWrite], moves: Sequence[UniqueValueDelta]
     ) -> list[TransactionWrite]:

@@ -13,7 +13,7 @@ executed. So every attempt continues at the same statement, whether it sent the 
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Collection, Generator, Hashable, Iterable, Iterator, Sequence
+from collections.abc import Collection, Generator, Hashable, Iterable, Iterator, Sequence, Set
 from contextlib import suppress
 from itertools import count
 from typing import Final, NamedTuple
@@ -76,11 +76,17 @@ class EvaluatedBatch(NamedTuple):
     """What the query has read, if a statement depends on documents that it does not change: see `first_match`."""
 
 
-class _CandidateDocuments:
-    """The candidate documents of the statements, including the changes of the statements so far."""
+class CandidateDocuments:
+    """The documents that any of some statements matches, including the changes of the statements so far."""
 
-    def __init__(self, stored: Iterable[MatchedDocument], order: InsertionOrder | None) -> None:
+    def __init__(
+        self, stored: Iterable[MatchedDocument], order: InsertionOrder | None, by_statement: Sequence[Sequence[bytes]]
+    ) -> None:
+        """`by_statement` has the keys of each statement's matches, or is empty if the search cannot tell them apart."""
         self._current = {each.key: each for each in stored}
+        self._by_statement = by_statement
+        self._changed: Set[str] | None = set()
+        """The top-level fields that the statements have changed, or None if they may have changed any."""
         self._tables: dict[Path, defaultdict[Hashable, set[bytes]]] = {}
         """For each path, the id keys by the values that their documents have, or have had, at that path."""
         self._order = order
@@ -88,8 +94,20 @@ class _CandidateDocuments:
         """The sequence number of each document in the insertion order."""
         self._next_number = count(max(self._numbers.values(), default=0) + 1)
 
-    def find_first(self, plan: UpdatePlan) -> MatchedDocument | None:
-        """Return the matching document that the statement would find if it ran alone."""
+    def iter_matches(self, plan: UpdatePlan, position: int) -> Iterator[MatchedDocument]:
+        """Yield the documents that a statement matches now, in the order in which it would find them alone."""
+        is_known = bool(self._by_statement) and (plan.only_id_key is not None or plan.has_same_matches(self._changed))
+        # An earlier statement may have upserted the id.
+        keys = {*self._by_statement[position], plan.only_id_key or b""} if is_known else self._look_up(plan)
+        keys = self._current.keys() & keys
+        is_oldest_first = len(keys) > 1 and follows_insertion_order(PlanRequirements(plan.filter), self._order)
+        for key in sorted(keys, key=self._numbers.__getitem__ if is_oldest_first else None):
+            plan.count_and_should_yield()
+            if is_known or plan.matches(self._current[key].document):
+                yield self._current[key]
+
+    def _look_up(self, plan: UpdatePlan) -> Collection[bytes]:
+        """Return the keys of the documents that have, or have had, the values that a filter requires."""
         candidates: Collection[bytes] = self._current
         for path, values in required_equalities(plan.filter.root).items():
             if (table := self._get_lookup_table(path)) is not None:
@@ -97,15 +115,11 @@ class _CandidateDocuments:
                 candidates = having if candidates is self._current else having.intersection(candidates)
                 if len(candidates) <= 1:
                     break
-        is_oldest_first = follows_insertion_order(PlanRequirements(plan.filter), self._order)
-        for key in sorted(candidates, key=self._numbers.__getitem__ if is_oldest_first else None):
-            plan.count_and_should_yield()
-            if (found := self._current.get(key)) is not None and plan.matches(found.document):
-                return found
-        return None
+        return candidates
 
-    def write(self, key: bytes, after: bytes | None) -> None:
-        """Store the new JSON of a document. None deletes it."""
+    def write(self, key: bytes, after: bytes | None, fields: Set[str] | None) -> None:
+        """Store the new JSON of a document. None deletes it. `fields` may differ from the old one, or any if None."""
+        self._changed = None if self._changed is None or fields is None else self._changed | fields
         if after is None:
             del self._current[key]
         else:
@@ -151,7 +165,8 @@ def evaluate_batch(
     counters, searches = QueryCounters(budget=context.budget), list[tuple[Plan, list[bytes]]]()
     with suppress(InvalidRequest):
         stored = (yield from find_candidates(plans, reader, context, counters, searches)) if len(plans) > 1 else None
-        for one in () if stored is None else evaluate_statements(plans, stored, reader.insertion_order):
+        by_statement = [keys for _, keys in searches] if len(searches) == len(plans) else ()
+        for one in () if stored is None else evaluate_statements(plans, stored, reader.insertion_order, by_statement):
             decided.append(one)
             if one.byte_count > LARGE_DOCUMENT_BYTES:
                 context.budget.on_loop = False
@@ -170,16 +185,19 @@ def can_match_in_memory(plan: UpdatePlan) -> bool:
 
 
 def evaluate_statements(
-    plans: Sequence[UpdatePlan], stored: Iterable[MatchedDocument], order: InsertionOrder | None = None
+    plans: Sequence[UpdatePlan],
+    stored: Iterable[MatchedDocument],
+    order: InsertionOrder | None = None,
+    by_statement: Sequence[Sequence[bytes]] = (),
 ) -> Iterator[StatementEffect]:
     """Yield the effects of the first statements. `stored` has all documents that they match.
 
     Raises:
         InvalidRequest: the next statement is rejected.
     """
-    documents, byte_count, id_bytes = _CandidateDocuments(stored, order), 0, 0
-    for plan in plans:
-        one = _evaluate_statement(plan, documents)
+    documents, byte_count, id_bytes = CandidateDocuments(stored, order, by_statement), 0, 0
+    for position, plan in enumerate(plans):
+        one = _evaluate_statement(plan, next(documents.iter_matches(plan, position), None), documents)
         # Safety: the state machine cannot verify that nothing matches. That is known only for the time before the
         # batch's earlier writes.
         if one.step is None and byte_count and plans[0].spec.is_ordered:
@@ -236,12 +254,13 @@ def find_candidates(
     return found
 
 
-def _evaluate_statement(plan: UpdatePlan, documents: _CandidateDocuments) -> StatementEffect:
-    found = documents.find_first(plan)
+def _evaluate_statement(
+    plan: UpdatePlan, found: MatchedDocument | None, documents: CandidateDocuments
+) -> StatementEffect:
     if found is None and not plan.spec.upsert:
         return StatementEffect()
     effect = plan.compute_effect(None if found is None else found.body)
-    documents.write(effect.key, effect.after)
+    documents.write(effect.key, effect.after, plan.written_fields if found else None)
     # The state machine stops at the first rejected step, so a document that the batch has written needs no revision.
     step = plan.build_effect_step(
         effect, None if found is None or found.revision == WRITTEN_REVISION else found.revision

@@ -41,7 +41,7 @@ from raftdoc.document.value import NULL_ID, id_from_stored_value
 from raftdoc.errors import InvalidQuery, RaftdocError
 from raftdoc.errors.mongo_codes import BAD_VALUE, FAILED_TO_PARSE
 from raftdoc.limits import DOCUMENT_BYTES_MAX, FILTER_DEPTH_MAX, MIB
-from raftdoc.query.context import REQUEST_STEPS_MAX, STEPS_PER_PAUSE, EvaluationContext
+from raftdoc.query.context import EPOCH, REQUEST_STEPS_MAX, STEPS_PER_PAUSE, EvaluationContext
 from raftdoc.query.expressions.calendar import tagged_now
 from raftdoc.query.expressions.scope import SpecParseState
 from raftdoc.query.filters.filter import Filter
@@ -54,6 +54,7 @@ from raftdoc.query.plans.inline_cost import can_run_inline
 from raftdoc.query.prepared_cache import CacheSlot
 from raftdoc.query.projections.projection import Projection, parse_projection
 from raftdoc.query.reader import DocumentReader
+from raftdoc.query.reads.find import FindQuery
 from raftdoc.query.reads.frames import find_frame_slot
 from raftdoc.query.reads.prefixes import ResultPrefix
 from raftdoc.query.reads.text_search import prepare_text_filter
@@ -77,11 +78,12 @@ ID_PATH = ("_id",)
 CURRENT_DATE = "$currentDate"
 
 
-@dataclass(frozen=True, kw_only=True)
+@dataclass(kw_only=True)
 class UpdateSpec:
     """An update or a deletion, as the caller sent it.
 
-    The pointers in errors refer to the fields `filter`, `update_step` and so on.
+    The pointers in errors refer to the fields `filter`, `update_step` and so on. It is never modified, but a frozen
+    dataclass would take four times as long to build.
     """
 
     filter: JsonValue
@@ -318,14 +320,25 @@ class UpdatePlan:
     def has_portable_filter(self) -> bool:
         return is_within_size_limits(self.normal_filter, PORTABLE_QUERY_LIMITS) and is_portable(self.filter.root)
 
+    @property
+    def reads_context(self) -> bool:
+        """Whether an evaluation may read the time or draw a random number."""
+        if self._update is not None and self._update.reads_time:
+            return True
+        return self.only_id_key is None and (self.filter.uses_expressions or self._projection is not None)
+
     @cached_property
     def context(self) -> EvaluationContext:
         """The context of all evaluations on this node. A change that runs in the state machine needs none."""
-        return EvaluationContext(now=tagged_now(self.now_ms), seed=self._seed)
+        return EvaluationContext(now=tagged_now(self.now_ms) if self.reads_context else EPOCH, seed=self._seed)
 
-    @cached_property
+    @property
     def is_filter_cheap(self) -> bool:
         """Whether the filter is cheap enough to evaluate on the event loop, for documents of ordinary size."""
+        return (self.only_id_key is None and self.filter.is_brief) or self._has_short_filter
+
+    @cached_property
+    def _has_short_filter(self) -> bool:
         return can_run_inline(self.normal_filter)
 
     @property
@@ -335,10 +348,11 @@ class UpdatePlan:
         # Each further stage of a pipeline can multiply the size of the document.
         return self.runs_in_state_machine or (isinstance(update, list) and len(update) == 1 and can_run_inline(update))
 
-    @cached_property
+    @property
     def is_entirely_cheap(self) -> bool:
         """Like `is_filter_cheap`, but also covers the change and the projection."""
-        return self.is_filter_cheap and self.is_change_cheap and can_run_inline(self.spec.projection)
+        projection = self.spec.projection
+        return self.is_filter_cheap and self.is_change_cheap and (projection is None or can_run_inline(projection))
 
     @cached_property
     def revision_checked_changes(self) -> list[EncodedChange]:
@@ -358,6 +372,8 @@ class UpdatePlan:
     def to_find_body(self) -> dict[str, Any]:
         """Return the body of a find for the documents that the statement targets."""
         spec = self.spec
+        if spec.sort is None and spec.collation is None and spec.own_filter is None:
+            return {"filter": self.normal_filter}
         body = {"filter": self.normal_filter, "sort": spec.sort, "collation": spec.collation}
         # Send the grants separately if a collation would widen them, or if their `_id` would decide what is first.
         if spec.own_filter is not None and (spec.is_collated or b'"_id"' in encode_json(spec.grant_conditions)):
@@ -365,6 +381,29 @@ class UpdatePlan:
         elif spec.own_filter is not None:
             body["filter"] = spec.filter
         return {name: value for name, value in body.items() if value is not None}
+
+    def to_find_query(self, limit: int, bytes_max: int) -> FindQuery | None:
+        """Return the query that `to_find_body` parses to, or None if it differs from what this plan has parsed."""
+        spec, filter = self.spec, self.filter
+        is_search = filter.text is not None or filter.spatial is not None
+        if is_search or self.sorts_by_metadata or spec.collation is not None or spec.own_filter is not None:
+            return None
+        return FindQuery(
+            filter=filter,
+            is_known_brief=spec.sort is None and self.is_filter_cheap,
+            sort=self.sort if self.has_sort else None,
+            is_last_page=limit == 1,
+            limit=limit,
+            bytes_max=bytes_max,
+        )
+
+    def has_same_matches(self, changed: Set[str] | None) -> bool:
+        """Return whether updates of these top-level fields leave the matches, and their order, as they are."""
+        if changed is None or self.only_id_key is not None:
+            return changed is not None
+        if (tested := self.filter.fields) is None or self.sorts_by_metadata or not changed.isdisjoint(tested):
+            return False
+        return self.sort is None or changed.isdisjoint([field.path[0] for field in self.sort.fields])
 
     @property
     def written_fields(self) -> Set[str] | None:

@@ -101,8 +101,9 @@ class UpdateService:
             NotFound: the database is missing, or the collection is missing and this is not an upsert.
             TooLarge: the change is atomic, and does not fit in one command.
         """
-        # A node of 0.6.0 forwards a change of one document without a time.
-        request = self.with_fixed_time(request, spec)
+        if request.is_forwarded:
+            # A node of 0.6.0 forwards a change of one document without a time.
+            request = self.with_fixed_time(request, spec)
         plan = await self.build_plan(request, database, collection, spec)
         id = None if request.shard is None else spec.single_target_id
         routing_key = None if id is None else id_key(id)

@@ -38,6 +38,8 @@ DOCUMENTS_MAX: Final = 131_072
 """A table with more documents keeps no further holds of open transactions. Their commits detect the conflicts."""
 WATCHED_BLOCKERS_MAX: Final = 8
 """How many holds at the front of its lines a waiter watches, to tell whether the lines move."""
+UNWATCHED_NS: Final = LEASE_NS // 5
+"""A waiter starts to watch only after this time. Nearly all waits are shorter."""
 
 
 def find_last_moment(now_ns: int, deadline_ns: int) -> int:
@@ -85,11 +87,21 @@ class WaitTables:
         led = [(replicas[group], own) for group, own in shares if group in replicas and replicas[group].is_leader]
         return self.take_in(terms, led, deadline_ns)
 
+    def try_extend(self, name: str, group: GroupId, documents: Sequence[DocumentKey]) -> bool:
+        """Fast path of `take` for an open transaction that has a hold in a group. It fails if a wait may be needed."""
+        holder, replica = self._by_name.get(name), self._node.replicas.get(group)
+        if holder is None or replica is None or not replica.is_leader:
+            return False
+        table, is_busy = replica.proposals.waits, replica.proposals.waiting_count or _has_prepared(replica)
+        if is_busy or len(table.lines) + len(documents) > DOCUMENTS_MAX:
+            return False
+        return holder.holds[-1].try_extend(table, documents)
+
     async def take_in(
         self, terms: HoldTerms, shares: Sequence[tuple[Replica, Sequence[DocumentKey]]], deadline_ns: int
     ) -> bool:
         """Like `take`, in the tables of these replicas."""
-        documents, is_new = dict[WaitTable, Sequence[DocumentKey]](), True
+        documents, is_new = dict[WaitTable, list[DocumentKey]](), True
         for replica, own in shares:
             documents[replica.proposals.waits] = [*dict.fromkeys(own)]
             is_new &= replica.proposals.waits.lines.keys().isdisjoint(own)
@@ -114,7 +126,7 @@ class WaitTables:
                 self._remove(holder, [hold])
 
     def _join(
-        self, terms: HoldTerms, documents: dict[WaitTable, Sequence[DocumentKey]]
+        self, terms: HoldTerms, documents: dict[WaitTable, list[DocumentKey]]
     ) -> tuple[_Holder, Hold, asyncio.Event]:
         earlier, granted = self._by_name.get(terms.name), asyncio.Event()
         holder = self._by_name[terms.name] = earlier if earlier and terms.owner else _Holder(terms)
@@ -147,18 +159,19 @@ class WaitTables:
             return hold.is_granted
         self._waiter_count += 1
         try:
-            while True:
-                ahead = [self._by_hold[each] for each in islice(hold.find_blockers(), WATCHED_BLOCKERS_MAX)]
-                if await wait_for_event(granted, min(STALL_NS, end_ns - self._now_ns())):
-                    return True
-                if self._now_ns() >= end_ns or not any(each.is_released for each in ahead):
+            period_ns, ahead = UNWATCHED_NS, None
+            while not await wait_for_event(granted, min(period_ns, end_ns - self._now_ns())):
+                if self._now_ns() >= end_ns or (ahead is not None and not any(each.is_released for each in ahead)):
                     return False
+                period_ns = STALL_NS - UNWATCHED_NS if ahead is None else STALL_NS
+                ahead = [self._by_hold[each] for each in islice(hold.find_blockers(), WATCHED_BLOCKERS_MAX)]
+            return True
         finally:
             self._waiter_count -= 1
 
     def _is_older_rival(self, other: Hold, hold: Hold) -> bool:
         """Return whether an older writer is going to change a document of an open transaction's hold."""
-        covers_collection = any(not key for documents in other.documents.values() for _, key in documents)
+        covers_collection = not other.is_open and any(not key for own in other.documents.values() for _, key in own)
         return other.age < hold.age and not covers_collection and not self._by_hold[other].is_released
 
     async def _wait_for_writes(

@@ -65,6 +65,7 @@ class Waits:
         self._start_task = services.start_task
         self._random = services.random
         self._tables = tables
+        self.try_extend = tables.try_extend
         self._previous = PreviousReleaseLeaders(services)
         self._open: dict[tuple[str, int], Callable[[], bool]] = {}
         """For each transaction of this node that holds what it has written: whether it is still writing."""
@@ -122,7 +123,7 @@ class Waits:
             writer.take_count += 1
             admits_open = len(by_node) > 1 and not writer.terms.is_transaction and writer.take_count <= ADMITTING_MAX
             writer.terms = writer.terms._replace(admits_open=admits_open)
-        elif writer.nodes:
+        elif writer.nodes and not writer.terms.has_written:
             writer.terms = writer.terms._replace(has_written=True)
         if writer.terms.owner is not None and len(by_node) > 1:
             return all(await fan_out(map(partial(self._take_on, writer, deadline_ns), by_node, by_node.values())))

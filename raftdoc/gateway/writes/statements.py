@@ -132,8 +132,10 @@ class StatementRunner:
         """
         # A lone statement is planned where it is executed. But if the database does not exist, nothing would validate
         # it there, so plan it here.
-        is_alone = len(given) == 1 and self._database.primary_shard_of(command.database) is not None
-        now_ms = None if is_alone or command.is_in_transaction else self._database.wall_ms()
+        is_planned_later = command.is_in_transaction or (
+            len(given) == 1 and self._database.primary_shard_of(command.database) is not None
+        )
+        now_ms = None if is_planned_later else self._database.wall_ms()
         if now_ms is not None and await self._database.collations.get_default(
             command.request, command.database, collection
         ):

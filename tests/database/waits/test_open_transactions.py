@@ -63,6 +63,23 @@ async def test_plain_write_through_any_node_waits_for_the_transaction_that_has_w
     assert count_holds(shop.world) == 0
 
 
+@unsharded
+async def test_later_statements_extend_the_hold_of_the_first_on_the_leader(shop: Shop) -> None:
+    counts = []
+    for owner in [shop.connect() for _ in shop.world.ids]:
+        for id in "bca":
+            await owner.write(id, 1)
+        counts.append(count_holds(shop.world))
+        write = asyncio.ensure_future(shop.connect().send(update="stock", **PLAIN_WRITES["by id"]))
+        await let_pass(3 * LEASE_S)
+        assert not write.done()
+        await owner.commit()
+        await write
+        await let_pass(0.1)
+        assert (await shop.connect().read("a"), count_holds(shop.world)) == (11, 0)
+    assert min(counts) == 1
+
+
 @pytest.mark.parametrize("shop", [3], indirect=True)
 async def test_retryable_update_by_filter_waits_for_several_request_timeouts(shop: Shop) -> None:
     owner, client = shop.connect(), shop.connect()
