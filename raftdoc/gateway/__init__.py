@@ -37,6 +37,6 @@ Where to find the logic for:
 - whether a client may run a command: `check_rights` in `admission`
 - whether a command continues when its connection closes: `GatewayServer.serve_message`,
   `CommandDispatcher.is_read_only`
-- whether a command can be cancelled: `cancel` in `in_flight`, `_authorize_and_run` in `dispatcher`
-- whether a failed or cancelled command aborts its transaction: `run_statement` in `transaction_runner`
+- whether a command can be cancelled: `cancel` in `in_flight`, `_select_steps` in `dispatcher`
+- whether a failed or cancelled command aborts its transaction: `_run_statement` in `transaction_runner`
 """

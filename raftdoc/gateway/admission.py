@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Awaitable
 from typing import Final
 
+from raftdoc.access.caller import Caller
 from raftdoc.access.grants import Verb
 from raftdoc.database.database import Database
 from raftdoc.errors import (
@@ -39,6 +40,7 @@ QUEUED_COMMANDS: Final = CANCELLABLE_WRITE_COMMANDS | {"find", "count", "distinc
 class CommandAdmission:
     def __init__(self, database: Database, settings: GatewaySettings, aggregate: CommandSpec) -> None:
         self._database = database
+        self._gate = database.access
         self._database_rates = database.traffic.database_rates
         self._is_exposed = settings.is_exposed
         self._aggregate = aggregate
@@ -50,7 +52,7 @@ class CommandAdmission:
             LoginRequired: the cluster has users and the client has not logged in, or the login is no longer valid.
             AccessDenied: a privilege is missing, or the cluster has no users and the client is on another machine.
         """
-        gate, caller = self._database.access, command.session.caller
+        gate, caller = self._gate, command.session.caller
         if caller is None:
             if not gate.is_open:
                 raise LoginRequired(f"Command {command.name} requires authentication")
@@ -66,14 +68,22 @@ class CommandAdmission:
         bound = caller.with_bindings_of(command.request.caller) if caller.rights.has_lookups else caller
         if bound is not command.request.caller:
             command.request = command.request._replace(caller=bound)
-        if row is self._aggregate and command.database == ADMIN_DATABASE and is_cluster_stream(command.body):
-            # The stream checks the rights in each database.
-            return
-        named = command.body[command.name]
+        self.check_privileges(command, row, caller)
+
+    def check_privileges(self, command: MongoCommand, row: CommandSpec, caller: Caller) -> None:
+        """The part of `check_rights` that is left for a caller who is known to be valid."""
+        body, needs = command.body, row.needs
+        if "pipeline" in body:
+            if row is self._aggregate and command.database == ADMIN_DATABASE and is_cluster_stream(body):
+                # The stream checks the rights in each database.
+                return
+            if is_current_op_pipeline(body):
+                needs = (Verb.MONITOR,)
+        named = body[command.name]
         collection = named if isinstance(named, str) and not (row.is_of_database or row.is_of_account) else ""
-        for verb in (Verb.MONITOR,) if is_current_op_pipeline(command.body) else row.needs:
+        for verb in needs:
             caller.rights.require(verb, command.database, collection)
-        if Verb.WRITE in row.needs and is_true(command.body.get("bypassDocumentValidation", False)):
+        if "bypassDocumentValidation" in body and Verb.WRITE in row.needs and is_true(body["bypassDocumentValidation"]):
             caller.rights.require(Verb.ALTER, command.database, collection)
 
     def try_admit(self, command: MongoCommand) -> bool:
@@ -94,16 +104,17 @@ class CommandAdmission:
 
     def handle_when_admitted(self, command: MongoCommand, row: CommandSpec) -> CommandResult:
         """Run the handler of a command, once `node.admission` lets it start."""
-        body, slot, lane = command.body, command.request.slot, ""
+        lane = ""
         # Safety: a client with `w=0` would not learn of a rejection, and may leave before its write has begun.
         if command.name in QUEUED_COMMANDS and command.is_answered:
-            if command.session.admit_guest is not None:
-                command.session.admit_guest()
-            command.session.has_used_documents = True
-            # Later statements and reruns have their own lanes. The requests in the others may be waiting for them.
-            is_later = command.is_in_transaction and (slot.continues_transaction or not body.get("startTransaction"))
-            lane = f"{command.name} of a transaction" if is_later else command.name
-            slot.departure, slot.continues_transaction = command.session.departure, is_later
+            session, slot, lane = command.session, command.request.slot, command.name
+            if session.admit_guest is not None:
+                session.admit_guest()
+            session.has_used_documents = True
+            slot.departure = session.departure
+            if command.is_in_transaction and (slot.continues_transaction or not command.body.get("startTransaction")):
+                # Later statements and reruns have their own lanes. The requests in the others may be waiting for them.
+                slot.continues_transaction, lane = True, f"{lane} of a transaction"
         # A read through the gateway costs about as much as a write over HTTP.
         due = self._database.admission.admit(command.request, lane, WRITE_COST_NS)
         return row.handle(command) if due is None else self._handle_after(due, command, row)

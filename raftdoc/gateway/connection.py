@@ -10,7 +10,15 @@ import asyncio
 from typing import Any, Final, Protocol, cast
 
 from raftdoc.errors import RaftdocError
-from raftdoc.gateway.protocol.framing import HEADER, STREAMING_HELLO_BYTES_MAX, BadFrame, has_more_to_come, parse_header
+from raftdoc.gateway.protocol.framing import (
+    HEADER,
+    OPCODE_OFFSET,
+    PLAIN_START,
+    STREAMED_START,
+    STREAMING_HELLO_BYTES_MAX,
+    BadFrame,
+    parse_header,
+)
 from raftdoc.gateway.request.command import ConnectionSession
 from raftdoc.limits import KIB
 from raftdoc.tls.certificates import common_name
@@ -97,12 +105,24 @@ class GatewayConnection(asyncio.Protocol):
         self._host.on_connection_opened(self)
 
     def data_received(self, data: bytes) -> None:
-        if self._refusal is not None and self._transport is not None:
-            self._transport.close()
         if self.is_closing:
-            return
-        self._data += data
-        self._serve_buffered_messages()
+            if self._refusal is not None and self._transport is not None:
+                self._transport.close()
+        elif (
+            not (self._data or self.is_busy or self._is_full)
+            and data.startswith(PLAIN_START, OPCODE_OFFSET)
+            and HEADER.unpack_from(data)[0] == len(data) <= PRE_LOGIN_BYTES_MAX
+        ):
+            # A driver waits for each response, so a read usually has exactly one message, which needs no buffer.
+            self.is_busy = True
+            try:
+                self._host.serve_message(self, bytes(data))
+            except BaseException:
+                self.abort()
+                raise
+        else:
+            self._data += data
+            self._serve_buffered_messages()
 
     def _serve_buffered_messages(self) -> None:
         """Serve buffered messages until one has to wait, or until the client stops reading responses."""
@@ -180,14 +200,14 @@ class GatewayConnection(asyncio.Protocol):
             return
         if answer is not None:
             self._transport.write(answer)
-            self.session.is_streaming = has_more_to_come(answer)
+            self.session.is_streaming = answer.startswith(STREAMED_START, OPCODE_OFFSET)
             if self.session.is_streaming:
                 # Requeue the request for the next streamed response. Like any message, it is served only while the
                 # client reads its responses.
                 self._data[:0] = self._last
         if self.is_closing:
             self._transport.close()
-        elif not self._is_taking_up:
+        elif self._data:
             self._serve_buffered_messages()
 
     def pause_writing(self) -> None:

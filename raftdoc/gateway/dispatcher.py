@@ -1,10 +1,15 @@
-"""Turns a message into its response: looks up the command, checks the caller and the fields, and runs the handler."""
+"""Turns a message into its response: looks up the command, checks the caller and the fields, and runs the handler.
+
+Drivers send few *forms* of commands: the names of the fields in their order, and the types of their values. Whatever
+follows from a form is decided once, in a `PreparedCommand`. Rights, quotas and the state of the database are no part
+of it, and are checked for every command, so a prepared command is never stale.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Mapping
+from collections.abc import Awaitable, Callable, Iterator, Mapping
 from contextlib import suppress
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from functools import partial
 from random import Random
 from typing import Final
@@ -48,7 +53,7 @@ from raftdoc.gateway.monitoring.spans import start_command_span
 from raftdoc.gateway.monitoring.usage import CommandUsageStats
 from raftdoc.gateway.options.field_types import is_true
 from raftdoc.gateway.options.ignored import ignored_options_for
-from raftdoc.gateway.options.read_preferences import accepts_stale_read, max_staleness_ms_of
+from raftdoc.gateway.options.read_preferences import STALE_READ_COMMANDS, accepts_stale_read, max_staleness_ms_of
 from raftdoc.gateway.options.unsupported import COMMAND_ALTERNATIVES
 from raftdoc.gateway.protocol.failures import (
     COMMAND_NOT_FOUND,
@@ -67,7 +72,8 @@ from raftdoc.gateway.request.command import (
     ConnectionSession,
     MongoCommand,
 )
-from raftdoc.gateway.request.operation_times import OperationTimes
+from raftdoc.gateway.request.field_checks import CommandStep, check_envelope, select_checks
+from raftdoc.gateway.request.operation_times import READ_COMMANDS, OperationTimes
 from raftdoc.gateway.request.retries import check_retry_key
 from raftdoc.gateway.settings import GatewaySettings
 from raftdoc.gateway.topology.sharded_cluster import SYSTEM_DATABASES, EmulatedShardedCluster
@@ -80,9 +86,13 @@ from raftdoc.placement import count_distinct_nodes
 from raftdoc.query.pipeline_specs import has_write_stage
 from raftdoc.query.updates.tree import PATH_CONFLICT_CODE
 from raftdoc.routing.cancellation import Cancellation
-from raftdoc.routing.fast_path import maybe_await, start_eagerly
+from raftdoc.routing.fast_path import maybe_await
+from raftdoc.routing.requests import LatestWriteTime
 
 SYSTEM_PREFIX: Final = "system."
+FORMS_MAX: Final = 1024
+FORM_CHARS_MAX: Final = 512
+"""The total length of the field names in a form that is cached. Those of drivers have less than half of it."""
 TOO_FEW_NODES_ERROR: Final = {
     "code": UNSATISFIABLE_WRITE_CONCERN,
     "codeName": code_name_of(UNSATISFIABLE_WRITE_CONCERN),
@@ -90,6 +100,20 @@ TOO_FEW_NODES_ERROR: Final = {
 }
 MUTATING_VERBS: Final = ALWAYS_AUDITED_VERBS | {Verb.WRITE}
 """A command that has one of these verbs, and accesses no documents, is always audited."""
+
+
+@dataclass(frozen=True, slots=True)
+class PreparedCommand:
+    row: CommandSpec
+    collection_field: str | None
+    """The field that has the `MongoCommand.diagnostic_collection_name`."""
+    steps: tuple[CommandStep, ...]
+    """These check the values of the options, and apply them to the command."""
+    run: Callable[[MongoCommand, PreparedCommand], CommandResult]
+    """Audits and authorizes the command as far as it needs that, and ends in `invoke`."""
+    needs_read_time: bool
+    invoke: Callable[[MongoCommand, CommandSpec], CommandResult]
+    """Calls the handler: in its transaction, at a snapshot or directly."""
 
 
 class CommandDispatcher:
@@ -100,6 +124,7 @@ class CommandDispatcher:
         self._shard_count = settings.mongo_shards
         self._orders_new_collections = settings.mongo_insertion_order
         self._audit = audit
+        self._gate = database.access
         self._database_rates = database.traffic.database_rates
         unenforced = UnenforcedUsers(database, settings)
         logins = LoginCommands(database.access, database.traffic, unenforced, audit)
@@ -154,6 +179,7 @@ class CommandDispatcher:
         self._cluster_rows = self._cluster_reads.command_specs(self._rows)
         inserts = InsertRunner(database, settings, parser, self.transactions)
         self._bucket_rows = BucketCommands(database, reads, inserts, self.cursors, parser).command_specs(self._rows)
+        self._prepared: dict[tuple[object, ...], PreparedCommand] = {}
         self._reads = frozenset(
             [name for name, row in rows.items() if MUTATING_VERBS.isdisjoint(performed_verbs(row, {}))]
         )
@@ -169,7 +195,7 @@ class CommandDispatcher:
         Raises:
             LoginRequired: this node has learned that the cluster now requires a login.
         """
-        gate, command = self._database.access, session.command
+        gate, command = self._gate, session.command
         if not gate.is_open and command is not None and command.request.caller is None and self.is_read_only(message):
             gate.renew_caller(None)
 
@@ -183,35 +209,99 @@ class CommandDispatcher:
             is_conflict = message.fault.startswith(PATH_CONFLICT_PREFIX)
             raise CommandRefused(message.fault, PATH_CONFLICT_CODE if is_conflict else BAD_VALUE)
         body = message.body
-        if body.get("explain") is True and next(iter(body)) == "aggregate":
+        if "explain" in body and body["explain"] is True and next(iter(body)) == "aggregate":
             body = rewrite_as_explain(body)
-        command = MongoCommand(body, session, self._database.now_ns(), size, self._shard_count)
-        command.converted, command.is_answered = message.converted, message.is_answered
+        form = (*body, *map(type, body.values()))
+        prepared = self._prepared.get(form) or self._prepare_form(form, body)
+        command = MongoCommand(body, session, self._database.now_ns(), size)
+        command.shard_count = self._shard_count
         command.orders_new_collections = self._orders_new_collections
-        row = self._rows.get(command.name)
-        if row is None:
-            instead = COMMAND_ALTERNATIVES.get(command.name)
-            more = "" if instead is None else f"; {instead}"
-            raise CommandRefused(f"no such command: '{command.name}'{more}", COMMAND_NOT_FOUND)
-        named = body[command.name]
-        is_system_collection = type(named) is str and named.startswith(SYSTEM_PREFIX)
-        if is_system_collection or command.name == "profile" or command.database in SYSTEM_DATABASES:
-            row = self._select_special_row(command, row)
-        command.is_of_account = row.is_of_account
+        command.converted = message.converted
+        command.is_answered = message.is_answered
+        collection = ""
+        if prepared.collection_field is not None:
+            command.diagnostic_collection_name = collection = body[prepared.collection_field]
+        if collection.startswith(SYSTEM_PREFIX) or command.name == "profile" or command.database in SYSTEM_DATABASES:
+            prepared = self._prepare(command.name, body, self._select_special_row(command, prepared.row))
         if self._database.tracer is not None:
             # The heartbeats and logins of drivers do not begin traces: they would only be noise.
-            start_command_span(self._database.tracer, command, may_be_root=not row.is_for_anybody)
+            start_command_span(self._database.tracer, command, may_be_root=not prepared.row.is_for_anybody)
         try:
-            command.check_fields(row.fields | command.body.keys() if row.has_filter else row.fields)
+            for step in prepared.steps:
+                step(command)
         except RaftdocError:
             if command.name in TRANSACTION_END_COMMANDS:
                 self.transactions.release_holds(command)
             raise
-        if "txnNumber" in message.body:
-            check_retry_key(command)
         if command.nodes_wanted > 1 and command.nodes_wanted > count_distinct_nodes(self._database.known_nodes()):
-            return self._run_with_unmet_write_concern(command, row)
-        return self._run_command(command, row)
+            return self._run_with_unmet_write_concern(command, prepared)
+        return prepared.run(command, prepared)
+
+    def _prepare_form(self, form: tuple[object, ...], body: Body) -> PreparedCommand:
+        name = next(iter(body), "")
+        check_envelope(name, body)
+        if name not in self._rows:
+            instead = COMMAND_ALTERNATIVES.get(name)
+            more = "" if instead is None else f"; {instead}"
+            raise CommandRefused(f"no such command: '{name}'{more}", COMMAND_NOT_FOUND)
+        prepared = self._prepare(name, body, self._rows[name])
+        if sum(map(len, body)) <= FORM_CHARS_MAX:
+            if len(self._prepared) >= FORMS_MAX:
+                self._prepared.clear()
+            self._prepared[form] = prepared
+        return prepared
+
+    def _prepare(self, name: str, body: Body, row: CommandSpec) -> PreparedCommand:
+        """Prepare a command. Only the form of `body` may decide anything here."""
+        # The checks reject `autocommit: true`.
+        is_in_transaction = type(body.get("autocommit")) is bool
+        invoke: Callable[[MongoCommand, CommandSpec], CommandResult]
+        if is_in_transaction:
+            invoke = self._runner.end_transaction if name in TRANSACTION_END_COMMANDS else self._runner.start_statement
+        elif "readConcern" in body or "$readPreference" in body:
+            invoke = self._read_as_requested
+        else:
+            invoke = self._admission.handle_when_admitted
+        run = self._authorize_and_run if self._audit is None else partial(self._audit_and_run, self._audit)
+        field = "collection" if name == "getMore" else name
+        return PreparedCommand(
+            row,
+            # Only administrators may know the names of users and roles.
+            collection_field=field if type(body.get(field)) is str and not row.is_of_account else None,
+            steps=tuple(self._select_steps(name, body, row, is_in_transaction=is_in_transaction)),
+            run=_run_for_anybody if row.is_for_anybody else run,
+            needs_read_time=name in READ_COMMANDS and not is_in_transaction,
+            invoke=invoke,
+        )
+
+    def _select_steps(
+        self, name: str, body: Body, row: CommandSpec, *, is_in_transaction: bool
+    ) -> Iterator[CommandStep]:
+        yield from select_checks(name, body, row.fields | body.keys() if row.has_filter else row.fields)
+        if "txnNumber" in body:
+            yield check_retry_key
+        if row.is_for_anybody:
+            return
+        if row.is_of_account:
+            yield _mark_as_of_account
+        if name not in READ_COMMANDS or name in CANCELLABLE_WRITE_COMMANDS:
+            # The time of a transaction's read is the current time, whatever it writes to begin the transaction.
+            yield _allow_cancellation if is_in_transaction and name in READ_COMMANDS else _track_writes
+        # A transaction is always validated, because its writes are committed together, including those that did not
+        # request the bypass.
+        if "bypassDocumentValidation" in body and not is_in_transaction:
+            yield _parse_bypass
+        if "$readPreference" in body and name in STALE_READ_COMMANDS:
+            yield self._parse_read_preference
+
+    def _parse_read_preference(self, command: MongoCommand) -> None:
+        body = command.body
+        if accepts_stale_read(command.name, body) and not has_write_stage(body.get("pipeline")):
+            me = self._database.known_nodes().get(self._database.node)
+            if me is not None and me.region:
+                command.request = command.request._replace(
+                    consistency="stale", max_staleness_ms=max_staleness_ms_of(body)
+                )
 
     def _select_special_row(self, command: MongoCommand, row: CommandSpec) -> CommandSpec:
         """Return the handler for a collection that the gateway emulates, or else `row`."""
@@ -222,77 +312,87 @@ class CommandDispatcher:
         is_emulated = command.database in SYSTEM_DATABASES and self._cluster_reads.is_target(command)
         return self._cluster_rows.get(command.name, row) if is_emulated else row
 
-    def _run_command(self, command: MongoCommand, row: CommandSpec) -> CommandResult:
-        if row.is_for_anybody:
-            return row.handle(command)
-        if self._audit is not None:
-            verbs = performed_verbs(row, command.body)
-            if self._audit.should_audit(verbs, is_change=not ALWAYS_AUDITED_VERBS.isdisjoint(verbs)):
-                return run_audited(self._audit, command, row, partial(self._run_authenticated, command, row))
-        return self._run_authenticated(command, row)
-
-    async def _run_with_unmet_write_concern(self, command: MongoCommand, row: CommandSpec) -> Body:
+    async def _run_with_unmet_write_concern(self, command: MongoCommand, prepared: PreparedCommand) -> Body:
         """Run a command whose write concern exceeds the number of nodes.
 
         The command takes effect, and its response has a write concern error.
         """
-        answer = await maybe_await(self._run_command(command, row))
+        answer = await maybe_await(prepared.run(command, prepared))
         return {**answer, "writeConcernError": TOO_FEW_NODES_ERROR}
 
-    def _run_authenticated(self, command: MongoCommand, row: CommandSpec) -> CommandResult:
-        gate, caller = self._database.access, command.session.caller
-        if (
-            caller is not None
-            and not gate.is_still_valid(caller, self._database.now_ns())
-            and not gate.is_access_state_fresh()
-        ):
-            return self._run_after_access_refresh(command, row)
-        return self._authorize_and_run(command, row)
+    def _audit_and_run(self, audit: AuditLog, command: MongoCommand, prepared: PreparedCommand) -> CommandResult:
+        verbs = performed_verbs(prepared.row, command.body)
+        if audit.should_audit(verbs, is_change=not ALWAYS_AUDITED_VERBS.isdisjoint(verbs)):
+            return run_audited(audit, command, prepared.row, partial(self._authorize_and_run, command, prepared))
+        return self._authorize_and_run(command, prepared)
 
-    async def _run_after_access_refresh(self, command: MongoCommand, row: CommandSpec) -> Body:
-        await self._database.access.refresh_access_state(command.request.deadline_ns)
-        return await maybe_await(self._authorize_and_run(command, row))
+    def _authorize_and_run(self, command: MongoCommand, prepared: PreparedCommand) -> CommandResult:
+        session = command.session
+        if session.caller is not None and self._gate.is_still_valid(session.caller, self._database.now_ns()):
+            session.command = command
+            self._admission.check_privileges(command, prepared.row, session.caller)
+        elif session.caller is None or self._gate.is_access_state_fresh():
+            session.command = command
+            self._admission.check_rights(command, prepared.row)
+        else:
+            return self._run_after_access_refresh(command, prepared)
+        return self._run_authorized(command, prepared)
 
-    def _authorize_and_run(self, command: MongoCommand, row: CommandSpec, is_admitted: bool = False) -> CommandResult:
+    async def _run_after_access_refresh(self, command: MongoCommand, prepared: PreparedCommand) -> Body:
+        await self._gate.refresh_access_state(command.request.deadline_ns)
         command.session.command = command
-        if command.name in CANCELLABLE_WRITE_COMMANDS:
-            command.request = command.request._replace(cancellation=Cancellation())
-        self._admission.check_rights(command, row)
-        caller, rates = command.request.caller, self._database_rates
-        if (rates and (command.database in rates or command.database == ADMIN_DATABASE)) or (caller and caller.quota):
+        self._admission.check_rights(command, prepared.row)
+        return await maybe_await(self._run_authorized(command, prepared))
+
+    def _run_authorized(
+        self, command: MongoCommand, prepared: PreparedCommand, is_admitted: bool = False
+    ) -> CommandResult:
+        caller, database, rates = command.request.caller, command.database, self._database_rates
+        if (rates and (database in rates or database == ADMIN_DATABASE)) or (caller and caller.quota):
             # A command of a transaction waits later, when it has its place among the commands of the transaction.
             is_admitted = is_admitted or command.is_in_transaction or self._admission.try_admit(command)
             if not is_admitted:
-                return self._run_when_admitted(command, row)
+                return self._run_when_admitted(command, prepared)
         # A client-level bulk is sent to `admin`, and is charged to the first database that it names.
-        database = command.session.database = database_of(command) if command.name == "bulkWrite" else command.database
-        tenant = self._database.tenants.begin_request(database, MONGO_COMMAND_COST_NS)
+        charged = command.session.database = database_of(command) if command.name == "bulkWrite" else database
+        tenant = self._database.tenants.begin_request(charged, MONGO_COMMAND_COST_NS)
         if tenant is not None:
-            command.account = account = tenant.begin_user_request(command.request.caller, MONGO_COMMAND_COST_NS)
+            command.account = account = tenant.begin_user_request(caller, MONGO_COMMAND_COST_NS)
             account.requests += 1
             account.bytes_received += command.size
-        if "bypassDocumentValidation" in command.body:
-            # A transaction is always validated, because its writes are committed together, including those that did not
-            # request the bypass.
-            is_asked = is_true(command.body["bypassDocumentValidation"])
-            command.request = command.request._replace(validates=not is_asked or command.is_in_transaction)
-        if "$readPreference" in command.body and self._may_read_stale(command):
-            command.request = command.request._replace(
-                consistency="stale", max_staleness_ms=max_staleness_ms_of(command.body)
-            )
-        self.times.begin_command(command)
+        if prepared.needs_read_time:
+            self.times.begin_read(command)
         # A command of a transaction binds its lookups later, when it has its place among the transaction's commands.
         has_lookups = caller is not None and caller.rights.has_lookups and not command.is_in_transaction
         binding = self._database.lookups.bind(command) if has_lookups else None
-        if binding is not None or self._database.may_be_restoring(command.database):
-            return self._run_later(command, row, binding)
-        return self._invoke_handler(command, row)
+        if binding is not None or self._database.may_be_restoring(database):
+            return self._run_later(command, prepared, binding)
+        return prepared.invoke(command, prepared.row)
 
-    def _may_read_stale(self, command: MongoCommand) -> bool:
-        if not accepts_stale_read(command.name, command.body) or has_write_stage(command.body.get("pipeline")):
-            return False
-        me = self._database.known_nodes().get(self._database.node)
-        return me is not None and bool(me.region)
+    async def _run_when_admitted(self, command: MongoCommand, prepared: PreparedCommand) -> Body:
+        await self._admission.wait_for_admission(command)
+        # Safety: check the rights again, because they may have changed during the wait.
+        self._admission.check_rights(command, prepared.row)
+        return await maybe_await(self._run_authorized(command, prepared, is_admitted=True))
+
+    async def _run_later(
+        self, command: MongoCommand, prepared: PreparedCommand, binding: Awaitable[None] | None
+    ) -> Body:
+        if binding is not None:
+            await binding
+        if self._database.may_be_restoring(command.database):
+            await self._database.check_not_restoring(command.request, command.database)
+        return await maybe_await(prepared.invoke(command, prepared.row))
+
+    def _read_as_requested(self, command: MongoCommand, row: CommandSpec) -> CommandResult:
+        """Call the handler of a command that has a read concern or a read preference."""
+        if command.reads_snapshot:
+            return self._snapshots.read(
+                command, lambda: maybe_await(self._admission.handle_when_admitted(command, row))
+            )
+        if command.request.max_staleness_ms is not None:
+            return self._read_within_max_staleness(command, row)
+        return self._admission.handle_when_admitted(command, row)
 
     async def _read_within_max_staleness(self, command: MongoCommand, row: CommandSpec) -> Body:
         """Run a stale read. If the replica is too stale, read the newest state instead."""
@@ -301,31 +401,27 @@ class CommandDispatcher:
         command.request = command.request._replace(consistency="linearizable", max_staleness_ms=None)
         return await maybe_await(row.handle(command))
 
-    async def _run_when_admitted(self, command: MongoCommand, row: CommandSpec) -> Body:
-        await self._admission.wait_for_admission(command)
-        # Safety: check the rights again, because they may have changed during the wait.
-        return await maybe_await(self._authorize_and_run(command, row, is_admitted=True))
 
-    async def _run_later(self, command: MongoCommand, row: CommandSpec, binding: Awaitable[None] | None) -> Body:
-        if binding is not None:
-            await binding
-        if self._database.may_be_restoring(command.database):
-            await self._database.check_not_restoring(command.request, command.database)
-        return await maybe_await(self._invoke_handler(command, row))
+def _run_for_anybody(command: MongoCommand, prepared: PreparedCommand) -> CommandResult:
+    return prepared.row.handle(command)
 
-    def _invoke_handler(self, command: MongoCommand, row: CommandSpec) -> CommandResult:
-        if command.reads_snapshot:
-            return self._snapshots.read(
-                command, lambda: maybe_await(self._admission.handle_when_admitted(command, row))
-            )
-        if command.request.max_staleness_ms is not None:
-            return self._read_within_max_staleness(command, row)
-        if not command.is_in_transaction:
-            return self._admission.handle_when_admitted(command, row)
-        if command.name in TRANSACTION_END_COMMANDS:
-            return self._runner.end_transaction(command, row)
-        command.needs_task = True
-        return start_eagerly(self._runner.run_statement(command, row))
+
+def _track_writes(command: MongoCommand) -> None:
+    cancellation = Cancellation() if command.name in CANCELLABLE_WRITE_COMMANDS else None
+    command.request = command.request._replace(cancellation=cancellation, written=LatestWriteTime())
+
+
+def _allow_cancellation(command: MongoCommand) -> None:
+    command.request = command.request._replace(cancellation=Cancellation())
+
+
+def _mark_as_of_account(command: MongoCommand) -> None:
+    command.is_of_account = True
+
+
+def _parse_bypass(command: MongoCommand) -> None:
+    if is_true(command.body["bypassDocumentValidation"]):
+        command.request = command.request._replace(validates=False)
 
 
 def _add_common_fields(rows: Mapping[str, CommandSpec]) -> Mapping[str, CommandSpec]:

@@ -78,10 +78,16 @@ class InFlightCommands:
         command, session.command = session.command, None
         if session.span is not None:
             end_command_span(session, answer)
-        self._usage.record_command(command, now_ns, is_ok=bool(answer.get("ok")))
-        if command is None or command.is_feed or command.is_of_account or command.name == EXPLAIN_COMMAND:
+        self._usage.record_command(command, now_ns, answer.get("ok", False))
+        if command is not None:
+            took_ns = now_ns - command.started_ns
+            if took_ns >= DELAYED_NS_MIN or took_ns >= self._slow.after_ns or self._profiler.levels:
+                self._record_if_slow(command, message_id, answer, took_ns)
+
+    def _record_if_slow(self, command: MongoCommand, message_id: int, answer: Body, took_ns: int) -> None:
+        """Record a command in the slow log and the profiler, as far as they want it."""
+        if command.is_feed or command.is_of_account or command.name == EXPLAIN_COMMAND:
             return
-        took_ns = now_ns - command.started_ns
         if took_ns >= DELAYED_NS_MIN and command.account is not None:
             command.account.count_if_delayed(took_ns)
         is_slow = took_ns >= self._slow.after_ns and not command.request.slot.has_only_queued
@@ -92,7 +98,7 @@ class InFlightCommands:
         if is_slow:
             status = 200 if answer.get("ok") else HTTP_STATUS_BY_ERROR_CODE.get(answer["code"], 400)
             # Clients can identify their connection and their request by these two numbers.
-            request_id = f"{session.id}-{message_id}"
+            request_id = f"{command.session.id}-{message_id}"
             self._slow.record_slow_request(
                 _describe_request(command),
                 took_ns,

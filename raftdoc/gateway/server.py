@@ -24,12 +24,13 @@ from raftdoc.gateway.monitoring.spans import end_command_span
 from raftdoc.gateway.protocol.compression import Compressor
 from raftdoc.gateway.protocol.failures import MAX_TIME_EXPIRED, CommandRefused, build_error_response
 from raftdoc.gateway.protocol.framing import (
+    COMPRESSED_START,
+    OPCODE_OFFSET,
     BadFrame,
     Body,
     WireMessage,
     compress_response,
     encode_response,
-    is_compressed,
     parse_message,
     peek_database,
     uncompressed_size,
@@ -215,26 +216,26 @@ class GatewayServer:
 
     def serve_message(self, connection: GatewayConnection, data: bytes) -> None:
         """Respond to a message. It gets a task only if its command has to wait: see `routing.fast_path`."""
+        size, message, pauses = len(data), None, self._pause_detector
         try:
-            if is_compressed(data):
-                size, message = self._check_size(connection, data), None
-            else:
-                size = len(data)
-                message = None if size > PARSED_AT_ONCE_BYTES_MAX else parse_message(data)
+            if data.startswith(COMPRESSED_START, OPCODE_OFFSET):
+                size = self._check_size(connection, data)
+            elif size <= PARSED_AT_ONCE_BYTES_MAX:
+                message = parse_message(data)
         except BadFrame as error:
             connection.close_with_error(error)
             return
         # Safety: check for a pause after parsing, because a command's deadline does not include the parsing time.
-        if self._pause_detector.check_for_pause():
+        if pauses.check_for_pause():
             connection.abort()
             return
         if message is None:
             self._start_response_task(
-                connection, self._serve_large_or_compressed(connection, data, size, self._pause_detector.awake_ns)
+                connection, self._serve_large_or_compressed(connection, data, size, pauses.awake_ns)
             )
             return
         try:
-            answer = self._start_command(connection, message, size, self._pause_detector.awake_ns)
+            answer = self._start_command(connection, message, size, pauses.awake_ns < pauses.caught_up_ns)
         except Exception as error:  # noqa: BLE001  # Edge: a bug fails only this command, as in a task.
             self._abort_after_failure(connection, error)
             return
@@ -266,11 +267,11 @@ class GatewayServer:
         return work
 
     def _start_command(
-        self, connection: GatewayConnection, message: WireMessage, size: int, came_ns: int
+        self, connection: GatewayConnection, message: WireMessage, size: int, may_have_waited: bool
     ) -> CommandResult:
         """Return the response to a command, or an awaitable of it."""
         self._usage.received_bytes += size
-        if self._pause_detector.may_have_waited(came_ns) and self._is_abandoned_write(connection, message):
+        if may_have_waited and self._is_abandoned_write(connection, message):
             return build_error_response(Unavailable(CLIENT_GONE_DETAIL), message.body)
         try:
             return self._dispatcher.dispatch(message, connection.session, size)
@@ -297,9 +298,8 @@ class GatewayServer:
             raise DeadlineExceeded(f"a message took more than {PAUSE_S_MAX} s to be parsed", outcome="not_applied")
         if self._dispatcher.is_read_only(message):
             connection.work = asyncio.current_task()
-        return await self._await_and_encode(
-            connection, message, self._start_command(connection, message, size, came_ns)
-        )
+        answer = self._start_command(connection, message, size, self._pause_detector.may_have_waited(came_ns))
+        return await self._await_and_encode(connection, message, answer)
 
     def _guess_database(self, session: ConnectionSession, data: bytes) -> str:
         """Return the database to charge for parsing a message, among those that the client may use."""
@@ -361,27 +361,31 @@ class GatewayServer:
 
     def _encode_response(self, connection: GatewayConnection, message: WireMessage, body: Body) -> bytes | None:
         self._commands.value += 1
-        now_ns = self._now_ns()
-        command = connection.session.command
-        if command is not None and command.request.slot.queue is not None:
-            self._database.admission.finish(command.request.slot, has_timed_out=body.get("code") == MAX_TIME_EXPIRED)
-        if command is not None and command.account is None and body.get("ok"):
-            tenants = self._database.tenants
-            command.account = tenants.count_late_request(command.database, command.request.caller, command.size)
+        command, account = connection.session.command, None
+        if command is not None:
+            if command.request.slot.queue is not None:
+                has_timed_out = body.get("code") == MAX_TIME_EXPIRED
+                self._database.admission.finish(command.request.slot, has_timed_out=has_timed_out)
+            account = command.account
+            if account is None and body.get("ok"):
+                tenants = self._database.tenants
+                account = command.account = tenants.count_late_request(
+                    command.database, command.request.caller, command.size
+                )
         time_member = self._dispatcher.times.encode_field(command)
-        self._in_flight.record_finished(connection.session, message.id, body, now_ns)
+        self._in_flight.record_finished(connection.session, message.id, body, self._now_ns())
         if not message.is_answered:
             return None
         refusal: RaftdocError
         try:
             answer = encode_response(message, body, time_member)
-            if len(answer) <= MONGO_MESSAGE_BYTES_MAX:
-                self._usage.sent_bytes += len(answer)
-                if command is not None and command.account is not None:
-                    command.account.bytes_sent += len(answer)
+            if (size := len(answer)) <= MONGO_MESSAGE_BYTES_MAX:
+                self._usage.sent_bytes += size
+                if account is not None:
+                    account.bytes_sent += size
                 return answer
             # Given an oversized message, a driver would close the connection without reporting the reason.
-            refusal = TooLarge("the answer, as BSON,", limit=MONGO_MESSAGE_BYTES_MAX, came=len(answer))
+            refusal = TooLarge("the answer, as BSON,", limit=MONGO_MESSAGE_BYTES_MAX, came=size)
         except (BSONError, OverflowError) as error:
             # Values written over HTTP, which `distinct` can return, may not be valid BSON, such as a field name with a
             # NUL.

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Awaitable
 from contextlib import suppress
 from functools import partial
 from typing import Final
@@ -30,6 +31,7 @@ from raftdoc.gateway.protocol.failures import (
 from raftdoc.gateway.protocol.framing import Body
 from raftdoc.gateway.reads.snapshot_sessions import SnapshotSessions
 from raftdoc.gateway.request.command import (
+    CommandResult,
     CommandSpec,
     MongoCommand,
 )
@@ -39,7 +41,7 @@ from raftdoc.gateway.transactions.open_transactions import OpenTransaction, Tran
 from raftdoc.limits import NS_PER_S
 from raftdoc.query.pipeline_specs import has_write_stage
 from raftdoc.routing.cancellation import CANCELLED_MESSAGE
-from raftdoc.routing.fast_path import maybe_await
+from raftdoc.routing.fast_path import maybe_await, start_eagerly
 
 TRANSACTION_COMMANDS: Final = frozenset(
     {
@@ -95,8 +97,14 @@ class TransactionRunner:
         finally:
             transaction.command_lock.release()
 
-    async def _acquire_command_lock(self, command: MongoCommand, transaction: OpenTransaction) -> None:
-        """Wait for the earlier commands of a transaction. The later ones wait until the caller releases the lock.
+    def _acquire_command_lock(self, command: MongoCommand, transaction: OpenTransaction) -> Awaitable[object]:
+        """Wait for the earlier commands of a transaction. The later ones wait until the caller releases the lock."""
+        if transaction.command_lock.locked() or transaction.waiting_count:
+            return self._wait_for_command_lock(command, transaction)
+        return transaction.command_lock.acquire()
+
+    async def _wait_for_command_lock(self, command: MongoCommand, transaction: OpenTransaction) -> None:
+        """Acquire a contended lock.
 
         Raises:
             DeadlineExceeded: the wait timed out. This aborts the transaction, unless the command is its commit.
@@ -104,12 +112,8 @@ class TransactionRunner:
         left_s = (command.request.deadline_ns - self._database.now_ns()) / NS_PER_S
         transaction.waiting_count += 1
         try:
-            # There is almost never a wait, and creating a timer costs more than the rest of this function.
-            if transaction.command_lock.locked() or transaction.waiting_count > 1:
-                await command.ensure_task()
-                async with asyncio.timeout(left_s):
-                    await transaction.command_lock.acquire()
-            else:
+            await command.ensure_task()
+            async with asyncio.timeout(left_s):
                 await transaction.command_lock.acquire()
         except TimeoutError:
             is_commit = command.name == "commitTransaction"
@@ -121,7 +125,11 @@ class TransactionRunner:
         finally:
             transaction.waiting_count -= 1
 
-    async def run_statement(self, command: MongoCommand, row: CommandSpec) -> Body:
+    def start_statement(self, command: MongoCommand, row: CommandSpec) -> CommandResult:
+        command.needs_task = True
+        return start_eagerly(self._run_statement(command, row))
+
+    async def _run_statement(self, command: MongoCommand, row: CommandSpec) -> Body:
         """Run a command in a transaction. Cancelling it aborts the transaction, unless the commit has started.
 
         It starts without a task, so every wait has to follow `ensure_task`.
@@ -136,7 +144,18 @@ class TransactionRunner:
                 raise CommandRefused(detail, NOT_SUPPORTED_IN_TRANSACTION)
             # Look up the transaction before any `await`, because its next command may already have arrived.
             transaction = self._transactions.get_or_begin(command, database_of(command))
-            answer = await self._run_under_lock(command, row, transaction)
+            await self._acquire_command_lock(command, transaction)
+            try:
+                # One of the earlier commands may have ended the transaction.
+                transaction.check_open()
+                reads, writes = transaction.reads, transaction.writes
+                try:
+                    answer = await self._run_or_abort(command, row, transaction)
+                except RaftdocError as error:
+                    record_failure(self._database, transaction, error, reads, writes)
+                    raise
+            finally:
+                transaction.command_lock.release()
         except RaftdocError as error:
             # Only the response of a task can redirect the driver.
             await command.ensure_task()
@@ -148,21 +167,6 @@ class TransactionRunner:
                 self._transactions.fail(command, CANCELLED_MESSAGE)
         command.request.check_not_cancelled()
         return {**answer, RECOVERY_TOKEN_FIELD: transaction.recovery_token}
-
-    async def _run_under_lock(self, command: MongoCommand, row: CommandSpec, transaction: OpenTransaction) -> Body:
-        """Run a command after the earlier commands of its transaction."""
-        await self._acquire_command_lock(command, transaction)
-        try:
-            # One of the earlier commands may have ended the transaction.
-            transaction.check_open()
-            reads, writes = transaction.reads, transaction.writes
-            try:
-                return await self._run_or_abort(command, row, transaction)
-            except RaftdocError as error:
-                record_failure(self._database, transaction, error, reads, writes)
-                raise
-        finally:
-            transaction.command_lock.release()
 
     async def _run_or_abort(self, command: MongoCommand, row: CommandSpec, transaction: OpenTransaction) -> Body:
         """Run a command, and abort its transaction if it fails.

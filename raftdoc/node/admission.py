@@ -76,11 +76,10 @@ RETRY_AFTER_MS_MAX: Final = 2000
 CALLER_LEFT_DETAIL: Final = "the client has left while its request was waiting to start"
 
 
-@dataclass(slots=True, eq=False)
 class Slot:
     """The place of a client's request in a lane. Its server sets the first two fields before it calls `admit`."""
 
-    departure: asyncio.Future[None] | None = None
+    departure: asyncio.Future[None] | None
     """Done once the caller has left. Only a request that has one may be queued on a peer, or dropped."""
     continues_transaction: bool = False
     """True for a transaction's later statements, and for its reruns. Only the node that received them queues them."""
@@ -88,6 +87,9 @@ class Slot:
     """Set while the request has the slot or waits for it."""
     queued_ns: int = 0
     started_ns: int = 0
+
+    def __init__(self, departure: asyncio.Future[None] | None = None) -> None:
+        self.departure = departure
 
     @property
     def has_only_queued(self) -> bool:

@@ -41,7 +41,8 @@ class PauseDetector:
         """When the process was last seen running."""
         self.count = 0
         """The number of long pauses."""
-        self._caught_up_ns = self.awake_ns
+        self.caught_up_ns = self.awake_ns
+        """A request that is read before this time may have been waiting during a pause."""
         self._timer: asyncio.TimerHandle | None = None
 
     def start(self) -> None:
@@ -61,14 +62,14 @@ class PauseDetector:
     def may_have_waited(self, came_ns: int) -> bool:
         """Return whether a request that the node read at this time may have been delayed by a pause."""
         self.check_for_pause()
-        return came_ns < self._caught_up_ns
+        return came_ns < self.caught_up_ns
 
     def check_for_pause(self) -> bool:
         """Return whether the process has just resumed from a long pause. Call this before starting a request."""
         before_ns, self.awake_ns = self.awake_ns, self._now_ns()
         if self.awake_ns - before_ns < PAUSE_NS_MIN:
             return False
-        self._caught_up_ns = self.awake_ns + CATCH_UP_NS
+        self.caught_up_ns = self.awake_ns + CATCH_UP_NS
         if self.awake_ns - before_ns <= PAUSE_NS_MAX:
             return False
         self.count += 1

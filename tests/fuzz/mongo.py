@@ -93,7 +93,7 @@ def read_message(data: bytes) -> framing.WireMessage | None:
         length, _, _ = framing.parse_header(data)
         if length > len(data):
             return None
-        if framing.is_compressed(data):
+        if data.startswith(framing.COMPRESSED_START, framing.OPCODE_OFFSET):
             framing.uncompressed_size(data[:length])
         return framing.parse_message(data[:length])
     except BadFrame:

@@ -13,6 +13,7 @@ from pymongo.errors import DuplicateKeyError, ExecutionTimeout
 from raftdoc.database.database import Database
 from raftdoc.database.indexes.driver import IndexDriver
 from raftdoc.gateway.request.command import ConnectionSession, MongoCommand
+from raftdoc.gateway.request.field_checks import check_fields
 from raftdoc.gateway.server import GatewayServer
 from raftdoc.limits import NS_PER_MS, REQUEST_TIMEOUT_MS_MAX
 from tests.database.world import InProcessCluster
@@ -57,7 +58,7 @@ def test_an_index_builds_deadline_is_extended_while_its_client_waits(
     command = MongoCommand(
         {"createIndexes": "orders", "$db": "shop", **options}, ConnectionSession(1, is_gone=is_gone), 0, 0
     )
-    command.check_fields(frozenset(command.body))
+    check_fields(command, frozenset(command.body))
     command.restart_timeout(2 * WHOLE_NS)
     assert command.build_step_request().deadline_ns == deadline_ns
 

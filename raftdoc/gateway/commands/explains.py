@@ -31,6 +31,7 @@ from raftdoc.gateway.request.command import (
     format_bson_for_message,
     parse_flag,
 )
+from raftdoc.gateway.request.field_checks import check_fields
 from raftdoc.gateway.request.hints import HintResolver, effective_sort
 from raftdoc.limits import LIST_LIMIT_MAX, NS_PER_MS
 from raftdoc.query.reads import answers, requests
@@ -75,7 +76,7 @@ class ExplainCommands:
         inner = command.with_body(asked)
         if inner.name not in (*READ_COMMANDS, *STATEMENT_FIELDS, *FIND_AND_MODIFY_NAMES):
             raise CommandRefused(f"{format_bson_for_message(inner.name)} cannot be explained", NOT_SUPPORTED)
-        inner.check_fields(self._fields_of(inner.name))
+        check_fields(inner, self._fields_of(inner.name))
         name, query = (inner.name, inner) if inner.name in READ_COMMANDS else _write_to_find(inner)
         # If the client wants only the plan, do not run a possibly long query to completion.
         planner, stats = await self._explain(name, query, is_whole=verbosity != VERBOSITY_PLAN_ONLY)

@@ -37,7 +37,7 @@ LEVEL_ALL: Final = 2
 class Profiler:
     def __init__(self, database: Database) -> None:
         self._slow = database.diagnostics.slow
-        self._levels: dict[str, int] = {}
+        self.levels: dict[str, int] = {}
         """The profiling level of each database. Databases at level LEVEL_OFF have no entry."""
         self._entries: deque[FinishedRequest] = deque(maxlen=ENTRIES_MAX)
 
@@ -52,7 +52,7 @@ class Profiler:
         }
 
     def get_level(self, command: MongoCommand) -> Body:
-        was = self._levels.get(command.database, LEVEL_OFF)
+        was = self.levels.get(command.database, LEVEL_OFF)
         return {"was": was, "slowms": self._slow.threshold_ms, "sampleRate": 1.0, "ok": 1.0}
 
     async def set_level(self, command: MongoCommand) -> Body:
@@ -69,12 +69,12 @@ class Profiler:
             # In MongoDB, 0 means that every command is slow. In the slow log, 0 would turn logging off.
             await self._slow.set_threshold_on_all_nodes(command.request, max(1, slow_ms))
         if level == LEVEL_OFF:
-            self._levels.pop(command.database, None)
+            self.levels.pop(command.database, None)
         elif level != LEVEL_READ_CURRENT:
-            self._levels[command.database] = int(level)
-            if len(self._levels) > DATABASES_MAX:
+            self.levels[command.database] = int(level)
+            if len(self.levels) > DATABASES_MAX:
                 # Some of these databases no longer exist, most likely the first.
-                del self._levels[next(iter(self._levels))]
+                del self.levels[next(iter(self.levels))]
         return before
 
     def drop_entries(self, command: MongoCommand) -> Body:
@@ -84,7 +84,7 @@ class Profiler:
 
     def should_record(self, database: str, *, is_slow: bool) -> bool:
         """Return whether a database's profiling level requires a command to be recorded."""
-        return self._levels.get(database, LEVEL_OFF) >= (LEVEL_SLOW if is_slow else LEVEL_ALL)
+        return self.levels.get(database, LEVEL_OFF) >= (LEVEL_SLOW if is_slow else LEVEL_ALL)
 
     def record_command(self, doing: InFlightRequest, took_ns: int, code: int, query: dict[str, Any] | None) -> None:
         entry = self._slow.build_entry(doing, took_ns, query, has_succeeded=not code)

@@ -90,6 +90,7 @@ class ServerStatusCommands:
 
     def _build_sections(self, up_ns: int) -> Body:
         usage, open_count = self._usage, len(self._usage.connections)
+        operations = usage.count_operations()
         memory_bytes = self._database.diagnostics.health.vitals().memory_bytes
         resident = {} if memory_bytes is None else {"resident": memory_bytes // MIB}
         sections: Body = {
@@ -117,7 +118,7 @@ class ServerStatusCommands:
                 kind: {name: Int64(number) for name, number in numbers.items()}
                 for kind, numbers in format_latencies(usage.latencies).items()
             },
-            "opcounters": {kind: Int64(usage.operations[kind]) for kind in (*OPCOUNTER_NAMES.values(), "command")},
+            "opcounters": {kind: Int64(operations[kind]) for kind in (*OPCOUNTER_NAMES.values(), "command")},
             "storageEngine": {"name": "raftdoc", "supportsCommittedReads": True, "readOnly": False, "persistent": True},
             "transactions": {
                 "currentOpen": Int64(self._transactions.open_count),

@@ -24,8 +24,10 @@ class RecentSessions:
         self._used_ns: OrderedDict[SessionKey, int] = OrderedDict()
 
     def record_use(self, command: MongoCommand, now_ns: int) -> None:
-        key = _parse_session_key(command, command.body.get("lsid"))
-        if key is not None:
+        lsid, caller = command.body.get("lsid"), command.session.caller
+        if type(lsid) is dict and type(id := lsid.get("id")) is Binary and len(id) == SESSION_ID_BYTES:
+            # Slicing gives plain bytes. `Binary` would hash and compare in Python code, on the path of every command.
+            key = id[:], "" if caller is None else caller.name
             self._used_ns[key] = now_ns
             self._used_ns.move_to_end(key)
             if len(self._used_ns) > SESSIONS_MAX:
@@ -33,21 +35,12 @@ class RecentSessions:
 
     def end(self, command: MongoCommand) -> None:
         """Remove the sessions that `endSessions` names, if they belong to its sender."""
-        ended = command.body[command.name]
+        ended, caller = command.body[command.name], command.session.caller
         for lsid in ended if isinstance(ended, list) else ():
-            if (key := _parse_session_key(command, lsid)) is not None:
-                self._used_ns.pop(key, None)
+            if type(lsid) is dict and type(id := lsid.get("id")) is Binary:
+                self._used_ns.pop((id[:], "" if caller is None else caller.name), None)
 
     def list_live(self, now_ns: int) -> list[tuple[SessionKey, int]]:
         """Return the sessions that have not timed out, each with the time of its last use."""
         oldest_ns = now_ns - SESSION_TIMEOUT_MINUTES * 60 * NS_PER_S
         return [(key, used_ns) for key, used_ns in self._used_ns.items() if used_ns > oldest_ns]
-
-
-def _parse_session_key(command: MongoCommand, lsid: object) -> SessionKey | None:
-    session_id = lsid.get("id") if type(lsid) is dict else None
-    if type(session_id) is not Binary or len(session_id) != SESSION_ID_BYTES:
-        return None
-    caller = command.session.caller
-    # Slicing gives plain bytes. `Binary` would hash and compare in Python code, on the path of every command.
-    return session_id[:], "" if caller is None else caller.name

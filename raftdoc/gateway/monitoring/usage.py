@@ -59,40 +59,64 @@ class CommandUsageStats:
         self.running: Sized = ()
         """The commands that are running as tasks, because they could not complete inline."""
         self.connection_count = 0
-        self.request_count = 0
         self.failure_count = 0
         self.received_bytes = 0
         self.sent_bytes = 0
-        self.operations: Counter[str] = Counter()
+        self._untimed: Counter[str] = Counter()
+        """The commands that `latencies` omits, by name. The name is empty for those that have not run."""
+        self._further_statements: Counter[str] = Counter()
+        """The statements after the first one of each command, by the name of the command."""
         self.latencies: Latencies = defaultdict(LatencyTotal)
         self.sessions = RecentSessions()
         self.by_namespace: OrderedDict[tuple[str, str], Latencies] = OrderedDict()
         """The latencies of successful commands, by database and collection."""
 
-    def record_command(self, command: MongoCommand | None, now_ns: int, *, is_ok: bool) -> None:
+    @property
+    def request_count(self) -> int:
+        return self._count_commands().total()
+
+    def count_operations(self) -> Counter[str]:
+        """Return the `opcounters`."""
+        operations = Counter[str]()
+        for name, count in [*self._count_commands().items(), *self._further_statements.items()]:
+            operations[OPCOUNTER_NAMES.get(name, "command")] += count
+        return operations
+
+    def _count_commands(self) -> Counter[str]:
+        return self._untimed + Counter({name: latency.count for name, latency in self.latencies.items()})
+
+    def record_command(self, command: MongoCommand | None, now_ns: int, is_ok: bool) -> None:
         """Count a finished command. `command` is None if it needed no login, or was rejected before it ran."""
-        self.request_count += 1
-        self.failure_count += not is_ok
+        if not is_ok:
+            self.failure_count += 1
         if command is None:
-            self.operations["command"] += 1
+            self._untimed[""] += 1
             return
         name = command.name
         self.sessions.record_use(command, now_ns)
-        statements = command.body.get(STATEMENT_FIELDS[name]) if name in STATEMENT_FIELDS else None
-        self.operations[OPCOUNTER_NAMES.get(name, "command")] += len(statements) if isinstance(statements, list) else 1
+        if name in STATEMENT_FIELDS and isinstance(statements := command.body.get(STATEMENT_FIELDS[name]), list):
+            self._further_statements[name] += len(statements) - 1
         if command.is_feed:
+            self._untimed[name] += 1
             return
-        took_ns = now_ns - command.started_ns
-        _add_latency(self.latencies[name], took_ns)
-        if is_ok and (collection := command.diagnostic_collection_name) is not None:
-            key = command.database, collection
-            if key not in self.by_namespace and _can_track_namespace(key):
-                self.by_namespace[key] = defaultdict(LatencyTotal)
-                if len(self.by_namespace) > NAMESPACES_MAX:
-                    self.by_namespace.popitem(last=False)
-            if key in self.by_namespace:
+        took_ns, latency = now_ns - command.started_ns, self.latencies[name]
+        latency.count += 1
+        latency.total_ns += took_ns
+        if is_ok and command.diagnostic_collection_name is not None:
+            key = command.database, command.diagnostic_collection_name
+            if key in self.by_namespace or self._try_track_namespace(key):
                 self.by_namespace.move_to_end(key)
-                _add_latency(self.by_namespace[key][name], took_ns)
+                latency = self.by_namespace[key][name]
+                latency.count += 1
+                latency.total_ns += took_ns
+
+    def _try_track_namespace(self, key: tuple[str, str]) -> bool:
+        if not _can_track_namespace(key):
+            return False
+        self.by_namespace[key] = defaultdict(LatencyTotal)
+        if len(self.by_namespace) > NAMESPACES_MAX:
+            self.by_namespace.popitem(last=False)
+        return True
 
     def latencies_of(self, database: str, collection: str) -> Latencies | None:
         """Return the latencies of the successful commands on a collection, or None if they are not counted."""
@@ -102,11 +126,6 @@ class CommandUsageStats:
 
 def _can_track_namespace(key: tuple[str, str]) -> bool:
     return sum(map(len, key)) <= NAMESPACE_CHARS_MAX
-
-
-def _add_latency(latency: LatencyTotal, took_ns: int) -> None:
-    latency.count += 1
-    latency.total_ns += took_ns
 
 
 def _sum_by_kind(latencies: Latencies, kinds: Mapping[str, str]) -> dict[str, LatencyTotal]:

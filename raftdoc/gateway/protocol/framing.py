@@ -12,16 +12,18 @@ from __future__ import annotations
 import re
 import struct
 from dataclasses import dataclass, replace
+from functools import lru_cache
 from typing import Any, Final, TypeAlias
 
 import bson
 from bson.codec_options import CodecOptions, DatetimeConversion
 from bson.errors import BSONError
+from bson.int64 import Int64
 
 from raftdoc.document.pieces import SINGLE_DECODE_BYTES_MAX
 from raftdoc.errors import RaftdocError
 from raftdoc.gateway.codec.encoding import DocumentArray
-from raftdoc.gateway.codec.losses import find_decoding_loss
+from raftdoc.gateway.codec.losses import find_decoding_loss, is_lossless_round_trip
 from raftdoc.gateway.codec.pieces import ChunkedBsonDecoder
 from raftdoc.gateway.codec.references import decode_documents
 from raftdoc.gateway.codec.repeats import RepeatedUpdatePath, merge_repeats
@@ -57,18 +59,26 @@ DOCUMENT_BYTES_MIN: Final = 5
 PATH_CONFLICT_PREFIX: Final = "Updating the path"
 """The start of the fault for an update that names a path twice, which has its own error code."""
 
+OPCODE_OFFSET: Final = 12
+PLAIN_START: Final = struct.pack("<iIB", OP_MSG, 0, 0)
+"""The bytes at OPCODE_OFFSET in an OP_MSG that has no flags, and begins with its command or response."""
+STREAMED_START: Final = struct.pack("<iIB", OP_MSG, MORE_TO_COME, 0)
+"""The bytes at OPCODE_OFFSET in a response that another response to the same request must follow."""
+COMPRESSED_START: Final = struct.pack("<i", OP_COMPRESSED)
+
 LOSSLESS_CODEC_OPTIONS: Final[CodecOptions[Body]] = CodecOptions(datetime_conversion=DatetimeConversion.DATETIME_MS)
+CACHED_NAMESPACE_CHARS_MAX: Final = 255
 PEEKED_BYTES_MAX: Final = 2048
 _DATABASE_FIELD: Final = re.compile(rb"\x02\$db\x00.{4}([^\x00]*)\x00", re.DOTALL)
 _INT32: Final = struct.Struct("<i")
 _UINT32: Final = struct.Struct("<I")
 _REPLY_HEADER: Final = struct.Struct("<iqii")
 _REPLY_HEADER_BYTES: Final = HEADER.size + _REPLY_HEADER.size
-_ID_AND_NAMESPACE: Final = struct.Struct("<4sq4si")
-"""The cursor fields that follow the batch, up to the start of the namespace string."""
+_MESSAGE_HEAD: Final = struct.Struct("<iii9si")
+"""An OP_MSG up to the length of its first section. The bytes are the opcode, the flags and the kind of that section."""
+_SECTION_OFFSET: Final = _MESSAGE_HEAD.size - _INT32.size
+_BATCH_HEADS: Final = {name: b"\x04%b\0" % name.encode() for name in ("firstBatch", "nextBatch")}
 _OK_FIELD: Final = b"\x01ok\0" + struct.pack("<d", 1.0)
-_MORE_TO_COME_FLAGS: Final = _UINT32.pack(MORE_TO_COME)
-_COMPRESSED_OPCODE: Final = _INT32.pack(OP_COMPRESSED)
 _COMPRESSED_BYTES_MIN: Final = HEADER.size + compression.HEADER_BYTES
 
 
@@ -111,10 +121,6 @@ def parse_header(data: bytes | bytearray) -> tuple[int, int, int]:
     return length, id, opcode
 
 
-def is_compressed(data: bytes) -> bool:
-    return data[12:16] == _COMPRESSED_OPCODE
-
-
 def uncompressed_size(data: bytes) -> int:
     """Return the uncompressed length of a compressed message.
 
@@ -135,6 +141,12 @@ def parse_message(data: bytes) -> WireMessage:
     Raises:
         BadFrame: the message is malformed.
     """
+    if len(data) > _MESSAGE_HEAD.size:
+        _, id, _, start, size = _MESSAGE_HEAD.unpack_from(data)
+        if start == PLAIN_START and _SECTION_OFFSET + size == len(data):
+            # Fast path of `_parse_op_msg` for a message without document sequences.
+            documents, fault = _decode_and_check(data[_SECTION_OFFSET:])
+            return WireMessage(id, documents[0], fault=fault)
     length, id, opcode = parse_header(data)
     assert length == len(data), (length, len(data))
     try:
@@ -145,7 +157,7 @@ def parse_message(data: bytes) -> WireMessage:
                 raise BadFrame("it is compressed twice")
             message = parse_message(plain)
             if message.is_streamed and len(data) <= STREAMING_HELLO_BYTES_MAX:
-                # Streamed responses stay uncompressed, so that `has_more_to_come` can read their flags. Clients accept
+                # Streamed responses stay uncompressed, so that the connection can read their flags. Clients accept
                 # either form.
                 return message
             return replace(message, compressor=content.compressor, is_streamed=False)
@@ -223,6 +235,10 @@ def _decode_and_check(content: bytes, sequence: str | None = None) -> tuple[list
     response, and the connection stays open.
     """
     try:
+        if len(content) <= SINGLE_DECODE_BYTES_MAX:
+            documents = decode_documents(content, LOSSLESS_CODEC_OPTIONS)
+            if is_lossless_round_trip(content, documents):
+                return documents, None
         decoded = _decode_and_find_loss(content)
         if decoded[1] is None or (merged := merge_repeats(content, sequence)) == content:
             return decoded
@@ -261,21 +277,24 @@ def encode_response(request: WireMessage, body: Body, last: bytes = b"") -> byte
 
     `last` holds extra fields to append after those of `body`, as encoded by `encode_fields`.
     """
-    members = _encode_cursor_response(body) if "cursor" in body else None
-    if members is None and type(values := body.get("values")) is DocumentArray:
-        others = encode_fields({name: value for name, value in body.items() if name != "values"})
-        members = b"".join((b"\x04values\0", values.data, others))
-    elif members is None:
-        members = encode_fields(body)
-    content = b"".join((_INT32.pack(DOCUMENT_BYTES_MIN + len(members) + len(last)), members, last, b"\0"))
+    parts = _encode_cursor_response(body) if "cursor" in body else None
+    if parts is None and type(values := body.get("values")) is DocumentArray:
+        parts = b"\x04values\0", values.data, _encode_other_fields(body, "values")
+    elif parts is None:
+        parts = (encode_fields(body),)
+    size = sum(map(len, parts), DOCUMENT_BYTES_MIN + len(last))
     if request.is_old:
-        head = HEADER.pack(_REPLY_HEADER_BYTES + len(content), 0, request.id, OP_REPLY) + _REPLY_HEADER.pack(0, 0, 0, 1)
-        return head + content
-    size = HEADER.size + _UINT32.size + 1 + len(content)
-    if request.is_streamed and body.get("ok"):
+        head = (
+            HEADER.pack(_REPLY_HEADER_BYTES + size, 0, request.id, OP_REPLY)
+            + _REPLY_HEADER.pack(0, 0, 0, 1)
+            + _INT32.pack(size)
+        )
+    elif request.is_streamed and body.get("ok"):
         # Each streamed response must name the previous response's id as its request. So all of them use the same id.
-        return HEADER.pack(size, request.id, request.id, OP_MSG) + _MORE_TO_COME_FLAGS + b"\0" + content
-    return HEADER.pack(size, 0, request.id, OP_MSG) + b"\0\0\0\0\0" + content
+        head = _MESSAGE_HEAD.pack(_SECTION_OFFSET + size, request.id, request.id, STREAMED_START, size)
+    else:
+        head = _MESSAGE_HEAD.pack(_SECTION_OFFSET + size, 0, request.id, PLAIN_START, size)
+    return b"".join((head, *parts, last, b"\0"))
 
 
 def encode_fields(body: Body) -> bytes:
@@ -283,7 +302,13 @@ def encode_fields(body: Body) -> bytes:
     return bson.encode(body)[_INT32.size : -1]
 
 
-def _encode_cursor_response(body: Body) -> bytes | None:
+def _encode_other_fields(body: Body, name: str) -> bytes:
+    others = body.copy()
+    del others[name]
+    return encode_fields(others)
+
+
+def _encode_cursor_response(body: Body) -> tuple[bytes, ...] | None:
     """Fast path: encode the fields of a cursor response whose batch is already BSON.
 
     Return None if the batch is not encoded yet.
@@ -293,22 +318,19 @@ def _encode_cursor_response(body: Body) -> bytes | None:
     batch = cursor.get(name)
     if type(batch) is not DocumentArray:
         return None
-    if len(cursor) == 3:
-        namespace = cursor["ns"].encode()
-        rest = _ID_AND_NAMESPACE.pack(b"\x12id", cursor["id"], b"\x02ns", len(namespace) + 1) + namespace + b"\0"
+    if len(cursor) == 3 and len(cursor["ns"]) <= CACHED_NAMESPACE_CHARS_MAX:
+        rest = _encode_cursor_fields(cursor["id"], cursor["ns"])
     else:
-        rest = encode_fields({other: value for other, value in cursor.items() if other != name})
-    if len(body) == 2 and body.get("ok") == 1:
-        others = _OK_FIELD
-    else:
-        others = encode_fields({other: value for other, value in body.items() if other != "cursor"})
-    size = _INT32.pack(DOCUMENT_BYTES_MIN + len(name) + 2 + len(batch.data) + len(rest))
-    return b"".join((b"\x03cursor\0", size, b"\x04", name.encode(), b"\0", batch.data, rest, b"\0", others))
+        rest = _encode_other_fields(cursor, name)
+    inner = _BATCH_HEADS[name], batch.data, rest
+    others = _OK_FIELD if len(body) == 2 and body.get("ok") == 1 else _encode_other_fields(body, "cursor")
+    return b"\x03cursor\0", _INT32.pack(sum(map(len, inner), DOCUMENT_BYTES_MIN)), *inner, b"\0", others
 
 
-def has_more_to_come(answer: bytes) -> bool:
-    """Return whether a response has `moreToCome`, so that another response to the same request must follow."""
-    return answer.startswith(_MORE_TO_COME_FLAGS, HEADER.size) and not is_compressed(answer)
+@lru_cache(maxsize=1024)
+def _encode_cursor_fields(id: int, namespace: str) -> bytes:
+    """Encode the fields that follow a batch. They repeat, because the id of a finished cursor is 0."""
+    return encode_fields({"id": Int64(id), "ns": namespace})
 
 
 def compress_response(answer: bytes, compressor: Compressor) -> bytes:

@@ -1,6 +1,7 @@
 """What every command handler needs from its request.
 
     command    the command, its session and its deadline, with typed readers for its options
+    field_checks  rejects unknown fields and invalid options
     hints      resolves an index hint
     listed_indexes  the indexes visible to drivers, and their lookup by name or key pattern
     retries    derives the idempotency key of a retryable write

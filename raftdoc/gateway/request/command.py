@@ -1,8 +1,4 @@
-"""A command with its session, and typed readers for its options.
-
-A command is rejected if it has a field that the gateway does not read, because the field could change its meaning. The
-fields that are known to be safe to ignore are listed in `gateway.options.ignored`.
-"""
+"""A command with its session, and typed readers for its options."""
 
 from __future__ import annotations
 
@@ -11,8 +7,6 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import lru_cache
 from typing import Any, Final, TypeAlias
-
-from bson.code import Code
 
 from raftdoc.access.caller import Caller
 from raftdoc.access.grants import Verb
@@ -23,30 +17,17 @@ from raftdoc.errors import InvalidName, RaftdocError
 from raftdoc.errors.mongo_codes import BAD_VALUE, FAILED_TO_PARSE, INVALID_NAMESPACE, INVALID_OPTIONS, TYPE_MISMATCH
 from raftdoc.gateway.codec.values import bson_to_json
 from raftdoc.gateway.options.collations import parse_driver_collation
-from raftdoc.gateway.options.concerns import (
-    COMMANDS_WITHOUT_CONCERNS,
-    check_no_concerns,
-    check_read_concern,
-    parse_write_concern_nodes,
-)
 from raftdoc.gateway.options.drivers import DriverQuirks
 from raftdoc.gateway.options.field_types import (
-    COMMON_OPTION_TYPES,
-    OPTION_TYPES_BY_COMMAND,
-    check_cursor_options,
-    check_hint,
     check_required_fields,
-    check_types,
     parse_count_field,
     to_number,
     wrong_value_error,
 )
 from raftdoc.gateway.options.field_types import format_bson_for_message as format_bson_for_message  # noqa: PLC0414 - handlers get it here
-from raftdoc.gateway.options.unsupported import COMMAND_ALTERNATIVES, unsupported_reason
 from raftdoc.gateway.options.variables import LetVariables
 from raftdoc.gateway.protocol.failures import (
     NOT_SUPPORTED,
-    UNKNOWN_FIELD,
     CommandRefused,
 )
 from raftdoc.gateway.protocol.framing import Body, ConversionCache
@@ -55,8 +36,6 @@ from raftdoc.node.admission import Slot
 from raftdoc.node.tenants import UsageAccount
 from raftdoc.query.context import EPOCH, EvaluationContext
 from raftdoc.query.expressions.calendar import tagged_date
-from raftdoc.query.values.collation import is_simple
-from raftdoc.query.values.type_names import INT32_MAX
 from raftdoc.routing.fast_path import MaybeAwaitable
 from raftdoc.routing.requests import Request, RequestReport
 from raftdoc.statemachine.idempotency.sessions import SESSION_PREFIX
@@ -68,10 +47,7 @@ INVALID_LENGTH: Final = 16
 UUID_BYTES: Final = 16
 NAMESPACE_BYTES_MAX: Final = 255
 """The maximum length of `database.collection`, as in MongoDB."""
-_UNREAD_FIELDS: Final = frozenset({("bulkWrite", "bulkWrite"), ("count", "fields")})
-_COLLECTION_COMMANDS: Final = frozenset(
-    {"aggregate", "count", "distinct", "find", "findAndModify", "insert", "update", "delete"}
-)
+TIMEOUT_NS_MAX: Final = REQUEST_TIMEOUT_MS_MAX * NS_PER_MS
 ADMIN_DATABASE: Final = "admin"
 NO_VARIABLES: Final = LetVariables({}, EvaluationContext(now=EPOCH))
 
@@ -95,11 +71,6 @@ LARGE_JSON_FIELDS: Final = ("filter", "query", "pipeline", "update", "arrayFilte
 """The fields that handlers read with `MongoCommand.get_json`."""
 
 SNAPSHOT_READ_COMMANDS: Final = frozenset({"find", "aggregate", "distinct"})
-
-COMMANDS_WITH_COLLATION: Final = frozenset(
-    {"find", "aggregate", "count", "distinct", "findAndModify", "findandmodify", "create"}
-)
-"""The commands that can have a top-level collation. Updates and deletes have one per statement."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -175,149 +146,76 @@ class ConnectionSession:
 
 
 class MongoCommand:
-    __slots__ = (
-        "account",
-        "body",
-        "converted",
-        "database",
-        "has_denied_write",
-        "idempotency_key",
-        "is_answered",
-        "is_feed",
-        "is_in_transaction",
-        "is_of_account",
-        "limit_ns",
-        "logical_session",
-        "makes_database",
-        "name",
-        "needs_task",
-        "nodes_wanted",
-        "orders_new_collections",
-        "reads_snapshot",
-        "request",
-        "session",
-        "shard_count",
-        "size",
-        "started_ns",
-        "time_member",
-        "to",
-    )
+    """A running command. Most commands keep most of the defaults below, so an instance has only what differs."""
 
-    def __init__(self, body: Body, session: ConnectionSession, now_ns: int, size: int, shard_count: int = 1) -> None:
-        """Wrap the body of a command.
+    account: UsageAccount | None = None
+    """The account for the command's usage, once the command is authorized for an existing database."""
+    shard_count = 1
+    """The number of shards for a database that the command creates."""
+    orders_new_collections = False
+    """Whether the collections that the command creates keep their insertion order by default."""
+    converted: ConversionCache | None = None
+    """See `preconvert_large_fields`."""
+    diagnostic_collection_name: str | None = None
+    """The collection that diagnostics show for the command. It need not be a valid name."""
+    is_in_transaction = False
+    idempotency_key: str | None = None
+    """The key of a retryable write or of a transaction. None if the driver would not retry the command."""
+    logical_session = ""
+    """The part of `idempotency_key` that names the driver's session, or empty if there is no key."""
+    nodes_wanted = 0
+    """How many nodes must acknowledge the writes."""
+    limit_ns: int | None = None
+    """When `maxTimeMS` expires, or None without it."""
+    is_answered = True
+    """False if the client expects no response."""
+    needs_task = False
+    """Whether the command runs in `start_eagerly`, and has not suspended yet."""
+    is_feed = False
+    """The command waits for changes, so a long duration is normal."""
+    is_of_account = False
+    """See `CommandSpec.is_of_account`."""
+    has_denied_write = False
+    """Whether a write of a `bulkWrite` was denied. The response may report that only in a later batch."""
+    reads_snapshot = False
+    """Whether the command has the read concern `snapshot` and is outside a transaction."""
+    time_member = b""
+    """The encoded `operationTime` field of a read's response. See `operation_times`."""
+    to = ""
+    """The namespace that a pipeline or a rename writes to, such as `shop.orders`, for the audit log."""
+    makes_database = False
+    """Whether any of the statements can create documents.
 
-        `size` is the message size in bytes. `shard_count` is the number of shards for a database that the command
-        creates.
+    If so, the first statement already creates the database, so that its result is recorded there. Otherwise a retry of
+    it could match documents that a later statement created.
+    """
 
-        Raises:
-            CommandRefused: the command names no database, or one of its fields is JavaScript code.
-        """
-        self._set_body(body)
-        self.session = session
-        self.account: UsageAccount | None = None
-        """The account for the command's usage, once the command is authorized for an existing database."""
-        deadline_ns = now_ns + REQUEST_TIMEOUT_MS_MAX * NS_PER_MS
-        self.request = Request(
-            deadline_ns, RequestReport(), caller=session.caller, needs_token=self.is_in_transaction, slot=Slot()
-        )
-        self.size = size
-        self.shard_count = shard_count
-        self.orders_new_collections = False
-        """Whether the collections that the command creates keep their insertion order by default."""
-        self.converted: ConversionCache | None = None
-        """See `preconvert_large_fields`."""
-        self.nodes_wanted = 0
-        """How many nodes must acknowledge the writes."""
-        self.started_ns = now_ns
-        self.limit_ns: int | None = None
-        """When `maxTimeMS` expires, or None without it."""
-        self.is_answered = True
-        """False if the client expects no response."""
-        self.needs_task = False
-        """Whether the command runs in `start_eagerly`, and has not suspended yet."""
-        self.is_feed = False
-        """The command waits for changes, so a long duration is normal."""
-        self.is_of_account = False
-        """See `CommandSpec.is_of_account`."""
-        self.has_denied_write = False
-        """Whether a write of a `bulkWrite` was denied. The response may report that only in a later batch."""
-        self.reads_snapshot = False
-        """Whether the command has the read concern `snapshot` and is outside a transaction."""
-        self.time_member = b""
-        """The encoded `operationTime` field of a read's response. See `operation_times`."""
-        self.to = ""
-        """The namespace that a pipeline or a rename writes to, such as `shop.orders`, for the audit log."""
-        self.makes_database = False
-        """Whether any of the statements can create documents.
-
-        If so, the first statement already creates the database, so that its result is recorded there. Otherwise a retry
-        of it could match documents that a later statement created.
-        """
-        database = body.get("$db")
-        # The error for an unsupported command, such as mapReduce, is more helpful: it names the alternative.
-        if Code in map(type, body.values()) and self.name not in COMMAND_ALTERNATIVES:
-            _reject_javascript(self.name, body)
-        if not isinstance(database, str):
-            raise CommandRefused("a command must have a $db", UNKNOWN_FIELD)
-        self.database = database
-
-    def _set_body(self, body: Body) -> None:
-        """Set the body, and parse the fields that identify the command and its transaction."""
+    def __init__(self, body: Body, session: ConnectionSession, now_ns: int, size: int) -> None:
+        """Wrap a body that has passed `field_checks.check_envelope`. `size` is the message size in bytes."""
         self.body = body
-        self.name = next(iter(body), "")
+        self.name = next(iter(body))
+        self.database: str = body["$db"]
+        self.session = session
+        self.started_ns = now_ns
+        self.size = size
+        if "txnNumber" in body or "autocommit" in body:
+            self._parse_transaction_fields()
+        self.request = Request(
+            now_ns + TIMEOUT_NS_MAX,
+            RequestReport(),
+            caller=session.caller,
+            needs_token=self.is_in_transaction,
+            slot=Slot(),
+        )
+
+    def _parse_transaction_fields(self) -> None:
+        body = self.body
         self.is_in_transaction = body.get("autocommit") is False
-        self.idempotency_key: str | None = None
-        """The key of a retryable write or of a transaction. None if the driver would not retry the command."""
-        self.logical_session = ""
-        """The part of `idempotency_key` that names the driver's session, or empty if there is no key."""
         lsid, number = body.get("lsid"), body.get("txnNumber")
         id = lsid.get("id") if isinstance(lsid, dict) else None
         if isinstance(number, int) and isinstance(id, bytes) and len(id) == UUID_BYTES:
             self.logical_session = f"{SESSION_PREFIX}{id.hex()}"
             self.idempotency_key = f"{self.logical_session}:{number:d}"
-
-    def check_fields(self, known: frozenset[str]) -> None:
-        """Reject unknown fields and unsupported options.
-
-        Raises:
-            CommandRefused: the message names the field.
-        """
-        body = self.body
-        if not body.keys() <= known:
-            self._reject_unsupported_fields(known)
-        check_types(body, OPTION_TYPES_BY_COMMAND.get(self.name, COMMON_OPTION_TYPES))
-        if "hint" in body:
-            check_hint(body["hint"])
-        if body.get("cursor"):
-            check_cursor_options(body["cursor"])
-        # Safety: the command would be applied immediately, while its caller assumes that it can still be aborted.
-        if (body.get("autocommit") is not None or body.get("startTransaction")) and not self.is_in_transaction:
-            raise wrong_value_error("autocommit", "false in a transaction", body.get("autocommit"), INVALID_OPTIONS)
-        if body.get("readConcern"):
-            check_read_concern(body["readConcern"])
-            self.reads_snapshot = is_snapshot_read(self.name, body)
-        if body.get("writeConcern"):
-            self.nodes_wanted = parse_write_concern_nodes(body["writeConcern"])
-        if self.name in COMMANDS_WITHOUT_CONCERNS:
-            check_no_concerns(self.name, body)
-        if "collation" in body and self.name not in COMMANDS_WITH_COLLATION and not is_simple(self.collation()):
-            raise CommandRefused(f"{self.name} can only have the collation simple", INVALID_OPTIONS)
-        if "maxTimeMS" in body and self.name != "getMore" and (limit_ms := self.get_integer("maxTimeMS", 0)):
-            if limit_ms > INT32_MAX:
-                raise CommandRefused(f"maxTimeMS must be at most {INT32_MAX}, not {limit_ms}", BAD_VALUE)
-            self.limit_ns = self.deadline_after(limit_ms)
-            self.request = self.request._replace(deadline_ns=min(self.request.deadline_ns, self.limit_ns))
-
-    def _reject_unsupported_fields(self, known: frozenset[str]) -> None:
-        """Reject the first field that asks for an unsupported feature."""
-        for name, value in self.body.items():
-            if name in known:
-                continue
-            reason = unsupported_reason(self.name, name)
-            if reason is None:
-                raise CommandRefused(f"BSON field '{self.name}.{name}' is an unknown field", UNKNOWN_FIELD)
-            if value:
-                raise CommandRefused(f"{self.name} cannot have {name}: {reason.replace('`', '')}", INVALID_OPTIONS)
 
     async def ensure_task(self) -> None:
         """Continue in a task, if the command has started without one."""
@@ -332,7 +230,7 @@ class MongoCommand:
     def restart_timeout(self, now_ns: int) -> None:
         """Restart the command's timeout, as far as `maxTimeMS` allows, unless the client has disconnected."""
         if not self.session.is_gone:
-            end_ns = now_ns + REQUEST_TIMEOUT_MS_MAX * NS_PER_MS
+            end_ns = now_ns + TIMEOUT_NS_MAX
             self.request = self.request._replace(
                 deadline_ns=end_ns if self.limit_ns is None else min(end_ns, self.limit_ns)
             )
@@ -346,7 +244,8 @@ class MongoCommand:
     def with_body(self, body: Body) -> MongoCommand:
         """Return a command with another body, but the same caller and deadline."""
         other = self._copy_to(_CommandPart(self))
-        other._set_body(body)
+        other.body, other.name, other.idempotency_key, other.logical_session = body, next(iter(body), ""), None, ""
+        other._parse_transaction_fields()
         return other
 
     def with_request(self, request: Request) -> MongoCommand:
@@ -356,16 +255,8 @@ class MongoCommand:
         return other
 
     def _copy_to(self, other: MongoCommand) -> MongoCommand:
-        for name in MongoCommand.__slots__:
-            setattr(other, name, getattr(self, name))
+        vars(other).update(vars(self))
         return other
-
-    @property
-    def diagnostic_collection_name(self) -> str | None:
-        """The collection that diagnostics show for the command. It need not be a valid name."""
-        named = self.body.get("collection") if self.name == "getMore" else self.body[self.name]
-        # Only administrators may know the names of users and roles.
-        return named if type(named) is str and not self.is_of_account else None
 
     @property
     def is_ordered(self) -> bool:
@@ -479,17 +370,6 @@ class _CommandPart(MongoCommand):
     @request.setter
     def request(self, request: Request) -> None:
         self._whole.request = request
-
-
-def _reject_javascript(command: str, body: Body) -> None:
-    """Reject JavaScript code in any field that is read. `Code` subclasses `str`, so it could pass as a name."""
-    for name, value in body.items():
-        if type(value) is Code and name != "comment" and (command, name) not in _UNREAD_FIELDS:
-            kind = OPTION_TYPES_BY_COMMAND.get(command, COMMON_OPTION_TYPES).get(name)
-            code = kind.code if kind else FAILED_TO_PARSE if name == "update" != command else TYPE_MISMATCH
-            is_collection = name == command and command in _COLLECTION_COMMANDS
-            detail = f"JavaScript code cannot be a field of a command, as {name} is"
-            raise CommandRefused(detail, INVALID_NAMESPACE if is_collection else code)
 
 
 def preconvert_large_fields(body: Body) -> ConversionCache:

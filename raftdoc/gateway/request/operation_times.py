@@ -23,7 +23,6 @@ from raftdoc.database.database import Database
 from raftdoc.gateway.protocol.framing import encode_fields
 from raftdoc.gateway.request.command import MongoCommand
 from raftdoc.limits import NS_PER_MS, REQUEST_TIMEOUT_MS
-from raftdoc.routing.requests import LatestWriteTime
 from raftdoc.statemachine.operation_time import first_operation_time_at, operation_time_to_ms
 
 READ_COMMANDS: Final = frozenset({"find", "aggregate", "count", "distinct", "getMore"})
@@ -48,20 +47,17 @@ class OperationTimes:
         self._of_reads: dict[str, bytes] = {}
         self._fresh_until_ns = 0
 
-    def begin_command(self, command: MongoCommand) -> None:
-        """Capture the read time of a command, or start tracking its writes, before the command runs."""
-        if command.is_in_transaction and command.name in READ_COMMANDS:
-            return
-        is_stale = command.request.consistency == "stale"
-        if is_stale and (applied := self._database.history.local_operation_time(command.database)):
+    def begin_read(self, command: MongoCommand) -> None:
+        """Capture the time of one of the READ_COMMANDS outside a transaction, before it runs."""
+        if command.request.consistency == "stale" and (
+            applied := self._database.history.local_operation_time(command.database)
+        ):
             # The replica may lack writes of any age, so neither the clock nor a cached time is a bound.
             command.time_member = _encode_time_fields(applied + 1)
-        elif command.name in READ_COMMANDS:
-            is_fresh = command.started_ns < self._fresh_until_ns
-            command.time_member = (is_fresh and self._of_reads.get(command.database)) or self._encode_read_time(command)
-            if command.name != "aggregate":
-                return
-        command.request = command.request._replace(written=LatestWriteTime())
+        elif command.started_ns < self._fresh_until_ns and command.database in self._of_reads:
+            command.time_member = self._of_reads[command.database]
+        else:
+            command.time_member = self._encode_read_time(command)
 
     def encode_field(self, command: MongoCommand | None) -> bytes:
         """Return the time fields for a command's response, encoded as BSON."""
