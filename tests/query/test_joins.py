@@ -13,9 +13,10 @@ from hypothesis import strategies as st
 
 from raftdoc.errors import QueryOverBudget
 from raftdoc.query.context import EvaluationContext
+from raftdoc.query.filters.filter import parse_filter
 from raftdoc.query.plans import costs
 from raftdoc.query.plans.counters import QueryCounters
-from raftdoc.query.reads import by_index
+from raftdoc.query.reads import by_index, head
 from raftdoc.query.reads.prepared import READ_KINDS
 from raftdoc.query.stages import join_source, stage
 from raftdoc.statemachine import commands, reader
@@ -185,6 +186,27 @@ def test_join_returns_the_same_result_with_and_without_indexes(
             patch.setattr(DatabaseReader, "get_finder", lambda *_: None)
             assert by_indexes == run_pipeline(plain, pipeline)[0], pipeline
             patch.undo()
+
+
+@pytest.mark.parametrize("row_filter", [None, {"hidden": False}, {"tenant": 1}])
+@pytest.mark.parametrize("sort", [{"at": -1}, {"other": 1}])
+def test_pipeline_with_a_limit_is_planned_once_for_all_documents(
+    monkeypatch: pytest.MonkeyPatch, row_filter: Body | None, sort: Body
+) -> None:
+    others = [{"_id": n, "k": n % 5, "tenant": n % 3, "at": n, "other": -n, "hidden": n > 50} for n in range(60)]
+    database = InProcessDatabase()
+    database.add_index("others", {"fields": {"tenant": 1, "k": -1, "at": 1}})
+    database.insert("others", others)
+    database.insert("c", [{"_id": n, "k": n} for n in range(6)])
+    visible, get_finder = parse_filter(row_filter or {}), DatabaseReader.get_finder
+    monkeypatch.setattr(DatabaseReader, "get_finder", lambda self, name: get_finder(self, name, row_filter and visible))
+    choose_plans, planned = head.choose_plans, []
+    monkeypatch.setattr(head, "choose_plans", lambda *a, **k: planned.append(a) or choose_plans(*a, **k))
+    match = {"tenant": {"$in": [0, 1]}, "at": {"$lt": 58}}
+    found, _ = run_pipeline(database, [join("k", pipeline=[{"$match": match}, {"$sort": sort}, {"$limit": 2}])])
+    newest = [each for each in others[::-1] if visible.matches(each) and parse_filter(match).matches(each)]
+    assert [each["found"] for each in found] == [[each for each in newest if each["k"] == k][:2] for k in range(6)]
+    assert len(planned) == 2
 
 
 ID = {"$oid": "ab" * 12}

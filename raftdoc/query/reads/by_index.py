@@ -3,18 +3,25 @@
 from __future__ import annotations
 
 from collections import defaultdict
+from collections.abc import Callable
 from dataclasses import replace
 from typing import Final
 
+from raftdoc.document.key import BYTE_INVERSION_TABLE, ascending_key
 from raftdoc.document.path import Path
+from raftdoc.document.value import JsonValue
 from raftdoc.query.context import JOINED_BYTES_MAX, EvaluationContext
 from raftdoc.query.filters.ast import And, CollatedComparison, Compare, FilterNode, In
 from raftdoc.query.filters.collated import apply_collation
 from raftdoc.query.filters.fields import iter_conjuncts
 from raftdoc.query.filters.filter import MATCH_ALL, Filter
+from raftdoc.query.indexes.searches import KeyRange
+from raftdoc.query.plans.cache import is_usable_for_any_values
 from raftdoc.query.plans.conjuncts import simple_conjuncts
 from raftdoc.query.plans.execute import Rows
 from raftdoc.query.plans.insertion_order import follows_insertion_order
+from raftdoc.query.plans.intervals import prefix_successor
+from raftdoc.query.plans.key_fields import leading_field_keys
 from raftdoc.query.plans.orders import ID_PATH, get_index_fields
 from raftdoc.query.plans.plan import Plan
 from raftdoc.query.plans.requirements import PlanRequirements
@@ -24,11 +31,15 @@ from raftdoc.query.reads.head import PipelineHead, PipelineHeadRun, split_pipeli
 from raftdoc.query.reads.search_inputs import needs_search_inputs, run_with_search_inputs
 from raftdoc.query.reads.selection import Selection
 from raftdoc.query.sort import NATURAL, parse_sort
+from raftdoc.query.stages.group import GroupStage
 from raftdoc.query.stages.join_source import TABLE_BYTES_MAX
+from raftdoc.query.stages.plain import Count
 from raftdoc.query.stages.stage import DocumentStream, JoinEquality, RunnablePipeline
 
 SCAN_THRESHOLD_DIVISOR: Final = 16
 """A run counts as a scan if it examines at least 1/SCAN_THRESHOLD_DIVISOR of the collection."""
+UNIQUE_LOOKUP_COST: Final = 1
+"""A value of a unique field has one match at most, so a batch reads nothing that separate runs could skip."""
 
 _EMPTY_HEAD: Final = split_pipeline_head(())
 _NATURAL_HEAD: Final = replace(_EMPTY_HEAD, sort=parse_sort({NATURAL: 1}, ""))
@@ -41,7 +52,7 @@ class IndexedJoinFinder:
     def __init__(self, reader: DocumentReader) -> None:
         self._reader = reader
         self._examined = 0
-        self._is_indexed: dict[Path, bool] = {}
+        self._costs: dict[Path, int | None] = {}
         self._scanned: defaultdict[frozenset[Path], int] = defaultdict(int)
         """The number of documents examined by scans, keyed by the paths that bounded each scan."""
         self._last: tuple[RunnablePipeline, PipelineHead] | None = None
@@ -59,13 +70,22 @@ class IndexedJoinFinder:
     def lookup_cost(self, path: Path) -> int | None:
         # A path may be a non-leading index field, usable only if other conditions fix the earlier fields. Only actual
         # runs reveal whether they do.
-        if sum([count for ranged, count in self._scanned.items() if path not in ranged]) > self._reader.document_count:
+        scanned = self._scanned
+        if scanned and sum([scanned[paths] for paths in scanned if path not in paths]) > self._reader.document_count:
             return None
-        if path not in self._is_indexed:
-            indexes = [index for index in self._reader.indexes if not index.is_locally_built]
-            paths = [field.path for index in indexes for field in get_index_fields(index)]
-            self._is_indexed[path] = path == ID_PATH or path in paths or self._has_computed_key_index(path)
-        return 0 if self._is_indexed[path] else None
+        if path not in self._costs:
+            self._costs[path] = UNIQUE_LOOKUP_COST if path == ID_PATH else self._compute_lookup_cost(path)
+        return self._costs[path]
+
+    def _compute_lookup_cost(self, path: Path) -> int | None:
+        cost = None
+        for index in self._reader.indexes:
+            for field in () if index.is_locally_built else get_index_fields(index):
+                if field.path == path:
+                    if index.unique and len(index.fields) == 1 and is_usable_for_any_values(index):
+                        return UNIQUE_LOOKUP_COST
+                    cost = 0
+        return 0 if cost is None and self._has_computed_key_index(path) else cost
 
     def _has_computed_key_index(self, path: Path) -> bool:
         """Return whether an index with computed keys, such as a wildcard index, can look up values at a path."""
@@ -87,6 +107,31 @@ class IndexedJoinFinder:
                 return run_with_search_inputs(pipeline, self, context)
             self._last = pipeline, split_pipeline_head(pipeline.stages)
         return self._find_documents(self._last[1], equality, context)
+
+    def prepare_seek(
+        self, pipeline: RunnablePipeline, context: EvaluationContext, path: Path, value: JsonValue
+    ) -> Callable[[JsonValue], DocumentStream] | None:
+        head = split_pipeline_head(pipeline.stages)
+        others, rest = head.filter.restrict_to(self._reader.row_filter), head.rest
+        if others.fields is None or path[0] in others.fields:
+            # With a second condition on the path, the form of the ranges would depend on the value.
+            return None
+        if rest.stages and isinstance(rest.stages[0], Count | GroupStage):
+            # Their own plans may read less than all documents.
+            return None
+        head = head.with_condition(Compare(path, "$eq", value))
+        head.rest = _EMPTY_HEAD.rest
+        run = PipelineHeadRun(head, _UNRESTRICTED_SELECTION, self._reader, context, is_join=True)
+        plan = run.counters.plan = run.plan
+        if run.plans.search is not None or (ranges_for := _build_range_function(plan, path, value)) is None:
+            return None
+
+        def seek(value: JsonValue) -> DocumentStream:
+            run.replace_plan(plan.with_ranges(ranges_for(value)), others)
+            documents = self._decode_rows(run.output()[0], run, context)
+            return rest.run(documents, context) if rest.stages else documents
+
+        return seek
 
     def find_equal(
         self,
@@ -129,10 +174,43 @@ class IndexedJoinFinder:
             if budget.on_loop and budget.joined_bytes > JOINED_BYTES_MAX:
                 yield from budget.leave_event_loop()
             yield row.decode_document()
-        self._examined += run.counters.documents_examined
-        examined = max(run.counters.documents_examined, run.counters.keys_examined)
+        counters = run.counters
+        self._examined += counters.documents_examined
+        examined = max(counters.documents_examined, counters.keys_examined)
+        # A seek uses the same counters for its next value.
+        counters.documents_examined = counters.keys_examined = 0
         if examined * SCAN_THRESHOLD_DIVISOR >= self._reader.document_count:
             self._scanned[_bounded_paths(run.plan)] += examined
+
+
+def _build_range_function(plan: Plan, path: Path, value: JsonValue) -> Callable[[JsonValue], list[KeyRange]] | None:
+    """Return a function that gives the ranges of a plan with another value at a path. Return None unless the ranges
+    decide the equality, in the same way for every ordinary scalar.
+    """
+    if plan.index is None or plan.insertions or not plan.is_bounded or not is_usable_for_any_values(plan.index):
+        return None
+    fields = plan.fields[: plan.bounded_count]
+    position = next((at for at, field in enumerate(fields) if field.path == path and not field.is_multikey), None)
+    if position is None or not plan.ranges:
+        return None
+    table = BYTE_INVERSION_TABLE if fields[position].is_descending else None
+    planned = ascending_key(value).translate(table)
+    parts: list[tuple[bytes, bytes, bytes | None]] = []
+    for start, stop in plan.ranges:
+        before = leading_field_keys(start, position)
+        prefix = before + planned
+        assert start.startswith(prefix), plan.name
+        assert stop is not None, plan.name
+        parts.append((before, start[len(prefix) :], stop[len(prefix) :] if stop.startswith(prefix) else None))
+
+    def compute_ranges(value: JsonValue) -> list[KeyRange]:
+        key = ascending_key(value).translate(table)
+        return [
+            (before + key + low, prefix_successor(before + key) if high is None else before + key + high)
+            for before, low, high in parts
+        ]
+
+    return compute_ranges
 
 
 def _bounded_paths(plan: Plan) -> frozenset[Path]:

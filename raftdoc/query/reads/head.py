@@ -185,6 +185,13 @@ class PipelineHeadRun:
         """The plan that gave the last rows."""
         return self.plans.chosen if self._run is None else self._run.plan
 
+    def replace_plan(self, plan: Plan, filter: Filter) -> None:
+        """Let the next `output` run another plan, whose ranges decide the conditions that `filter` lacks.
+
+        No stage may follow the head. The hint rules out a columnar scan, which would ignore the ranges.
+        """
+        self.plans, self._query = PlanChoice(plan, ()), Selection(filter=filter, hint=plan.name)
+
     def _choose_plans(self, *, explains: bool) -> PlanChoice:
         head, wanted = self._head, self.wanted
         if self._next is None:

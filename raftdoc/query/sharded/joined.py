@@ -144,6 +144,11 @@ class _ShardedFinder:
         documents = self._count_joined_documents(self.documents(stages), context)
         return pipeline.run(self._select_in_order(documents, head, equality, context), context)
 
+    def prepare_seek(
+        self, pipeline: RunnablePipeline, context: EvaluationContext, path: Path, value: JsonValue
+    ) -> None:
+        """Return None, because the shards plan each request themselves."""
+
     def _select_in_order(
         self, documents: DocumentStream, head: PipelineHead, equality: JoinEquality | None, context: EvaluationContext
     ) -> Iterable[Document | None]:

@@ -7,8 +7,11 @@ The join looks up the values of `$$id` at the path `user`, like those of a `loca
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+from itertools import takewhile
 from typing import NamedTuple
 
+from raftdoc.document.json_writer import encode_json
 from raftdoc.document.path import Path
 from raftdoc.query.expressions.expression import Expression, parse_expression
 from raftdoc.query.expressions.fields_read import find_fields_read, is_field_path
@@ -30,6 +33,8 @@ class JoinCorrelation(NamedTuple):
     """Whether the value is an array, any element of which may match (`$in`)."""
     is_alone: bool
     """Whether the pipeline has no other condition, and only projects. Then it needs every match of the equality."""
+    variable: str | None
+    """The name of the variable, if it is the whole value of an `$eq`."""
     rest: RunnablePipeline
     """The pipeline for documents that are known to satisfy the equality."""
 
@@ -57,8 +62,17 @@ def find_correlation(
                 value = parse_expression(operand, "", variables=variables, reading=SpecParseState(collation))
                 if not value.is_constant:
                     rest = _remove_condition(pipeline, spec, variables, collation)
-                    return JoinCorrelation(tuple(field[1:].split(".")), value, "$in" in spec, is_alone, rest)
+                    is_variable = "$eq" in spec and type(operand) is str and operand[2:] in variables
+                    path, variable = tuple(field[1:].split(".")), operand[2:] if is_variable else None
+                    return JoinCorrelation(path, value, "$in" in spec, is_alone, variable, rest)
     return None
+
+
+def filters_use_let(pipeline: RunnablePipeline, let: Iterable[tuple[str, Expression]]) -> bool:
+    """Return whether the leading filters of a pipeline may depend on the variables of a `let`."""
+    filters = takewhile(lambda stage: isinstance(stage, Match), pipeline.stages)
+    text = encode_json([stage.spec for stage in filters if isinstance(stage, Match)])
+    return any(name == "CURRENT" or b'"$$' + name.encode() in text for name, _ in let)
 
 
 def _remove_condition(

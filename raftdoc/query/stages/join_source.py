@@ -5,7 +5,8 @@ An equality join takes its input in batches, and looks up the values of a batch 
 three fallback strategies:
 - Once the lookups have cost as much as reading the whole collection, it is read into a hash table, if it fits.
 - A batch whose matches do not fit in memory is halved. The matches of a single document are streamed.
-- If an index lets the pipeline read only some of a document's matches, it is planned and run for each document.
+- If an index lets the pipeline read only some of a document's matches, it is run for each document, if possible with
+  the same plan.
 
 A pipeline that depends on neither the document nor random numbers runs only once.
 """
@@ -13,10 +14,11 @@ A pipeline that depends on neither the document nor random numbers runs only onc
 from __future__ import annotations
 
 from bisect import bisect_left
-from collections.abc import Generator, Hashable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Generator, Hashable, Iterable, Iterator, Mapping, Sequence
 from itertools import accumulate, chain, repeat
 from typing import Final, NamedTuple, TypeAlias
 
+from raftdoc.document.key import try_encode_object_ids
 from raftdoc.document.path import MISSING, Path, elements_at
 from raftdoc.errors import InvalidQuery
 from raftdoc.limits import MIB
@@ -26,6 +28,7 @@ from raftdoc.query.expressions.scope import Value
 from raftdoc.query.filters.ast import And, In
 from raftdoc.query.filters.equalities import is_scalar
 from raftdoc.query.filters.filter import MATCH_ALL
+from raftdoc.query.filters.normal import SCALAR_TYPES, is_ordinary_scalar
 from raftdoc.query.stages.correlation import JoinCorrelation
 from raftdoc.query.stages.join_notes import record_collection_access, record_join_read
 from raftdoc.query.stages.join_table import JoinHashTable, compute_keys, filter_by_values, read_column, sort_by_id
@@ -80,6 +83,8 @@ class JoinSpec(NamedTuple):
     """Whether the pipeline has a limit or a second condition, with which an index may skip some matches."""
     is_search: bool
     """Whether the pipeline begins with `$text` or `$geoNear`. Only a plan can evaluate them, so no table helps."""
+    seek_pipeline: RunnablePipeline | None
+    """The pipeline without the equality, if one plan may serve it for all documents: see `JoinFinder.prepare_seek`."""
 
 
 JoinedDocuments: TypeAlias = tuple[Iterable[tuple[Document, Iterable[Document | None]]], bool]
@@ -212,6 +217,8 @@ class _EqualityJoin:
         """If documents have more matches than this, it is cheaper to run the pipeline separately for each."""
         self._sorts_by_id = False
         """Whether the matches from a table are sorted, to be in the order in which a separate lookup finds them."""
+        self._may_seek = join.seek_pipeline is not None
+        self._seek: Callable[[Value], DocumentStream] | None = None
         self._unpaused_count = 0
         # The batch, as parallel lists. Documents leave it at the front, so that they are freed in steps.
         self._documents: list[Document] = []
@@ -239,13 +246,11 @@ class _EqualityJoin:
                 continue
             if not self._size:
                 self._initialize()
-            elif self._matches_max == 0:
-                # The runs so far may have shown that no index serves them, so choose the strategy again.
-                self._choose_strategy()
             if join.let:
                 self._variables.append(_evaluate_let(join, document, self._context))
             batch.append(document)
-            if len(batch) >= self._size or (byte_count := byte_count + estimate_json_bytes(document)) > BATCH_BYTES_MAX:
+            byte_count += estimate_json_bytes(document)
+            if (len(batch) >= self._size and len(batch) >= JOINED_PER_PAUSE) or byte_count > BATCH_BYTES_MAX:
                 return True
         return False
 
@@ -280,6 +285,9 @@ class _EqualityJoin:
             if self._context.budget.joined_reads is not None:
                 yield from self._record_join_reads(start)
         while documents:
+            if self._matches_max == 0 and self._seek is None:
+                # The runs so far may have shown that no index serves them, so choose the strategy again.
+                self._choose_strategy()
             if self._whole is None and self._pays_to_read_whole:
                 yield from self._read_whole_table()
             table = self._whole
@@ -302,8 +310,13 @@ class _EqualityJoin:
     def _try_add_column(self) -> bool:
         """Fast path: add the values of the next documents of the batch, if each has one."""
         join, start = self._join, len(self._values)
-        documents = self._documents[start : start + VALUES_PER_PAUSE]
-        if join.fields is None or (column := read_column(documents, join.fields[0])) is None:
+        column = None
+        if join.fields is not None:
+            column = read_column(self._documents[start : start + VALUES_PER_PAUSE], join.fields[0])
+        elif join.correlation is not None and join.correlation.variable is not None:
+            listed = [each.get(join.correlation.variable) for each in self._variables[start : start + VALUES_PER_PAUSE]]
+            column = listed if SCALAR_TYPES.issuperset(map(type, listed)) or try_encode_object_ids(listed) else None
+        if column is None:
             return False
         self._values += zip(column)
         self._keys += zip(compute_keys(column, join.collation))
@@ -430,6 +443,12 @@ class _EqualityJoin:
         if self._finder is None:
             assert join.pipeline is not None, join.pointer
             return run_on_collection(join.collection, join.pipeline, context)
+        if self._may_seek and len(values) == 1 and is_ordinary_scalar(values[0]):
+            assert join.seek_pipeline is not None, join.pointer
+            self._seek = self._seek or self._finder.prepare_seek(join.seek_pipeline, context, self._path, values[0])
+            if self._seek is not None:
+                return self._seek(values[0])
+            self._may_seek = False
         return self._join_without_table(values, self._finder)
 
     def _join_without_table(self, values: Sequence[Value], finder: JoinFinder) -> DocumentStream:

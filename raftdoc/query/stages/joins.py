@@ -13,7 +13,7 @@ from raftdoc.query.expressions.compile import check_outer_variable_name
 from raftdoc.query.expressions.expression import Expression
 from raftdoc.query.expressions.scope import Value
 from raftdoc.query.pipeline_specs import PRE_JOIN_STAGES_FIELD
-from raftdoc.query.stages.correlation import find_correlation
+from raftdoc.query.stages.correlation import filters_use_let, find_correlation
 from raftdoc.query.stages.join_source import JoinSpec, join_documents, run_on_collection
 from raftdoc.query.stages.stage import (
     Document,
@@ -124,9 +124,10 @@ def build_lookup(spec: Value, pointer: str, setting: StageParseContext) -> Looku
     needs_few = is_narrowed or (pipeline is not None and pipeline.needed_row_count is not None)
     first = None if pipeline is None else pipeline.filter
     is_search = first is not None and (first.text or first.near_node) is not None
-    join = JoinSpec(
-        collection, fields, let, pipeline, own, pointer, draws, correlation, setting.collation, needs_few, is_search
-    )
+    rest = pipeline if correlation is None else correlation.rest
+    may_seek = rest is not None and not is_search and setting.collation is None and not filters_use_let(rest, let)
+    strategy = needs_few, is_search, rest if may_seek else None
+    join = JoinSpec(collection, fields, let, pipeline, own, pointer, draws, correlation, setting.collation, *strategy)
     return Lookup(parse_path(target, f"{pointer}/as"), join)
 
 

@@ -126,6 +126,16 @@ class JoinFinder(Protocol):
         """Run a pipeline over the collection, restricted to `equality` if one is given."""
         ...
 
+    def prepare_seek(
+        self, pipeline: RunnablePipeline, context: EvaluationContext, path: tuple[str, ...], value: JsonValue
+    ) -> Callable[[JsonValue], DocumentStream] | None:
+        """Return a function that runs a pipeline over the documents that have an ordinary scalar at a path, with one
+        plan for all values. Return None if there is no such plan, or if the path may lead to an array.
+
+        `value` is the first value. The leading filters of the pipeline must be the same for all.
+        """
+        ...
+
     def find_equal(
         self,
         equality: JoinEquality,
