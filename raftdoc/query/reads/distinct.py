@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import heapq
 from collections.abc import Generator, Iterable, Iterator, Sequence
-from itertools import islice
+from itertools import islice, repeat
 from typing import Any, Final
 
 from raftdoc.document.json_writer import encode_json
@@ -21,7 +21,7 @@ from raftdoc.document.path import MISSING, Path, elements_at
 from raftdoc.document.pieces import decode_json
 from raftdoc.document.tagged import tag_of
 from raftdoc.document.text_key import decode_text
-from raftdoc.document.types import KEY_STRING, NUMBER_TAGS
+from raftdoc.document.types import KEY_STRING, NUMBER_TAGS, RANK_STRING
 from raftdoc.document.value import JsonValue
 from raftdoc.errors import QueryOverBudget
 from raftdoc.errors.mongo_codes import NO_DISK_USE_ALLOWED
@@ -232,14 +232,21 @@ class DistinctValues:
             self._byte_count += len(origin) - len(self._origins.get(key, b""))
             self._values[key], self._origins[key] = value, origin
 
-    def add_all(self, values: Iterable[JsonValue], origin: bytes = b"") -> None:
+    def add_all(self, values: Sequence[JsonValue], origin: bytes = b"") -> None:
         """Add the values of one document. `origin` is its id key or its sequence number, for a collation.
 
         Raises:
             QueryOverBudget: the values are larger than DISTINCT_BYTES_MAX.
         """
-        for value in values:
-            self._add(value, origin)
+        if len(values) > 1 and not self.is_collated and {*map(type, values)} == {str}:
+            # Fast path: a string has only one form, and its key needs no Python code.
+            count = len(self._values)
+            self._values.update(zip(zip(repeat(RANK_STRING), values), values, strict=True))
+            if new := [*islice(reversed(self._values.values()), len(self._values) - count)]:
+                self._byte_count += len(encode_json(new)) - len(b"[") + len(new) * (VALUE_OVERHEAD_BYTES - len(b","))
+        else:
+            for value in values:
+                self._add(value, origin)
         if self._byte_count > DISTINCT_BYTES_MAX:
             raise QueryOverBudget(
                 f"the values are more than {DISTINCT_BYTES_MAX} bytes", pointer="/field", mongo_code=NO_DISK_USE_ALLOWED
