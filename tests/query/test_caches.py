@@ -32,7 +32,7 @@ from tests.conformance.database import NOW, InProcessDatabase, run_to_completion
 from tests.statemachine.drawn import VALUES, ArrayQueryGenerator, RandomQueryGenerator
 from tests.support.long import scale_example_count
 
-from .test_rewrite import populate
+from .test_rewrite import populate, run_planned, run_unoptimized
 
 Body = dict[str, Any]
 CASELESS = {"locale": "en", "strength": 2}
@@ -323,6 +323,22 @@ def test_pipelines_that_differ_only_in_their_filters_share_their_other_stages() 
             assert (cached.filter.root, cached.spec, cached.fields) == (whole.filter.root, whole.spec, whole.fields)
         else:
             assert cached == whole
+
+
+def test_pipelines_that_differ_only_in_their_constants_share_a_frame_and_keep_their_own_results() -> None:
+    documents = [{"_id": n, "a": n % 4} for n in range(12)]
+    database = populate(InProcessDatabase(), documents, [{"fields": {"a": 1}}])
+    inner, joins = [{"$limit": 1}, {"$project": {"x": "$$x"}}], set()
+    cases = [(0, 3, 1), (0, 3, 1.0), (0, 3, True), (2, 3, {"$literal": "$a"}), (2, 1, "a"), (9, 5, NOW), (0, 3, 1)]
+    for skip, limit, x in cases:
+        lookup = {"$lookup": {"from": "c", "let": {"x": x, "y": "$a"}, "pipeline": inner, "as": "j"}}
+        stages = [{"$match": {"a": {"$gt": 0}}}, {"$sort": {"a": -1}}, lookup, {"$skip": skip}, {"$limit": limit}]
+        assert run_planned(database, stages).documents == run_unoptimized(stages, documents)
+        joins.add(id(parse_aggregate({"pipeline": stages}).query.pipeline.stages[2].join.pipeline))
+    assert len(joins) == 1
+    for stage in ({"$limit": 0}, {"$skip": -1}, {"$limit": True}):
+        with pytest.raises(InvalidQuery):
+            parse_aggregate({"pipeline": [*stages[:-1], stage]})
 
 
 @pytest.mark.parametrize("value", [{"$range": [0, 10_000]}, {"$regexMatch": {"input": "$a", "regex": "x+"}}])

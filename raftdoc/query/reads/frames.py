@@ -1,40 +1,51 @@
 """Prepares the *frame* of a read request: everything except its filters, its page and its time limit.
 
 For a find, that is the sort, the projection, the collation and the other options. For a pipeline, it is all stages
-except the top-level filters that have a shape (see `filters.shapes`), and the vector and the filter of a
-`$vectorSearch`. The key of a frame is its JSON. The ordinary parsers parse it, and report every error.
+except the top-level filters that have a shape (see `filters.shapes`), the vector and the filter of a `$vectorSearch`,
+and the *constants*: the counts of `$skip` and `$limit`, and the literals in the `let` of a `$lookup`. The key of a
+frame is its JSON. The ordinary parsers parse it, and report every error.
 """
 
 from __future__ import annotations
 
-from typing import Final, NamedTuple, cast
+from itertools import islice
+from typing import Final, NamedTuple, TypeAlias, cast
 
 import orjson
 
 from raftdoc.document.json_writer import encode_json_trimmed
 from raftdoc.errors import InvalidQuery
-from raftdoc.query.aggregate import Pipeline, parse_pipeline
+from raftdoc.limits import INTEGER_MAX
+from raftdoc.query.aggregate import SEARCH_STAGES, Pipeline, parse_pipeline
+from raftdoc.query.expressions.expression import parse_expression
 from raftdoc.query.expressions.scope import SpecParseState, Value
 from raftdoc.query.filters.ast import And, VectorSearchMatch, find_vector_search_node
 from raftdoc.query.filters.filter import MATCH_ALL, Filter
 from raftdoc.query.filters.nearest import VectorSearch, parse_query_vector
-from raftdoc.query.filters.normal import normalize_filter
+from raftdoc.query.filters.normal import is_ordinary_scalar, normalize_filter
 from raftdoc.query.filters.shapes import try_parse_by_shape
 from raftdoc.query.plans.inline_cost import INLINE_STAGE_OPERATORS, can_run_inline, has_short_vector
 from raftdoc.query.prepared_cache import SHAPE_BYTES_MAX, CacheSlot, get_slot, is_small_when_parsed
 from raftdoc.query.reads.head import PipelineHead, split_pipeline_head
 from raftdoc.query.spec_size import check_spec_size
-from raftdoc.query.stages.plain import Match
-from raftdoc.query.stages.rewrite import optimize_stages
+from raftdoc.query.stages.joins import Lookup
+from raftdoc.query.stages.plain import Limit, Match, Skip
+from raftdoc.query.stages.rewrite import optimize_stages, push_limits_into_sorts
 from raftdoc.query.stages.vector_search import build_vector_match
 from raftdoc.query.values.collation import Collation
+from raftdoc.query.values.extent import estimate_json_bytes
+from raftdoc.query.values.literals import child_pointer
 from raftdoc.read_sets.dependencies import joined_collections
 
 PIPELINE_POINTER: Final = "/pipeline"
 FRAME_STAGES_MAX: Final = 64
 MATCH_STAGES_MAX: Final = 4
 """More filters with a shape could exceed the size limits together."""
+LITERALS_MAX: Final = 8
+LITERAL_BYTES_MAX: Final = 100
+"""More or longer literals in a `let` stay part of the frame, which bounds their size."""
 VECTOR_STAGE: Final = "$vectorSearch"
+_COUNT_MIN: Final = {"$skip": 0, "$limit": 1}
 _CACHEABLE_OPERATORS: Final = (INLINE_STAGE_OPERATORS - {"$text", "$geoNear"}) | {
     VECTOR_STAGE, "$replaceRoot", "$replaceWith", "$sortByCount",
     "$add", "$subtract", "$multiply", "$divide", "$push", "$addToSet",
@@ -53,6 +64,8 @@ class PreparedPipeline(NamedTuple):
 
 
 _UNUSABLE_FRAME: Final = PreparedPipeline(Pipeline(()))
+_Constants: TypeAlias = list[tuple[int, str | None, Value]]
+"""For each constant, the position of its stage, its name if it is in a `let`, and its value."""
 
 
 def find_frame_slot(*frame: object) -> CacheSlot | None:
@@ -74,11 +87,21 @@ def prepare_pipeline(specs: Value, collation: Collation | None, collation_spec: 
         InvalidQuery: as `parse_pipeline` does.
     """
     filters: dict[int, Filter] = {}
+    constants: _Constants = []
     template = _UNUSABLE_FRAME
     if type(specs) is list and len(specs) <= FRAME_STAGES_MAX:
-        frame = [_remove_values(stage, position, collation, filters) for position, stage in enumerate(specs)]
+        frame = [_remove_values(stage, at, collation, filters, constants) for at, stage in enumerate(specs)]
+        if constants and type(specs[0]) is dict and not SEARCH_STAGES.isdisjoint(specs[0]):
+            # A search expands to several stages, which shifts the positions.
+            while constants:
+                position = constants.pop()[0]
+                frame[position] = specs[position]
         if (slot := find_frame_slot(frame, collation_spec, [*filters])) is not None:
-            template = slot.entry = slot.entry or _parse_frame(frame, collation, [*filters])
+            # Constants often repeat, so the entry keeps the last ones bound. In a repr, 1 differs from 1.0 and true.
+            bound, template = slot.entry = slot.entry or ("[]", _parse_frame(frame, collation, [*filters]))
+            if (text := repr(constants)) != bound and template is not _UNUSABLE_FRAME:
+                template = _add_head(_bind_constants(template, constants, collation), [*filters])
+                slot.entry = text, template
     if template is _UNUSABLE_FRAME:
         return PreparedPipeline(parse_pipeline(specs, PIPELINE_POINTER, collation=collation))
     if specs and VECTOR_STAGE in specs[0]:
@@ -91,22 +114,40 @@ def prepare_pipeline(specs: Value, collation: Collation | None, collation_spec: 
     return PreparedPipeline(Pipeline(tuple(stages)), is_brief, head, template.joined)
 
 
-def _remove_values(stage: Value, position: int, collation: Collation | None, filters: dict[int, Filter]) -> Value:
-    """Return a stage without the parts that differ between requests. Add its filter to `filters`."""
+def _remove_values(
+    stage: Value, position: int, collation: Collation | None, filters: dict[int, Filter], constants: _Constants
+) -> Value:
+    """Return a stage without the parts that differ between requests. Add them to `filters` and `constants`."""
     if type(stage) is not dict or len(stage) != 1:
         return stage
-    if "$match" in stage and len(filters) < MATCH_STAGES_MAX:
-        normal = normalize_filter(stage["$match"], is_stored=position == 0)
+    ((name, operand),) = stage.items()
+    if name == "$match" and len(filters) < MATCH_STAGES_MAX:
+        normal = normalize_filter(operand, is_stored=position == 0)
         filter = try_parse_by_shape(normal, collation, f"{PIPELINE_POINTER}/{position}/$match")
         if filter is not None and not (position and filter.uses_expressions):
             filters[position] = filter
             # Where a later filter can move depends only on its fields.
             return {"$match": dict.fromkeys(sorted(filter.fields or ())) if position else {}}
-    elif type(search := stage.get(VECTOR_STAGE)) is dict and "queryVector" in search:
-        emptied = {**search, "queryVector": []}
+    elif name in _COUNT_MIN and type(operand) is int and _COUNT_MIN[name] <= operand <= INTEGER_MAX:
+        constants.append((position, None, operand))
+        return {name: 1}
+    elif name == "$lookup" and type(operand) is dict and type(let := operand.get("let")) is dict:
+        literals = [variable for variable in islice(let, LITERALS_MAX) if _is_short_literal(let[variable])]
+        constants += [(position, variable, let[variable]) for variable in literals]
+        return {name: operand | {"let": let | dict.fromkeys(literals, 0)}} if literals else stage
+    elif name == VECTOR_STAGE and type(operand) is dict and "queryVector" in operand:
+        emptied = {**operand, "queryVector": []}
         emptied.pop("filter", None)
         return {VECTOR_STAGE: emptied}
     return stage
+
+
+def _is_short_literal(spec: Value) -> bool:
+    """Return whether an expression is an ordinary scalar that is too short to count towards any size limit."""
+    if type(spec) is str and spec[:1] == "$":
+        return False
+    value = spec["$literal"] if type(spec) is dict and spec.keys() == {"$literal"} else spec
+    return is_ordinary_scalar(value) and estimate_json_bytes(value) <= LITERAL_BYTES_MAX
 
 
 def _parse_frame(specs: list[Value], collation: Collation | None, positions: list[int]) -> PreparedPipeline:
@@ -124,11 +165,29 @@ def _parse_frame(specs: list[Value], collation: Collation | None, positions: lis
     if len(pipeline.stages) != len(specs):
         # The parser has added stages that pass metadata on, which shifts the positions of the filters.
         return _UNUSABLE_FRAME
+    return _add_head(PreparedPipeline(pipeline, is_brief, None, joined), positions)
+
+
+def _add_head(template: PreparedPipeline, positions: list[int]) -> PreparedPipeline:
+    """Return the template with its head, if the filters at `positions` come first in the rewritten pipeline."""
+    pipeline = template.pipeline
     stages = optimize_stages(pipeline.stages)
     are_first = all(stage is pipeline.stages[at] for stage, at in zip(stages, positions, strict=False))
-    return PreparedPipeline(
-        pipeline, is_brief, split_pipeline_head(stages[len(positions) :]) if are_first else None, joined
-    )
+    return template._replace(head=split_pipeline_head(stages[len(positions) :]) if are_first else None)
+
+
+def _bind_constants(template: PreparedPipeline, constants: _Constants, collation: Collation | None) -> PreparedPipeline:
+    stages = [*template.pipeline.stages]
+    for position, name, value in constants:
+        stage = stages[position]
+        if isinstance(stage, Lookup) and name is not None:
+            pointer = child_pointer(f"{stage.join.pointer}/let", name)
+            let = dict(stage.join.let) | {name: parse_expression(value, pointer, reading=SpecParseState(collation))}
+            stages[position] = Lookup(stage.target, stage.join._replace(let=tuple(let.items())))
+        else:
+            assert isinstance(stage, Skip | Limit), stage
+            stages[position] = type(stage)(value)
+    return template._replace(pipeline=Pipeline(push_limits_into_sorts(stages)))
 
 
 def _bind_vector_search(template: PreparedPipeline, specs: Value) -> PreparedPipeline:
