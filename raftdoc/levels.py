@@ -211,6 +211,8 @@ class Feature:
     """A user records the database in which a driver has created it."""
     POSITIONAL_INDEXES: Final = 7
     """A new index on a path such as `a.0.b` has no null entry for the objects in `a` that lack a field named `0`."""
+    PRECOMPUTED_STEPS: Final = 7
+    """A step of an index build can carry its entries, so that only the leader has to read the documents."""
     COLLATED_VALIDATORS: Final = 7
     """A validator compares strings under the default collation of its collection."""
     SORTED_META: Final = 7

@@ -222,10 +222,10 @@ TTL_S_MAX: Final = (1 << 31) - 1
 INDEX_STEP_DOCUMENTS_MAX: Final = 400
 INDEX_STEP_BYTES_MAX: Final = 128 * KIB
 """One step of an index build is applied without yielding, and takes about 3 ms."""
-INDEX_LONG_STEP_DOCUMENTS_MAX: Final = 2000
-"""While no client writes, a build takes long steps, which a thread computes. That saves a quarter of the CPU time."""
+INDEX_LONG_STEP_DOCUMENTS_MAX: Final = 3000
+"""While no client writes, a build takes long steps, which a thread of the leader computes for all replicas."""
 INDEX_STEPS_IN_FLIGHT_MAX: Final = 3
-"""The first write of a client may have to wait for this many long steps, of about 8 ms each."""
+"""The first write of a client may have to wait for this many long steps, of about 4 ms each."""
 INDEX_STEPS_IN_FLIGHT_MAX_BUSY: Final = 8
 """Maximum build steps in flight while clients write. They run in the same cycles as client writes: 3 ms in total."""
 INDEX_STEP_DOCUMENTS_MAX_BUSY: Final = 52
@@ -476,6 +476,11 @@ FLUSH_KEYS: Final = 100_000
 """The state is flushed after this many changed keys. Replaying them after a crash takes about a second.
 
 A limit in log bytes would not be enough: an indexed document changes many keys with few bytes.
+"""
+FLUSH_PRECOMPUTED_DIVISOR: Final = 3
+"""This many precomputed entries of an index build count as one key towards FLUSH_KEYS: they replay that much faster.
+
+Fewer flushes mean fewer compactions, which would take a sixth of a build's CPU time.
 """
 FLUSH_DELETION_WEIGHT: Final = 3
 """A deleted key counts this many times towards FLUSH_KEYS.

@@ -34,34 +34,19 @@ from operator import itemgetter
 from typing import Any, Final
 
 from raftdoc.document.number_key import BYTE_INVERSION_TABLE, SIGN_BIT, decode_number, encode_number
-from raftdoc.document.tagged import (
-    date_ms_of,
-    long_of,
-    object_id_of,
-    tag_of,
-    try_parse_utc_dates_ms,
-    try_parse_utc_times_ms,
-)
+from raftdoc.document.tagged import date_ms_of, long_of, object_id_of, tag_of, try_parse_utc_dates_ms
 from raftdoc.document.text_key import decode_text, encode_text
 from raftdoc.document.types import KEY_DATE, KEY_NUMBER, KEY_STRING, VALUE_TYPES
 from raftdoc.document.value import JsonValue
 from raftdoc.errors import StateCorrupt
 from raftdoc.primitives.type_tags import DATE_TAG, LONG_TAG, OBJECT_ID_TAG
 
-__all__ = [
-    "BYTE_INVERSION_TABLE",
-    "ascending_key",
-    "ascending_keys",
-    "decode_key",
-    "encode_key",
-    "try_encode_object_id_keys",
-    "try_encode_utc_time_keys",
-]
+__all__ = ["BYTE_INVERSION_TABLE", "ascending_key", "ascending_keys", "decode_key", "encode_key"]
 
 END_MARKER: Final = 0x00
 
-_NUMBER_KEY = struct.Struct(">BdB")
-_DATE_KEY = struct.Struct(">BQ")
+NUMBER_KEY = struct.Struct(">BdB")
+DATE_KEY = struct.Struct(">BQ")
 _OBJECT_ID_KEY = struct.Struct("13s")
 _OBJECT_ID_DIGITS: Final = 24
 _DOUBLE_EXACT_MAX: Final = 1 << 53
@@ -94,14 +79,14 @@ def ascending_key(value: JsonValue) -> bytes:
     elif type(value) is int or type(value) is float:
         if 0 < value <= _DOUBLE_EXACT_MAX:
             # Negating a positive double just sets its sign bit, which is the sortable encoding.
-            return _NUMBER_KEY.pack(KEY_NUMBER, -value, 0x00)
+            return NUMBER_KEY.pack(KEY_NUMBER, -value, 0x00)
         if _DOUBLE_EXACT_MIN <= value < 0:
-            return _NUMBER_KEY.pack(KEY_NUMBER ^ 0xFF, value, 0xFF).translate(BYTE_INVERSION_TABLE)
+            return NUMBER_KEY.pack(KEY_NUMBER ^ 0xFF, value, 0xFF).translate(BYTE_INVERSION_TABLE)
         if value == 0:
-            return _NUMBER_KEY.pack(KEY_NUMBER, -0.0, 0x00)
+            return NUMBER_KEY.pack(KEY_NUMBER, -0.0, 0x00)
     elif type(value) is dict and len(value) == 1:
         if DATE_TAG in value:
-            return _DATE_KEY.pack(KEY_DATE, date_ms_of(value) + SIGN_BIT)
+            return DATE_KEY.pack(KEY_DATE, date_ms_of(value) + SIGN_BIT)
         if OBJECT_ID_TAG in value:
             return b"\x68" + object_id_of(value)
         if LONG_TAG in value:
@@ -121,7 +106,7 @@ def ascending_keys(values: Sequence[Any]) -> list[bytes]:
     elif kinds == {dict}:
         keys = try_encode_object_ids(values) or _encode_date_keys(try_parse_utc_dates_ms(values))
     elif kinds and kinds <= {int, float} and min(values) >= 0 and max(values) <= _DOUBLE_EXACT_MAX:
-        keys = [*map(_NUMBER_KEY.pack, repeat(KEY_NUMBER), map(copysign, values, repeat(-1.0)), repeat(0x00))]
+        keys = [*map(NUMBER_KEY.pack, repeat(KEY_NUMBER), map(copysign, values, repeat(-1.0)), repeat(0x00))]
     return keys or [*map(ascending_key, values)]
 
 
@@ -136,16 +121,10 @@ def try_encode_object_ids(values: Sequence[Any]) -> list[bytes] | None:
     """Return the ascending keys of values, or None unless all of them are valid ObjectIds."""
     try:
         texts = [*map(itemgetter(OBJECT_ID_TAG), values)]
-        return None if sum(map(len, values)) > len(values) else try_encode_object_id_keys(texts)
-    except (KeyError, TypeError):
-        return None
-
-
-def try_encode_object_id_keys(texts: list[str]) -> list[bytes] | None:
-    """Return the ascending keys for the contents of `$oid` values, or None if one of them is invalid."""
-    try:
         keys = bytes.fromhex("68" + "68".join(texts))
-    except ValueError:
+    except (KeyError, TypeError, ValueError):
+        return None
+    if sum(map(len, values)) > len(values):
         return None
     # `fromhex` skips white space, so check the length of the result too.
     if {*map(len, texts)} != {_OBJECT_ID_DIGITS} or len(keys) != _OBJECT_ID_KEY.size * len(texts):
@@ -153,13 +132,8 @@ def try_encode_object_id_keys(texts: list[str]) -> list[bytes] | None:
     return [*map(itemgetter(0), _OBJECT_ID_KEY.iter_unpack(keys))]
 
 
-def try_encode_utc_time_keys(texts: list[str]) -> list[bytes] | None:
-    """Return the ascending keys for `$date` contents that match UTC_TIME_PATTERN, or None if a day does not exist."""
-    return _encode_date_keys(try_parse_utc_times_ms(texts))
-
-
 def _encode_date_keys(dates_ms: list[int] | None) -> list[bytes] | None:
-    pack = _DATE_KEY.pack
+    pack = DATE_KEY.pack
     return None if dates_ms is None else [pack(KEY_DATE, date_ms + SIGN_BIT) for date_ms in dates_ms]
 
 

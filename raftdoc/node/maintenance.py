@@ -23,7 +23,16 @@ from typing import TypeVar
 
 from raftdoc.errors import DiskFailed, DiskFull, Fatal
 from raftdoc.ids import Index
-from raftdoc.limits import FLUSH_APPLIED_BYTES, FLUSH_DELETION_WEIGHT, FLUSH_KEYS, KIB, LOG_CACHE_BYTES, MIB, NS_PER_S
+from raftdoc.limits import (
+    FLUSH_APPLIED_BYTES,
+    FLUSH_DELETION_WEIGHT,
+    FLUSH_KEYS,
+    FLUSH_PRECOMPUTED_DIVISOR,
+    KIB,
+    LOG_CACHE_BYTES,
+    MIB,
+    NS_PER_S,
+)
 from raftdoc.node.node import Node
 from raftdoc.node.replica import Replica
 from raftdoc.storage.engine import Engine
@@ -114,6 +123,7 @@ class StorageMaintenance:
         self._freed_at_ns: int | None = None
         self._flush_keys = flush_keys
         self._flushed_keys = -int(flush_keys * phase)
+        self._flushed_precomputed_count = 0
         self._cache_bytes_max = cache_bytes_max
         self._deletion_count = 0
         self._deletions_due_ns: int | None = None
@@ -140,6 +150,7 @@ class StorageMaintenance:
             self._node.flushes_wanted = max(0, self._node.flushes_wanted - 1)
             # If the flush fails, the next one starts after the same amount again.
             self._flushed_bytes, self._flushed_keys = applied_bytes, unflushed_keys
+            self._flushed_precomputed_count = self._engine.precomputed_key_count
             if frees_much:
                 self._freed_at_ns = self._node.clock.now_ns()
             self._flushed_freed_bytes, self._lingering = self._engine.freed_bytes, None
@@ -162,7 +173,9 @@ class StorageMaintenance:
         """Return whether a restart would have to replay too many bytes or too many key changes."""
         flush_bytes = self._flush_bytes // OVER_BUDGET_FLUSH_FACTOR if self._log.is_over_budget() else self._flush_bytes
         is_long = applied_bytes - self._flushed_bytes >= flush_bytes
-        return is_long or unflushed_keys - self._flushed_keys >= self._flush_keys
+        precomputed = self._engine.precomputed_key_count - self._flushed_precomputed_count
+        key_count = unflushed_keys - self._flushed_keys - precomputed + precomputed // FLUSH_PRECOMPUTED_DIVISOR
+        return is_long or key_count >= self._flush_keys
 
     def _have_deletions_settled(self, count: int) -> bool:
         """Return True once after each series of deletions on a full disk."""

@@ -148,6 +148,7 @@ class DatabaseState:
         self.progress = target.staged.progress
         self.requests.commit(target.staged)
         self.engine.freed_bytes += target.staged.freed_bytes
+        self.engine.precomputed_key_count += target.staged.precomputed_key_count
         self.size_limit = target.size_limit
         # Safety: the slice compares its collections with the committed ones, so measure it before adopting them.
         self.counted_bytes = None if target.size_limit.quota_bytes is None else target.counted_bytes()

@@ -40,6 +40,8 @@ INDEX_ENTRY_EFFORT: Final = 5
 """The cost of building and storing one index entry."""
 BATCHED_ENTRY_EFFORT: Final = 3
 """The cost of one index entry built in a batch. Each of its fields adds 1."""
+STORED_ENTRY_EFFORT: Final = 2
+"""The cost of storing an index entry that the leader has computed, or of looking up its key."""
 PARSED_BYTES_PER_US: Final = 100
 """Decoding a stored document for its indexes, in bytes per microsecond."""
 INDEX_STEPS_PER_US: Final = 2

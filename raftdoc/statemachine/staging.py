@@ -245,6 +245,8 @@ class StagedWrites:
     """The size of the documents examined, not counting those in the commands themselves."""
     freed_bytes: int = 0
     """The size of the stored values that `first_keys` has scanned. It may differ between replicas."""
+    precomputed_key_count: int = 0
+    """The number of index entries that were stored as the log has them: see `indexes.long_steps`."""
     effort: int = 0
     _effort_stop: int = field(init=False)
     work_keys: int = 0

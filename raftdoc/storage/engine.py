@@ -124,6 +124,9 @@ class Engine(Protocol):
     A scan still reads these values, until their deletions are flushed and compacted.
     """
 
+    precomputed_key_count: int
+    """How many of the keys written since the engine was opened were precomputed in the log. Writers update it."""
+
     shrunk_ranges: ShrunkRanges
     """Where documents were deleted. Writers update this too."""
 

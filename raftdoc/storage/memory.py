@@ -106,7 +106,7 @@ class MemoryEngine:
 
     def __init__(self) -> None:
         self.busy_writes = 0
-        self.freed_bytes = 0
+        self.freed_bytes = self.precomputed_key_count = 0
         self.shrunk_ranges = ShrunkRanges()
         self._view = _SortedMap([], {})
         self._flushed = _SortedMap([], {})

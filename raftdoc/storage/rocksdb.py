@@ -565,7 +565,7 @@ class RocksEngine:
         Raises:
             StateCorrupt: the database is damaged. The message says how to recover.
         """
-        self.freed_bytes = 0
+        self.freed_bytes = self.precomputed_key_count = 0
         self.shrunk_ranges = ShrunkRanges()
         self._translated = _ErrorTranslator(directory)
         if fault := _describe_manifest_damage(directory):

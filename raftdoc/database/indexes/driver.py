@@ -18,7 +18,7 @@ from raftdoc.database.indexes.claims import ClaimMaintainer
 from raftdoc.database.indexes.expiry_pace import ExpiryPacer
 from raftdoc.database.indexes.readiness import IndexReadiness
 from raftdoc.ids import GroupId
-from raftdoc.limits import INDEX_LONG_STEP_DOCUMENTS_MAX, INDEX_STEP_BYTES_MAX, NS_PER_MS, NS_PER_S
+from raftdoc.limits import INDEX_STEP_BYTES_MAX, NS_PER_MS, NS_PER_S
 from raftdoc.node.patrol import TIME_DRIVEN_VISITS_PER_ROUND
 from raftdoc.node.replica import Replica
 from raftdoc.routing.pacing import STEP_TIMEOUT_MS, wait_for_event
@@ -124,31 +124,27 @@ class IndexDriver:
     async def _drive_build(self, replica: Replica, machine: DatabaseMachine, build: IndexBuild) -> None:
         """Propose the steps of a build, several at a time, until the index is built or dropped, or a step fails."""
         start: bytes | None = build.built_to
-        pace = IndexBuildPacer(self._node, replica)
-        built_before, count_before = machine.index_work.build_progress(build.ref)
+        node, work, pace = self._node, machine.index_work, IndexBuildPacer(self._node, replica)
+        built_before, count_before = work.build_progress(build.ref)
         steps: deque[asyncio.Future[Outcome]] = deque()
         stops: deque[bytes | None] = deque()
         try:
             while steps or start is not None:
                 documents_max = pace.next_step_size(len(steps))
                 if start is not None and documents_max:
-                    built, count = machine.index_work.build_progress(build.ref)
-                    factor = (
-                        compute_step_factor(built=built - built_before, added=count - count_before)
-                        if pace.is_busy
-                        else 1
-                    )
+                    built, count = work.build_progress(build.ref)
+                    rest, entries = IndexBuild(build.ref, start), None
                     # A long step needs an applied step before it, to show how many entries a document has.
-                    is_long = not pace.is_busy and built > 0
-                    # Safety: do not scale the byte limit. It is the only bound on the memory of the entries that a step
-                    # creates for arrays.
-                    stop = machine.index_work.find_step_end(
-                        IndexBuild(build.ref, start),
-                        documents_max=INDEX_LONG_STEP_DOCUMENTS_MAX if is_long else factor * documents_max,
-                        bytes_max=INDEX_STEP_BYTES_MAX,
-                        is_long=is_long,
-                    )
-                    command = commands.build_index(*build.ref, start, stop)
+                    if built and not pace.is_busy:
+                        compute, tenant = work.begin_long_step(rest).compute, node.tenants.by_group.get(replica.group)
+                        stop, entries = await node.executors.run_apply(tenant, compute, node.level)
+                    else:
+                        factor = compute_step_factor(built=built - built_before, added=count - count_before)
+                        documents_max *= factor if pace.is_busy else 1
+                        # Safety: do not scale the byte limit. It is the only bound on the memory of the entries that a
+                        # step creates for arrays.
+                        stop = work.find_step_end(rest, documents_max=documents_max, bytes_max=INDEX_STEP_BYTES_MAX)
+                    command = commands.build_index(*build.ref, start, stop, entries)
                     steps.append(self._propose(replica, command, is_patient=pace.is_busy))
                     stops.append(stop)
                     start = stop
@@ -160,7 +156,7 @@ class IndexDriver:
                     return
                 # A step from the previous leader may have been applied first. Our steps then start at the wrong ids,
                 # and are all no-ops.
-                if (now := machine.index_work.index_build(build.ref)) is None or now.built_to not in stops:
+                if (now := work.index_build(build.ref)) is None or now.built_to not in stops:
                     return
                 stops.popleft()
         finally:

@@ -4,8 +4,6 @@
     entries          the entries of a document, and the interface `KeyMaker`
     kinds            the table of kinds, and the parser of specifications; start here to add a kind
     ordered          the ordered kind, with the options unique, sparse, partial and time-to-live
-    columns          the ordered kind's fast path for batches of documents
-    layouts          its fast path for builds, which does not decode documents that have the same layout
     hashed           the kind that stores the hash of one field
     wildcard         the kind that stores all values under their paths; `coverage` selects the paths
     text             the kind for `$text`, and the extraction of a document's indexed strings

@@ -74,9 +74,9 @@ def encode_exact_values(values: Sequence[Any]) -> bytes:
     return b""
 
 
-def need_exact_values(values: Sequence[Any]) -> list[bool]:
-    """Return for each value whether an entry with it has an `exact` part."""
-    return [value.is_integer() if type(value) is float else type(value) not in LOSSLESS_KEY_TYPES for value in values]
+def needs_exact_value(value: Any) -> bool:
+    """Return whether an entry with this value has an `exact` part."""
+    return value.is_integer() if type(value) is float else type(value) not in LOSSLESS_KEY_TYPES
 
 
 def encode_exact_value(value: Any) -> bytes:

@@ -188,14 +188,18 @@ def drop_failed_index(collection: str, name: str, last_request: str | None) -> b
     return encode(Op.DROP_INDEX, None, collection, name, last_request)
 
 
-def build_index(collection: str, collection_id: int, index_id: int, start: bytes, stop: bytes | None) -> bytes:
+def build_index(
+    collection: str, collection_id: int, index_id: int, start: bytes, stop: bytes | None, entries: Any = None
+) -> bytes:
     """Index the documents with start <= id key < stop. If `stop` is None, index the rest and finish.
 
     The command has no effect unless `start` is the current position of the build. So a step may be proposed twice, and
     several steps may be in flight together. Outcome: ok, data = state of the index, or None if the index no longer
     exists.
     """
-    return encode(Op.BUILD_INDEX, None, collection, collection_id, index_id, start, stop)
+    needs = SERVED_VERSION_MIN if entries is None else Feature.PRECOMPUTED_STEPS
+    fields = collection, collection_id, index_id, start, stop, *optional_field(entries)
+    return encode(Op.BUILD_INDEX, None, *fields, needs=needs)
 
 
 def expire(

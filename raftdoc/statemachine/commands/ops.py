@@ -233,7 +233,10 @@ class Op(IntEnum):
     DROP_INDEX = OpSpec(36, "collection index_name condition", OpTrait.DEFINES, defaults=(UNCONDITIONAL,))
     """`condition` is the last request or nil (drop only if the build has failed), or [[path, direction]] (drop only if
     the index has these fields)."""
-    BUILD_INDEX = OpSpec(37, "collection collection_id index_id start stop", OpTrait.OWN_ENTRY)
+    BUILD_INDEX = OpSpec(
+        37, "collection collection_id index_id start stop entries", OpTrait.OWN_ENTRY, defaults=(None,)
+    )
+    """`entries` is an `indexes.long_steps.StepEntries`."""
     EXPIRE = OpSpec(38, "collection collection_id index_id documents_max first_entry clock_ms", defaults=(b"", None))
     """`clock_ms` is the leader's wall clock."""
     SET_COLLECTION = OpSpec(39, "collection changes", _SCHEMA_CHANGE_TRAITS, collections=_single_collection)

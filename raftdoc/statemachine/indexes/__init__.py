@@ -8,6 +8,8 @@
     growth          a fast path for a long array that has grown
     holders         finds duplicates in an index that is not unique yet
     batches         fast paths that index many documents together
+    compiled        generates the function that computes an ordered index's entries for such a batch
+    long_steps      the build steps whose entries the leader computes for all replicas
     search_changes  tracks the written ids for each node's local search indexes
     room            limits the index entries that one log entry may create from arrays
     reads           scans of entries, and the next steps of builds

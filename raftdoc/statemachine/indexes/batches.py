@@ -7,9 +7,9 @@ back to `indexes.maintenance`.
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Container, Set
-from itertools import chain
-from operator import itemgetter
+from itertools import compress
 from typing import Any, Final, NamedTuple
 
 import orjson
@@ -19,8 +19,6 @@ from raftdoc.document.members import decode_fields
 from raftdoc.errors import NotIndexable
 from raftdoc.levels import CLUSTER_VERSION_MIN
 from raftdoc.limits import INDEX_SHARE_MAX, INDEX_STEP_BYTES_MAX, INDEX_WORK_MAX
-from raftdoc.query.indexes.columns import IndexEntryBatch, build_entry_batch, extract_columns, select_entries
-from raftdoc.query.indexes.layouts import try_build_from_layout
 from raftdoc.query.indexes.work import IndexingBudget
 from raftdoc.statemachine.claims.ledger import ClaimLedger
 from raftdoc.statemachine.collection import Collection
@@ -32,16 +30,17 @@ from raftdoc.statemachine.effort import (
     READ_BYTES_PER_US,
     estimate_element_count,
 )
+from raftdoc.statemachine.indexes.compiled import compute_entries
 from raftdoc.statemachine.indexes.maintenance import can_skip_indexes, indexed_fields
-from raftdoc.statemachine.indexes.records import EXPONENT_MARKER, CollectionIndex
+from raftdoc.statemachine.indexes.records import EXPONENT_MARKER, CollectionIndex, parse_entry
 from raftdoc.statemachine.indexes.room import batch_charge_bytes, has_index_budget
-from raftdoc.statemachine.staging import StagedWrites
+from raftdoc.statemachine.staging import StagedWrites, digest_of_all
 
 BATCH_BYTES_MAX: Final = 2 * INDEX_STEP_BYTES_MAX
 """The maximum total size of the documents decoded in one batch. It has headroom because writes can enlarge a build step
 after the leader has chosen it.
 """
-NARROW_BYTES_DIVISOR: Final = 4
+NARROW_BYTES_DIVISOR: Final = 6
 """A long build step may have this many times INDEX_STEP_BYTES_MAX in documents that are not wide.
 
 The byte limit bounds the memory of a step's entries. That memory grows with the square of a document's size, because
@@ -56,17 +55,14 @@ class _DecodedDocuments(NamedTuple):
     """The parsed documents, with at least the fields that the indexes read."""
 
 
-class _EntryBatch(NamedTuple):
+class EntryBatch(NamedTuple):
     """The entries of a batch of documents in one index, in stored form."""
 
     of: CollectionIndex
-    keys: list[bytes]
-    values: list[bytes]
+    entries: dict[bytes, bytes]
     room_bytes: int
     """The size charged for these entries against the budget in `indexes.room`."""
-    made: IndexEntryBatch
-    id_keys: list[bytes]
-    """The id key of the document for each entry."""
+    multikey_paths: tuple[bool, ...]
 
 
 def try_build_batch(
@@ -78,14 +74,22 @@ def try_build_batch(
     claimed: Container[bytes] = (),
 ) -> bool:
     """Add one build step's documents to an index. Documents in `claimed` already have their claims."""
-    if index.definition.is_locally_built and index.can_ignore_write(b"".join(bodies)):
-        return True
-    batch = _encode_batch(staged, index, id_keys, _compute_step_entries(staged, index, bodies))
+    batch = compute_step_batch(staged, index, id_keys, bodies)
     if batch is None or not _are_keys_free(staged, batch, ledger):
         return False
-    _record_claims(batch, ledger, claimed)
+    _record_claims(batch, id_keys, ledger, claimed)
     _store_entries(staged, batch)
     return True
+
+
+def compute_step_batch(
+    staged: StagedWrites, index: CollectionIndex, id_keys: list[bytes], bodies: list[bytes]
+) -> EntryBatch | None:
+    """Return the entries of one build step's documents, or None if the index may reject a document."""
+    if index.definition.is_locally_built and index.can_ignore_write(b"".join(bodies)):
+        bodies = []
+    documents = _decode_documents(staged, [index], bodies, NARROW_BYTES_DIVISOR * BATCH_BYTES_MAX)
+    return None if documents is None else _compute_batch(staged, index, id_keys, documents)
 
 
 def try_add_batch(
@@ -100,7 +104,7 @@ def try_add_batch(
     if batches is None or not all(_are_keys_free(staged, batch, ledger) for batch in batches):
         return False
     for batch in batches:
-        _record_claims(batch, ledger)
+        _record_claims(batch, id_keys, ledger)
         _add_entries(staged, collection, batch)
     return True
 
@@ -157,53 +161,57 @@ def _may_be_affected(index: CollectionIndex, written_fields: Set[str] | None) ->
     return fields is None or written_fields is None or not fields.isdisjoint(written_fields)
 
 
-def _subtract_batch(staged: StagedWrites, batch: _EntryBatch, other: _EntryBatch) -> _EntryBatch:
+def _subtract_batch(staged: StagedWrites, batch: EntryBatch, other: EntryBatch) -> EntryBatch:
     """Return the entries of a batch that the other one does not have, with the same key and value."""
-    shared = {*zip(other.keys, other.values, strict=True)}
-    positions = [at for at, entry in enumerate(zip(batch.keys, batch.values, strict=True)) if entry not in shared]
-    made = select_entries(batch.made, positions)
-    keys, values, id_keys = [[each[at] for at in positions] for each in (batch.keys, batch.values, batch.id_keys)]
-    return _EntryBatch(batch.of, keys, values, batch_charge_bytes(staged, id_keys, made), made, id_keys)
+    index, shared = batch.of, other.entries
+    entries = {key: value for key, value in batch.entries.items() if shared.get(key) != value}
+    owners = {key: parse_entry(index, key, value).id_key for key, value in entries.items()} if batch.room_bytes else {}
+    counts = Counter(owners.values())
+    several = {key: entries[key] for key, id_key in owners.items() if counts[id_key] > 1}
+    return batch._replace(entries=entries, room_bytes=batch_charge_bytes(staged, index, several))
 
 
-def _may_have_unsigned_exponents(batch: _EntryBatch) -> bool:
+def _may_have_unsigned_exponents(batch: EntryBatch) -> bool:
     """Return whether the entries have a number with an exponent, which the first release stored in another form."""
-    return EXPONENT_MARKER in b"".join(batch.values)
+    return EXPONENT_MARKER in b"".join(batch.entries.values())
 
 
-def _add_entries(staged: StagedWrites, collection: Collection, batch: _EntryBatch) -> None:
-    staged.work_keys += len(batch.keys)
+def _add_entries(staged: StagedWrites, collection: Collection, batch: EntryBatch) -> None:
+    staged.work_keys += len(batch.entries)
     if _store_entries(staged, batch):
         collection.is_described_anew = True
 
 
-def _remove_entries(staged: StagedWrites, batch: _EntryBatch) -> None:
-    staged.work_keys += len(batch.keys)
+def _remove_entries(staged: StagedWrites, batch: EntryBatch) -> None:
+    staged.work_keys += len(batch.entries)
     staged.index_bytes += batch.room_bytes
-    batch.of.remove_encoded_entries(staged.changes, batch.keys, batch.values)
+    batch.of.remove_encoded_entries(staged.changes, batch.entries)
 
 
-def _record_claims(batch: _EntryBatch, ledger: ClaimLedger | None, claimed: Container[bytes] = ()) -> None:
+def _record_claims(
+    batch: EntryBatch, id_keys: list[bytes], ledger: ClaimLedger | None, claimed: Container[bytes] = ()
+) -> None:
     if ledger is not None and (table := batch.of.claims) is not None:
-        entries = zip(batch.made.owners, batch.made.value_keys, batch.id_keys, strict=True)
+        positions = {id_key: at for at, id_key in enumerate(id_keys)}
+        entries = [parse_entry(batch.of, key, value) for key, value in batch.entries.items()]
         # Safety: the ledger must see the documents in the order of their writes.
-        for _, value_key, id_key in sorted(entries, key=itemgetter(0)):
+        for value_key, id_key, _ in sorted(entries, key=lambda entry: positions[entry.id_key]):
             if id_key not in claimed:
                 ledger.record_key_changes(table, id_key, (), (value_key,), is_shared=False)
 
 
-def _are_keys_free(staged: StagedWrites, batch: _EntryBatch, ledger: ClaimLedger | None) -> bool:
+def _are_keys_free(staged: StagedWrites, batch: EntryBatch, ledger: ClaimLedger | None) -> bool:
     if ledger is not None and ledger.has_remote_duplicate:
         return False
     definition = batch.of.definition
-    return staged.are_keys_free(batch.keys) if definition.unique else not definition.prepare_unique
+    return staged.are_keys_free([*batch.entries]) if definition.unique else not definition.prepare_unique
 
 
-def _store_entries(staged: StagedWrites, batch: _EntryBatch) -> bool:
+def _store_entries(staged: StagedWrites, batch: EntryBatch) -> bool:
     """Store entries. Return whether the index has arrays on a new path."""
     staged.index_bytes += batch.room_bytes
-    batch.of.add_encoded_entries(staged.changes, batch.keys, batch.values)
-    return batch.of.record_multikey_paths(batch.made.multikey_paths)
+    batch.of.add_encoded_entries(staged.changes, batch.entries, digest_of_all(batch.entries, batch.entries.values()))
+    return batch.of.record_multikey_paths(batch.multikey_paths)
 
 
 def _find_maintained_indexes(collection: Collection, bodies: list[bytes]) -> list[CollectionIndex] | None:
@@ -224,7 +232,7 @@ def _compute_batches(
     bodies: list[bytes],
     *,
     shares_used: int = 0,
-) -> list[_EntryBatch] | None:
+) -> list[EntryBatch] | None:
     """Return the documents' entries for each index, or None if `indexes` is None or a limit may be hit."""
     if not indexes:
         return None if indexes is None else []
@@ -236,11 +244,11 @@ def _compute_batches(
     shares_left = INDEX_WORK_MAX // max(INDEX_SHARE_MAX, *map(len, bodies)) - shares_used
     batches, room_bytes = [], 0
     for index in indexes:
-        batch = _encode_batch(staged, index, id_keys, _compute_entries(staged, index, documents))
+        batch = _compute_batch(staged, index, id_keys, documents)
         if batch is None:
             return None
         room_bytes += batch.room_bytes
-        shares_left -= index.maker.source_fields is None or True in batch.made.multikey_paths
+        shares_left -= index.maker.source_fields is None or True in batch.multikey_paths
         if shares_left < 0 or not has_index_budget(staged, room_bytes):
             return None
         batches.append(batch)
@@ -262,67 +270,28 @@ def _decode_documents(
     return _DecodedDocuments(bodies, decoded)
 
 
-def _encode_batch(
-    staged: StagedWrites, index: CollectionIndex, id_keys: list[bytes], made: IndexEntryBatch | None
-) -> _EntryBatch | None:
-    """Convert entries to their stored form. `id_keys` has the key of each document."""
-    if made is None:
-        return None
-    if made.owners != range(len(id_keys)):
-        id_keys = [id_keys[owner] for owner in made.owners]
-    keys, values = index.encode_entries(made.value_keys, id_keys, made.exacts)
-    return _EntryBatch(index, keys, values, batch_charge_bytes(staged, id_keys, made), made, id_keys)
-
-
-def _compute_step_entries(staged: StagedWrites, index: CollectionIndex, bodies: list[bytes]) -> IndexEntryBatch | None:
-    """Like `_compute_entries`, but decode only the documents that differ from the common layout."""
-    byte_count, bytes_max = sum(map(len, bodies)), NARROW_BYTES_DIVISOR * BATCH_BYTES_MAX
-    found = try_build_from_layout(index.definition, index.maker, bodies) if byte_count <= bytes_max else None
-    if found is not None:
-        made, others = found
-        staged.charge_effort(byte_count // PARSED_BYTES_PER_US + len(made.owners) * INDEX_ENTRY_EFFORT)
-        if not others:
-            return made
-        bodies = [bodies[at] for at in others]
-    documents = _decode_documents(staged, [index], bodies, bytes_max)
-    rest = None if documents is None else _compute_entries(staged, index, documents)
-    if found is None or rest is None:
-        return rest
-    owners = [*made.owners, *[others[owner] for owner in rest.owners]]
-    return IndexEntryBatch(owners, made.value_keys + rest.value_keys, made.exacts + rest.exacts, rest.multikey_paths)
-
-
-def _compute_entries(
-    staged: StagedWrites, index: CollectionIndex, documents: _DecodedDocuments
-) -> IndexEntryBatch | None:
+def _compute_batch(
+    staged: StagedWrites, index: CollectionIndex, id_keys: list[bytes], documents: _DecodedDocuments
+) -> EntryBatch | None:
     """Return the documents' entries for one index, or None if the index may reject a document."""
-    columns = extract_columns(index.maker, documents.decoded)
-    if columns is None:
-        return _compute_entries_one_by_one(staged, index, documents)
-    row_count = len(columns.rows) + len(columns.empty_documents)
-    staged.charge_effort(row_count * (BATCHED_ENTRY_EFFORT + len(columns.values)))
-    return build_entry_batch(index.definition, columns)
-
-
-def _compute_entries_one_by_one(
-    staged: StagedWrites, index: CollectionIndex, documents: _DecodedDocuments
-) -> IndexEntryBatch | None:
-    field_count, bodies = len(index.definition.fields), documents.bodies
-    staged.charge_effort(
-        INDEX_ENTRY_EFFORT * len(bodies) + field_count * estimate_element_count(b"".join(bodies)) // INDEX_STEPS_PER_US
-    )
-    # A document that is within the old cluster versions' per-index limits is also within the combined limit for all
-    # indexes.
-    works = [IndexingBudget(len(body), CLUSTER_VERSION_MIN, staged.charge_effort) for body in bodies]
-    try:
-        made = [*map(index.maker.build_entries, documents.decoded, works)]
-    except NotIndexable:
+    field_count = len(index.definition.fields)
+    effort = BATCHED_ENTRY_EFFORT + field_count
+    made, left = compute_entries(index, id_keys, documents.decoded, lambda count: staged.charge_effort(count * effort))
+    bodies = [documents.bodies[at] for at in left]
+    step_count = field_count * estimate_element_count(b"".join(bodies))
+    staged.charge_effort(INDEX_ENTRY_EFFORT * len(bodies) + step_count // INDEX_STEPS_PER_US)
+    for at, body in zip(left, bodies, strict=True):
+        # A document that is within the old cluster versions' per-index limits is also within the combined limit for all
+        # indexes.
+        work = IndexingBudget(len(body), CLUSTER_VERSION_MIN, staged.charge_effort)
+        try:
+            exacts, multikey_paths = index.maker.build_entries(documents.decoded[at], work)
+        except NotIndexable:
+            return None
+        made.add(dict([index.encode_entry(value_key, id_keys[at], exact) for value_key, exact in exacts.items()]))
+        made.multikey_fields.update(compress(range(field_count), multikey_paths))
+    entries = made.several | made.single if made.several else made.single
+    if len(entries) < made.count:
         return None
-    entries = [each.entries for each in made]
-    paths = {each.multikey_paths for each in made}
-    return IndexEntryBatch(
-        [owner for owner, own in enumerate(entries) for _ in own],
-        [*chain.from_iterable(entries)],
-        [*chain.from_iterable(map(dict.values, entries))],
-        tuple([any(each[field] for each in paths) for field in range(field_count)]),
-    )
+    multikey_paths = tuple([number in made.multikey_fields for number in range(field_count)])
+    return EntryBatch(index, entries, batch_charge_bytes(staged, index, made.several), multikey_paths)

@@ -5,12 +5,13 @@ BUILD_INDEX names a range of ids that begins at the watermark. Every replica ind
 at that log position, and moves the watermark to the end of the range. Writes maintain the entries below the watermark,
 and leave the rest to the build. The final step has no upper bound and makes the index ready, at the same entry on every
 replica. All of this is replicated state, so a new leader can continue a build.
+
+A step may also carry its entries: see `long_steps`.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
-from operator import itemgetter
 from typing import Final
 
 import orjson
@@ -40,6 +41,7 @@ from raftdoc.statemachine.documents.writes import delete_document
 from raftdoc.statemachine.growth import measure_if_limited, reject_growth
 from raftdoc.statemachine.indexes.batches import try_build_batch
 from raftdoc.statemachine.indexes.conflicts import describe_conflict
+from raftdoc.statemachine.indexes.long_steps import StepEntries, try_store_step_entries
 from raftdoc.statemachine.indexes.maintenance import (
     add_document,
     is_indexable,
@@ -162,7 +164,6 @@ def remove_index(target: DatabaseSlice, collection: Collection, index: Collectio
 
 
 def build_index(target: DatabaseSlice, command: Command) -> Outcome:
-    start = command.start
     time_ms = target.staged.time_ms
     collection = target.collection(command.collection)
     index = _find_index(collection, command.collection_id, command.index_id)
@@ -170,12 +171,12 @@ def build_index(target: DatabaseSlice, command: Command) -> Outcome:
         return Outcome(OK, time_ms=time_ms)
     # It is safe to skip a step: the leader proposes it again if it had no effect.
     is_due = (
-        index.built_to == start
+        index.built_to == command.start
         and has_index_budget(target.staged)
         and _are_prepared_keys_claimed(target, collection, index)
     )
     if is_due and (command.stop is not None or _can_finish_build(target, collection, index)):
-        _run_build_step(target, collection, index, start, command.stop)
+        _run_build_step(target, collection, index, command)
     return Outcome(OK, data=index.definition.state, time_ms=time_ms)
 
 
@@ -207,27 +208,21 @@ def _prepared_documents(target: DatabaseSlice, collection: Collection) -> list[b
     return [lock.document for _, lock in locks_in(target.staged, collection.name) if lock.document is not None]
 
 
-def _run_build_step(
-    target: DatabaseSlice, collection: Collection, index: CollectionIndex, start: bytes, stop: bytes | None
-) -> None:
-    prefix = collection.prefix
-    end = prefix_stop(prefix) if stop is None else prefix + stop
+def _run_build_step(target: DatabaseSlice, collection: Collection, index: CollectionIndex, command: Command) -> None:
     # Predict the effort from the previous step, so that a long step moves to a thread before any work is wasted. The
     # factor keeps a build from using the event loop's whole budget in every step.
-    target.staged.check_effort_budget(2 * index.step_effort)
+    target.staged.check_effort_budget(2 * index.step_effort if command.entries is None else 0)
     effort_before = target.staged.effort
     collection.is_described_anew = True
-    pairs = target.staged.read_range(prefix + start, end)
-    id_keys = [*map(itemgetter(slice(len(prefix), None)), map(itemgetter(0), pairs))]
     size = None if _is_exempt_from_quota(target, index) else measure_if_limited(target)
-    failure = _add_step_documents(target, collection, index, id_keys, [*map(itemgetter(1), pairs)])
+    failure = _add_step_documents(target, collection, index, command)
     index.step_effort = target.staged.effort - effort_before
     if not failure and (rejection := reject_growth(target, size)) is not None:
         failure = rejection.data["detail"]
     if failure:
         target.fail_index(collection, index, failure)
         return
-    index.built_to = BEYOND_ALL_KEYS if stop is None else stop
+    index.built_to = BEYOND_ALL_KEYS if command.stop is None else command.stop
     cohort = cohort_of(index, collection.indexes)
     if all(each.built_to == BEYOND_ALL_KEYS for each in cohort):
         _finish_builds(target, collection, cohort)
@@ -273,10 +268,15 @@ def _add_skipped_documents(target: DatabaseSlice, collection: Collection, index:
             return
 
 
-def _add_step_documents(
-    target: DatabaseSlice, collection: Collection, index: CollectionIndex, id_keys: list[bytes], stored: list[bytes]
-) -> str:
+def _add_step_documents(target: DatabaseSlice, collection: Collection, index: CollectionIndex, command: Command) -> str:
     """Add one build step's documents to an index. Return an error message if one cannot be added, else ""."""
+    is_precomputed = command.entries is not None and target.ledger is None
+    if is_precomputed and try_store_step_entries(target.staged, collection, index, StepEntries(*command.entries)):
+        return ""
+    prefix = collection.prefix
+    end = prefix_stop(prefix) if command.stop is None else prefix + command.stop
+    pairs = target.staged.read_range(prefix + command.start, end)
+    id_keys, stored = [key[len(prefix) :] for key, _ in pairs], [value for _, value in pairs]
     claimed = set[bytes]()
     if index.claims is not None:
         since = index.claims.since

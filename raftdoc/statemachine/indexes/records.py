@@ -16,10 +16,8 @@ collection's totals.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from dataclasses import dataclass, field
-from itertools import repeat
-from operator import add, attrgetter
+from operator import attrgetter
 from struct import Struct
 from typing import Any, Final, NamedTuple
 
@@ -55,7 +53,7 @@ LENGTH_MASK: Final = 0xFFFF
 EXPONENT_MARKER: Final = b"e+"
 """Marks a JSON number with an exponent, which may also have been stored in another spelling, such as `1e16`."""
 
-_LENGTH = Struct(">H")
+KEY_LENGTH: Final = Struct(">H")
 
 
 class IndexInfo(NamedTuple):
@@ -147,8 +145,8 @@ class CollectionIndex:
     def encode_entry(self, value_key: bytes, id_key: bytes, exact: bytes) -> tuple[bytes, bytes]:
         """Return the key and the value of an entry."""
         if self.definition.unique:
-            return self.prefix + value_key, _LENGTH.pack(len(id_key)) + id_key + exact
-        return self.prefix + value_key + id_key, _LENGTH.pack(len(value_key) & LENGTH_MASK) + exact
+            return self.prefix + value_key, KEY_LENGTH.pack(len(id_key)) + id_key + exact
+        return self.prefix + value_key + id_key, KEY_LENGTH.pack(len(value_key) & LENGTH_MASK) + exact
 
     def add_entries(self, changes: KeyChanges, id_key: bytes, entries: dict[bytes, bytes]) -> None:
         """Store entries (value key to `exact`) of a document, and add them to the totals."""
@@ -165,32 +163,21 @@ class CollectionIndex:
         if self.entry_bytes is not None:
             self.entry_bytes += byte_count
 
-    def encode_entries(
-        self, value_keys: list[bytes], id_keys: list[bytes], exacts: list[bytes]
-    ) -> tuple[list[bytes], list[bytes]]:
-        """Return the keys and the values of many entries, as `encode_entry` does for one."""
-        prefix, join = repeat(self.prefix), b"".join
-        if self.definition.unique:
-            keys = [*map(add, prefix, value_keys)]
-            return keys, [*map(join, zip(_encode_lengths(id_keys), id_keys, exacts, strict=True))]
-        keys = [*map(join, zip(prefix, value_keys, id_keys, strict=False))]
-        return keys, [*map(add, _encode_lengths(value_keys), exacts)]
+    def add_encoded_entries(self, changes: KeyChanges, entries: dict[bytes, bytes], digest: int) -> None:
+        """Store entries that are in stored form, and add them and their `digest` to the totals."""
+        changes.update(entries)
+        self._add_to_totals(entries, digest, 1)
 
-    def add_encoded_entries(self, changes: KeyChanges, keys: list[bytes], values: list[bytes]) -> None:
-        """Store the keys and values returned by `encode_entries`, and add them to the totals."""
-        changes.update(zip(keys, values, strict=True))
-        self.digest = (self.digest + digest_of_all(keys, values)) & DIGEST_MASK
-        self.entry_count += len(keys)
-        if self.entry_bytes is not None:
-            self.entry_bytes += sum(map(len, keys)) + sum(map(len, values))
+    def remove_encoded_entries(self, changes: KeyChanges, entries: dict[bytes, bytes]) -> None:
+        """Delete entries that are in stored form, and subtract them from the totals."""
+        changes.update(dict.fromkeys(entries))
+        self._add_to_totals(entries, digest_of_all(entries, entries.values()), -1)
 
-    def remove_encoded_entries(self, changes: KeyChanges, keys: list[bytes], values: list[bytes]) -> None:
-        """Delete the keys returned by `encode_entries`, and subtract them from the totals."""
-        changes.update(dict.fromkeys(keys))
-        self.digest = (self.digest - digest_of_all(keys, values)) & DIGEST_MASK
-        self.entry_count -= len(keys)
+    def _add_to_totals(self, entries: dict[bytes, bytes], digest: int, sign: int) -> None:
+        self.digest = (self.digest + sign * digest) & DIGEST_MASK
+        self.entry_count += sign * len(entries)
         if self.entry_bytes is not None:
-            self.entry_bytes -= sum(map(len, keys)) + sum(map(len, values))
+            self.entry_bytes += sign * measure_entries(entries)
 
     def remove_entries(self, staged: StagedWrites, id_key: bytes, entries: dict[bytes, bytes]) -> None:
         """Delete entries of a document, and subtract them from the totals."""
@@ -267,10 +254,9 @@ class CollectionIndex:
 _INDEX_FIELDS: Final = attrgetter(*CollectionIndex.__match_args__)
 
 
-def _encode_lengths(keys: list[bytes]) -> Iterator[bytes]:
-    lengths = [*map(len, keys)]
-    encoded = {length: _LENGTH.pack(length & LENGTH_MASK) for length in set(lengths)}
-    return map(encoded.__getitem__, lengths)
+def measure_entries(entries: dict[bytes, bytes]) -> int:
+    """Return the total size of the keys and values."""
+    return sum(map(len, entries)) + sum(map(len, entries.values()))
 
 
 def cohort_of(index: CollectionIndex, indexes: list[CollectionIndex]) -> list[CollectionIndex]:

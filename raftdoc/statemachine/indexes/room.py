@@ -7,12 +7,11 @@ memory until the whole log entry is applied, and does so again when it replays t
 
 from __future__ import annotations
 
-from itertools import chain, compress, pairwise
 from typing import Final
 
 from raftdoc.levels import Feature
 from raftdoc.limits import ENTRY_INDEX_BYTES_MAX, INSERT_INDEX_BYTES_MAX
-from raftdoc.query.indexes.columns import IndexEntryBatch
+from raftdoc.statemachine.indexes.records import KEY_LENGTH, CollectionIndex, measure_entries
 from raftdoc.statemachine.outcome import Outcome
 from raftdoc.statemachine.refusal import LOCKED, RetryableConflict
 from raftdoc.statemachine.staging import StagedWrites
@@ -24,18 +23,14 @@ ENTRY_OVERHEAD_BYTES: Final = 200
 def charge_entries(staged: StagedWrites, id_key: bytes, entries: dict[bytes, bytes]) -> None:
     """Charge the entries that a document gains or loses in one index to the budget. A single entry is free."""
     if len(entries) > 1 and staged.progress.feature_level >= Feature.ENTRY_BUDGETS:
-        byte_count = sum(map(len, entries)) + sum(map(len, entries.values()))
-        staged.index_bytes += byte_count + len(entries) * (len(id_key) + ENTRY_OVERHEAD_BYTES)
+        staged.index_bytes += measure_entries(entries) + len(entries) * (len(id_key) + ENTRY_OVERHEAD_BYTES)
 
 
-def batch_charge_bytes(staged: StagedWrites, id_keys: list[bytes], made: IndexEntryBatch) -> int:
-    """Return what `charge_entries` would charge for several documents. `id_keys` has one id key per entry."""
-    if True not in made.multikey_paths or staged.progress.feature_level < Feature.ENTRY_BUDGETS:
+def batch_charge_bytes(staged: StagedWrites, index: CollectionIndex, several: dict[bytes, bytes]) -> int:
+    """Return what `charge_entries` would charge for the stored entries of documents that have several entries each."""
+    if not several or staged.progress.feature_level < Feature.ENTRY_BUDGETS:
         return 0
-    shared = {owner for owner, following in pairwise(made.owners) if owner == following}
-    is_counted = [*map(shared.__contains__, made.owners)]
-    parts = chain(*[compress(each, is_counted) for each in (made.value_keys, made.exacts, id_keys)])
-    return sum(map(len, parts)) + is_counted.count(True) * ENTRY_OVERHEAD_BYTES
+    return measure_entries(several) + len(several) * (ENTRY_OVERHEAD_BYTES - len(index.prefix) - KEY_LENGTH.size)
 
 
 def has_index_budget(staged: StagedWrites, more_bytes: int = 0) -> bool:

@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-from raftdoc.document.bulky_fields import WIDE_DOCUMENT_BYTES, weigh_document
 from raftdoc.query.search_indexes.view import SearchIndexProgress
-from raftdoc.statemachine.collection import DOCUMENT_HEADER, Collection
+from raftdoc.statemachine.collection import Collection
 from raftdoc.statemachine.database_state import DatabaseState
-from raftdoc.statemachine.indexes.batches import NARROW_BYTES_DIVISOR
 from raftdoc.statemachine.indexes.expiry import find_next_expired
+from raftdoc.statemachine.indexes.long_steps import LongStep
 from raftdoc.statemachine.indexes.reads import (
     IndexBuild,
     IndexRef,
@@ -15,6 +14,7 @@ from raftdoc.statemachine.indexes.reads import (
     scale_step_documents,
 )
 from raftdoc.statemachine.resharding.state import SplitStage
+from raftdoc.statemachine.staging import StagedWrites
 from raftdoc.storage.keyspace import prefix_stop
 
 
@@ -57,29 +57,27 @@ class IndexWorkReads:
                     return index.documents_done, collection.document_count
         return 0, 0
 
-    def find_step_end(
-        self, build: IndexBuild, *, documents_max: int, bytes_max: int, is_long: bool = False
-    ) -> bytes | None:
+    def find_step_end(self, build: IndexBuild, *, documents_max: int, bytes_max: int) -> bytes | None:
         """Return the end of the build step that starts at `built_to`, or None for the end of the collection.
 
-        If the build has so far seen several entries per document, `documents_max` is scaled down accordingly. In a long
-        step, only a share of each document counts towards `bytes_max`.
+        If the build has so far seen several entries per document, `documents_max` is scaled down accordingly.
         """
         state, ref = self._state, build.ref
         prefix, collection = state.keys.document_prefix(ref.collection_id), state.collections.get(ref.collection)
-        documents_max = scale_step_documents(collection, ref, documents_max)
-        names = _source_fields_of(collection, ref)
-        byte_count, divisor = 0, NARROW_BYTES_DIVISOR if is_long else 1
+        documents_max, byte_count = scale_step_documents(collection, ref, documents_max), 0
         for position, (key, value) in enumerate(state.engine.scan(prefix + build.built_to, prefix_stop(prefix))):
-            if (size := len(value)) <= WIDE_DOCUMENT_BYTES:
-                byte_count += size // divisor
-            elif is_long and names is not None:
-                byte_count += weigh_document(value[DOCUMENT_HEADER.size :], names)
-            else:
-                byte_count += size
+            byte_count += len(value)
             if (position >= documents_max or byte_count > bytes_max) and position:
                 return key[len(prefix) :]
         return None
+
+    def begin_long_step(self, build: IndexBuild) -> LongStep:
+        """Return the long step that starts at `built_to`. The build must be running."""
+        state = self._state
+        collection = state.collections[build.ref.collection]
+        index = collection.find_index_by_id(build.ref.index_id)
+        assert index is not None, build.ref
+        return LongStep(StagedWrites(state.engine, state.keys, state.progress), collection, index, build)
 
     def find_expired_indexes(self, time_ms: int) -> list[IndexRef]:
         """Return the TTL indexes that have an expired document at `time_ms`."""
@@ -127,9 +125,3 @@ class IndexWorkReads:
         """Return this node's progress on each search index of a collection, by index id. May raise NotFound."""
         found = self._state.collection(collection)
         return {} if found.derived is None else found.derived.index_infos(found.document_count)
-
-
-def _source_fields_of(collection: Collection | None, ref: IndexRef) -> frozenset[str] | None:
-    """Return the top-level fields that determine the entries of an index, or None if any field may."""
-    indexes = [] if collection is None or collection.id != ref.collection_id else collection.indexes
-    return next((index.maker.source_fields for index in indexes if index.definition.id == ref.index_id), None)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from functools import partial
 from itertools import count, islice
 from typing import Any
 
@@ -63,9 +62,9 @@ async def test_accelerated_build_keeps_the_byte_limit_of_a_step(monkeypatch: pyt
     """Only the byte limit bounds the number of index entries that one step creates from arrays."""
     apply_step, step_documents = handlers._run_build_step, list[int]()
 
-    def count_step(target: Any, collection: Any, index: Any, start: bytes, stop: bytes | None) -> None:
+    def count_step(target: Any, collection: Any, index: Any, command: Any) -> None:
         before = index.documents_done
-        apply_step(target, collection, index, start, stop)
+        apply_step(target, collection, index, command)
         step_documents.append(index.documents_done - before)
 
     async def build() -> None:
@@ -87,23 +86,6 @@ async def test_accelerated_build_keeps_the_byte_limit_of_a_step(monkeypatch: pyt
     monkeypatch.setattr(handlers, "_run_build_step", count_step)
     await build()
     assert max(step_documents) * 8 * KIB <= INDEX_STEP_BYTES_MAX
-
-
-@pytest.mark.parametrize(
-    ("value", "is_long"), [("x" * KIB, True), ([0.25] * 2000, False)], ids=["indexed_string", "indexed_vector"]
-)
-@pytest.mark.parametrize("unindexed", [[], [0.25] * 2000], ids=["narrow", "wide"])
-def test_long_step_is_larger_unless_the_index_reads_a_wide_document(value: Any, is_long: bool, unindexed: Any) -> None:
-    runner = MachineRunner()
-    runner.run(
-        commands.create_many(
-            "c", [(id, orjson.dumps({"_id": id, "a": value, "b": unindexed})) for id in range(40)], atomic=False
-        )
-    )
-    runner.run(commands.create_index("c", parse_index_definition({"fields": {"a": 1}})))
-    (build,) = runner.machine.index_work.index_builds()
-    find_end = partial(runner.machine.index_work.find_step_end, build, documents_max=40, bytes_max=8 * KIB)
-    assert (find_end(is_long=True) > find_end()) == is_long
 
 
 def test_step_after_a_long_step_leaves_the_event_loop() -> None:

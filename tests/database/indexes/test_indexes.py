@@ -108,7 +108,7 @@ async def test_index_build_resumes_after_a_delayed_step_from_the_former_leader(
     build_index = commands.build_index
 
     def build_index_after_delayed_step(*arguments: Any) -> bytes:
-        *ref, start, _ = arguments
+        *ref, start, _, _ = arguments
         if not starts:
             leader = world.agreed_leader(DB)
             assert leader is not None

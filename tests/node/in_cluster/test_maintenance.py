@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from raftdoc.errors import DiskFull, StateCorrupt
-from raftdoc.limits import FLUSH_DELETION_WEIGHT, KIB, MIB, NS_PER_S
+from raftdoc.limits import FLUSH_DELETION_WEIGHT, FLUSH_PRECOMPUTED_DIVISOR, KIB, MIB, NS_PER_S
 from raftdoc.node.maintenance import COMPACTION_FREE_BYTES_MIN, LINGER_S_MIN, StorageMaintenance
 from raftdoc.node.replica import Replica
 from raftdoc.storage.memory import MemoryEngine
@@ -162,6 +162,20 @@ async def test_phase_staggers_the_flushes_of_nodes_with_the_same_writes() -> Non
                 worker.tick()
                 await worker.close(is_flushing=False)
                 assert flushes.value == expected
+
+
+async def test_precomputed_index_entries_count_less_towards_the_flush_threshold() -> None:
+    async with InProcessCluster(1) as world:
+        process, flushes = world.processes[world.ids[0]], world.node("n1").metrics.flushes
+        engine, fatal = MemoryEngine(), world.members[world.ids[0]].fatal.append
+        engine.precomputed_key_count = 5 * FLUSH_PRECOMPUTED_DIVISOR
+        engine.write({b"key%d" % number: b"value" for number in range(engine.precomputed_key_count + 2)})
+        for bound, expected in ((8, 0), (7, 1)):
+            flushes.value = 0
+            worker = StorageMaintenance(process.node, process.log, engine, fatal, flush_keys=bound)
+            worker.tick()
+            await worker.close(is_flushing=False)
+            assert flushes.value == expected
 
 
 async def test_deletions_count_more_than_writes_towards_the_flush_threshold() -> None:

@@ -1,0 +1,115 @@
+"""The long steps of a build, whose entries the leader computes once and puts into the log.
+
+Reading and decoding the documents is most of the work of a step. The leader has to read them anyway, to find the end of
+the step. So it also computes their entries, and every replica only stores those.
+
+A write can enter the log between the leader's read and the step. So the step has the digest of the documents that the
+leader saw. If the collection has another digest at apply, the replicas ignore the entries and compute their own.
+Either way they store the same bytes.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from itertools import islice, repeat
+from operator import add, itemgetter
+from typing import NamedTuple
+
+from raftdoc.document.bulky_fields import WIDE_DOCUMENT_BYTES, weigh_document
+from raftdoc.levels import Feature
+from raftdoc.limits import INDEX_LONG_STEP_DOCUMENTS_MAX, INDEX_STEP_BYTES_MAX, PIECE_BYTES
+from raftdoc.statemachine.collection import DOCUMENT_HEADER, Collection, strip_headers
+from raftdoc.statemachine.effort import STORED_ENTRY_EFFORT
+from raftdoc.statemachine.indexes.batches import NARROW_BYTES_DIVISOR, compute_step_batch
+from raftdoc.statemachine.indexes.reads import IndexBuild, scale_step_documents
+from raftdoc.statemachine.indexes.records import CollectionIndex, measure_entries
+from raftdoc.statemachine.staging import DIGEST_BYTES, DIGEST_MASK, StagedWrites, digest_of_all
+from raftdoc.storage.keyspace import prefix_stop
+
+
+class StepEntries(NamedTuple):
+    """The entries of a build step, as BUILD_INDEX has them."""
+
+    documents_digest: bytes
+    """The digest of all documents of the collection, when the leader read those of the step."""
+    document_count: int
+    keys: list[bytes]
+    """The keys without the index's prefix, which differs between replicas. The engine writes sorted keys faster."""
+    values: list[bytes]
+    digest: bytes
+    room_bytes: int
+    multikey_paths: tuple[bool, ...]
+
+
+class LongStep:
+    """A step that the leader will propose. Create it on the event loop, and call `compute` once, in any thread."""
+
+    def __init__(self, staged: StagedWrites, collection: Collection, index: CollectionIndex, build: IndexBuild) -> None:
+        """`staged` has the applied state, and is never written."""
+        self._staged, self._prefix = staged, collection.prefix
+        self._documents_max = scale_step_documents(collection, build.ref, INDEX_LONG_STEP_DOCUMENTS_MAX)
+        # Threads must not share a key maker, and the keys in the log have no prefix.
+        self._index = replace(index, maker=index.definition.create_key_maker(), prefix=b"")
+        self._index_prefix = index.prefix
+        # Safety: a scan shows the state at its creation, so it has exactly the documents of this digest.
+        self._digest = collection.digest.to_bytes(DIGEST_BYTES)
+        self._scan = staged.engine.scan(self._prefix + build.built_to, prefix_stop(self._prefix))
+
+    def compute(self, level: int) -> tuple[bytes | None, StepEntries | None]:
+        """Return the end of the step, as `find_step_end` does, and its entries unless apply has to compute them."""
+        id_keys, bodies, stop = self._read_documents()
+        index = self._index
+        if level < Feature.PRECOMPUTED_STEPS or index.definition.prepare_unique:
+            return stop, None
+        batch = compute_step_batch(self._staged, index, id_keys, bodies)
+        if batch is None or measure_entries(batch.entries) > PIECE_BYTES:
+            return stop, None
+        keys = sorted(batch.entries)
+        values = [*map(batch.entries.__getitem__, keys)]
+        digest = digest_of_all(map(add, repeat(self._index_prefix), keys), values) & DIGEST_MASK
+        return stop, StepEntries(
+            self._digest,
+            len(bodies),
+            keys,
+            values,
+            digest.to_bytes(DIGEST_BYTES),
+            batch.room_bytes,
+            batch.multikey_paths,
+        )
+
+    def _read_documents(self) -> tuple[list[bytes], list[bytes], bytes | None]:
+        """Return the id keys and the bodies of the step's documents, and the id key of the next document."""
+        keys: list[bytes] = []
+        values: list[bytes] = []
+        names, stop = self._index.maker.source_fields, None
+        bytes_left = NARROW_BYTES_DIVISOR * INDEX_STEP_BYTES_MAX
+        for key, value in islice(self._scan, self._documents_max + 1):
+            if (size := len(value)) > WIDE_DOCUMENT_BYTES:
+                weight = size if names is None else weigh_document(value[DOCUMENT_HEADER.size :], names)
+                size = NARROW_BYTES_DIVISOR * weight
+            keys.append(key)
+            values.append(value)
+            if (bytes_left := bytes_left - size) < 0 and len(keys) > 1:
+                break
+        id_keys = [*map(itemgetter(slice(len(self._prefix), None)), keys)]
+        if len(keys) > (1 if bytes_left < 0 else self._documents_max):
+            stop, _ = id_keys.pop(), values.pop()
+        return id_keys, strip_headers(values), stop
+
+
+def try_store_step_entries(
+    staged: StagedWrites, collection: Collection, index: CollectionIndex, step: StepEntries
+) -> bool:
+    """Store the entries that the leader has computed, unless they are stale, or the index has one of their keys."""
+    if int.from_bytes(step.documents_digest) != collection.digest or index.definition.prepare_unique:
+        return False
+    staged.charge_effort(len(step.keys) * STORED_ENTRY_EFFORT * (1 + index.definition.unique))
+    entries = dict(zip(map(add, repeat(index.prefix), step.keys), step.values, strict=True))
+    if index.definition.unique and not staged.are_keys_free([*entries]):
+        return False
+    staged.precomputed_key_count += len(entries)
+    staged.index_bytes += step.room_bytes
+    index.add_encoded_entries(staged.changes, entries, int.from_bytes(step.digest))
+    index.record_multikey_paths(step.multikey_paths)
+    index.documents_done += step.document_count
+    return True
