@@ -493,10 +493,8 @@ class DocumentStore:
         self, request: Request, database: str, name: str, numbers: Sequence[tuple[bytes, int]]
     ) -> None:
         record = await self._placements.fetch_record(database, deadline_ns=request.deadline_ns)
-        step = request.for_shard(record.group) if record.parts else request
-        await self.components.writes.write(step, database, commands.set_order(name, numbers), collection=name)
-        if step is not request:
-            request.report.merge(step.report)
+        with request.merging(request.for_shard(record.group) if record.parts else request.fork()) as step:
+            await self.components.writes.write(step, database, commands.set_order(name, numbers), collection=name)
 
     async def drop_collection(self, request: Request, database: str, name: str) -> Outcome:
         command = commands.drop_collection(name, idempotency=request.idempotency)

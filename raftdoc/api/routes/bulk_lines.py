@@ -136,8 +136,7 @@ class _Arguments:
 
 
 def _build_insert_item(document: dict[str, Any], position: int, identify: IdAssigner, bytes_max: int) -> BulkItem:
-    id_, body = identify(document_from_value(document, bytes_max=bytes_max), position)
-    return BulkItem(id_, update_steps.insert_step(id_, body), None, len(body))
+    return BulkItem.for_insert(*identify(document_from_value(document, bytes_max=bytes_max), position))
 
 
 def _build_replace_item(arguments: _Arguments, bytes_max: int) -> BulkItem:

@@ -153,7 +153,7 @@ class InsertBulk(Bulk[tuple[DocumentId, bytes], Outcome]):
 
     async def run_as_operations(self, write: OperationsWriter, request: Request) -> BulkResult[Outcome]:
         assert self.mode == BulkMode.ATOMIC, self.mode
-        items = [BulkItem(id, insert_step(id, document), None, len(document)) for id, document in self.items]
+        items = [BulkItem.for_insert(id, document) for id, document in self.items]
         done = await write(request, OperationBulk(self.database, self.collection, items, self.mode))
         return BulkResult([Outcome(OK, one.revision, True, done.replayed, None, done.time_ms) for one in done.results])
 

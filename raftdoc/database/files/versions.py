@@ -95,11 +95,11 @@ class FileWriteResult(NamedTuple):
 
 
 def build_insert(collection: str, id: DocumentId, document: bytes) -> TransactionWrite:
-    return TransactionWrite(collection, BulkItem(id, update_steps.insert_step(id, document), None, len(document)))
+    return TransactionWrite(collection, BulkItem.for_insert(id, document))
 
 
 def build_delete(collection: str, id: DocumentId, *, revision: int | None = None) -> TransactionWrite:
-    return TransactionWrite(collection, BulkItem(id, update_steps.delete_step(id_key(id), expected=revision), None, 0))
+    return TransactionWrite(collection, BulkItem.for_delete(id, revision))
 
 
 def build_deletion_note(

@@ -159,7 +159,7 @@ def _compute_statement(
     for effect in effects:
         id, key, before, after = effect
         if before is None and after is not None:
-            item = BulkItem(id, update_steps.insert_step(id, after), None, len(after))
+            item = BulkItem.for_insert(id, after)
         elif change is None:
             item = BulkItem(id, plan.build_effect_step(effect), None, len(after or b""))
         else:

@@ -240,10 +240,7 @@ def find_insert_positions(
 
 def _build_bulk_item(id: DocumentId, key: bytes, *, is_stored: bool, text: bytes | None) -> BulkItem:
     if text is None:
-        return BulkItem(id, update_steps.delete_step(key), None, 0)
-    return BulkItem(
-        id,
-        update_steps.precomputed_update_step(key, text) if is_stored else update_steps.insert_step(id, text),
-        None,
-        len(text),
-    )
+        return BulkItem.for_delete(id)
+    if is_stored:
+        return BulkItem(id, update_steps.precomputed_update_step(key, text), None, len(text))
+    return BulkItem.for_insert(id, text)

@@ -318,7 +318,7 @@ class MergeExecutor:
                 raise UpdateRefused(detail, pointer=output.pointer, mongo_code=NO_MATCH_ERROR_CODE)
             if output.missing == "discard":
                 return None
-            return BulkItem(made.id, update_steps.insert_step(made.id, made.text), None, len(made.text))
+            return BulkItem.for_insert(made.id, made.text)
         if output.matched == "fail":
             key = self._format_merge_key(made)
             raise DuplicateKey(f"$merge found the key {key}, and whenMatched is fail", key=key)

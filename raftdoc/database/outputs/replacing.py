@@ -14,7 +14,7 @@ from raftdoc.database.outputs.results import OutputDocuments
 from raftdoc.database.outputs.spec import OutputStage
 from raftdoc.database.outputs.staging import StagingCollection
 from raftdoc.database.outputs.switching import CollectionSwitch, Watch
-from raftdoc.database.outputs.target import OutTarget, build_delete
+from raftdoc.database.outputs.target import OutTarget
 from raftdoc.database.statements.commits import TransactionCheck, TransactionWrite
 from raftdoc.database.statements.items import BulkItem
 from raftdoc.database.store import DocumentStore, ensure_collection
@@ -187,4 +187,4 @@ async def _plan_writes(made: OutputDocuments, old: list[DocumentId], *, clears: 
     """Return the deletions of old documents, followed by the writes of all new ones."""
     puts = [each.build_put() async for batch in made.iter_batches() async for each in iter_cooperatively(batch)]
     kept = set() if clears else {id_key(item.id) async for item in iter_cooperatively(puts)}
-    return [build_delete(id) async for id in iter_cooperatively(old) if id_key(id) not in kept] + puts
+    return [BulkItem.for_delete(id) async for id in iter_cooperatively(old) if id_key(id) not in kept] + puts

@@ -13,16 +13,14 @@ from raftdoc.access.grants import Verb
 from raftdoc.auth.permissions import may_read_own_writes, replaceable_filter_of
 from raftdoc.database.outputs.progress import OutputProgress
 from raftdoc.database.outputs.spec import OutputStage
-from raftdoc.database.statements.items import BulkItem
 from raftdoc.database.store import DocumentStore
-from raftdoc.document import DocumentId, id_key
+from raftdoc.document import DocumentId
 from raftdoc.document.value import id_from_stored_value
 from raftdoc.errors import AccessDenied, InvalidQuery, IsView, suppress_missing
 from raftdoc.limits import LIST_LIMIT_MAX
 from raftdoc.query.collections.options import build_shard_key_error
 from raftdoc.query.reads import answers, requests
 from raftdoc.query.reads.prepared import PreparedRead
-from raftdoc.statemachine.documents.update_steps import delete_step
 from raftdoc.statemachine.outcome import CollectionInfo
 
 OUT_TO_CAPPED_ERROR_CODE: Final = 17152
@@ -93,7 +91,3 @@ class OutTarget:
                 if page.after is None:
                     return
                 read = replace(read, query=requests.resume_query_after(read.query, page.after))
-
-
-def build_delete(id: DocumentId) -> BulkItem:
-    return BulkItem(id, delete_step(id_key(id)), None, 0)

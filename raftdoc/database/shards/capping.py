@@ -34,7 +34,7 @@ from raftdoc.routing.pacing import iter_cooperatively
 from raftdoc.routing.requests import Request
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.capped.handlers import describe_copy_size_error
-from raftdoc.statemachine.documents.update_steps import BulkMode, insert_step
+from raftdoc.statemachine.documents.update_steps import BulkMode
 from raftdoc.statemachine.outcome import CollectionInfo, Outcome
 
 NEWEST_FIRST_QUERY: Final = {"sort": {"_id": -1}, "limit": LIST_LIMIT_MAX, "collation": {"locale": "simple"}}
@@ -145,5 +145,4 @@ class ShardedCappedConverter:
 
 
 def build_insert_item(text: bytes) -> BulkItem:
-    id = id_from_stored_value(orjson.loads(id_json(text)))
-    return BulkItem(id, insert_step(id, text), None, len(text))
+    return BulkItem.for_insert(id_from_stored_value(orjson.loads(id_json(text))), text)

@@ -6,13 +6,15 @@ from collections.abc import Sequence
 from typing import Generic, NamedTuple, TypeVar
 
 from raftdoc.auth.permissions import add_row_filter_if_conditional, may_read_own_writes
-from raftdoc.document import DocumentId
+from raftdoc.document import DocumentId, id_key
 from raftdoc.routing.requests import Request
 from raftdoc.statemachine.documents.update_steps import (
     EncodedChange,
     StepKind,
     StepResult,
     WriteStep,
+    delete_step,
+    insert_step,
 )
 from raftdoc.statemachine.outcome import OK, Outcome
 
@@ -25,6 +27,14 @@ class BulkItem(NamedTuple):
     """If the step refers to a change, the position of that change is 0."""
     change: EncodedChange | None
     byte_count: int
+
+    @classmethod
+    def for_insert(cls, id: DocumentId, document: bytes) -> BulkItem:
+        return cls(id, insert_step(id, document), None, len(document))
+
+    @classmethod
+    def for_delete(cls, id: DocumentId, revision: int | None = None) -> BulkItem:
+        return cls(id, delete_step(id_key(id), expected=revision), None, 0)
 
 
 class BulkResult(NamedTuple, Generic[R]):

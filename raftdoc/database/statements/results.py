@@ -15,16 +15,9 @@ from raftdoc.document import DocumentId
 from raftdoc.document.json_writer import encode_json
 from raftdoc.document.pieces import decode_json
 from raftdoc.document.value import id_from_stored_value, id_to_json_value
-from raftdoc.errors import (
-    AnswerForgotten,
-    NotFound,
-    RaftdocError,
-)
+from raftdoc.errors import AnswerForgotten, NotFound, RaftdocError
 from raftdoc.routing.outcomes import earliest_time_ms, mark_errors_applied
-from raftdoc.statemachine.documents.update_steps import (
-    StepFlag,
-    decode_results,
-)
+from raftdoc.statemachine.documents.update_steps import StepFlag, StepResult, decode_results
 from raftdoc.statemachine.idempotency.records import is_chunk
 from raftdoc.statemachine.outcome import Idempotency, Outcome
 
@@ -74,6 +67,25 @@ class FilterUpdateResult:
         self.time_ms = earliest_time_ms(self.time_ms, outcome.time_ms)
         self.revision = max(self.revision, outcome.revision)
 
+    def count_step(self, result: StepResult, new_id: DocumentId | None = None) -> None:
+        """Count a step that has succeeded. `new_id` is the id of its document, if it may have created one."""
+        if result.flags & StepFlag.CREATED:
+            self.upserted_id = new_id
+        else:
+            self.matched += 1
+            self.modified += bool(result.flags & StepFlag.MODIFIED)
+
+    def add(self, other: FilterUpdateResult) -> None:
+        """Add the result of the same change in other shards."""
+        self.matched += other.matched
+        self.modified += other.modified
+        self.refused += other.refused
+        self.errors += other.errors
+        self.upserted_id = other.upserted_id if self.upserted_id is None else self.upserted_id
+        self.revision = max(self.revision, other.revision)
+        self.replayed = self.replayed and other.replayed
+        self.time_ms = earliest_time_ms(self.time_ms, other.time_ms)
+
 
 async def build_single_result(queries: QueryRunner, outcome: Outcome, plan: UpdatePlan) -> FilterUpdateResult:
     """Return the result of a single-document change from its outcome, which may be from an earlier attempt.
@@ -106,10 +118,7 @@ def _build_single_result(outcome: Outcome, plan: UpdatePlan) -> FilterUpdateResu
             if DOCUMENT_EVICTED_FIELD in answer:
                 raise AnswerForgotten(DOCUMENT_EVICTED_MESSAGE)
             changed.revision = result.revision
-            if result.flags & StepFlag.CREATED:
-                changed.upserted_id = id_from_stored_value(answer["id"])
-            else:
-                changed.matched, changed.modified = 1, int(bool(result.flags & StepFlag.MODIFIED))
+            changed.count_step(result, id_from_stored_value(answer["id"]) if result.flags & StepFlag.CREATED else None)
             if "document" in answer:
                 changed.document = encode_json(answer["document"])
         return changed

@@ -44,7 +44,7 @@ from raftdoc.document.key import decode_key
 from raftdoc.document.shard_hash import shard_hash_ranges
 from raftdoc.errors import TRANSIENT_ERRORS, RaftdocError, Resharded, suppress_missing
 from raftdoc.ids import GroupId
-from raftdoc.routing.outcomes import COLLECTION_NOT_FOUND, earliest_time_ms, error_from_code, outcome_to_error
+from raftdoc.routing.outcomes import COLLECTION_NOT_FOUND, error_from_code, outcome_to_error
 from raftdoc.routing.requests import Request
 from raftdoc.routing.retries import ROUTING_ERRORS
 from raftdoc.statemachine import commands
@@ -173,15 +173,8 @@ class SplitAwareUpdates:
             error.changed_before = max(error.changed_before, sum([share.modified for share in shares]))
             error.outcome = "unknown"
             raise
-        return await self._resume_in_new_shards(
-            request,
-            database,
-            collection,
-            spec,
-            shares,
-            FilterUpdateResult(replayed=False),
-            0 if known is None else known.layout,
-        )
+        changed, layout = FilterUpdateResult(replayed=False), 0 if known is None else known.layout
+        return await self._resume_in_new_shards(request, database, collection, spec, shares, changed, layout)
 
     async def _continue_earlier_attempt(
         self, request: Request, database: str, collection: str, spec: UpdateSpec, earlier: PreSplitAttempt
@@ -249,13 +242,9 @@ class SplitAwareUpdates:
                 changed.errors.append(RejectedUpdate(check_id(decode_key(key)[0]), error))
         upserts = spec.upsert and not changed.matched and changed.upserted_id is None
         if upserts or any(share.keys or not share.is_last for share in shares):
+            rest = replace(spec, upsert=upserts)
             try:
-                _add_counts(
-                    changed,
-                    await self._change_remainder(
-                        request, database, collection, replace(spec, upsert=upserts), shares, layout
-                    ),
-                )
+                changed.add(await self._change_remainder(request, database, collection, rest, shares, layout))
             except RaftdocError as error:
                 error.changed_before += changed.modified
                 add_changed_count(error, request.idempotency)
@@ -331,14 +320,3 @@ def _progress_after_chunk(outcome: Outcome, changed: FilterUpdateResult) -> Resu
             refused, refusal = refused + 1, refusal or (resume.keys[number], result.code, result.reason or {})
     left = tuple(find_keys_to_reread(resume, results)) if resume.keys else ()
     return resume._replace(keys=left, matched=matched, modified=modified, refused=refused, refusal=refusal)
-
-
-def _add_counts(changed: FilterUpdateResult, rest: FilterUpdateResult) -> None:
-    changed.matched += rest.matched
-    changed.modified += rest.modified
-    changed.refused += rest.refused
-    changed.errors += rest.errors
-    changed.upserted_id = rest.upserted_id if changed.upserted_id is None else changed.upserted_id
-    changed.revision = max(changed.revision, rest.revision)
-    changed.replayed = changed.replayed and rest.replayed
-    changed.time_ms = earliest_time_ms(changed.time_ms, rest.time_ms)

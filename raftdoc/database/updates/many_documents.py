@@ -41,13 +41,12 @@ from raftdoc.statemachine.documents.update_steps import (
     STALE_MATCH_CODES,
     STEPS_MAX,
     BulkMode,
-    StepFlag,
     WriteStep,
     decode_results,
     error_to_reason,
 )
 from raftdoc.statemachine.idempotency.records import is_chunk
-from raftdoc.statemachine.outcome import Idempotency, Outcome
+from raftdoc.statemachine.outcome import OK, Idempotency, Outcome
 
 CHUNK_BYTES: Final = 256 * 1024
 CHUNK_RESULT_BYTES: Final = 2 * MIB
@@ -315,21 +314,14 @@ class MultiUpdate:
             self._adopt_recorded_counts(resume)
         else:
             self._count_rejected(refused)
-        results = decode_results(outcome.data["results"])
-        created, modified = StepFlag.CREATED, StepFlag.MODIFIED
+        results, new_id = decode_results(outcome.data["results"]), resume.upserted_id
         # The steps after a rejected one may have no results.
         for key, result in zip(resume.keys, results, strict=False):
-            if result.code in STALE_MATCH_CODES:
-                continue
-            if result.code != "ok":
-                self._count_rejected(
-                    [RejectedUpdate(self._id_for_key(key), self._build_error(result.code, result.reason))]
-                )
-            elif result.flags & created:
-                changed.upserted_id = resume.upserted_id
-            else:
-                changed.matched += 1
-                changed.modified += bool(result.flags & modified)
+            if result.code == OK:
+                changed.count_step(result, new_id)
+            elif result.code not in STALE_MATCH_CODES:
+                error = self._build_error(result.code, result.reason)
+                self._count_rejected([RejectedUpdate(self._id_for_key(key), error)])
         self._resume, self._left = resume, find_keys_to_reread(resume, results)
 
     def _id_for_key(self, key: bytes) -> DocumentId:
@@ -411,14 +403,10 @@ class AtomicUpdate:
             if is_refused if new_id is None else not await task.is_blocked_by_match(error, new_id):
                 raise
             raise LostRace from None
-        changed = FilterUpdateResult()
+        changed, new_id = FilterUpdateResult(), resume_state_of(outcome).upserted_id
         changed.merge_outcome(outcome)
         for result in decode_results(outcome.data["results"]):
-            if result.flags & StepFlag.CREATED:
-                changed.upserted_id = resume_state_of(outcome).upserted_id
-            else:
-                changed.matched += 1
-                changed.modified += bool(result.flags & StepFlag.MODIFIED)
+            changed.count_step(result, new_id)
         return changed
 
 

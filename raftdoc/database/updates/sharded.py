@@ -277,35 +277,24 @@ def combine_update_results(
         RaftdocError: the change was rejected for all documents, or a shard failed to do its share. If another shard has
             changed documents, the outcome is unknown.
     """
-    done: list[FilterUpdateResult] = []
-    errors: list[RaftdocError] = []
+    whole, errors = FilterUpdateResult(), list[RaftdocError]()
     for answer in answers:
         if isinstance(answer, FilterUpdateResult):
-            done.append(answer)
+            whole.add(answer)
         elif isinstance(answer, RaftdocError):
             errors.append(answer)
         elif answer is not None:
             raise answer
-    modified = sum(changed.modified for changed in done)
     if errors:
         # Any other error takes precedence: the request continues in the new shards only if the split alone stopped it.
         others = [each for each in errors if not isinstance(each, Resharded)]
         error = choose_reported_error(others) if others else Resharded(encode_progress(map(_progress_of, answers)))
-        error.changed_before = modified + sum(each.changed_before for each in errors)
+        error.changed_before = whole.modified + sum(each.changed_before for each in errors)
         add_changed_count(error, key)
         raise error
     # Each shard's first errors include the overall first ones. Sort them into the order in which a single group would
     # find them.
-    refused = sorted([each for changed in done for each in changed.errors], key=lambda each: id_key(each.id))
-    whole = FilterUpdateResult(
-        matched=sum(changed.matched for changed in done),
-        modified=modified,
-        revision=max(changed.revision for changed in done),
-        refused=sum(changed.refused for changed in done),
-        errors=refused[:ERRORS_REPORTED_MAX],
-        replayed=all(changed.replayed for changed in done),
-        time_ms=min(changed.time_ms for changed in done),
-    )
-    if refused and not modified and not is_rest:
+    whole.errors = sorted(whole.errors, key=lambda each: id_key(each.id))[:ERRORS_REPORTED_MAX]
+    if whole.errors and not whole.modified and not is_rest:
         raise build_all_rejected_error(whole, key)
     return whole

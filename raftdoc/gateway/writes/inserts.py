@@ -159,11 +159,7 @@ def _fill_item_timestamps(
         position: fill_empty_timestamps_in_json(command, item.step[2], now_ms, first + position)
         for position, item in items.items()
     }
-    return {position: _build_insert_item(items[position].id, text) for position, text in texts.items()}
-
-
-def _build_insert_item(id: DocumentId, text: bytes) -> BulkItem:
-    return BulkItem(id, update_steps.insert_step(id, text), None, len(text))
+    return {position: BulkItem.for_insert(items[position].id, text) for position, text in texts.items()}
 
 
 def _build_insert_items(
@@ -196,4 +192,4 @@ def _build_insert_items(
 def _convert_document(document: Any, new_id: Callable[[], DocumentId], bytes_max: int, sent_bytes: int) -> BulkItem:
     if not isinstance(document, dict):
         raise CommandRefused(f"a document must be an object, not {format_bson_for_message(document)}", TYPE_MISMATCH)
-    return _build_insert_item(*to_stored_document(document, new_id, bytes_max, sent_bytes=sent_bytes))
+    return BulkItem.for_insert(*to_stored_document(document, new_id, bytes_max, sent_bytes=sent_bytes))

@@ -51,7 +51,7 @@ from raftdoc.query.filters.named import extract_filter_id
 from raftdoc.routing.outcomes import error_from_code
 from raftdoc.routing.pacing import iter_cooperatively
 from raftdoc.routing.requests import Request
-from raftdoc.statemachine.documents.update_steps import NOT_FOUND_CODE, STEPS_MAX, BulkMode, StepFlag, StepResult
+from raftdoc.statemachine.documents.update_steps import NOT_FOUND_CODE, STEPS_MAX, BulkMode, StepResult
 
 T = TypeVar("T")
 
@@ -421,9 +421,9 @@ def _to_statement_result(collection: str, statement: WriteStatement, result: Ste
         )
         _add_duplicate_id_to_error(error, statement.wanted)
         return error
-    if result.flags & StepFlag.CREATED:
-        return FilterUpdateResult(upserted_id=statement.item.id)
-    return FilterUpdateResult(matched=1, modified=int(bool(result.flags & StepFlag.MODIFIED)))
+    changed = FilterUpdateResult()
+    changed.count_step(result, statement.item.id)
+    return changed
 
 
 def _add_duplicate_id_to_error(error: RaftdocError | None, wanted: UpdateSpec) -> None:

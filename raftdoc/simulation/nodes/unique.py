@@ -46,11 +46,11 @@ class UniqueClient(ShardedClientBase):
             # No other write uses this value, so the document releases its previous value.
             await self._write_atomically([_build_put_item(id, self._new_value())])
         elif chance < 0.75:
-            await self._write_atomically([_build_delete_item(id)])
+            await self._write_atomically([BulkItem.for_delete(id)])
         else:
             # Possibly move the value from one document to the other. A third write may then make the whole transaction
             # fail.
-            last = [_build_delete_item("never")] if chance < 0.85 else []
+            last = [BulkItem.for_delete("never")] if chance < 0.85 else []
             await self._write_atomically([_build_put_item(other, self._new_value()), _build_put_item(id, value), *last])
 
     def _new_value(self) -> str:
@@ -117,7 +117,3 @@ class UniqueClient(ShardedClientBase):
 def _build_put_item(id: str, value: int | str) -> BulkItem:
     body = orjson.dumps({"_id": id, "tenant": id[-1], "v": value})
     return BulkItem(id, update_steps.replace_step(id_key(id), body, upsert=True), None, len(body))
-
-
-def _build_delete_item(id: str) -> BulkItem:
-    return BulkItem(id, update_steps.delete_step(id_key(id)), None, 0)
