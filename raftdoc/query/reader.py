@@ -153,18 +153,19 @@ class DocumentReader(PlannerStatistics, Protocol):
     def read_entries(
         self,
         index: IndexDefinition,
-        bounds: tuple[bytes, bytes | None],
+        ranges: Sequence[tuple[bytes, bytes | None]],
         count: int,
         after: tuple[bytes, bytes] | None,
         reverse: bool,
-    ) -> list[IndexEntry]:
-        """Return the first `count` entries with start <= value key < stop, after the (value key, id key) `after`."""
+    ) -> tuple[list[IndexEntry], int]:
+        """Return the first `count` entries of some ranges of value keys, and how many of the ranges have no more.
+
+        The ranges are in the order of reading. The read begins past `after`, the value key and id key of an entry.
+        """
         ...
 
-    def read_ranges(
-        self, index: IndexDefinition, ranges: Sequence[tuple[bytes, bytes | None]], count: int, are_keys: bool
-    ) -> list[IndexEntry]:
-        """Return the first `count` entries of several ranges. With `are_keys`, each is one key of a unique index."""
+    def get_entries(self, index: IndexDefinition, ranges: Sequence[tuple[bytes, bytes | None]]) -> list[IndexEntry]:
+        """Return the entries of a unique index in some ranges, each of which is one whole key."""
         ...
 
     def read_first_entries(

@@ -353,8 +353,10 @@ class DatabaseMachine:
         """This group's role in a sharded database, or None if the database is not sharded."""
         return self._state.service
 
-    def open_reader(self) -> DatabaseReader:
+    def open_reader(self, *, is_deferred: bool = False) -> DatabaseReader:
         """Return a snapshot of the current state for queries. The caller must close it.
+
+        `is_deferred` makes it cheaper. The caller must then close or `pin` it before its next `await`.
 
         Raises:
             NotFound: the database is closed.
@@ -364,6 +366,7 @@ class DatabaseMachine:
         return DatabaseReader(
             state.engine,
             state.collections,
+            state.engine.snapshot(is_deferred=is_deferred),
             service=state.service,
             estimates=self.estimates,
             time_ms=state.progress.log_time_ms,

@@ -36,12 +36,12 @@ from raftdoc.statemachine.collection import DOCUMENT_HEADER, Collection, decode_
 from raftdoc.statemachine.digest import VerifiedCollection, collection_ranges, verify_collection
 from raftdoc.statemachine.disk_reads import find_uncached_documents
 from raftdoc.statemachine.indexes.estimate import EstimateCache
-from raftdoc.statemachine.indexes.reads import IndexView
+from raftdoc.statemachine.indexes.reads import IndexView, get_entries, read_entries
 from raftdoc.statemachine.indexes.records import CollectionIndex, IndexInfo
 from raftdoc.statemachine.outcome import CollectionInfo, StoredDocument
 from raftdoc.statemachine.resharding.inventory import encode_inventory
 from raftdoc.statemachine.shards.service import LOG_SETTINGS, Distribution, ShardRole, distribution_of
-from raftdoc.storage.engine import Engine, EngineSnapshot, UncachedKeys
+from raftdoc.storage.engine import Engine, EngineSnapshot, KeyRanges, UncachedKeys
 from raftdoc.storage.keyspace import prefix_stop
 from raftdoc.storage.overlay import BorrowedSnapshot, OverlaidSnapshot
 
@@ -49,7 +49,7 @@ _BODY_OFFSET: Final = DOCUMENT_HEADER.size
 _LOOKUPS_BEFORE_RESCAN: Final = 64
 """After this many point lookups, `iter_versions` tries a scan again."""
 DOCUMENTS_PER_YIELD: Final = 64
-FETCHED_DOCUMENTS_MAX: Final = 16
+FETCHED_DOCUMENTS_MAX: Final = 32
 FETCHED_BYTES_MAX: Final = 128 * KIB
 """The limits of one batch of `get_first`. A larger batch is no faster for each document."""
 
@@ -224,6 +224,10 @@ class DatabaseReader:
             yield None
         yield found
 
+    def pin(self) -> None:
+        """See `EngineSnapshot.pin`."""
+        self._snapshot.pin()
+
     def close(self) -> None:
         self._snapshot.close()
 
@@ -241,6 +245,7 @@ class CollectionReader:
         "_usable",
         "document_bytes",
         "document_count",
+        "epoch",
         "has_collation",
         "indexes",
         "insertion_order",
@@ -268,19 +273,15 @@ class CollectionReader:
         )
         self.document_count, self.document_bytes = collection.document_count, collection.document_bytes
         self.has_collation = collection.has_collation
+        # A draft's uncommitted writes may create the collection again for each page, so there is no stable epoch.
+        is_provisional = isinstance(snapshot, OverlaidSnapshot) and snapshot.is_provisional
+        self.epoch = 0 if is_provisional else collection_epoch(collection.id, collection.created_ms)
         self._usable: dict[int, CollectionIndex] = {}
         self.indexes: tuple[IndexDefinition, ...] = ()
         for index in collection.indexes:
             if (definition := index.definition).is_usable:
                 self._usable[definition.id] = index
                 self.indexes += (definition,)
-
-    @property
-    def epoch(self) -> int:
-        if isinstance(self._snapshot, OverlaidSnapshot) and self._snapshot.is_provisional:
-            # A draft's uncommitted writes may create the collection again for each page, so there is no stable epoch.
-            return 0
-        return collection_epoch(self._collection.id, self._collection.created_ms)
 
     @property
     def version(self) -> tuple[int, int, int]:
@@ -341,10 +342,14 @@ class CollectionReader:
         return None if value is None else value[_BODY_OFFSET:]
 
     def get_first(self, id_keys: Sequence[bytes]) -> list[bytes | None]:
+        prefix = self._collection.prefix
+        if len(id_keys) == 1:
+            value = self._snapshot.get(prefix + id_keys[0])
+            return [value and value[_BODY_OFFSET:]]
         # Sizes are known only after the read, so go by the collection's mean and by the last batch.
         mean_bytes = max(self.document_bytes // (self.document_count or 1), self._fetched_mean_bytes, 1)
         count = min(FETCHED_DOCUMENTS_MAX, 1 + FETCHED_BYTES_MAX // mean_bytes)
-        values = self._snapshot.get_many([*map(self._collection.prefix.__add__, id_keys[:count])])
+        values = self._snapshot.get_many([prefix + id_key for id_key in id_keys[:count]])
         self._fetched_mean_bytes = sum(map(len, filter(None, values))) // len(values)
         return [value and value[_BODY_OFFSET:] for value in values]
 
@@ -375,22 +380,15 @@ class CollectionReader:
         """Return the first `count` entries of an index, even if queries may not use it, as with a hidden one."""
         stored = self._collection.find_index_by_id(index.id)
         assert stored is not None, index.name
-        return IndexView(stored).read(self._snapshot, (b"", None), count, None, False)
+        return read_entries(stored, self._snapshot, [(b"", None)], count, None, False)[0]
 
     def read_entries(
-        self,
-        index: IndexDefinition,
-        bounds: tuple[bytes, bytes | None],
-        count: int,
-        after: tuple[bytes, bytes] | None,
-        reverse: bool,
-    ) -> list[IndexEntry]:
-        return IndexView(self._usable[index.id]).read(self._snapshot, bounds, count, after, reverse)
+        self, index: IndexDefinition, ranges: KeyRanges, count: int, after: tuple[bytes, bytes] | None, reverse: bool
+    ) -> tuple[list[IndexEntry], int]:
+        return read_entries(self._usable[index.id], self._snapshot, ranges, count, after, reverse)
 
-    def read_ranges(
-        self, index: IndexDefinition, ranges: Sequence[tuple[bytes, bytes | None]], count: int, are_keys: bool
-    ) -> list[IndexEntry]:
-        return IndexView(self._usable[index.id]).read_ranges(self._snapshot, ranges, count, are_keys)
+    def get_entries(self, index: IndexDefinition, ranges: KeyRanges) -> list[IndexEntry]:
+        return get_entries(self._usable[index.id], self._snapshot, ranges)
 
     def read_first_entries(
         self, index: IndexDefinition, bounds: tuple[bytes, bytes | None], field_count: int, count: int

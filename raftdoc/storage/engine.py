@@ -13,10 +13,12 @@ Threads: one thread calls `write`. Other threads may read, `flush` and `delete_r
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from itertools import islice
 from types import TracebackType
 from typing import Final, NamedTuple, Protocol, Self, TypeAlias
 
 from raftdoc.limits import MIB
+from raftdoc.storage.keyspace import prefix_stop
 from raftdoc.storage.misses import MissDetector
 from raftdoc.storage.shrunk_ranges import ShrunkRanges
 
@@ -24,6 +26,9 @@ KeyChanges: TypeAlias = dict[bytes, bytes | None]
 """The changes of one batch: each key's new value, or None to delete it. Also serves as the overlay during apply."""
 KeyValueBatch: TypeAlias = tuple[list[bytes], list[bytes]]
 """Some keys in order, and their values."""
+KeyRanges: TypeAlias = Sequence[tuple[bytes, bytes | None]]
+"""Pairs of start and stop, after a common prefix. A stop of None is the end of the prefix."""
+RangesRead: TypeAlias = tuple[list[tuple[bytes, bytes]], int]
 
 LARGE_VALUE_BYTES: Final = 2 * MIB
 
@@ -51,8 +56,12 @@ class EngineSnapshot(Protocol):
 
     def scan(self, start: bytes, stop: bytes, *, reverse: bool = False) -> Iterator[tuple[bytes, bytes]]: ...
 
-    def read(self, start: bytes, stop: bytes, count: int, *, reverse: bool = False) -> list[tuple[bytes, bytes]]:
-        """Return the first `count` pairs of `scan`. In RocksDB this costs half as much."""
+    def read_ranges(self, prefix: bytes, ranges: KeyRanges, count: int, reverse: bool) -> RangesRead:
+        """Return the first `count` pairs of some ranges, and how many of the ranges are known to have no more.
+
+        `prefix` precedes each bound. The ranges do not overlap, and are in the order in which they are read. There is
+        at least one. In RocksDB this costs half as much as scans.
+        """
         ...
 
     def skip_scan(
@@ -70,6 +79,10 @@ class EngineSnapshot(Protocol):
 
     def batches(self, start: bytes, stop: bytes, bytes_min: int) -> Iterator[KeyValueBatch]:
         """Yield the range start <= key < stop in batches, for one long pass. Each has `bytes_min` bytes of values."""
+        ...
+
+    def pin(self) -> None:
+        """Make a deferred snapshot independent of later writes: see `Engine.snapshot`."""
         ...
 
     def close(self) -> None: ...
@@ -94,14 +107,27 @@ def group_into_batches(pairs: Iterable[tuple[bytes, bytes]], bytes_min: int) -> 
         yield keys, values
 
 
-def skip_scan_by_reads(
+def read_ranges_by_scans(
+    snapshot: EngineSnapshot, prefix: bytes, ranges: KeyRanges, count: int, reverse: bool
+) -> RangesRead:
+    """Implement `EngineSnapshot.read_ranges` with one scan for each range."""
+    found: list[tuple[bytes, bytes]] = []
+    for number, (start, stop) in enumerate(ranges):
+        scan = snapshot.scan(prefix + start, prefix_stop(prefix) if stop is None else prefix + stop, reverse=reverse)
+        found += islice(scan, count - len(found))
+        if len(found) == count:
+            return found, number
+    return found, len(ranges)
+
+
+def skip_scan_by_scans(
     snapshot: EngineSnapshot, start: bytes, stop: bytes, count: int, next_start: Callable[[bytes], bytes]
 ) -> list[tuple[bytes, bytes]]:
-    """Implement `EngineSnapshot.skip_scan` with one read for each pair."""
+    """Implement `EngineSnapshot.skip_scan` with one scan for each pair."""
     found: list[tuple[bytes, bytes]] = []
-    while len(found) < count and (pairs := snapshot.read(start, stop, 1)):
-        found += pairs
-        start = next_start(pairs[0][0])
+    while len(found) < count and (pair := next(snapshot.scan(start, stop), None)):
+        found.append(pair)
+        start = next_start(pair[0])
     return found
 
 
@@ -166,8 +192,12 @@ class Engine(Protocol):
         """
         ...
 
-    def snapshot(self) -> EngineSnapshot:
-        """Return a view of the state as it is now."""
+    def snapshot(self, *, is_deferred: bool = False) -> EngineSnapshot:
+        """Return a view of the state as it is now.
+
+        A deferred snapshot is cheaper. Only the writing thread may take one, and must close or `pin` it before its next
+        write. Until then, it may lose the keys that a `delete_range` deletes.
+        """
         ...
 
     def delete_range(self, start: bytes, stop: bytes) -> None:

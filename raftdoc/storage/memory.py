@@ -8,12 +8,20 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections.abc import Callable, Iterator, Sequence
-from itertools import islice
 from random import Random
 from types import TracebackType
 from typing import Self
 
-from raftdoc.storage.engine import EngineBusy, KeyChanges, KeyValueBatch, group_into_batches, skip_scan_by_reads
+from raftdoc.storage.engine import (
+    EngineBusy,
+    KeyChanges,
+    KeyRanges,
+    KeyValueBatch,
+    RangesRead,
+    group_into_batches,
+    read_ranges_by_scans,
+    skip_scan_by_scans,
+)
 from raftdoc.storage.misses import MissDetector
 from raftdoc.storage.shrunk_ranges import ShrunkRanges
 
@@ -76,18 +84,21 @@ class MemorySnapshot:
     def get_many(self, keys: Sequence[bytes]) -> list[bytes | None]:
         return [self.get(key) for key in keys]
 
-    def read(self, start: bytes, stop: bytes, count: int, *, reverse: bool = False) -> list[tuple[bytes, bytes]]:
-        return list(islice(self.scan(start, stop, reverse=reverse), count))
+    def read_ranges(self, prefix: bytes, ranges: KeyRanges, count: int, reverse: bool) -> RangesRead:
+        return read_ranges_by_scans(self, prefix, ranges, count, reverse)
 
     def skip_scan(
         self, start: bytes, stop: bytes, count: int, next_start: Callable[[bytes], bytes]
     ) -> list[tuple[bytes, bytes]]:
-        return skip_scan_by_reads(self, start, stop, count, next_start)
+        return skip_scan_by_scans(self, start, stop, count, next_start)
 
     def keys(self, start: bytes, stop: bytes, count: int) -> list[bytes]:
         keys = self._view.keys
         first = bisect_left(keys, start)
         return keys[first : min(first + count, bisect_left(keys, stop))]
+
+    def pin(self) -> None:
+        """Do nothing, because this engine defers no work."""
 
     def close(self) -> None:
         self._view = _SortedMap([], {})
@@ -135,7 +146,7 @@ class MemoryEngine:
     def scan(self, start: bytes, stop: bytes, *, reverse: bool = False) -> Iterator[tuple[bytes, bytes]]:
         return self._view.scan(start, stop, reverse)
 
-    def snapshot(self) -> MemorySnapshot:
+    def snapshot(self, *, is_deferred: bool = False) -> MemorySnapshot:
         self._view.shared = True
         return MemorySnapshot(self._view)
 

@@ -8,7 +8,17 @@ from itertools import islice
 from types import TracebackType
 from typing import Self
 
-from raftdoc.storage.engine import EngineSnapshot, KeyChanges, KeyValueBatch, group_into_batches, skip_scan_by_reads
+from raftdoc.storage.engine import (
+    EngineSnapshot,
+    KeyChanges,
+    KeyRanges,
+    KeyValueBatch,
+    RangesRead,
+    group_into_batches,
+    read_ranges_by_scans,
+    skip_scan_by_scans,
+)
+from raftdoc.storage.keyspace import prefix_stop
 
 
 class OverlaidSnapshot:
@@ -45,15 +55,17 @@ class OverlaidSnapshot:
             return self._snapshot.batches(start, stop, bytes_min)
         return group_into_batches(self.scan(start, stop), bytes_min)
 
-    def read(self, start: bytes, stop: bytes, count: int, *, reverse: bool = False) -> list[tuple[bytes, bytes]]:
-        if not self.changed_keys(start, stop):
-            return self._snapshot.read(start, stop, count, reverse=reverse)
-        return list(islice(self.scan(start, stop, reverse=reverse), count))
+    def read_ranges(self, prefix: bytes, ranges: KeyRanges, count: int, reverse: bool) -> RangesRead:
+        if self._keys and self.changed_keys(prefix, prefix_stop(prefix)):
+            return read_ranges_by_scans(self, prefix, ranges, count, reverse)
+        return self._snapshot.read_ranges(prefix, ranges, count, reverse)
 
     def skip_scan(
         self, start: bytes, stop: bytes, count: int, next_start: Callable[[bytes], bytes]
     ) -> list[tuple[bytes, bytes]]:
-        return skip_scan_by_reads(self, start, stop, count, next_start)
+        if not self.changed_keys(start, stop):
+            return self._snapshot.skip_scan(start, stop, count, next_start)
+        return skip_scan_by_scans(self, start, stop, count, next_start)
 
     def keys(self, start: bytes, stop: bytes, count: int) -> list[bytes]:
         if not self.changed_keys(start, stop):
@@ -78,6 +90,9 @@ class OverlaidSnapshot:
             value = changes[key]
             if value is not None:
                 yield key, value
+
+    def pin(self) -> None:
+        self._snapshot.pin()
 
     def close(self) -> None:
         self._snapshot.close()

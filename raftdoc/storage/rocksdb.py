@@ -14,7 +14,7 @@ These behaviors of rocksdict 0.3.29 shape this module (measured with CPython 3.1
   *silently* at a block that fails its checksum: it returned 177,707 of 200,000 keys without an error. So every scan
   that runs to its end checks with an RdictIter created at the same moment, the *witness*, that this really was the end.
 - Every iterator shows the state at its creation. That includes the iterators of a `Snapshot`, which should show the
-  snapshot's state. So a snapshot here uses the `Snapshot` only for gets, and creates its iterators along with it.
+  snapshot's state. So a snapshot here uses the `Snapshot` only for gets, and creates its iterators before any write.
 - `compact_range` returns normally if the compaction fails, because RocksDB's C API drops the status. Only the counter
   of background errors shows the failure.
 - It raises bare `Exception`, and `OSError` if it cannot open one of its own files. `_ErrorTranslator` converts them to
@@ -52,7 +52,15 @@ from typing import Any, Final, Self
 from raftdoc.errors import DiskFailed, DiskFull, Fatal, StateCorrupt
 from raftdoc.limits import BLOCK_CACHE_BYTES, KIB, MIB, STATE_OPEN_FILES_MAX
 from raftdoc.platform.current import system
-from raftdoc.storage.engine import EngineBusy, KeyChanges, KeyValueBatch, group_into_batches, select_large_values
+from raftdoc.storage.engine import (
+    EngineBusy,
+    KeyChanges,
+    KeyRanges,
+    KeyValueBatch,
+    RangesRead,
+    group_into_batches,
+    select_large_values,
+)
 from raftdoc.storage.estimate import COUNT_EXACT_MAX, SAMPLE_KEY_COUNT, estimate_key_count
 from raftdoc.storage.keyspace import COLLECTION_PREFIX_BYTES, prefix_stop
 from raftdoc.storage.misses import MissDetector
@@ -73,7 +81,6 @@ try:
         RdictIter,
         ReadOptions,
         SliceTransform,
-        Snapshot,
         WriteBatch,
         WriteOptions,
     )
@@ -143,6 +150,8 @@ DELETION_RATIO_TRIGGER: Final = 0.5
 A few deletions of large documents free much space, and a node with a full disk gets no writes that would trigger a
 compaction.
 """
+UNTRACKED_SEEKS: Final = 2
+"""A snapshot looks for gaps only after this many seeks. Most queries end before that."""
 SEEKS_BEFORE_CACHING_GAP: Final = 4
 """After this many seeks into the same gap, a snapshot finds both ends of the gap and caches them."""
 CACHED_GAPS_MAX: Final = 1024
@@ -150,7 +159,6 @@ CACHED_GAPS_MAX: Final = 1024
 _SHORT, _LONG, _UNCONFINED = range(3)
 """The iterators of a snapshot. The first two are confined to a prefix, and the last two read ahead."""
 _FIRST_ITEM: Final = itemgetter(0)
-_FIRST_TWO_ITEMS: Final = itemgetter(0, 1)
 
 UNFLUSHED_KEY_PROPERTIES: Final = ("rocksdb.num-entries-active-mem-table", "rocksdb.num-entries-imm-mem-tables")
 UNFLUSHED_DELETE_PROPERTIES: Final = ("rocksdb.num-deletes-active-mem-table", "rocksdb.num-deletes-imm-mem-tables")
@@ -274,9 +282,11 @@ class _UnchangedState:
         if self._db.latest_sequence_number() != self._sequence_number or not self._borrow.acquire(blocking=False):
             return None
         try:
-            with self._translated:
-                values: list[bytes | None] = self._db.get(list(keys))  # type: ignore[assignment]  # a list for a list
+            values: list[bytes | None] = self._db.get(list(keys))  # type: ignore[assignment]  # a list for a list
             return values if self._db.latest_sequence_number() == self._sequence_number else None
+        except Exception as error:
+            self._translated.raise_if_from_rocksdb(error)
+            raise
         finally:
             self._borrow.release()
 
@@ -296,28 +306,29 @@ class RocksSnapshot:
     """
 
     __slots__ = (
+        "_db",
         "_gaps",
         "_iterators",
         "_movers",
+        "_options",
         "_requested_count",
         "_seek_counts",
         "_translated",
         "_unchanged",
+        "_untracked_seeks_left",
         "_values",
     )
 
     def __init__(
-        self,
-        values: Snapshot,
-        iterators: tuple[RdictIter, RdictIter, RdictIter],
-        translated: _ErrorTranslator,
-        unchanged: _UnchangedState | None = None,
+        self, db: Rdict, options: Sequence[ReadOptions], translated: _ErrorTranslator, unchanged: _UnchangedState
     ) -> None:
-        """`values` and the iterators (_SHORT, _LONG and _UNCONFINED) must show the same state."""
-        self._values: Any = values
-        self._iterators: Sequence[RdictIter] = iterators
-        self._unchanged = unchanged
+        """`options` are those of the iterators _SHORT, _LONG and _UNCONFINED. Each is created when it is needed."""
+        self._db, self._options = db, options
+        self._values: Any = db.snapshot()
+        self._iterators: list[RdictIter | None] = [None, None, None]
+        self._unchanged: _UnchangedState | None = unchanged
         self._requested_count = 0
+        self._untracked_seeks_left = UNTRACKED_SEEKS
         self._translated = translated
         self._movers: list[object] = [None, None, None]
         """The scan that last moved each iterator. Any other scan must seek back to its own position."""
@@ -334,7 +345,7 @@ class RocksSnapshot:
         try:
             value: bytes = self._values[key]
         except Exception as error:  # The binding raises a bare Exception for a missing key too.
-            self._require_iterator(_SHORT)
+            assert self._iterators, "the snapshot is closed"
             if error.args == (MISSING_KEY_MESSAGE,):
                 return None
             raise self._translated.translate_and_report(error) from error
@@ -351,7 +362,7 @@ class RocksSnapshot:
 
     def keys(self, start: bytes, stop: bytes, count: int) -> list[bytes]:
         iterator = self._take_iterator(start, stop, count)
-        if start >= stop or self._seek(iterator, start, reverse=False) is None:
+        if start >= stop or self._seek(iterator, start, False) is None:
             return []
         # No Python code runs per key. Safety: `zip` advances the iterator only after a key was read, because
         # advancing from the end would crash.
@@ -361,28 +372,41 @@ class RocksSnapshot:
             self._check_status(iterator)
         return found
 
-    def read(self, start: bytes, stop: bytes, count: int, *, reverse: bool = False) -> list[tuple[bytes, bytes]]:
-        if reverse:
-            stop = self._move_into_prefix(start, stop)
-        iterator = self._take_iterator(start, stop, 0 if reverse else count, reverse=reverse)
-        first = None if start >= stop else self._seek(iterator, stop if reverse else start, reverse=reverse)
-        if first is None:
-            return []
-        if reverse and first == stop:
-            iterator.prev()
-        # As in `keys`. Reading the value at the end would crash too.
-        keys = islice(takewhile(start.__le__ if reverse else stop.__gt__, iter(iterator.key, None)), count)
-        steps = iter(iterator.prev if reverse else iterator.next, True)
-        found = list(map(_FIRST_TWO_ITEMS, zip(keys, iter(iterator.value, None), steps, strict=False)))
-        if not iterator.valid():
-            self._check_status(iterator)
-        return found
+    def read_ranges(self, prefix: bytes, ranges: KeyRanges, count: int, reverse: bool) -> RangesRead:
+        found: list[tuple[bytes, bytes]] = []
+        iterator, left = None, count
+        for number, (first, end) in enumerate(ranges):
+            start, stop = prefix + first, prefix_stop(prefix) if end is None else prefix + end
+            if reverse and (end is None or len(prefix) < PREFIX_BYTES):
+                stop = self._move_into_prefix(start, stop)
+            if start >= stop:
+                continue
+            # One iterator serves all ranges that share the prefix to which it is confined.
+            if iterator is None or len(prefix) < PREFIX_BYTES:
+                iterator = self._take_iterator(start, stop, 0 if reverse else count, reverse=reverse)
+                get_key, get_value, step = iterator.key, iterator.value, iterator.prev if reverse else iterator.next
+            key = self._seek(iterator, stop if reverse else start, reverse)
+            if key is None:
+                continue
+            if key == stop and reverse:
+                step()
+                key = get_key()
+            # Safety: at the end, reading the value or stepping would crash.
+            while key is not None and start <= key < stop:
+                found.append((key, get_value()))
+                if not (left := left - 1):
+                    return found, number
+                step()
+                key = get_key()
+            if key is None:
+                self._check_status(iterator)
+        return found, len(ranges)
 
     def skip_scan(
         self, start: bytes, stop: bytes, count: int, next_start: Callable[[bytes], bytes]
     ) -> list[tuple[bytes, bytes]]:
         iterator, found = self._take_iterator(start, stop, 0), list[tuple[bytes, bytes]]()
-        key = self._seek(iterator, start, reverse=False)
+        key = self._seek(iterator, start, False)
         while key is not None and key < stop:
             found.append((key, iterator.value()))
             if len(found) == count:
@@ -393,7 +417,6 @@ class RocksSnapshot:
 
     def _take_iterator(self, start: bytes, stop: bytes, count: int, *, reverse: bool = False) -> RdictIter:
         """Return the iterator for a read of a range. `count` is the number of keys that it could read ahead."""
-        assert self._iterators, "the snapshot is closed"
         if start < stop and not _is_within_prefix(start, stop, reverse=reverse):
             number = _UNCONFINED
         elif count >= READAHEAD_READ_KEYS_MIN and self._requested_count >= KEYS_BEFORE_READAHEAD:
@@ -402,7 +425,7 @@ class RocksSnapshot:
             number = _SHORT
         self._requested_count += count
         self._movers[number] = None
-        return self._iterators[number]
+        return self._require_iterator(number)
 
     def _move_into_prefix(self, start: bytes, stop: bytes) -> bytes:
         """If `stop` is the end of the prefix of `start`, try to return an equivalent bound that has this prefix."""
@@ -413,7 +436,7 @@ class RocksSnapshot:
         return stop
 
     def batches(self, start: bytes, stop: bytes, bytes_min: int) -> Iterator[KeyValueBatch]:
-        self._require_iterator(_SHORT)
+        assert self._iterators, "the snapshot is closed"
         items = None if self._unchanged is None or start >= stop else self._unchanged.try_scan(start, stop)
         for keys, values in group_into_batches(items or (), bytes_min):
             start = keys[-1] + b"\0"
@@ -434,7 +457,7 @@ class RocksSnapshot:
                         self._check_status(iterator)
                 else:
                     movers[number] = me
-                    key = self._seek(iterator, start if last is None else last + b"\0", reverse=False)
+                    key = self._seek(iterator, start if last is None else last + b"\0", False)
                 if key is None or key >= stop:
                     return
                 last = key
@@ -449,7 +472,7 @@ class RocksSnapshot:
             key: bytes | None = last
             if movers[number] is not me:
                 movers[number] = me
-                key = self._seek(iterator, last, reverse=True)
+                key = self._seek(iterator, last, True)
             if key == last:
                 iterator.prev()
                 key = iterator.key()
@@ -460,11 +483,14 @@ class RocksSnapshot:
             last = key
             yield key, iterator.value()
 
-    def _seek(self, iterator: RdictIter, key: bytes, *, reverse: bool) -> bytes | None:
+    def _seek(self, iterator: RdictIter, key: bytes, reverse: bool) -> bytes | None:
         """Seek to a key, or to the nearest one in the given direction, and return the key found.
 
         If the result is None, the iterator's position is undefined.
         """
+        if self._untracked_seeks_left:
+            self._untracked_seeks_left -= 1
+            return self._seek_natively(iterator, key, reverse)
         prefix = None if iterator is self._iterators[_UNCONFINED] else key[:PREFIX_BYTES]
         if (gaps := self._gaps.get(prefix)) and (place := bisect_left(gaps, key, key=_FIRST_ITEM)):
             _, before, after = gaps[place - 1]
@@ -503,9 +529,13 @@ class RocksSnapshot:
         with self._translated:
             iterator.status()
 
+    def pin(self) -> None:
+        for number in (_SHORT, _LONG, _UNCONFINED):
+            self._require_iterator(number)
+
     def close(self) -> None:
         self._values = self._unchanged = None
-        self._iterators = ()
+        self._iterators = []
 
     def __enter__(self) -> Self:
         return self
@@ -517,7 +547,9 @@ class RocksSnapshot:
 
     def _require_iterator(self, number: int) -> RdictIter:
         assert self._iterators, "the snapshot is closed"
-        return self._iterators[number]
+        if (iterator := self._iterators[number]) is None:
+            iterator = self._iterators[number] = self._db.iter(self._options[number])
+        return iterator
 
 
 def _build_write_batch(changes: KeyChanges) -> WriteBatch:
@@ -658,15 +690,18 @@ class RocksEngine:
         last: deque[Any] = deque(maxlen=1)
         return chain(filterfalse(last.append, items), self._check_scan_end(last, witness, start, stop))
 
-    def snapshot(self) -> RocksSnapshot:
-        db, (short, long, unconfined) = self._db, self._snapshot_options
+    def snapshot(self, *, is_deferred: bool = False) -> RocksSnapshot:
+        db = self._db
         while True:
             sequence_number = db.latest_sequence_number()
-            values, iterators = db.snapshot(), (db.iter(short), db.iter(long), db.iter(unconfined))
-            # Safety: all four show the same state only if no other thread has written in between.
+            unchanged = _UnchangedState(db, self._borrow, sequence_number, self._translated)
+            snapshot = RocksSnapshot(db, self._snapshot_options, self._translated, unchanged)
+            if is_deferred:
+                return snapshot
+            snapshot.pin()
+            # Safety: its parts show the same state only if no other thread has written in between.
             if db.latest_sequence_number() == sequence_number:
-                unchanged = _UnchangedState(db, self._borrow, sequence_number, self._translated)
-                return RocksSnapshot(values, iterators, self._translated, unchanged)
+                return snapshot
 
     def _check_scan_end(
         self, last: deque[tuple[Any, Any]], witness: RdictIter, start: bytes, stop: bytes

@@ -1,19 +1,25 @@
-"""A page that is filled in batches has the same documents, end and counts as one that is filled row by row."""
+"""A page that is tested and filled in batches equals one for which each whole document is tested by itself."""
 
 from __future__ import annotations
 
 from dataclasses import replace
 from itertools import product
+from random import Random
 from typing import Any
 
+import orjson
 import pytest
 
 from raftdoc.document.bulky_fields import WIDE_DOCUMENT_BYTES
 from raftdoc.query.context import EvaluationContext
+from raftdoc.query.filters.filter import parse_filter
+from raftdoc.query.plans import execute, fetch
 from raftdoc.query.reads import find
 from raftdoc.query.reads.prepared import READ_KINDS
 from raftdoc.query.reads.requests import resume_query_after
 from tests.conformance.database import InProcessDatabase
+from tests.statemachine.drawn import ArrayQueryGenerator, RandomQueryGenerator
+from tests.support.long import scale_example_count
 
 FILTERS = [
     {},
@@ -23,7 +29,14 @@ FILTERS = [
     {"odd": True},
     {"rank": {"$gt": 3}},
     {"rank": {"$in": [1, 5, 6]}},
+    {"rank": {"$gt": 1}, "odd": False},
 ]
+
+
+def match_one_by_one(patch: pytest.MonkeyPatch) -> None:
+    """Treat every document as a wide one, which is tested and projected by itself."""
+    patch.setattr(execute, "WIDE_DOCUMENT_BYTES", 0)
+    patch.setattr(find, "WIDE_DOCUMENT_BYTES", 0)
 
 
 def read_pages(database: InProcessDatabase, body: dict[str, Any], bytes_max: int) -> list[Any]:
@@ -50,6 +63,59 @@ def test_filling_pages_in_batches_changes_no_page(monkeypatch: pytest.MonkeyPatc
     for projection, direction, limit, bytes_max in product(projections, (1, -1), (2, 17, 100), (900, 10**6)):
         body = {"filter": filter_, "sort": {"_id": direction}, "limit": limit, **projection}
         with monkeypatch.context() as patch:
-            patch.setattr(find.PageBuilder, "capacity", 0)
+            match_one_by_one(patch)
             expected = read_pages(database, body, bytes_max)
         assert read_pages(database, body, bytes_max) == expected, (body, bytes_max)
+
+
+@pytest.mark.parametrize("generator_class", [RandomQueryGenerator, ArrayQueryGenerator])
+def test_testing_batches_changes_no_result_and_no_count(monkeypatch: pytest.MonkeyPatch, generator_class: Any) -> None:
+    monkeypatch.setattr(fetch, "LONG_SCAN_BATCH_BYTES", 1500)
+    monkeypatch.setattr(fetch, "LONG_SCAN_DOCUMENTS", 3)
+    for seed in range(max(2, scale_example_count(15))):
+        generator, database = generator_class(seed), InProcessDatabase()
+        documents = [{"_id": n, **each, "text": "x" * 90} for n, each in enumerate(generator.documents(120))]
+        documents[70]["text"] *= 100
+        database.insert("c", documents)
+        for number in range(40):
+            body = {"filter": generator.filter(), "limit": 1000 if number % 2 else 4}
+            query = READ_KINDS["find"][0](body, is_last_page=True).query
+            with monkeypatch.context() as patch:
+                match_one_by_one(patch)
+                expected = database.read("find", query, body, "c", EvaluationContext())
+            assert database.read("find", query, body, "c", EvaluationContext()) == expected, (seed, body)
+
+
+SCALARS = [None, True, False, 0, 1, 1.0, 2.5, 2**53 + 1, float(2**53), "", "1", "b"]
+TAGGED = [{"$numberLong": "1"}, {"$numberDecimal": "2.5"}, {"$numberDouble": "NaN"}, {"$date": "2024-01-01T00:00:00Z"}]
+
+
+def draw_value(random: Random, depth: int) -> Any:
+    kind = random.randrange(5) if depth else 0
+    if kind == 3:
+        return [draw_value(random, depth - 1) for _ in range(random.randrange(3))]
+    return draw_object(random, depth - 1) if kind == 4 else random.choice(SCALARS + TAGGED)
+
+
+def draw_object(random: Random, depth: int) -> Any:
+    return {name: draw_value(random, depth) for name in random.sample(["a", "b", "0"], random.randrange(4))}
+
+
+def draw_condition(random: Random) -> Any:
+    value, values = random.choice(SCALARS + TAGGED), random.sample(SCALARS + TAGGED, random.randrange(4))
+    operators = [{name: value} for name in ("$eq", "$ne", "$gt", "$gte", "$lt", "$lte")]
+    operators += {"$in": values}, {"$nin": values}, {"$exists": True}, {"$exists": False}, {"$type": "array"}
+    condition = random.choice(operators)
+    path = random.choice(["a", "b", "a.b", "a.0", "a.b.a", "a.$date", "b.a.b.a.b"])
+    return {path: {"$not": condition} if random.random() < 0.2 else condition}
+
+
+def test_a_generated_loop_selects_the_documents_that_the_general_predicate_matches() -> None:
+    random = Random(1)
+    documents = [draw_object(random, 3) for _ in range(150)]
+    bodies = [*map(orjson.dumps, documents)]
+    for _ in range(max(300, scale_example_count(3000))):
+        spec = {"$and": [draw_condition(random) for _ in range(random.choice([1, 1, 2, 8]))]}
+        filter = parse_filter(spec)
+        expected = [at for at, document in enumerate(documents) if filter.matches(document)]
+        assert filter.bind_stored(None).select(bodies)[0] == expected, spec

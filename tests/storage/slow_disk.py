@@ -43,7 +43,7 @@ class SlowDiskEngine(MemoryEngine):
         super().write(changes)
         self.uncached.difference_update(changes)
 
-    def snapshot(self) -> MemorySnapshot:
+    def snapshot(self, *, is_deferred: bool = False) -> MemorySnapshot:
         snapshot, engine = super().snapshot(), self
 
         class SlowSnapshot(MemorySnapshot):

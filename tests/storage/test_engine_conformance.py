@@ -7,12 +7,14 @@ from concurrent.futures import ThreadPoolExecutor
 from itertools import islice
 from pathlib import Path
 from random import Random
+from typing import Any
 
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from raftdoc.storage.engine import Engine, KeyChanges
+from raftdoc.storage.engine import Engine, KeyChanges, read_ranges_by_scans
+from raftdoc.storage.keyspace import COLLECTION_PREFIX_BYTES
 from raftdoc.storage.memory import MemoryEngine
 from tests.support.long import scale_example_count
 
@@ -264,3 +266,30 @@ def test_data_that_survived_one_crash_survives_the_next() -> None:
     assert 0 < len(survived) < 100
     engine.crash(random)
     assert list(engine.scan(*ALL)) == survived
+
+
+@pytest.mark.parametrize("prefix", [b"", b"p" * COLLECTION_PREFIX_BYTES, b"p" * (COLLECTION_PREFIX_BYTES + 3)])
+def test_reading_several_ranges_equals_scanning_each(engine: Engine, prefix: bytes) -> None:
+    random = Random(1)
+    bounds = [b"%02d" % number for number in range(60)]
+    engine.write({prefix + key: key for key in random.sample(bounds, 25)} | {b"o": b"", b"q": b""})
+    with engine.snapshot() as snapshot:
+        for _ in range(300):
+            edges: list[Any] = sorted(random.choices(bounds, k=2 * random.randint(1, 5)))
+            edges[-1] = None if prefix and random.random() < 0.3 else edges[-1]
+            count, reverse = random.randint(1, 12), random.random() < 0.5
+            ranges = [*zip(edges[::2], edges[1::2], strict=True)][:: -1 if reverse else 1]
+            expected = read_ranges_by_scans(snapshot, prefix, ranges, count, reverse)
+            assert snapshot.read_ranges(prefix, ranges, count, reverse) == expected, (ranges, count, reverse)
+
+
+def test_a_deferred_snapshot_ignores_the_writes_after_it_is_pinned(engine: Engine) -> None:
+    keys = [b"p" * COLLECTION_PREFIX_BYTES + b"%03d" % number for number in range(300)]
+    engine.write(dict.fromkeys(keys, b"old"))
+    with engine.snapshot(is_deferred=True) as snapshot:
+        snapshot.pin()
+        engine.write(dict.fromkeys(keys, b"new"))
+        # The short, the long and the unconfined iterator each read a part.
+        for start, stop in (keys[0], keys[-1] + b"\0"), (b"", b"z"):
+            assert [*snapshot.scan(start, stop)] == [(key, b"old") for key in keys]
+        assert snapshot.get_many(keys[:2]) == [b"old", b"old"]

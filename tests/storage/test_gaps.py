@@ -54,7 +54,8 @@ def test_repeated_reads_scan_a_tombstone_gap_only_a_few_times(
 ) -> None:
     engine.write({key: None for key in KEYS if key not in kept})
     iterator: Any = CountingIterator(engine._db.iter(engine._snapshot_options[-1]), kept)
-    with RocksSnapshot(engine._db.snapshot(), (iterator, iterator, iterator), engine._translated) as snapshot:
+    with engine.snapshot() as snapshot:
+        snapshot._iterators = [iterator] * 3
         assert sorted(key for key in ORDERS[order] if READS[read](snapshot, key)) == kept
     assert iterator.walk_count <= 10 * (len(kept) + 1)
 

@@ -24,8 +24,10 @@ KEYS = GroupKeys(GroupId(1), Incarnation(1))
 READS: dict[str, Callable[[EngineSnapshot, bytes, bytes], list[bytes]]] = {
     "scan": lambda snapshot, *bounds: [key for key, _ in snapshot.scan(*bounds)],
     "reverse scan": lambda snapshot, *bounds: [key for key, _ in snapshot.scan(*bounds, reverse=True)][::-1],
-    "read": lambda snapshot, *bounds: [key for key, _ in snapshot.read(*bounds, 999)],
-    "reverse read": lambda snapshot, *bounds: [key for key, _ in snapshot.read(*bounds, 999, reverse=True)][::-1],
+    "read": lambda snapshot, *bounds: [key for key, _ in snapshot.read_ranges(b"", [bounds], 999, False)[0]],
+    "reverse read": lambda snapshot, *bounds: [key for key, _ in snapshot.read_ranges(b"", [bounds], 999, True)[0]][
+        ::-1
+    ],
     "keys": lambda snapshot, *bounds: snapshot.keys(*bounds, 999),
     "skip scan": lambda snapshot, *bounds: [key for key, _ in snapshot.skip_scan(*bounds, 999, lambda at: at + b"\0")],
     "batches": lambda snapshot, *bounds: [key for keys, _ in snapshot.batches(*bounds, 100) for key in keys],

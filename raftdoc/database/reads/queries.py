@@ -34,12 +34,13 @@ from raftdoc.limits import NS_PER_MS, SCAN_SLICE_MS
 from raftdoc.node.tenants import charge_current_tenant, current_backlog
 from raftdoc.platform.threads import wait_despite_cancellation
 from raftdoc.query.context import EvaluationContext, QueryBudget
+from raftdoc.query.filters.filter import Filter
 from raftdoc.query.plans.cache import PlanCache, PlanReuse
 from raftdoc.query.plans.inline_cost import LARGE_DOCUMENT_BYTES, can_run_inline
 from raftdoc.query.reader import DocumentReader
 from raftdoc.query.reads.answers import FindResult, ReadSteps, ReadWork
 from raftdoc.query.reads.paging import RemainingRows
-from raftdoc.query.reads.prepared import PreparedRead, needs_default_collation
+from raftdoc.query.reads.prepared import PreparedRead, ReadSpec, needs_default_collation
 from raftdoc.query.reads.requests import GetManyQuery
 from raftdoc.query.spill import RequestSpillFiles, SpillFile, SpillStore
 from raftdoc.read_sets.dependencies import joined_collections, uses_synonyms
@@ -133,57 +134,38 @@ class QueryRunner:
                 `PreparedRead` requests this check with `takes_default`.
             InvalidQuery, InvalidCursor: raised by the work.
         """
-        started_ns = self._now_ns()
-        deadline_ns = request.deadline_ns
+        started_ns, deadline_ns, report = self._now_ns(), request.deadline_ns, request.report
         if max_time_ms is not None:
             deadline_ns = min(deadline_ns, started_ns + max_time_ms * NS_PER_MS)
-        caller, permitted, row_filter = request.caller, request, None
-        if caller is not None:
-            asked, pending = (
-                (work.value.body, work.value.pending) if isinstance(work, PreparedRead) else ({"filter": body}, None)
-            )
-            permitted = await self._reads.chunk_access.for_query(request, database, collection, asked, [pending])
-            # After a lookup of files, the row filter can be long.
-            row_filter = await self.run_in_thread_if_large(
-                0, row_filter_of, permitted, database, collection, is_brief=permitted is request
-            )
-        is_fast_path = machine is not None
-        reader = (
-            await self._open_reader(request, database, collection, work) if machine is None else machine.open_reader()
-        )
-        now: JsonValue = date_value(request.now_ms or self._wall_ms())
+        read, route = work.value if isinstance(work, PreparedRead) else None, request.route
+        permitted, row_filter = request, None
+        if request.caller is not None:
+            permitted, row_filter = await self._resolve_rights(request, database, collection, read, body)
+        reader = await self._open_reader(request, database, collection, work) if machine is None else _open_now(machine)
+        spill = RequestSpillFiles(self.spill, request.user)
+        budget = report.work = QueryBudget(spill=spill, joined_reads=request.joined_reads, columns=self.columns.columns)
+        now = date_value(request.now_ms or self._wall_ms())
         # The time is good enough as a seed: the random numbers have to be uniform, not unpredictable.
-        context = EvaluationContext(now=now, seed=started_ns, held=[])
-        spill = context.budget.spill = RequestSpillFiles(self.spill, request.user)
+        context = EvaluationContext(now, {}, seed=started_ns, reader=reader, budget=budget, held=[])
         try:
-            context.reader = reader if caller is None else PermittedDocuments(reader, permitted, database)
-            request.report.work, context.budget.joined_reads = context.budget, request.joined_reads
-            context.budget.on_loop = permitted is request and (
-                is_fast_path or (work.can_run_inline if isinstance(work, PreparedRead) else can_run_inline(body))
-            )
-            context.budget.can_hold_much = isinstance(work, PreparedRead) and may_use_much_memory(
-                work.value.kind, work.value.body
-            )
-            documents = reader.collection(
-                collection, row_filter, taken_for=request.route and request.route.distribution
-            )
-            if documents.has_collation and (
-                needs_default_collation(*work.value[:2]) if isinstance(work, PreparedRead) else takes_default
-            ):
+            if request.caller is not None:
+                context.reader = PermittedDocuments(reader, permitted, database)
+            budget.on_loop = permitted is request and (machine is not None or _can_run_inline(work, body))
+            budget.can_hold_much = read is not None and may_use_much_memory(read.kind, read.body)
+            documents = reader.collection(collection, row_filter, taken_for=route and route.distribution)
+            if documents.has_collation and (takes_default if read is None else needs_default_collation(*read[:2])):
                 raise DefaultCollation.for_name(collection)
             start = partial(self._start_work, work, documents, context)
-            steps = self._start_in_shard(request, reader, collection, start) if request.route else start()
-            answer, group = None, request.report.group
+            steps = start() if route is None else self._start_in_shard(request, reader, collection, start)
+            answer, unpinned = None, None if machine is None else reader
             try:
-                answer = await self.run_steps(
-                    steps, context.budget, deadline_ns, group, request.cancellation, is_fast_path=is_fast_path
-                )
+                answer = await self.run_steps(steps, budget, deadline_ns, report.group, request.cancellation, unpinned)
             finally:
                 steps.close()
-                self._reads.record_examined(request, request.report.group, context.budget, answer)
-            if request.report.group is not None:
-                self.index_uses.record_query(request.report.group, documents, context.budget)
-            if isinstance(answer, FindResult) and isinstance(answer.rest, RemainingRows):
+                self._reads.record_examined(request, report.group, budget, answer)
+            if report.group is not None:
+                self.index_uses.record_query(report.group, documents, budget)
+            if spill.files and isinstance(answer, FindResult) and isinstance(answer.rest, RemainingRows):
                 spill.detach(answer.rest.spool.file)
             return answer
         except Fatal as error:
@@ -197,11 +179,25 @@ class QueryRunner:
             raise
         finally:
             reader.close()
-            # Freeing takes less time than building did, so a short query's data needs no thread.
-            if context.held and not _is_in_first_slice(context.budget):
-                self._free_in_background(context.held)
-            if spill.files:
-                self.close_files(spill.files)
+            if context.held or spill.files:
+                self._release(context, spill)
+
+    async def _resolve_rights(
+        self, request: Request, database: str, collection: str, read: ReadSpec | None, body: JsonValue
+    ) -> tuple[Request, Filter | None]:
+        """Return the request with the files that its caller may read, if it needs them, and the caller's row filter."""
+        asked, pending = ({"filter": body}, None) if read is None else (read.body, read.pending)
+        permitted = await self._reads.chunk_access.for_query(request, database, collection, asked, [pending])
+        if permitted is request:
+            return request, row_filter_of(request, database, collection)
+        # After a lookup of files, the row filter can be long.
+        return permitted, await self.run_in_thread(row_filter_of, permitted, database, collection)
+
+    def _release(self, context: EvaluationContext, spill: RequestSpillFiles) -> None:
+        # Freeing takes less time than building did, so a short query's data needs no thread.
+        if context.held and not _is_in_first_slice(context.budget):
+            self._free_in_background(context.held)
+        self.close_files(spill.files)
 
     def _start_in_shard(
         self,
@@ -234,7 +230,6 @@ class QueryRunner:
             start = partial(work.work, documents, context)
             return self.start_read(start, work.value.body, context.budget, explains=work.value.kind == "explain")
         # Other work, such as the search of a write, cannot start again.
-        context.budget.columns = self.columns.columns
         context.budget.plans = PlanReuse(self._plan_cache, allows_trials=False)
         return work(documents, context)
 
@@ -395,13 +390,12 @@ class QueryRunner:
         deadline_ns: int,
         group: GroupId | None = None,
         cancellation: Cancellation | None = None,
-        *,
-        is_fast_path: bool = False,
+        unpinned: DatabaseReader | None = None,
     ) -> ResultT:
         """Run the steps until they yield a result: inline if they are brief, otherwise in time slices.
 
         `group` is the group that is charged for the load. `cancellation` belongs to the write that needs the result.
-        `is_fast_path` means that the caller has no task until the first suspension.
+        `unpinned` is the reader of a caller on the fast path, which has no task until the first suspension.
 
         Raises:
             DeadlineExceeded: the deadline passed.
@@ -412,7 +406,8 @@ class QueryRunner:
             backlog = current_backlog()
             starts_inline = budget.on_loop and (backlog is None or backlog.credit_ns > 0)
             answer = self._run_first_slice(steps, budget, deadline_ns, backlog is None) if starts_inline else None
-            if answer is None and is_fast_path:
+            if answer is None and unpinned is not None:
+                unpinned.pin()
                 await asyncio.sleep(0)
             return (
                 await self._run_remaining_slices(steps, budget, deadline_ns, cancellation) if answer is None else answer
@@ -506,6 +501,15 @@ class QueryRunner:
             if begins_on_loop:
                 charge_current_tenant(spent_ns)
         raise AssertionError("work ended without an answer")
+
+
+def _open_now(machine: DatabaseMachine | PinnedState) -> DatabaseReader:
+    """Return a reader for the fast path. The caller must close or pin it before its next `await`."""
+    return machine.open_reader(is_deferred=True) if type(machine) is DatabaseMachine else machine.open_reader()
+
+
+def _can_run_inline(work: ReadWork[Any], body: JsonValue) -> bool:
+    return work.can_run_inline if isinstance(work, PreparedRead) else can_run_inline(body)
 
 
 def _is_in_first_slice(budget: QueryBudget) -> bool:

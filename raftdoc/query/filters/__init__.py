@@ -7,6 +7,7 @@
     ast            the nodes
     collated       the nodes under a collation
     matcher        from nodes to a closure; `predicates` has the test of each operator
+    selector       from nodes to a generated loop over a batch of documents
     schema         parses `$jsonSchema`; `schema_match` evaluates it
     text           parses `$text`
     nearest        parses the operand of `$vectorSearch`

@@ -10,10 +10,13 @@ from __future__ import annotations
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace
-from typing import Final, NamedTuple
+from typing import Final
+
+import orjson
 
 from raftdoc.document.bulky_fields import WIDE_DOCUMENT_BYTES
 from raftdoc.document.member_search import try_decode_named_fields
+from raftdoc.document.members import DECODED_TOGETHER_MIN, decode_fields
 from raftdoc.document.path import MISSING, Path, ValueOrMissing
 from raftdoc.document.pieces import decode_json
 from raftdoc.document.value import JsonValue
@@ -42,6 +45,7 @@ from raftdoc.query.filters.fields import fields_of_filter, iter_conjuncts
 from raftdoc.query.filters.matcher import Predicate, compile_filter
 from raftdoc.query.filters.parser import FilterParser
 from raftdoc.query.filters.position import ArrayPositions, CountCallback, find_positions, position_at
+from raftdoc.query.filters.selector import Selector, build_selector
 from raftdoc.query.spec_size import LONG_QUERY_LIMITS, SizeLimits, check_spec_size
 
 
@@ -70,15 +74,47 @@ def parse_filter(
     return Filter(root, parser.deferred_error, is_at_apply=limits is not LONG_QUERY_LIMITS)
 
 
-class BoundFilter(NamedTuple):
-    """A filter that is compiled for one run."""
+class BoundFilter:
+    """A filter for one run over stored documents. One thread may use it at a time."""
 
-    matches: Predicate
-    filter: Filter
+    __slots__ = ("_context", "_node", "_predicate", "_selector", "can_select", "filter")
+
+    def __init__(self, filter: Filter, node: FilterNode, context: EvaluationContext | None) -> None:
+        """Only `node` is tested, which is the filter's root or a part of it."""
+        self.filter, self._node, self._context = filter, node, context
+        self._predicate: Predicate | None = None
+        self._selector: Selector | None = None
+        self.can_select = not filter.uses_expressions and filter.fields is not None
+        """Whether the filter reads known fields, and testing a document early or twice has no effect."""
+
+    def matches(self, document: JsonValue) -> bool:
+        # A selector decides most documents itself, so the closures are built only when one needs them.
+        if self._predicate is None:
+            allowance = MatchBudget(is_at_apply=self.filter.is_at_apply)
+            self._predicate = compile_filter(self._node, self._context, allowance)
+        return self._predicate(document)
 
     def match_stored(self, body: bytes) -> tuple[bool, dict[str, JsonValue] | None]:
         """See `Filter.match_stored`."""
         return self.filter.match_stored(body, self.matches)
+
+    def select(self, bodies: list[bytes]) -> tuple[list[int] | None, list[dict[str, JsonValue]] | None]:
+        """Return the positions of the short documents that match, and the documents if they were decoded whole.
+
+        The positions are None if the caller has to test the documents one by one.
+        """
+        names = self.filter.fields
+        if names is None or not self.can_select:
+            return None, None
+        whole = [*map(orjson.loads, bodies)] if len(bodies) < DECODED_TOGETHER_MIN else None
+        if self._selector is None:
+            self._selector = build_selector(self._node)
+        select, operands = self._selector
+        try:
+            return select(decode_fields(bodies, names) if whole is None else whole, self.matches, *operands), whole
+        except QueryOverBudget:
+            # A whole document has a larger test budget than its fields, and the query may end before this document.
+            return None, None
 
 
 class Filter:
@@ -88,11 +124,12 @@ class Filter:
         "_fault",
         "_fields",
         "_idle",
-        "_is_at_apply",
         "_position_root",
         "condition_count",
         "has_vector_search",
+        "is_at_apply",
         "is_brief",
+        "is_match_all",
         "root",
         "spatial",
         "spec",
@@ -110,6 +147,7 @@ class Filter:
     ) -> None:
         """`position_root` is the part of the filter that determines the positional `$`. It defaults to `root`."""
         self.root = root
+        self.is_match_all = _is_always_true(root)
         self.spec: JsonValue = None
         """The specification in normal form, if the filter comes from `shapes`."""
         self.is_brief = False
@@ -117,7 +155,7 @@ class Filter:
         self._position_root = position_root or root
         self._fault = fault
         self._fields: tuple[frozenset[str] | None] | None = None
-        self._is_at_apply = is_at_apply
+        self.is_at_apply = is_at_apply
         self.condition_count = condition_count(root)
         self.uses_expressions = _uses_expressions(root)
         self.text = find_text_node(root)
@@ -141,7 +179,7 @@ class Filter:
 
     def bind(self, context: EvaluationContext | None) -> Predicate:
         """Compile the filter for one run, and return the predicate to call for each document."""
-        return compile_filter(self.root, context, MatchBudget(is_at_apply=self._is_at_apply))
+        return compile_filter(self.root, context, MatchBudget(is_at_apply=self.is_at_apply))
 
     def matches(self, document: dict[str, JsonValue], context: EvaluationContext | None = None) -> bool:
         """Return whether the document matches.
@@ -155,8 +193,7 @@ class Filter:
 
     def bind_stored(self, context: EvaluationContext | None, residual: FilterNode | None = None) -> BoundFilter:
         """Like `bind`, for a run that reads stored documents. With a `residual`, only that part is tested."""
-        allowance = MatchBudget(is_at_apply=self._is_at_apply)
-        return BoundFilter(compile_filter(residual or self.root, context, allowance), self)
+        return BoundFilter(self, residual or self.root, context)
 
     def matches_json(self, document: bytes) -> bool:
         """Return whether a document in normalized JSON matches."""
@@ -189,7 +226,7 @@ class Filter:
         try:
             compiled = self._idle.pop()
         except IndexError:
-            allowance = MatchBudget(is_at_apply=self._is_at_apply)
+            allowance = MatchBudget(is_at_apply=self.is_at_apply)
             compiled = compile_filter(self.root, None, allowance), allowance
         predicate, allowance = compiled
         allowance.left = FILTER_TESTS_MAX
@@ -222,7 +259,9 @@ class Filter:
             return self
         # Neither filter is analyzed again, because this runs for every request of a user with a row filter.
         both = self.with_values(outer.root if self.is_match_all else And((outer.root, self.root)))
-        both._position_root, both._fault, both._is_at_apply, both._fields = self._position_root, None, False, None
+        both._position_root, both._fault, both.is_at_apply = self._position_root, None, False
+        fields, outer_fields = self.fields, outer.fields
+        both._fields = (None if fields is None or outer_fields is None else fields | outer_fields,)
         both.condition_count += outer.condition_count - self.is_match_all
         both.uses_expressions, both.spatial = (
             self.uses_expressions or outer.uses_expressions,
@@ -238,7 +277,8 @@ class Filter:
         """Return a copy with a new root that differs only in its values or vector. The root is not analyzed again."""
         other = Filter.__new__(Filter)
         other.root = other._position_root = root
-        other._fault, other._is_at_apply, other._idle, other.spec = self._fault, self._is_at_apply, [], spec
+        other.is_match_all = _is_always_true(root)
+        other._fault, other.is_at_apply, other._idle, other.spec = self._fault, self.is_at_apply, [], spec
         other.condition_count, other.uses_expressions = self.condition_count, self.uses_expressions
         other.text, other.spatial, other.has_vector_search = self.text, self.spatial, self.has_vector_search
         other._fields, other.is_brief = self._fields or (self.fields,), False
@@ -272,10 +312,9 @@ class Filter:
         """The conditions without those that `restrict_to` has added."""
         return self._position_root
 
-    @property
-    def is_match_all(self) -> bool:
-        """Whether it matches every document."""
-        return type(self.root) is Always and self.root.result
+
+def _is_always_true(root: FilterNode) -> bool:
+    return type(root) is Always and root.result
 
 
 def _replace_text_node(root: FilterNode, node: FilterNode) -> FilterNode:

@@ -2,19 +2,20 @@
 
     {"room": "r1", "at": {"$lt": 5}}    has the shape    {"room": 0, "at": {"$lt": 0}}    and the values "r1" and 5
 
-The ordinary parser parses the shape, and each request binds its own values into a copy of the tree. The values are
+The ordinary parser parses the shape, and a request binds its own values into a copy of the tree. The values are
 patterns, and the literals that the parser accepts and treats alike whatever they are. A short `$expr` is part of the
 shape. A filter with a search or a long list is parsed whole. So is an invalid one, which always gets the same error.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from typing import Any, Final
+from collections.abc import Hashable, Iterator
+from typing import Any, Final, NamedTuple
 
 import orjson
 
 from raftdoc.document.json_writer import encode_json, encode_json_trimmed
+from raftdoc.document.tagged import tag_of
 from raftdoc.document.value import JsonValue
 from raftdoc.errors import InvalidQuery
 from raftdoc.primitives.type_tags import TAGS
@@ -55,6 +56,45 @@ class _NoShape(Exception):
     """The filter has an operand that is neither a value nor part of a shape, or is too large."""
 
 
+class ShapedFilter(Filter):
+    """A filter whose values are ordinary scalars, or lists of them. Its tree is built only if something reads it.
+
+    A cached plan computes its ranges from `values` alone: see `plans.cache`.
+    """
+
+    __slots__ = ("_root", "_template", "shape", "values")
+
+    # These are the same for all such filters, so no instance stores them.
+    _fault = text = spatial = None
+    is_at_apply = is_match_all = uses_expressions = has_vector_search = False
+
+    def __init__(self, template: Filter, shape: Hashable, values: list[Any], spec: JsonValue, is_brief: bool) -> None:
+        self._template, self._fields, self._idle = template, template._fields, []
+        self._root: FilterNode | None = None
+        self.spec, self.is_brief, self.condition_count = spec, is_brief, template.condition_count
+        self.shape = shape
+        """Equal for the filters that differ only in their values, and whose lists have similar lengths."""
+        self.values = values
+        """The operand of each comparison and list, in the order of the tree. A list is a tuple."""
+
+    @property
+    def root(self) -> FilterNode:  # type: ignore[override]  # only `Filter.__init__` assigns it
+        if self._root is None:
+            self._root = _bind_values(self._template.root, iter(self.values))
+        return self._root
+
+    _position_root = root
+
+
+class _Template(NamedTuple):
+    filter: Filter
+    text: bytes
+    """The shape. Unlike a request's own copy, this object has its hash cached."""
+    is_deferrable: bool
+    """Whether it has values, and binding them cannot fail."""
+    has_lists: bool
+
+
 def prepare_filter(spec: JsonValue, collation: Collation | None = None, pointer: str = "/filter") -> Filter:
     """Return the filter of a request, in normal form.
 
@@ -85,22 +125,37 @@ def try_parse_by_shape(spec: JsonValue, collation: Collation | None = None, poin
         if len(text) > SHAPE_BYTES_MAX:
             return None
         slot = get_slot("filter", text, pointer)
-        if (template := slot.entry) is None:
-            template = parse_filter(shape, pointer).validate_for_request()
-            is_plain = not template.uses_expressions and b'"$regex"' not in text
-            template.is_brief, slot.entry = is_plain and template.condition_count <= BRIEF_CONDITIONS_MAX, template
-        if template.uses_expressions and collation is not None:
-            return None
+        template, text, is_deferrable, has_lists = slot.entry = slot.entry or _parse_template(shape, text, pointer)
         is_small = len(encode_json(values)) <= BRIEF_VALUES_BYTES_MAX
         # Only long values, or several patterns together, can exceed the size limits.
-        if not is_small or (not template.is_brief and text.count(b'"$regex"') > 1):
+        if not is_small or (not is_deferrable and text.count(b'"$regex"') > 1):
             check_spec_size(spec, "")
+        is_brief = template.is_brief and is_small
+        if is_deferrable and collation is None and all(map(_is_ordinary, values)):
+            lengths = [len(each).bit_length() for each in values if type(each) is tuple] if has_lists else None
+            return ShapedFilter(template, text if lengths is None else (text, *lengths), values, spec, is_brief)
+        if template.uses_expressions and collation is not None:
+            return None
         root = _bind_values(template.root, iter(values))
     except (_NoShape, InvalidQuery, orjson.JSONEncodeError):
         return None
     bound: Filter = template.with_values(root if collation is None else apply_collation(root, collation), spec)
-    bound.is_brief = template.is_brief and is_small
+    bound.is_brief = is_brief
     return bound
+
+
+def _parse_template(shape: dict[str, Any], text: bytes, pointer: str) -> _Template:
+    filter = parse_filter(shape, pointer).validate_for_request()
+    is_plain = not filter.uses_expressions and b'"$regex"' not in text
+    filter.is_brief = is_plain and filter.condition_count <= BRIEF_CONDITIONS_MAX
+    return _Template(filter, text, is_plain and not filter.is_match_all and filter.fields is not None, b"[]" in text)
+
+
+def _is_ordinary(value: Any) -> bool:
+    """Return whether an extracted value, which is valid, is an ordinary scalar or a list of them."""
+    if type(value) is tuple:
+        return None not in value
+    return type(value) in SCALAR_TYPES or (type(value) is dict and tag_of(value) is not None)
 
 
 def _extract_values(spec: Any, values: list[Any], depth_left: int) -> dict[str, Any]:
@@ -109,13 +164,16 @@ def _extract_values(spec: Any, values: list[Any], depth_left: int) -> dict[str, 
         raise _NoShape
     shape: dict[str, Any] = {}
     for name, operand in spec.items():
-        if name == "$expr" and is_small_when_parsed(encode_json(operand), _EXPRESSION_OPERATORS):
+        if type(operand) in SCALAR_TYPES and name[:1] != "$":
+            values.append(operand)
+            shape[name] = 0
+        elif name == "$expr" and is_small_when_parsed(encode_json(operand), _EXPRESSION_OPERATORS):
             shape[name] = operand
         elif name[:1] == "$":
             if name not in LOGICAL_OPERATORS or type(operand) is not list or len(operand) > MEMBERS_MAX:
                 raise _NoShape
             shape[name] = [_extract_values(branch, values, depth_left - 1) for branch in operand]
-        elif type(operand) in SCALAR_TYPES or _is_value(operand, depth_left):
+        elif _is_value(operand, depth_left):
             values.append(operand)
             shape[name] = 0
         else:

@@ -12,7 +12,6 @@ Execution, from ranges to rows:
 - `entries`, `first_entries`, `key_fields`            entries in chunks, one for each document
 - `index_order`, `sorted_ids`                         entries in the order that the plan promises
 - `execute`, `fetch`, `race`, `counters`              fetching and testing documents
-- `long_scans`                                        filters batches of documents in a long scan
 - `insertion_order`                                   reads in insertion order
 - `position_token`                                    where a page ends
 - `inline_cost`                                       whether a plan may run on the event loop

@@ -133,8 +133,13 @@ def plain_intervals(node: Compare | In) -> Intervals:
     """Return the intervals of a comparison with ordinary scalars: see `normal.is_ordinary_scalar`."""
     if isinstance(node, In) or node.op == "$eq":
         return PointIntervals(node.index_keys if isinstance(node, In) else [ascending_key(node.value)])
-    make = interval_above if node.op in ("$gt", "$gte") else interval_below
-    return (make(node.value, is_inclusive=node.op in ("$gte", "$lte")),)
+    return (inequality_interval(node.op, node.value),)
+
+
+def inequality_interval(operator: str, value: JsonValue) -> Interval:
+    """Return the interval of `$gt`, `$gte`, `$lt` or `$lte` with an ordinary scalar."""
+    make = interval_above if operator in ("$gt", "$gte") else interval_below
+    return make(value, is_inclusive=operator in ("$gte", "$lte"))
 
 
 def selectivity_sort_key(condition: PathCondition) -> tuple[bool, bool, int]:

@@ -6,6 +6,9 @@ which conditions bounded each field, and computes the ranges from the correspond
 than the ranges depends on the values, as with a partial or a collated index, only the choice of the index is cached,
 and `access` builds its plan again. Either way, the planner would have considered that plan too.
 
+If all conditions are plain, the shape of the parsed filter already determines that structure. The entry is then found
+by that shape, and bound from the filter's values, without a look at its tree.
+
 Whether it is also a good plan is certain only if it reads nothing but the result. Any other plan is used *on trial*: if
 the query does much more work than the one that was planned, `replan_if_misjudged` runs it again from the start with a
 new plan, and the shape is not cached any more. A write or a join cannot start again, so it first checks
@@ -21,17 +24,19 @@ from itertools import chain
 from operator import attrgetter
 from typing import Any, Final, NamedTuple, Protocol, TypeAlias, TypeVar
 
-from raftdoc.document.key import BYTE_INVERSION_TABLE, ascending_key
+from raftdoc.document.key import BYTE_INVERSION_TABLE, ascending_key, ascending_keys
 from raftdoc.query.context import QueryBudget
 from raftdoc.query.filters.ast import And, CollatedComparison, Compare, Exists, FilterNode, In, Not, Or, TypeIs
 from raftdoc.query.filters.fields import iter_conjuncts
+from raftdoc.query.filters.filter import Filter
 from raftdoc.query.filters.normal import SCALAR_TYPES, is_ordinary_scalar
+from raftdoc.query.filters.shapes import ShapedFilter
 from raftdoc.query.indexes.definition import IndexDefinition
-from raftdoc.query.indexes.searches import KeyRange
 from raftdoc.query.plans.access import AccessPaths
-from raftdoc.query.plans.bounds import PathCondition, plain_intervals
+from raftdoc.query.plans.bounds import PathCondition, inequality_interval, plain_intervals
 from raftdoc.query.plans.conjuncts import Conjunct, Conjuncts, analyze_conjunct
 from raftdoc.query.plans.intervals import (
+    PointIntervals,
     append_field_ranges,
     are_points,
     intersection,
@@ -58,6 +63,7 @@ UNTRIED_KEYS_MAX: Final = 128
 KEY_CHARS_MAX: Final = 4 * SHAPE_BYTES_MAX
 
 _INEQUALITIES: Final = frozenset({"$gt", "$gte", "$lt", "$lte"})
+_LIST: Final = ("$in",)
 _PATH_OF: Final = attrgetter("path")
 _PLAN_FIELDS: Final = [field.name for field in fields(Plan)]
 _FIELDS_AFTER_RANGES: Final = attrgetter(
@@ -84,7 +90,7 @@ class PlanCache:
 class QueryShape:
     """The conjuncts of a query's filter, which are analyzed only as far as necessary."""
 
-    __slots__ = ("_analyses", "_granted_count", "leaves", "nodes", "wanted")
+    __slots__ = ("_analyses", "_granted_count", "is_plain", "leaves", "nodes", "structure", "wanted")
 
     def __init__(self, wanted: PlanRequirements) -> None:
         self.wanted = wanted
@@ -94,6 +100,9 @@ class QueryShape:
         self._analyses: dict[int, Conjuncts] = {}
         self.leaves: list[Any] = []
         """The plain comparisons and lists that `describe` has found, also in the branches of an `$or`."""
+        self.is_plain = True
+        """Whether `describe` has found only conditions whose structure does not depend on their values."""
+        self.structure = self.describe()
 
     def describe(self) -> tuple[object, ...] | None:
         """Return the structure of the filter, or None if it is too large to cache."""
@@ -112,6 +121,7 @@ class QueryShape:
                 parts += node is whole, node.path, (getattr(node, "op", None), getattr(node, "aliases", None))
             elif (structure := _describe_conjuncts(self._analyze(position), [])) is not None:
                 parts.append(structure)
+                self.is_plain = False
             else:
                 return None
         return tuple(parts)
@@ -173,18 +183,24 @@ class _FieldTemplate(NamedTuple):
     interval_count: int
     are_points: bool
     """The order in which entries are read, and whether they are merged, depends on this and on `interval_count`."""
-    is_range: bool
-    """Whether the field has one range, and all sources are plain inequalities."""
+    operators: tuple[str, ...]
+    """The operator of each source, if those are one plain list or only plain inequalities. Otherwise empty."""
 
-    def bind(self, shape: QueryShape) -> Sequence[tuple[bytes, bytes]] | None:
+    def bind(self, values: Sequence[Any], shape: QueryShape | None) -> Sequence[tuple[bytes, bytes]] | None:
         """Return the ranges for the conditions of a query, or None if their intervals are of another form."""
-        sources, is_descending, interval_count, were_points, is_range = self
-        if is_range:
+        sources, is_descending, interval_count, were_points, operators = self
+        if operators == _LIST:
+            keys = sorted(set(ascending_keys(values[sources[0][0]])))
+            # A plan for more values also serves fewer. It only expects more runs than it gets.
+            is_alike = 0 < len(keys) <= interval_count
+            return intervals_to_ranges(PointIntervals(keys), is_descending=is_descending) if is_alike else None
+        if operators:
             start, stop = b"", b"\xff"
-            for position, _ in sources:
-                low, high = plain_intervals(shape.leaves[position])[0].key_range(is_descending=is_descending)
+            for (position, _), operator in zip(sources, operators, strict=True):
+                low, high = inequality_interval(operator, values[position]).key_range(is_descending=is_descending)
                 start, stop = max(start, low), min(stop, high)
             return [(start, stop)] if start < stop else None
+        assert shape is not None, self
         intervals: Any = None
         for position, number in sources:
             own = (
@@ -204,31 +220,44 @@ class _PlanTemplate(NamedTuple):
     """For each leading field that a plain equality fixes, the position of that leaf, and whether the field descends."""
     fields: tuple[_FieldTemplate, ...]
     """The bounded fields after these."""
-    unbounded_ranges: Sequence[KeyRange]
+    unbounded_ranges: Sequence[Any]
     """The ranges if no field is bounded."""
     attributes: tuple[Any, ...]
     branches: tuple[_PlanTemplate, ...]
     undecided: tuple[int, ...] = ()
     """The positions of the nodes that form the `residual` of the plan."""
 
-    def bind(self, shape: QueryShape) -> Plan | None:
-        """Return the plan for the conditions of a query, or None if their intervals are of another form."""
-        definition, equalities, fields, unbounded_ranges, attributes, templates, undecided = self
-        prefix = b""
+    @property
+    def needs_only_values(self) -> bool:
+        """Whether `bind` needs no `shape`."""
+        return all(each.operators for each in self.fields) and all(each.needs_only_values for each in self.branches)
+
+    def bind(self, filter: Filter, values: Sequence[Any], shape: QueryShape | None) -> Plan | None:
+        """Return the plan for a filter whose leaves have these values, or None if they give another form of ranges."""
+        definition, equalities, fields, ranges, attributes, templates, undecided = self
+        prefix, residual = b"", None
         for position, is_descending in equalities:
-            key = ascending_key(shape.leaves[position].value)
+            key = ascending_key(values[position])
             prefix += key.translate(BYTE_INVERSION_TABLE) if is_descending else key
-        ranges: Sequence[Any] = [(prefix, prefix_successor(prefix))] if prefix else unbounded_ranges
+        if prefix:
+            ranges = [(prefix, prefix_successor(prefix))]
         for count, field in enumerate(fields, len(prefix)):
-            if (field_ranges := field.bind(shape)) is None:
+            if (field_ranges := field.bind(values, shape)) is None:
                 return None
             ranges = append_field_ranges(ranges, field_ranges) if count else field_ranges
-        branches: tuple[Any, ...] = tuple([each.bind(shape) for each in templates]) if templates else ()
+        branches: tuple[Any, ...] = templates and _bind_each(templates, filter, values, shape)
         if not all(branches):
             return None
-        left = tuple(map(shape.nodes.__getitem__, undecided))
-        residual = None if not left else left[0] if len(left) == 1 else And(left)
+        if undecided:
+            left = tuple(map(iter_conjuncts(filter.root).__getitem__, undecided))
+            residual = left[0] if len(left) == 1 else And(left)
         return Plan(definition, ranges, *attributes, branches, residual)  # type: ignore[call-arg]  # see the getter
+
+
+def _bind_each(
+    templates: Sequence[_PlanTemplate], filter: Filter, values: Sequence[Any], shape: QueryShape | None
+) -> tuple[Plan | None, ...]:
+    return tuple([each.bind(filter, values, shape) for each in templates])
 
 
 class _IndexChoice(NamedTuple):
@@ -237,8 +266,9 @@ class _IndexChoice(NamedTuple):
     definition: IndexDefinition
     variant: tuple[object, ...]
 
-    def bind(self, shape: QueryShape) -> Plan | None:
+    def bind(self, _filter: Filter, _values: Sequence[Any], shape: QueryShape | None) -> Plan | None:
         """Return the corresponding plan for a query, or None if the index cannot serve its values in the same way."""
+        assert shape is not None, self
         plans = AccessPaths(shape.wanted, shape.list_conjuncts()).plan_by_index(self.definition)
         return next((plan for plan in plans if _variant_of(plan) == self.variant), None)
 
@@ -274,42 +304,48 @@ class PlanReuse:
 
     def find_plans(self, wanted: PlanRequirements, reader: DocumentReader, choose: PlanChooser) -> list[Plan]:
         """Return the cached plan for a query, or else the plans from `choose`, of which the first is then cached."""
-        shape, plan = QueryShape(wanted), None
+        filter, sort, row_count, paths, hint, is_ordered, _, _, is_distinct, _, has_text_ids, origins, is_join = wanted
         # An expression may fail for a document that only one of two plans examines.
-        allows_trial = self._allows_trials and not wanted.is_join and not wanted.filter.uses_expressions
-        size_class = None if wanted.row_count is None else wanted.row_count.bit_length()
-        flags = wanted.is_ordered, wanted.is_distinct, wanted.has_text_ids, wanted.needs_origins, allows_trial
-        structure = shape.describe()
-        key = self._cache, reader.epoch, structure, size_class, wanted.sort, wanted.paths, wanted.hint, flags
-        entry: _CacheEntry | None = None if structure is None else get_slot(hash(key)).entry
-        if entry is not None and (entry.key != key or entry.indexes != reader.indexes):
-            entry = None
-        if entry is not None and entry.template is not None:
-            plan = entry.template.bind(shape)
-            if plan is not None and entry.work_max is not None and not allows_trial:
-                plan = plan if _has_few_entries(plan, reader) else None
-        if not wanted.is_join:
+        allows_trial = self._allows_trials and not is_join and not filter.uses_expressions
+        size_class = row_count and row_count.bit_length()
+        frame = (
+            self._cache, reader.epoch, size_class, sort, paths, hint, is_ordered, is_distinct, has_text_ids, origins,
+            allows_trial,
+        )  # fmt: skip
+        entry, plan, shape = None, None, None
+        if type(filter) is ShapedFilter:
+            entry, plan = _bind_entry((filter.shape, frame), reader, filter, filter.values, None)
+        if plan is None:
+            shape = QueryShape(wanted)
+            if shape.structure is not None and (entry is None or entry.template is not None):
+                values = [leaf.value if type(leaf) is Compare else leaf.values for leaf in shape.leaves]
+                entry, plan = _bind_entry((shape.structure, frame), reader, filter, values, shape)
+        if not allows_trial and plan is not None and entry is not None and entry.work_max is not None:
+            plan = plan if _has_few_entries(plan, reader) else None
+        if not is_join:
             self.is_prepared = plan is not None
         if self._only_looks:
-            return choose(wanted, shape.list_conjuncts(), reader)[0]
+            return choose(wanted, (shape or QueryShape(wanted)).list_conjuncts(), reader)[0]
         if allows_trial:
             self._candidate, self._trial = None, None if plan is None else entry
         if plan is not None:
             self._cache.hits.value += 1
             return [plan]
         self._cache.misses.value += 1
+        shape = shape or QueryShape(wanted)
         plans, is_ideal = choose(wanted, shape.list_conjuncts(), reader)
-        if structure is not None and (entry is None or entry.template is not None):
-            template = _build_template(plans[0], shape, shape.map_sources())
-            template = template and template._replace(undecided=shape.find_undecided(plans[0]))
-            entry = _CacheEntry(key, reader.indexes, template or _choice_of(plans[0]))
-            if is_ideal:
-                _store(entry)
-            elif allows_trial:
-                self._candidate = entry, plans[0]
-            elif not wanted.filter.uses_expressions and plans[0].estimated_keys <= UNTRIED_KEYS_MAX:
-                _store(entry._replace(work_max=0))
+        if shape.structure is not None and (entry is None or entry.template is not None):
+            self._offer(_build_entry(plans[0], shape, frame, reader), plans[0], filter, is_ideal, allows_trial)
         return plans
+
+    def _offer(self, entry: _CacheEntry, plan: Plan, filter: Filter, is_ideal: bool, allows_trial: bool) -> None:
+        """Cache a new plan now, at the end of the request, or not at all."""
+        if is_ideal:
+            _store(entry)
+        elif allows_trial:
+            self._candidate = entry, plan
+        elif not filter.uses_expressions and plan.estimated_keys <= UNTRIED_KEYS_MAX:
+            _store(entry._replace(work_max=0))
 
     def forbid_trials(self) -> None:
         """Call this before a request runs several queries, because a trial judges the work of the whole request."""
@@ -339,6 +375,28 @@ class PlanReuse:
                 steps.close()
             _store(_CacheEntry(trial.key, trial.indexes))
             self._allows_trials, self._trial, budget.costs = False, None, None
+
+
+def _bind_entry(
+    key: tuple[object, ...], reader: DocumentReader, filter: Filter, values: Sequence[Any], shape: QueryShape | None
+) -> tuple[_CacheEntry | None, Plan | None]:
+    """Return the entry with a key, if it is valid for the reader's indexes, and its plan for a query."""
+    entry: _CacheEntry | None = get_slot(hash(key)).entry
+    if entry is None or entry.key != key or entry.indexes != reader.indexes:
+        return None, None
+    return entry, None if entry.template is None else entry.template.bind(filter, values, shape)
+
+
+def _build_entry(plan: Plan, shape: QueryShape, frame: object, reader: DocumentReader) -> _CacheEntry:
+    filter = shape.wanted.filter
+    structure: object = shape.structure
+    template = _build_template(plan, shape, shape.map_sources())
+    if template is None:
+        return _CacheEntry((structure, frame), reader.indexes, _choice_of(plan))
+    if type(filter) is ShapedFilter and shape.is_plain and template.needs_only_values:
+        assert len(shape.leaves) == len(filter.values), filter.shape
+        structure = filter.shape
+    return _CacheEntry((structure, frame), reader.indexes, template._replace(undecided=shape.find_undecided(plan)))
 
 
 def _store_candidate(entry: _CacheEntry, plan: Plan, budget: QueryBudget) -> None:
@@ -427,8 +485,11 @@ def _build_template(plan: Plan, shape: QueryShape, sources: dict[int, tuple[int,
             equalities.append((own[0][0], field.is_descending))
         else:
             intervals = reduce(intersection, [each.intervals for each in bounding])
-            is_range = not are_points(intervals) and _INEQUALITIES.issuperset(forms)
-            bounded.append(_FieldTemplate(own, field.is_descending, len(intervals), are_points(intervals), is_range))
+            count, are_values = len(intervals), are_points(intervals)
+            is_range = not are_values and _INEQUALITIES.issuperset(forms)
+            is_list = count > 0 and len(forms) == 1 and type(forms[0]) is int
+            operators = tuple(map(str, forms)) if is_range else _LIST if is_list else ()
+            bounded.append(_FieldTemplate(own, field.is_descending, count, are_values, operators))
     ranges = () if plan.bounding_conditions else plan.ranges
     return _PlanTemplate(index, tuple(equalities), tuple(bounded), ranges, _FIELDS_AFTER_RANGES(plan), tuple(branches))
 

@@ -13,6 +13,7 @@ from typing import Final, TypeAlias
 from raftdoc.query.indexes.searches import KeyRange
 from raftdoc.query.plans.counters import QueryCounters
 from raftdoc.query.plans.inline_cost import LARGE_DOCUMENT_BYTES
+from raftdoc.query.plans.key_fields import clip_range
 from raftdoc.query.plans.key_filter import KeyFilterEvaluator
 from raftdoc.query.plans.plan import Plan
 from raftdoc.query.reader import DocumentReader, IndexEntry
@@ -26,9 +27,11 @@ CHUNK_SIZE_MAX: Final = 64
 class EntryScan:
     """A scan of a plan without branches. If the plan has no index, each entry holds only a document id."""
 
+    __slots__ = ("_counters", "_edge", "_plan", "_reader", "_size", "_test", "_wanted", "last_key")
+
     def __init__(self, plan: Plan, reader: DocumentReader, counters: QueryCounters, wanted: int | None = None) -> None:
         """`wanted` is the number of entries that the caller probably needs."""
-        self._index = plan.index
+        self._plan = plan
         self._reader = reader
         self._counters = counters
         self._test = None if plan.key_filter is None else KeyFilterEvaluator(plan.key_filter)
@@ -48,35 +51,45 @@ class EntryScan:
         self, ranges: Sequence[KeyRange], *, reverse: bool = False, after: tuple[bytes, bytes] | None = None
     ) -> EntryChunks:
         """Yield the entries of some ranges, after the (value key, id key) `after`."""
-        found: list[IndexEntry] = []
-        left, edge = self._next_chunk_size(), None
         # Discard a seek that is left over from an earlier scan.
         self._edge = None
-        for bounds in reversed(ranges) if reverse else ranges:
-            position = after
-            while True:
-                read = self._read(bounds if edge is None else _clip(bounds, edge, reverse), left, position, reverse)
-                is_end = len(read) < left
-                if read:
-                    position = read[-1][:2]
-                    found += self.filter_entries(read, reverse=reverse)
-                # Count an empty range as one entry, because there may be thousands of them.
-                left -= len(read) or 1
-                if not left:
-                    yield found
-                    found, left = [], self._next_chunk_size()
-                edge, self._edge = edge if self._edge is None else self._edge, None
-                if is_end:
-                    break
-        if found:
-            yield found
+        index, left = self._plan.index, len(ranges)
+        are_keys = ranges is self._plan.ranges and after is None and self._plan.has_unique_points
+        while left:
+            if self._wanted > 0:
+                size = min(self._wanted, CHUNK_SIZE_MAX)
+                self._wanted -= size
+            else:
+                size, self._size = self._size, min(2 * self._size, CHUNK_SIZE_MAX)
+            # A range costs a seek even if it is empty, so a chunk has no more ranges than entries.
+            window = ranges[max(0, left - size) : left][::-1] if reverse else ranges[-left : len(ranges) - left + size]
+            if self._edge is not None:
+                window, are_keys = _clip_each(window, self._edge, reverse), False  # type: ignore[unreachable]  # `seek_to` runs during a yield
+            if index is None:
+                read, finished_count = self._read_ids(window, size, after, reverse)
+            elif are_keys:
+                read, finished_count = self._reader.get_entries(index, window), len(window)
+            else:
+                read, finished_count = self._reader.read_entries(index, window, size, after, reverse)
+            left -= finished_count
+            if read:
+                after = read[-1][:2]
+                yield self.filter_entries(read, reverse=reverse)
+            elif left:
+                yield read
 
-    def _read(self, bounds: KeyRange, count: int, after: tuple[bytes, bytes] | None, reverse: bool) -> list[IndexEntry]:
-        if self._index is not None:
-            return self._reader.read_entries(self._index, bounds, count, after, reverse)
-        if after is not None:
-            bounds = _clip(bounds, after[1] if reverse else after[1] + b"\0", reverse)
-        return [IndexEntry(key, key, b"") for key, _ in islice(self._reader.scan(*bounds, reverse=reverse), count)]
+    def _read_ids(
+        self, ranges: Sequence[KeyRange], count: int, after: tuple[bytes, bytes] | None, reverse: bool
+    ) -> tuple[list[IndexEntry], int]:
+        """Like `DocumentReader.read_entries`, for a branch that reads the documents themselves."""
+        found: list[IndexEntry] = []
+        for number, whole in enumerate(ranges):
+            bounds = whole if after is None else clip_range(whole, after[1] if reverse else after[1] + b"\0", reverse)
+            scan = self._reader.scan(*bounds, reverse=reverse)
+            found += [IndexEntry(key, key, b"") for key, _ in islice(scan, count - len(found))]
+            if len(found) == count:
+                return found, number
+        return found, len(ranges)
 
     def filter_entries(self, read: list[IndexEntry], *, reverse: bool) -> list[IndexEntry]:
         """Count entries that were just read, at least one, and return those that pass the key filter."""
@@ -97,16 +110,6 @@ class EntryScan:
                 self.seek_to(edge, CHUNK_SIZE_INITIAL)
         return passing
 
-    def _next_chunk_size(self) -> int:
-        if self._wanted > 0:
-            size = min(self._wanted, CHUNK_SIZE_MAX)
-            self._wanted -= size
-            return size
-        size, self._size = self._size, min(2 * self._size, CHUNK_SIZE_MAX)
-        return size
 
-
-def _clip(bounds: KeyRange, edge: bytes, reverse: bool) -> KeyRange:
-    """Return the part of a range from `edge` on, in the direction of the scan."""
-    start, stop = bounds
-    return (start, edge if stop is None else min(stop, edge)) if reverse else (max(start, edge), stop)
+def _clip_each(ranges: Sequence[KeyRange], edge: bytes, reverse: bool) -> list[KeyRange]:
+    return [clip_range(bounds, edge, reverse) for bounds in ranges]

@@ -1,13 +1,16 @@
 """Runs a plan. Yields the rows that match the filter, and None wherever the caller may yield to the event loop.
 
-Entries are chosen, put in order and skipped first (`entries`, `index_order`). Only then are documents fetched.
+Entries are chosen, put in order and skipped first (`entries`, `index_order`). Only then are documents fetched, in
+batches (`fetch`). One loop tests each batch, and pushes its matches into the caller's sink. It creates rows only for
+the matches that no sink takes.
+
+Source: Boncz, Zukowski and Nes, "MonetDB/X100: Hyper-Pipelining Query Execution".
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Generator, Iterator, Sequence, Set
+from collections.abc import Callable, Iterator, Sequence, Set
 from dataclasses import dataclass
-from itertools import chain, islice, repeat
 from operator import itemgetter
 from typing import Any, Final, NamedTuple, Protocol, TypeAlias
 
@@ -25,37 +28,28 @@ from raftdoc.query.context import DOCUMENT_STEPS_MAX
 from raftdoc.query.filters.filter import BoundFilter
 from raftdoc.query.indexes.keys import decode_values
 from raftdoc.query.plans.counters import QueryCounters
-from raftdoc.query.plans.entries import EntryChunks, EntryScan
-from raftdoc.query.plans.fetch import fetch_chunks, split_into_chunks
+from raftdoc.query.plans.entries import CHUNK_SIZE_MAX, EntryChunks, EntryScan
+from raftdoc.query.plans.fetch import Batch, fetch_batches, fetch_existing, scan_batches
 from raftdoc.query.plans.first_entries import deduplicate_multikey_entries
 from raftdoc.query.plans.index_order import ordered_entries
 from raftdoc.query.plans.inline_cost import LARGE_DOCUMENT_BYTES
 from raftdoc.query.plans.intervals import PointRanges, prefix_successor
 from raftdoc.query.plans.key_fields import clip_ranges
-from raftdoc.query.plans.long_scans import can_filter_batches, scan_candidates
 from raftdoc.query.plans.plan import Plan
-from raftdoc.query.plans.position_token import CursorPosition, PositionKind
+from raftdoc.query.plans.position_token import CursorPosition
 from raftdoc.query.plans.sorted_ids import ID_ONLY_MARKER
 from raftdoc.query.reader import DocumentReader, IndexEntry
 from raftdoc.query.values.extent import encode_result
 
 Document: TypeAlias = dict[str, JsonValue]
 Predicate: TypeAlias = Callable[[Document], bool]
-_Fetched: TypeAlias = tuple[Any, bytes | None]
-"""An id key or an index entry, and its document. Without a document, it only counts towards a pause."""
 
 ROWS_PER_PAUSE: Final = 16
-CHUNK_COST_ROWS: Final = 4
-"""For pausing, reading a chunk of entries counts as this many rows."""
 SKIPPED_KEYS_PER_READ: Final = 512
-_RANGE_PLACEHOLDER: Final = ((b"", None),)
-"""A placeholder that makes each scanned range count towards a pause, because thousands of ranges may be empty."""
-_PAUSE_PLACEHOLDERS: Final = _RANGE_PLACEHOLDER * ROWS_PER_PAUSE
-"""Enough placeholders to cause a pause."""
 _NOT_FETCHED: Final = b""
 """Stands for the document of an entry in a covered plan."""
 _ENTRY_ID_KEY: Final = itemgetter(1)
-_PAIR_BODY: Final = itemgetter(1)
+_RANGE_START: Final = itemgetter(0)
 new_tuple: Final = tuple.__new__
 """Creates a NamedTuple in half the time of its constructor, which is written in Python."""
 
@@ -101,17 +95,12 @@ class RowSkipper:
                 self.left, self.last_id_key = self.left - count, chunk[count - 1].id_key
             yield chunk[count:]
 
-    def skip_scanned(self, fetched: Iterator[_Fetched]) -> Iterator[None]:
-        """Consume the skipped documents of a scan by id, and yield pauses."""
-        byte_count = 0
-        for count, (key, body) in enumerate(fetched, 1):
-            if body is not None:
-                self.left, self.last_id_key, byte_count = self.left - 1, key, byte_count + len(body)
-            if not count % ROWS_PER_PAUSE or byte_count >= SCAN_SLICE_BYTES:
-                byte_count = 0
-                yield None
-            if not self.left:
-                return
+    def skip_batches(self, batches: Iterator[Batch]) -> Iterator[Batch]:
+        """Yield the id keys and the documents that are not skipped."""
+        for keys, bodies in batches:
+            if count := min(self.left, len(keys)):
+                self.left, self.last_id_key = self.left - count, keys[count - 1]
+            yield keys[count:], bodies[count:]
 
     def skip_rows(self, rows: Rows) -> Rows:
         """Yield the rows that are not skipped. The producer of `rows` may already have skipped some."""
@@ -123,14 +112,15 @@ class RowSkipper:
 
 
 class DocumentSink(Protocol):
-    """Takes the stored documents of a plan that tests nothing, several at a time, so that no rows are created."""
+    """Takes the stored documents that match, several at a time, so that no rows are created."""
 
-    @property
-    def capacity(self) -> int:
-        """How many more documents it can take."""
+    capacity: int
+    """How many more documents it can take."""
+    is_closed: bool
+    """Whether the caller needs no more documents or rows."""
 
     def try_add_batch(self, bodies: list[bytes]) -> bool:
-        """Take all documents, or none. After False, these and all later documents are yielded as rows."""
+        """Take all of these short documents, or none. After False, they are yielded as rows."""
 
 
 def run_plan(
@@ -155,14 +145,15 @@ def run_plan(
     """
     if skip is not None and skip.left > SKIPPED_KEYS_PER_READ // 4 and after is None and _can_skip_by_keys(plan):
         return _run_after_skipping_keys(plan, reader, counters, row_count, skip, sink)
-    if not plan.is_primary_scan:
+    if plan.index is not None or plan.branches:
         chunks = iter_plan_entries(plan, reader, counters, after, row_count)
         return fetch_matching_rows(chunks, plan, reader, predicate, counters, skip, sink)
     counters.begin_plan(plan)
     predicate = predicate if plan.needs_predicate else None
-    fetched = _read_by_id(plan, after, reader, predicate, counters)
-    rows = _match_documents(fetched, plan, reader, predicate, counters, sink)
-    return chain(skip.skip_scanned(fetched), rows) if predicate is None and skip is not None and skip.left else rows
+    batches = _read_by_id(plan, after, row_count, reader, predicate, counters)
+    if predicate is None and skip is not None and skip.left:
+        batches = skip.skip_batches(batches)
+    return _match_batches(batches, plan, reader, predicate, counters, skip, sink)
 
 
 def _can_skip_by_keys(plan: Plan) -> bool:
@@ -213,7 +204,7 @@ def iter_plan_entries(
     for branch in plan.branches:
         if (name := branch.index_name) is not None and name != plan.index_name:
             counters.budget.joined_by.add((reader.epoch, name))
-    if plan.branches or plan.order is not None:
+    if plan.order is not None or plan.branches:
         return ordered_entries(plan, reader, counters, after, row_count)
     if after is not None:
         raise InvalidCursor("the cursor belongs to a query with another order")
@@ -236,63 +227,107 @@ def fetch_matching_rows(
     if not plan.needs_predicate:
         predicate = None
         chunks = skip.skip_entries(chunks) if skip is not None and skip.left else chunks
-    batches: Iterator[Sequence[_Fetched]]
     if plan.is_covered:
-        batches, sink = ([*zip(chunk, repeat(_NOT_FETCHED))] for chunk in chunks), None
+        batches = _fetch_unless_covered(chunks, plan, reader, counters)
     else:
-        batches = fetch_chunks(chunks, _ENTRY_ID_KEY, reader, counters.budget)
-    fetched = chain.from_iterable(map(_pad_batch, batches))
-    return _match_documents(fetched, plan, reader, predicate, counters, sink)
+        batches = fetch_batches(chunks, _ENTRY_ID_KEY, reader, counters.budget)
+    return _match_batches(batches, plan, reader, predicate, counters, skip, sink)
 
 
-def _pad_batch(batch: Sequence[_Fetched]) -> Sequence[_Fetched]:
-    """Make a short batch count towards a pause, because many entries may have been rejected for it."""
-    assert None not in map(_PAIR_BODY, batch), "an index entry has no document"
-    if len(batch) >= ROWS_PER_PAUSE:
-        return batch
-    return [*batch, *_PAUSE_PLACEHOLDERS[:CHUNK_COST_ROWS]] if batch else _PAUSE_PLACEHOLDERS
+def _fetch_unless_covered(
+    chunks: EntryChunks, plan: Plan, reader: DocumentReader, counters: QueryCounters
+) -> Iterator[Batch]:
+    for chunk in chunks:
+        # The first id stands for the others. Where that is wrong, `_match_each` fetches single documents.
+        if plan.needs_id and chunk and chunk[0].id_key[0] != KEY_STRING:
+            yield from fetch_batches((chunk,), _ENTRY_ID_KEY, reader, counters.budget)
+        else:
+            yield chunk, [_NOT_FETCHED] * len(chunk)
 
 
-def _match_documents(
-    fetched: Iterator[_Fetched],
+def _match_batches(
+    batches: Iterator[Batch],
     plan: Plan,
     reader: DocumentReader,
     predicate: BoundFilter | None,
     counters: QueryCounters,
+    skip: RowSkipper | None,
     sink: DocumentSink | None,
 ) -> Rows:
-    """Count and test fetched documents, and yield the rows of those that match."""
-    if sink is not None and predicate is None and counters.documents_max is None:
-        fetched = yield from _fill_sink(sink, fetched, counters)
-    kind, origin = _position_kind(plan), 0 if plan.index is None else plan.index.id
+    """Test and count the documents of each batch. Those after the last match that the caller takes do not count."""
+    for items, bodies in batches:
+        matches: Sequence[int] | None = None
+        documents = None
+        # A limit on the examined documents must stop the query at the exact one.
+        if counters.documents_max is None and all(bodies) and max(map(len, bodies), default=0) <= WIDE_DOCUMENT_BYTES:
+            matches, documents = (range(len(bodies)), None) if predicate is None else predicate.select(bodies)
+        if matches is None:
+            yield from _match_each(items, bodies, plan, reader, predicate, counters)
+        else:
+            counted = 0
+            if matches and sink is not None and sink.capacity > 0 and (skip is None or not skip.left):
+                taken = matches[: sink.capacity]
+                chosen = bodies[: len(taken)] if predicate is None else [bodies[at] for at in taken]
+                if sink.try_add_batch(chosen):
+                    counted, matches = taken[-1] + 1, matches[len(taken) :]
+                    counters.documents_examined += counted
+                    if sink.is_closed:
+                        return
+            for number, at in enumerate(matches, 1):
+                counters.documents_examined += at + 1 - counted
+                counted = at + 1
+                yield new_tuple(MatchedRow, (_position_of(items[at], plan), bodies[at], documents and documents[at]))
+                if not number % ROWS_PER_PAUSE and counted < len(bodies):
+                    yield from _pause_after(items[at], counters)
+            counters.documents_examined += len(bodies) - counted
+        if items and type(items[-1]) is bytes:
+            counters.scanned_to = items[-1]
+        yield None
+
+
+def _match_each(
+    items: Sequence[Any],
+    bodies: Sequence[bytes | None],
+    plan: Plan,
+    reader: DocumentReader,
+    predicate: BoundFilter | None,
+    counters: QueryCounters,
+) -> Rows:
+    """Test the documents of a batch one by one, because one of them may take long, fail, or not have been fetched."""
     budget, byte_count, row_count = counters.budget, 0, 0
-    for key, stored in fetched:
+    for item, stored in zip(items, bodies, strict=True):
+        assert stored is not None, "an index entry has no document"
+        position = _position_of(item, plan)
+        if not stored and plan.is_covered and (document := _rebuild_from_entry(item, plan)) is not None:
+            yield new_tuple(MatchedRow, (position, None, document))
+        else:
+            body = stored or _fetch_document(reader, position.id_key)
+            byte_count += len(body)
+            counters.count_document()
+            if len(body) > LARGE_DOCUMENT_BYTES:
+                yield from budget.leave_event_loop()
+            is_match, document = (True, None) if predicate is None else predicate.match_stored(body)
+            if is_match:
+                yield new_tuple(MatchedRow, (position, body, document))
         row_count += 1
-        if stored is not None:
-            is_scanned = type(key) is bytes
-            position = new_tuple(CursorPosition, (kind, 0, b"", key) if is_scanned else (kind, origin, key[0], key[1]))
-            if plan.is_covered and (document := _rebuild_from_entry(key, plan)) is not None:
-                yield new_tuple(MatchedRow, (position, None, document))
-            else:
-                body = stored or _fetch_document(reader, position.id_key)
-                byte_count += len(body)
-                counters.count_document()
-                if len(body) > LARGE_DOCUMENT_BYTES and budget.on_loop:
-                    budget.on_loop = False
-                    yield None
-                if predicate is None:
-                    yield new_tuple(MatchedRow, (position, body, None))
-                elif len(body) > WIDE_DOCUMENT_BYTES:
-                    yield from _match_wide_document(predicate, position, body)
-                elif predicate.matches(document := orjson.loads(body)):
-                    yield new_tuple(MatchedRow, (position, body, document))
-            if is_scanned:
-                counters.scanned_to = key
-            if budget.burst_left < DOCUMENT_STEPS_MAX:
-                row_count += ROWS_PER_PAUSE * budget.start_next_document()
-        if row_count >= ROWS_PER_PAUSE or byte_count >= SCAN_SLICE_BYTES:
+        is_due = budget.burst_left < DOCUMENT_STEPS_MAX and budget.start_next_document()
+        if (is_due or row_count >= ROWS_PER_PAUSE or byte_count >= SCAN_SLICE_BYTES) and item is not items[-1]:
             byte_count = row_count = 0
-            yield None
+            yield from _pause_after(item, counters)
+
+
+def _pause_after(item: bytes | IndexEntry, counters: QueryCounters) -> Rows:
+    if type(item) is bytes:
+        counters.scanned_to = item
+    yield None
+
+
+def _position_of(item: Any, plan: Plan) -> CursorPosition:
+    """Return the position of an id key that a scan has read, or of an index entry."""
+    if plan.index is not None:
+        return new_tuple(CursorPosition, ("r" if plan.reverse else "i", plan.index.id, item[0], item[1]))
+    kind = "q" if plan.reverse else "p"
+    return new_tuple(CursorPosition, (kind, 0, b"", item) if type(item) is bytes else (kind, 0, item[0], item[1]))
 
 
 def _fetch_document(reader: DocumentReader, id_key: bytes) -> bytes:
@@ -300,31 +335,6 @@ def _fetch_document(reader: DocumentReader, id_key: bytes) -> bytes:
     if not (body := reader.get(id_key)):
         raise StateCorrupt("a stored document is missing, or shorter than its header")
     return body
-
-
-def _fill_sink(
-    sink: DocumentSink, fetched: Iterator[_Fetched], counters: QueryCounters
-) -> Generator[None, None, Iterator[_Fetched]]:
-    """Pass documents to a sink for as long as it takes them, and return the others. No Python code runs per row."""
-    while chunk := [*islice(fetched, min(sink.capacity, ROWS_PER_PAUSE))]:
-        bodies = [*filter(None, map(_PAIR_BODY, chunk))]
-        if bodies and not sink.try_add_batch(bodies):
-            break
-        counters.documents_examined += len(bodies)
-        yield None
-    return chain(chunk, fetched)
-
-
-def _match_wide_document(predicate: BoundFilter, position: CursorPosition, body: bytes) -> tuple[MatchedRow, ...]:
-    """Return the row of a document if it matches."""
-    is_match, document = predicate.match_stored(body)
-    return (MatchedRow(position, body, document),) if is_match else ()
-
-
-def _position_kind(plan: Plan) -> PositionKind:
-    if plan.index is None:
-        return "q" if plan.reverse else "p"
-    return "r" if plan.reverse else "i"
 
 
 def _rebuild_from_entry(entry: IndexEntry, plan: Plan) -> Document | None:
@@ -349,13 +359,14 @@ def _rebuild_from_entry(entry: IndexEntry, plan: Plan) -> Document | None:
 def _read_by_id(
     plan: Plan,
     after: CursorPosition | None,
+    row_count: int | None,
     reader: DocumentReader,
     predicate: BoundFilter | None,
     counters: QueryCounters,
-) -> Iterator[_Fetched]:
+) -> Iterator[Batch]:
     ranges = plan.ranges
     if after is not None:
-        if after.kind not in (_position_kind(plan), "s"):
+        if after.kind not in ("q" if plan.reverse else "p", "s"):
             raise InvalidCursor("the cursor belongs to a query with another order")
         ranges = (
             clip_ranges(ranges, b"", after.id_key)
@@ -363,13 +374,11 @@ def _read_by_id(
             else clip_ranges(ranges, prefix_successor(after.id_key), None)
         )
     ranges = ranges[::-1] if plan.reverse else ranges
+    # One more document shows whether there are more rows.
+    first_count = CHUNK_SIZE_MAX if row_count is None else min(row_count + 1, CHUNK_SIZE_MAX)
     if plan.are_points:
-        # The start of a point's range is the whole id key, so `bytes` returns it as it is.
-        id_keys = ranges.keys if type(ranges) is PointRanges else map(itemgetter(0), ranges)
-        chunks = fetch_chunks(split_into_chunks(id_keys), bytes, reader, counters.budget)
-        return chain.from_iterable(batch or _PAUSE_PLACEHOLDERS for batch in chunks)
-    if len(ranges) == 1 and not plan.reverse and predicate is not None and can_filter_batches(predicate, counters):
-        candidates = scan_candidates(ranges[0], reader, predicate, counters)
-        return chain.from_iterable(_PAUSE_PLACEHOLDERS if each is None else (each,) for each in candidates)
-    scans = (reader.scan(start, stop, reverse=plan.reverse) for start, stop in ranges)
-    return chain.from_iterable(chain(scan, _RANGE_PLACEHOLDER) for scan in scans)
+        # The start of a point's range is the whole id key.
+        id_keys = ranges.keys if type(ranges) is PointRanges else map(_RANGE_START, ranges)
+        return fetch_existing(id_keys, first_count, reader, counters.budget)
+    may_be_long = predicate is not None and predicate.can_select and counters.documents_max is None
+    return scan_batches(ranges, first_count, reader, reverse=plan.reverse, may_be_long=may_be_long)

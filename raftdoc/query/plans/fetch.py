@@ -1,47 +1,99 @@
-"""Fetches documents by id in batches, and pauses for a prefetch if they are on a slow disk."""
+"""Reads the documents of a plan in batches: by their ids, or by scanning ranges of ids."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from itertools import chain, islice
-from typing import TypeVar
+from itertools import islice
+from typing import Any, Final, TypeAlias, TypeVar
 
+from raftdoc.limits import KIB, SCAN_SLICE_BYTES
 from raftdoc.query.context import QueryBudget
+from raftdoc.query.indexes.searches import KeyRange
 from raftdoc.query.plans.entries import CHUNK_SIZE_INITIAL, CHUNK_SIZE_MAX
 from raftdoc.query.reader import DocumentReader
 
 T = TypeVar("T")
+Batch: TypeAlias = tuple[Sequence[Any], list[Any]]
+"""Some items, such as id keys or index entries, and their documents. The consumer pauses after each batch.
+
+Reading a batch takes a fraction of a millisecond. It may be empty.
+"""
+
+EMPTY_BATCH: Final[Batch] = (), []
+SCANNED_DOCUMENTS: Final = 16
+"""The size of a batch at the start of a scan."""
+LONG_SCAN_DOCUMENTS: Final = 256
+"""After this many documents, a scan that tests them bypasses the block cache. Most scans for a page end before that."""
+LONG_SCAN_BATCH_BYTES: Final = 24 * KIB
+"""Testing such a batch takes about 0.2 ms, or 1 ms if its documents are tiny."""
 
 
-def fetch_chunks(
+def fetch_batches(
     chunks: Iterable[Sequence[T]], id_key_of: Callable[[T], bytes], reader: DocumentReader, budget: QueryBudget
-) -> Iterator[Sequence[tuple[T, bytes | None]]]:
-    """Yield batches of the items with their documents. The caller must pause after an empty batch."""
+) -> Iterator[Batch]:
+    """Yield the items with their documents, or with None. Pause for a prefetch if those are on a slow disk."""
     for chunk in chunks:
-        id_keys, start = [*map(id_key_of, chunk)], 0
+        items, id_keys = chunk, [*map(id_key_of, chunk)]
         if not id_keys:
-            yield ()
+            yield EMPTY_BATCH
         elif (uncached := reader.find_uncached(id_keys)) is not None:
             budget.uncached = uncached
-            yield ()
-        while start < len(id_keys):
-            bodies = reader.get_first(id_keys[start:])
-            yield [*zip(chunk[start:], bodies, strict=False)]
-            start += len(bodies)
+            yield EMPTY_BATCH
+        while id_keys:
+            bodies = reader.get_first(id_keys)
+            yield items[: len(bodies)], bodies
+            items, id_keys = items[len(bodies) :], id_keys[len(bodies) :]
 
 
 def fetch_each(
     items: Iterable[T], id_key_of: Callable[[T], bytes], reader: DocumentReader, budget: QueryBudget
 ) -> Iterator[tuple[T, bytes | None] | None]:
     """Yield each item with its document, and None where the caller must pause."""
-    return chain.from_iterable(
-        batch or (None,) for batch in fetch_chunks(split_into_chunks(items), id_key_of, reader, budget)
-    )
+    for some, bodies in fetch_batches(split_into_chunks(items), id_key_of, reader, budget):
+        yield from zip(some, bodies, strict=True) if bodies else (None,)
 
 
-def split_into_chunks(items: Iterable[T]) -> Iterator[list[T]]:
-    """Yield the items in chunks. The first is small, because the caller may need only a few."""
-    left, size = iter(items), CHUNK_SIZE_INITIAL
+def fetch_existing(
+    id_keys: Iterable[bytes], first_count: int, reader: DocumentReader, budget: QueryBudget
+) -> Iterator[Batch]:
+    """Yield the ids that have a document, and the documents. The first batch looks up at most `first_count` ids."""
+    for keys, bodies in fetch_batches(split_into_chunks(id_keys, first_count), bytes, reader, budget):
+        if None in bodies:
+            yield [key for key, body in zip(keys, bodies, strict=True) if body], [*filter(None, bodies)]
+        else:
+            yield keys, bodies
+
+
+def split_into_chunks(items: Iterable[T], size: int = CHUNK_SIZE_INITIAL) -> Iterator[list[T]]:
+    """Yield the items in chunks. The first has the given size, because the caller may need only a few."""
+    left = iter(items)
     while chunk := list(islice(left, size)):
         yield chunk
         size = CHUNK_SIZE_MAX
+
+
+def scan_batches(
+    ranges: Sequence[KeyRange], first_count: int, reader: DocumentReader, *, reverse: bool, may_be_long: bool
+) -> Iterator[Batch]:
+    """Yield the id keys and the documents of some ranges, which are in the order of reading."""
+    keys: list[bytes] = []
+    bodies: list[bytes] = []
+    left, bytes_left, count = min(first_count, SCANNED_DOCUMENTS), SCAN_SLICE_BYTES, 0
+    for start, stop in ranges:
+        for key, body in reader.scan(start, stop, reverse=reverse):
+            keys.append(key)
+            bodies.append(body)
+            left, bytes_left = left - 1, bytes_left - len(body)
+            if not left or bytes_left <= 0:
+                yield keys, bodies
+                count += len(keys)
+                keys, bodies, left, bytes_left = [], [], SCANNED_DOCUMENTS, SCAN_SLICE_BYTES
+                if count >= LONG_SCAN_DOCUMENTS and may_be_long and len(ranges) == 1 and not reverse:
+                    yield from reader.iter_batches(LONG_SCAN_BATCH_BYTES, key + b"\0", stop)
+                    return
+        # Each range counts like a document, because thousands of them may be empty.
+        if not (left := left - 1):
+            yield keys, bodies
+            keys, bodies, left, bytes_left = [], [], SCANNED_DOCUMENTS, SCAN_SLICE_BYTES
+    if keys:
+        yield keys, bodies

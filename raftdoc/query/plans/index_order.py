@@ -49,12 +49,13 @@ def ordered_entries(
     """Yield the entries after a position. `row_count` is how many documents the caller expects to need, or None for
     all.
     """
-    if after is None and (few := _try_sort_few_entries(plan, reader, counters)) is not None:
-        return iter((few,))
     # One more entry shows whether there are more rows.
-    wanted = None if row_count is None else row_count + 1
-    if after is None and plan.run_count == 1 and plan.order is not None and plan.order.groups == "read":
-        return EntryScan(plan, reader, counters, wanted).iter_chunks(plan.ranges, reverse=plan.reverse)
+    wanted, order = None if row_count is None else row_count + 1, plan.order
+    if after is None:
+        if order is not None and order.groups == "read" and plan.run_count == 1 and not plan.branches:
+            return EntryScan(plan, reader, counters, wanted).iter_chunks(plan.ranges, reverse=plan.reverse)
+        if (few := _try_sort_few_entries(plan, reader, counters)) is not None:
+            return iter((few,))
     parts = [(each, ranges) for each in plan.branches or (plan,) for ranges in _split_into_runs(each)]
     ids_max = max(RUN_IDS_MIN, IDS_PER_PASS_MAX // max(1, len(parts)))
     ids_first = ids_max if wanted is None or plan.needs_predicate else min(ids_max, wanted)
@@ -80,7 +81,10 @@ def _try_sort_few_entries(plan: Plan, reader: DocumentReader, counters: QueryCou
         is_merged_by_id = len(order.keys) == 1 and (are_keys or plan.branches or part.run_count > 1)
         if not is_merged_by_id and (plan.branches or not order.needs_full_sort):
             return None
-        entries = reader.read_ranges(part.index, part.ranges, left, are_keys)
+        if are_keys:
+            entries = reader.get_entries(part.index, part.ranges)
+        else:
+            entries = reader.read_entries(part.index, part.ranges, left, None, False)[0]
         if not (left := left - len(entries)):
             return None
         if part.key_filter is not None and entries:

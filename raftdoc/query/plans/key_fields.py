@@ -72,6 +72,12 @@ def ranges_after_prefix(ranges: Sequence[KeyRange], prefix: bytes, *, reverse: b
     return clip_ranges(ranges, b"", prefix) if reverse else clip_ranges(ranges, prefix_successor(prefix), None)
 
 
+def clip_range(bounds: KeyRange, edge: bytes, reverse: bool) -> KeyRange:
+    """Return the part of a range from `edge` on, in the direction of reading. Its start may be above its stop."""
+    start, stop = bounds
+    return (start, edge if stop is None else min(stop, edge)) if reverse else (max(start, edge), stop)
+
+
 def clip_ranges(ranges: Sequence[KeyRange], start: bytes, stop: bytes | None) -> Sequence[KeyRange]:
     """Return the parts of the ranges with start <= key < stop."""
     first = bisect_left(ranges, True, key=lambda bounds: bounds[1] is None or start < bounds[1])

@@ -9,16 +9,16 @@ the order of the projection. The document itself never changes, but the result m
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from functools import partial
 from typing import Any, Final, NamedTuple
 
 import orjson
 
 from raftdoc.document.bulky_fields import WIDE_DOCUMENT_BYTES, decode_around_bulky_fields
-from raftdoc.document.json_writer import encode_json
+from raftdoc.document.json_writer import encode_each
 from raftdoc.document.member_search import decode_named_fields
-from raftdoc.document.members import DECODED_TOGETHER_MIN, decode_fields
+from raftdoc.document.members import DECODED_TOGETHER_MIN, NAMES_MAX, build_fields_decoder
 from raftdoc.document.path import MISSING, Path, ValueOrMissing
 from raftdoc.document.tagged import tag_of
 from raftdoc.document.value import JsonValue
@@ -83,6 +83,7 @@ class Projection:
         "_root",
         "_select",
         "included_paths",
+        "may_raise",
         "mode",
     )
 
@@ -102,6 +103,8 @@ class Projection:
                 name for name, member in root.members.items() if isinstance(member, ElemMatchLeaf | ComputedLeaf)
             ]
         self._select = _compile_object_selector(root, mode)
+        self.may_raise = self._positional is not None or root.computes
+        """Whether applying the projection can raise an error for some document."""
         self._is_flat = all(isinstance(member, IncludeLeaf | ExcludeLeaf) for member in root.members.values())
         kept = (name for name, member in root.members.items() if not isinstance(member, ExcludeLeaf))
         self._fields_read = None if mode == "exclude" or self.may_raise else frozenset(kept)
@@ -120,11 +123,6 @@ class Projection:
     def root(self) -> ProjectionBranch:
         """The parsed tree of field names. The caller must not modify it."""
         return self._root
-
-    @property
-    def may_raise(self) -> bool:
-        """Whether applying the projection can raise an error for some document."""
-        return self._positional is not None or self._root.computes
 
     def without_metadata(self) -> Projection:
         """Return a projection that also removes the metadata field, for a find whose documents have metadata."""
@@ -174,12 +172,13 @@ class Projection:
     def apply_to_each(self, bodies: list[bytes]) -> list[bytes]:
         """Project short stored documents, and return their JSON, which is no longer. `may_raise` must be false."""
         names = self._fields_read
-        are_few = len(bodies) < DECODED_TOGETHER_MIN
-        documents = map(orjson.loads, bodies) if names is None or are_few else decode_fields(bodies, names)
-        selected = map(self._select, documents)
-        texts = map(encode_json, map(self._move_to_end, selected) if self._last else selected)
-        # Copy each text, because orjson overallocates its buffer by kilobytes.
-        return [b"%b" % text for text in texts]
+        if names is None or len(bodies) < DECODED_TOGETHER_MIN or len(names) > NAMES_MAX:
+            selected: Iterable[Document] = map(self._select, map(orjson.loads, bodies))
+        else:
+            decoded = build_fields_decoder(names)(b"\n".join(bodies))
+            # The decoder has already dropped all other top-level fields.
+            selected = decoded if self._is_flat else map(self._select, decoded)
+        return encode_each(map(self._move_to_end, selected) if self._last else selected)
 
     def included_fields(self) -> frozenset[str] | None:
         """Return the top-level fields of `included_paths`."""

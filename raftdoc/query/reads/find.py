@@ -19,7 +19,7 @@ from raftdoc.errors.mongo_codes import BAD_VALUE
 from raftdoc.limits import KIB, LIST_BYTES_MAX, SCAN_SLICE_BYTES
 from raftdoc.query.context import EvaluationContext
 from raftdoc.query.plans.counters import QueryCounters
-from raftdoc.query.plans.execute import DocumentSink, MatchedRow, Rows, RowSkipper
+from raftdoc.query.plans.execute import DocumentSink, MatchedRow, Rows, RowSkipper, new_tuple
 from raftdoc.query.plans.insertion_order import position_after_insert, sequence_number_at
 from raftdoc.query.plans.plan import Plan
 from raftdoc.query.plans.planner import rank_all_plans
@@ -92,8 +92,9 @@ def choose_find_plans(
         InvalidQuery: the hint names no index that can answer the request.
     """
     wanted = build_plan_requirements(query, paths, context)
-    usable = partial(_rank_plans_for_page, query, reader, wanted) if isinstance(query, FindQuery) else None
-    return choose_plans(query, reader, wanted, explains=explains, usable=usable)
+    if not isinstance(query, FindQuery) or (query.after is None and query.sort is None):
+        return choose_plans(query, reader, wanted, explains=explains)
+    return choose_plans(query, reader, wanted, explains=explains, usable=_rank_plans_for_page)
 
 
 def build_plan_requirements(
@@ -118,7 +119,7 @@ def _rank_plans_for_page(
         plans = list(filter(goes_on, plans)) or list(filter(goes_on, rank_all_plans(wanted, reader)))
         if not plans:
             raise InvalidCursor("the cursor belongs to a query with another order")
-    if plans[0].is_full_scan and plans[0].sort == "memory" and _may_hit_page_byte_limit(query, reader):
+    if plans[0].sort == "memory" and plans[0].is_full_scan and _may_hit_page_byte_limit(query, reader):
         # The costs assume that all wanted rows fit in one page. If they do not, each page would rescan the whole
         # collection.
         plans.sort(key=lambda plan: plan.sort == "memory")
@@ -146,99 +147,84 @@ def execute_find(
     """
     counters = QueryCounters(documents_max=query.documents_max, budget=context.budget)
     end = _tail_position(query, reader) if query.is_tailing else None
-    page = PageBuilder(query, reader, context)
-    documents, projection = page.documents, query.projection
+    page = PageBuilder(query, context)
     plans = plans or choose_find_plans(query, reader, None, context)
     skip = RowSkipper(query.effective_skip) if query.skip else None
-    run, rows = ordered_rows(plans, query, reader, context, counters, skip, page.sink if query.limit > 1 else None)
+    run, rows = ordered_rows(plans, query, reader, context, counters, skip, page)
     for row in rows:
-        if row is None:
+        if row is None or page.add(row):
             yield None
-            continue
-        if projection is None and (body := row.body) is not None:
-            documents.append(body)
-            page.byte_count += len(body)
-        elif page.add(row):
-            yield None
-        if len(documents) >= query.limit or page.byte_count >= query.bytes_max:
+        if row is not None and (page.is_closed or page.capacity < 0 or page.byte_count >= query.bytes_max):
             # Documents that are examined from here on do not count for the query.
             counters.documents_max = None
-            has_more = not (query.is_last_page and len(documents) >= query.limit) and may_have_more_rows(rows)
-            after = stamp_with_epoch(_row_position(row, query), reader.epoch) if has_more else end
-            yield FoundPage(page.finish(), after, run.plan, counters)
-            return
-    yield FoundPage(page.finish(), end, run.plan, counters)
+            if not page.is_closed and may_have_more_rows(rows):
+                end = stamp_with_epoch(_row_position(row, query), reader.epoch)
+            break
+    yield new_tuple(FoundPage, (page.finish(), end, run.plan, counters))
 
 
 class PageBuilder:
-    """Projects the rows of a page. A projection that only selects parts is applied to several documents at a time.
+    """Projects the documents of a page. A projection that only selects parts is applied to several at a time.
 
-    As a `DocumentSink`, it never takes the document that ends the page, because that needs a position.
+    As a `DocumentSink`, it takes the document that ends the page only if no page follows, because the next page needs
+    the position of that document's row.
     """
 
     __slots__ = (
-        "_context", "_is_batched", "_limit", "_projected_bytes", "_projected_count", "_query", "_reader", "byte_count",
-        "documents",
+        "_context", "_projected_bytes", "_projected_count", "_query", "byte_count", "capacity", "documents", "is_closed"
     )  # fmt: skip
 
-    def __init__(self, query: FindQuery, reader: DocumentReader, context: EvaluationContext) -> None:
-        self._query, self._limit, self._reader = query, query.limit, reader
-        self._context = context
-        self._is_batched = query.projection is not None and not query.projection.may_raise
+    def __init__(self, query: FindQuery, context: EvaluationContext) -> None:
+        self._query, self._context = query, context
+        self.capacity = query.limit if query.is_last_page else query.limit - 1
+        self.is_closed = False
         self.documents: list[bytes] = []
         self._projected_count = self._projected_bytes = 0
-        """If the projection is batched, the documents after these are still as they are stored."""
+        """The documents after these are still as they are stored."""
         self.byte_count = 0
         """The size of `documents`. A pending projection can only reduce it, and none is pending in a full page."""
 
-    @property
-    def capacity(self) -> int:
-        return self._limit - len(self.documents) - 1
-
-    @property
-    def sink(self) -> DocumentSink | None:
-        """This builder, if it can take batches. They are read before their size is known, so they must be narrow."""
-        is_narrow = self._reader.document_bytes <= self._reader.document_count * WIDE_DOCUMENT_BYTES // 2
-        return self if is_narrow and (self._is_batched or self._query.projection is None) else None
-
     def iter_documents(self, rows: Rows) -> Iterator[bytes | None]:
-        """Yield the documents up to the limit, and the pauses, without holding all of them."""
+        """Yield the documents of a last page, and the pauses, without holding all of them."""
         for row in rows:
             is_due = row is None or self.add(row) or self.byte_count >= SCAN_SLICE_BYTES
-            if len(self.documents) >= self._limit:
+            if self.is_closed:
                 break
             if is_due:
                 yield from self.finish()
-                self._limit -= len(self.documents)
                 self.documents, self.byte_count, self._projected_count, self._projected_bytes = [], 0, 0, 0
                 yield None
         yield from self.finish()
 
     def add(self, row: MatchedRow) -> bool:
         """Add a row, and return whether a pause is due."""
-        body = row.body
-        if self._is_batched and body is not None and row.document is None and self.try_add_batch([body]):
+        query, (_, body, decoded) = self._query, row
+        if body is not None and decoded is None and len(body) <= WIDE_DOCUMENT_BYTES and self.try_add_batch([body]):
             return False
-        self.finish().append(document := project_row(row, self._query, self._context))
+        self.finish().append(document := project_row(row, query, self._context))
         self.byte_count += len(document)
+        self.capacity -= 1
+        self.is_closed = query.is_last_page and not self.capacity
         self._projected_count, self._projected_bytes = len(self.documents), self.byte_count
-        return self._query.projection is not None and self._context.budget.start_next_document()
+        return query.projection is not None and self._context.budget.start_next_document()
 
     def try_add_batch(self, bodies: list[bytes]) -> bool:
-        """Add stored documents, unless one is wide, or they might fill the page."""
-        sizes = [*map(len, bodies)]
-        if max(sizes) > WIDE_DOCUMENT_BYTES or self.byte_count + sum(sizes) >= self._query.bytes_max:
+        """Add short stored documents, unless they might fill the page, or projecting one of them might fail."""
+        query, byte_count = self._query, self.byte_count + sum(map(len, bodies))
+        if byte_count >= query.bytes_max or (query.projection is not None and query.projection.may_raise):
             return False
         self.documents += bodies
-        self.byte_count += sum(sizes)
-        if self._is_batched and self.byte_count - self._projected_bytes >= PROJECTED_BATCH_BYTES:
+        self.byte_count = byte_count
+        self.capacity -= len(bodies)
+        self.is_closed = query.is_last_page and not self.capacity
+        if query.projection is not None and byte_count - self._projected_bytes >= PROJECTED_BATCH_BYTES:
             self.finish()
         return True
 
     def finish(self) -> list[bytes]:
         """Apply the pending projections, and return the documents."""
         projection, documents = self._query.projection, self.documents
-        if self._is_batched and projection is not None and (stored := documents[self._projected_count :]):
+        if projection is not None and (stored := documents[self._projected_count :]):
             documents[self._projected_count :] = projected = projection.apply_to_each(stored)
             self.byte_count = self._projected_bytes = self._projected_bytes + sum(map(len, projected))
             self._projected_count = len(documents)
@@ -296,7 +282,8 @@ def ordered_rows(
     Raises:
         InvalidCursor: the position belongs to an earlier collection with the same name.
     """
-    check_cursor_epoch(query.after, reader)
+    if query.after is not None:
+        check_cursor_epoch(query.after, reader)
     if plans.chosen.sort == "memory":
         run = PlanExecution(plans, query, reader, context, counters)
         scan = columnar_scan_for(plans, query, reader, context, counters) if query.after is None else None

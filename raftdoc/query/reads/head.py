@@ -224,9 +224,10 @@ class PipelineHeadRun:
     def run_as_find(self) -> Iterator[bytes | None]:
         """Return the result of a pipeline that is only a find, as JSON, with pauses."""
         head, projection = self._head, self._next.projection if type(self._next) is plain.Project else None
-        query = FindQuery(filter=self._query.filter, projection=projection, limit=head.limit or INTEGER_MAX)
-        page = PageBuilder(query, self._reader, self._context)
-        return page.iter_documents(self.rows(RowSkipper(head.skip), page.sink))
+        limit = head.limit or INTEGER_MAX
+        query = FindQuery(filter=self._query.filter, projection=projection, limit=limit, is_last_page=True)
+        page = PageBuilder(query, self._context)
+        return page.iter_documents(self.rows(RowSkipper(head.skip), page))
 
     def choose_column_scan(self) -> ColumnarScan | None:
         """Return the columnar scan, or None if the read should use its ordinary plan."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass, replace
-from typing import Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple, TypeVar
 
 from raftdoc.document import encode_key
 from raftdoc.errors import IndexRequired
@@ -13,7 +13,7 @@ from raftdoc.query.filters.filter import Filter
 from raftdoc.query.filters.ranked import RankedSearch
 from raftdoc.query.plans.costs import LARGE_RANGE_KEYS
 from raftdoc.query.plans.counters import QueryCounters
-from raftdoc.query.plans.execute import DocumentSink, Rows, RowSkipper, run_plan
+from raftdoc.query.plans.execute import DocumentSink, Rows, RowSkipper, new_tuple, run_plan
 from raftdoc.query.plans.insertion_order import follows_insertion_order, scan_in_insertion_order
 from raftdoc.query.plans.plan import Plan
 from raftdoc.query.plans.planner import NO_PLAN, find_best_plans, rank_all_plans
@@ -68,12 +68,12 @@ def choose_plans(
     wanted: PlanRequirements,
     *,
     explains: bool = False,
-    usable: Callable[[list[Plan]], list[Plan]] | None = None,
+    usable: Callable[[Any, DocumentReader, PlanRequirements, list[Plan]], list[Plan]] | None = None,
 ) -> PlanChoice:
     """Return the chosen plan for a selection, and costlier alternatives. All alternatives and costs are included only
     if `explains` is set.
 
-    `usable` narrows the plans to those that the caller can use, best first.
+    `usable` gets the other arguments, and narrows the plans to those that the caller can use, best first.
 
     Raises:
         IndexRequired: it would read the whole collection, although the request does not allow that.
@@ -90,7 +90,7 @@ def choose_plans(
         return PlanChoice(plan, (), search)
     if (wanted.filter.spatial is not None or wanted.hint is not None) and (geo := plan_geo_read(wanted, reader)):
         return PlanChoice(geo[0], (), geo[1])
-    if follows_insertion_order(wanted, reader.insertion_order):
+    if reader.insertion_order is not None and follows_insertion_order(wanted, reader.insertion_order):
         plan = choose_plans(query, reader, wanted._replace(sort=None, row_count=None, is_ordered=False)).chosen
         is_backward = wanted.sort is not None and wanted.sort.fields[0].is_descending
         return PlanChoice(replace(plan, insertions="backward" if is_backward else "forward"), ())
@@ -101,14 +101,14 @@ def choose_plans(
     if avoids_scan:
         # Prefer any index: the cost of a full scan is only an estimate, but an index range is known.
         plans.sort(key=lambda plan: plan.is_full_scan)
-    chosen, *rejected = plans if usable is None else usable(plans)
+    chosen, *rejected = plans if usable is None else usable(query, reader, wanted, plans)
     if query.require_index and chosen.is_full_scan and not query.filter.is_match_all:
         raise IndexRequired(
             "require_index is set, but no index can be used for this query",
             pointer="/require_index",
             mongo_code=NO_PLAN,
         )
-    return PlanChoice(chosen, tuple(rejected))
+    return new_tuple(PlanChoice, (chosen, tuple(rejected), None))
 
 
 def columnar_scan_for(
@@ -166,22 +166,19 @@ class PlanExecution:
         elif self._contention is not None and self._row_count is not None:
             scan, index = self._contention
             rows = race_plans(scan, index, *reading, row_count=self._row_count, skip=skip or RowSkipper())
+        elif not self._plan.is_bounded and (columns := self._find_columnar_fallback()) is not None:
+            # No sink, because the fallback counts the matching rows.
+            rows = run_plan(self._plan, *reading, row_count=self._row_count, skip=skip)
+            rows = scan_with_columnar_fallback(rows, columns, b"" if after is None else after.id_key, self._row_count)
         else:
             rows = run_plan(self._plan, *reading, row_count=self._row_count, skip=skip, sink=sink)
-            if (
-                not self._plan.is_bounded
-                and self._plan.is_full_scan
-                and self._plan.needs_predicate
-                and not self._plan.reverse
-            ):
-                rows = self._with_columnar_fallback(rows, after)
         return skip.skip_rows(rows) if skip is not None and skip.left else rows
 
-    def _with_columnar_fallback(self, rows: Rows, after: CursorPosition | None) -> Rows:
-        scan = columnar_scan_for(self._plans, self._query, self._reader, self._context, self._counters)
-        if scan is None or not self._plan.is_primary_scan:
-            return rows
-        return scan_with_columnar_fallback(rows, scan, b"" if after is None else after.id_key, self._row_count)
+    def _find_columnar_fallback(self) -> ColumnarScan | None:
+        """Return the columnar scan that can take over from an unbounded plan if few documents match."""
+        if not self._plan.is_primary_scan or not self._plan.needs_predicate or self._plan.reverse:
+            return None
+        return columnar_scan_for(self._plans, self._query, self._reader, self._context, self._counters)
 
 
 def _find_plans_to_race(plans: PlanChoice) -> tuple[Plan, Plan] | None:

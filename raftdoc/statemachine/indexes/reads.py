@@ -1,7 +1,7 @@
 """Reads indexes: ranges of entries, the running builds, and the next step of each build.
 
-    view = IndexView(index)
-    for entry in view.read(snapshot, (start, stop), 100, None, False):
+    entries, finished_count = read_entries(index, snapshot, [(start, stop)], 100, None, False)
+    for entry in entries:
         entry.id_key, decode_values(entry.value_key, entry.exact)
 
 Bounds sort like value keys (`query.indexes.keys`): each is a whole value key, or the key of its first few fields. To
@@ -11,18 +11,18 @@ include the upper bound `key` in a range, pass `after(key)` as stop. Only value 
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable
 from operator import itemgetter
 from typing import Any, NamedTuple
 
 from raftdoc.query.indexes.definition import IndexDefinition
 from raftdoc.query.plans.intervals import prefix_successor
-from raftdoc.query.plans.key_fields import leading_field_keys
+from raftdoc.query.plans.key_fields import clip_range, leading_field_keys
 from raftdoc.query.reader import IndexEntry
 from raftdoc.statemachine.collection import Collection
 from raftdoc.statemachine.indexes.estimate import estimate_entry_count
 from raftdoc.statemachine.indexes.records import BEYOND_ALL_KEYS, LENGTH_MASK, CollectionIndex, cohort_of
-from raftdoc.storage.engine import Engine, EngineSnapshot
+from raftdoc.storage.engine import Engine, EngineSnapshot, KeyRanges
 from raftdoc.storage.keyspace import prefix_stop
 
 
@@ -60,36 +60,6 @@ class IndexView:
         """The exact number of entries, as of the last apply."""
         return self._index.entry_count
 
-    def read(
-        self,
-        snapshot: EngineSnapshot,
-        bounds: tuple[bytes, bytes | None],
-        count: int,
-        after: tuple[bytes, bytes] | None,
-        reverse: bool,
-    ) -> list[IndexEntry]:
-        """Return the first `count` entries with start <= value key < stop, ordered by value key and then id.
-
-        If `stop` is None, the range runs to the end of the index.
-
-        `after` is the (value key, id key) of an entry. The read resumes just past it, in the read's direction.
-        """
-        first, end = self._key_range(*bounds) if after is None else self._range_after(*bounds, after, reverse)
-        return self._parse_entries(snapshot.read(first, end, count, reverse=reverse))
-
-    def read_ranges(
-        self, snapshot: EngineSnapshot, ranges: Sequence[tuple[bytes, bytes | None]], count: int, are_keys: bool
-    ) -> list[IndexEntry]:
-        """See `DocumentReader.read_ranges`."""
-        if are_keys:
-            keys = [self._index.prefix + start for start, _ in ranges[:count]]
-            return self._parse_entries([*filter(itemgetter(1), zip(keys, snapshot.get_many(keys), strict=True))])
-        pairs: list[tuple[bytes, bytes]] = []
-        for start, stop in ranges:
-            if len(pairs) < count:
-                pairs += snapshot.read(*self._key_range(start, stop), count - len(pairs))
-        return self._parse_entries(pairs)
-
     def read_first_entries(
         self, snapshot: EngineSnapshot, bounds: tuple[bytes, bytes | None], field_count: int, count: int
     ) -> list[IndexEntry]:
@@ -98,30 +68,7 @@ class IndexView:
         pairs = snapshot.skip_scan(
             *self._key_range(*bounds), count, lambda key: prefix_successor(leading_field_keys(key, field_count, offset))
         )
-        return self._parse_entries(pairs)
-
-    def _parse_entries(self, pairs: list[tuple[bytes, Any]]) -> list[IndexEntry]:
-        index = self._index
-        # An inlined version of `parse_entry`, for speed: a query may read every entry in a range.
-        length, new = len(index.prefix), tuple.__new__
-        if index.definition.unique:
-            return [
-                new(IndexEntry, (key[length:], value[2:split], value[split:]))
-                for key, value in pairs
-                for split in [2 + (value[0] << 8 | value[1])]
-            ]
-        return [
-            new(IndexEntry, (key[length:split], key[split:], value[2:]))
-            for key, value in pairs
-            for split in [-((len(key) - length - (value[0] << 8 | value[1])) & LENGTH_MASK)]
-        ]
-
-    def _range_after(
-        self, start: bytes, stop: bytes | None, after: tuple[bytes, bytes], reverse: bool
-    ) -> tuple[bytes, bytes]:
-        first, end = self._key_range(start, stop)
-        place = self._index.encode_entry(*after, b"")[0]
-        return (first, min(place, end)) if reverse else (max(place + b"\x00", first), end)
+        return _parse_entries(self._index, pairs)
 
     def estimate_count(self, engine: Engine, start: bytes = b"", stop: bytes | None = None) -> int:
         """Return the number of entries with start <= value key < stop. Small numbers are exact, others estimated."""
@@ -133,6 +80,43 @@ class IndexView:
     def _key_range(self, start: bytes, stop: bytes | None) -> tuple[bytes, bytes]:
         prefix = self._index.prefix
         return prefix + start, prefix_stop(prefix) if stop is None else prefix + stop
+
+
+def read_entries(
+    index: CollectionIndex,
+    snapshot: EngineSnapshot,
+    ranges: KeyRanges,
+    count: int,
+    after: tuple[bytes, bytes] | None,
+    reverse: bool,
+) -> tuple[list[IndexEntry], int]:
+    """See `DocumentReader.read_entries`."""
+    if after is not None:
+        place = index.encode_entry(*after, b"")[0].removeprefix(index.prefix)
+        ranges = [clip_range(bounds, place if reverse else place + b"\0", reverse) for bounds in ranges]
+    pairs, finished_count = snapshot.read_ranges(index.prefix, ranges, count, reverse)
+    return _parse_entries(index, pairs), finished_count
+
+
+def get_entries(index: CollectionIndex, snapshot: EngineSnapshot, ranges: KeyRanges) -> list[IndexEntry]:
+    """See `DocumentReader.get_entries`."""
+    prefix = index.prefix
+    keys = [prefix + start for start, _ in ranges]
+    return _parse_entries(index, filter(itemgetter(1), zip(keys, snapshot.get_many(keys), strict=True)))
+
+
+def _parse_entries(index: CollectionIndex, pairs: Iterable[tuple[bytes, Any]]) -> list[IndexEntry]:
+    # An inlined version of `parse_entry`, for speed: a query may read every entry in a range.
+    length, new, entries = len(index.prefix), tuple.__new__, []
+    if index.definition.unique:
+        for key, value in pairs:
+            split = 2 + (value[0] << 8 | value[1])
+            entries.append(new(IndexEntry, (key[length:], value[2:split], value[split:])))
+    else:
+        for key, value in pairs:
+            split = -((len(key) - length - (value[0] << 8 | value[1])) & LENGTH_MASK)
+            entries.append(new(IndexEntry, (key[length:split], key[split:], value[2:])))
+    return entries
 
 
 def list_running_builds(collections: Iterable[Collection]) -> list[IndexBuild]:

@@ -538,7 +538,7 @@ def test_range_of_an_index_is_what_a_sorted_scan_gives(unique, reverse, numbers,
     runner.run(*(put(f"d{position:02}", {"a": number}) for position, number in enumerate(numbers)))
     collection, key = reader(runner), encode_key(edge)
     (of,) = collection.indexes
-    entries = collection.read_entries(of, (key, None), 100, None, reverse)
+    entries = collection.read_entries(of, [(key, None)], 100, None, reverse)[0]
     found = [decode_values(entry.value_key, entry.exact)[0] for entry in entries]
     expected = sorted((n for n in numbers if compare(n, edge) >= 0), key=encode_key, reverse=reverse)
     assert found == expected
@@ -555,9 +555,9 @@ def test_index_scan_resumes_after_a_given_entry(unique, reverse) -> None:
     runner.run(*(put(f"d{number}", {"a": number if unique else number // 3}) for number in range(9)))
     collection = reader(runner)
     (of,) = collection.indexes
-    whole = collection.read_entries(of, (b"", None), 100, None, reverse)
+    whole = collection.read_entries(of, [(b"", None)], 100, None, reverse)[0]
     for position, entry in enumerate(whole):
-        rest = collection.read_entries(of, (b"", None), 100, (entry.value_key, entry.id_key), reverse)
+        rest = collection.read_entries(of, [(b"", None)], 100, (entry.value_key, entry.id_key), reverse)[0]
         assert list(rest) == whole[position + 1 :]
 
 
