@@ -175,8 +175,9 @@ def test_pickle_eval_and_exec_are_not_used() -> None:
         f"{source.name}:{line} {name}"
         for source in product_sources()
         for name, line in calls(source)
-        # A migration is the user's own program.
-        if name in {"eval", "exec"} and source.name != "raftdoc/client/migrations/files.py"
+        # A migration is the user's own program. Generated source contains no text from a user.
+        if name in {"eval", "exec"}
+        and source.name not in {"raftdoc/client/migrations/files.py", "raftdoc/primitives/generated.py"}
     ]
     assert found == []
 
