@@ -82,6 +82,7 @@ class Rights:
         "has_narrow_verbs",
         "name",
         "passed",
+        "row_filters",
         "unbound",
         "within",
     )
@@ -120,6 +121,8 @@ class Rights:
         self._index: _GrantIndex | None = None
         self.passed: set[tuple[str, str, str]] = set()
         """Cache of the (operation, database, collection) triples that have passed the check against these rights."""
+        self.row_filters: dict[tuple[str, str], Any] = {}
+        """Cache of `auth.permissions.row_filter_of`, by database and collection."""
 
     def is_same_as(self, other: Rights) -> bool:
         """Return whether both belong to the same user and have identical grants, claims and results of lookups."""

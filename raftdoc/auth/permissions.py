@@ -88,10 +88,24 @@ def row_filter_of(request: Request, database: str, collection: str) -> Filter | 
     Raises:
         AccessDenied: the caller may not read the collection.
     """
+    if request.caller is None or collection == request.internal_collection:
+        return None
+    rights = request.caller.rights
+    try:
+        row_filter: Filter | None = rights.row_filters[database, collection]
+    except KeyError:
+        row_filter = _parse_row_filter(request, database, collection)
+        if len(rights.row_filters) >= rights.cache_size:
+            rights.row_filters.clear()
+        rights.row_filters[database, collection] = row_filter
+    return row_filter
+
+
+def _parse_row_filter(request: Request, database: str, collection: str) -> Filter | None:
     filter_ = grant_filter_of(request, Verb.READ, database, collection)
     if filter_ is None:
         return None
-    # A filter for chunks lists the files of one request, so it can be long and is not worth caching.
+    # A filter for chunks lists the files of one request, so it can be long and is not worth sharing.
     is_listed = follows_files(request, Verb.READ, database, collection)
     return parse_filter(filter_) if is_listed else parse_grant_filter(encode_json(filter_))
 

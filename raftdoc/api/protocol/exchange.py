@@ -162,30 +162,30 @@ NO_ROUTE: Final = Route("none", "", _fail_unrouted_call, False, True, BodyKind.N
 
 
 class Call:
-    """One HTTP request. The attributes after `request` are filled in as the request is checked."""
+    """One HTTP request. These defaults are replaced as the request is checked."""
 
-    __slots__ = (
-        "account",
-        "body",
-        "channel",
-        "fields",
-        "is_pretty",
-        "is_resting",
-        "message",
-        "parameters",
-        "payload",
-        "query",
-        "read_projection",
-        "read_set",
-        "request",
-        "request_id",
-        "responder",
-        "route",
-        "snapshot_header",
-        "started_ns",
-        "to",
-        "url_terms",
-    )
+    request_id = ""
+    account: UsageAccount | None = None
+    """The account for the call's usage, once the call is authorized for an existing database."""
+    route: Route = NO_ROUTE
+    parameters: Sequence[str] = ()
+    """The path parameters, in order and decoded."""
+    query: Mapping[str, str] = EMPTY_QUERY
+    fields: HeaderFields = {}
+    body = b""
+    is_pretty = False
+    """Whether the response should be pretty-printed."""
+    is_resting = False
+    """Whether the response stream is waiting for the client to read. It checks for cancellation afterwards."""
+    to = ""
+    """The namespace that a pipeline or a rename writes to, such as `shop.orders`, for the audit log."""
+    read_set: Sequence[tuple[str, object]] | None = None
+    """The collections and filters that the query's result depends on, if the client has requested them."""
+    read_projection: Mapping[str, int] | None = None
+    snapshot_header = ""
+    """The header line that answers `Prefer: snapshot`. An error response has it too."""
+    url_terms: UrlTerms | None = None
+    """The verified contents of the URL's signature, if it has one."""
 
     def __init__(
         self, message: RequestHead, payload: Payload, channel: Channel, started_ns: int, request: Request
@@ -196,28 +196,6 @@ class Call:
         self.responder: Responder = channel
         self.started_ns = started_ns
         self.request = request
-        self.request_id = ""
-        self.account: UsageAccount | None = None
-        """The account for the call's usage, once the call is authorized for an existing database."""
-        self.route = NO_ROUTE
-        self.parameters: Sequence[str] = ()
-        """The path parameters, in order and decoded."""
-        self.query: Mapping[str, str] = EMPTY_QUERY
-        self.fields: HeaderFields = {}
-        self.body = b""
-        self.is_pretty = False
-        """Whether the response should be pretty-printed."""
-        self.is_resting = False
-        """Whether the response stream is waiting for the client to read. It checks for cancellation afterwards."""
-        self.to = ""
-        """The namespace that a pipeline or a rename writes to, such as `shop.orders`, for the audit log."""
-        self.read_set: Sequence[tuple[str, object]] | None = None
-        """The collections and filters that the query's result depends on, if the client has requested them."""
-        self.read_projection: Mapping[str, int] | None = None
-        self.snapshot_header = ""
-        """The header line that answers `Prefer: snapshot`. An error response has it too."""
-        self.url_terms: UrlTerms | None = None
-        """The verified contents of the URL's signature, if it has one."""
 
     def header(self, wanted: bytes) -> str:
         """Return any header, even one that is not in `fields`, or "" if it is missing. `wanted` is lowercase."""

@@ -46,6 +46,8 @@ _CONTENT_TYPE_PATTERN: Final = re.compile(
     rb'\s*+([\w.+/-]++)\s*+(?:;\s*+charset\s*+=\s*+"?utf-?8"?\s*+)?+;?\s*+', re.IGNORECASE
 )
 """Uses possessive quantifiers, so that whitespace is never backtracked over."""
+CACHED_ACCEPT_BYTES_MAX: Final = 256
+"""A client sends the same Accept with every request, so the choice is cached. That of a browser has 150 bytes."""
 _QUALITY_PATTERN: Final = re.compile(r"[01](\.\d{0,3})?|\.\d{1,3}")
 """RFC 9110 requires a digit before the point, but Java sends `q=.2`."""
 _VISIBLE_ASCII_PATTERN: Final = re.compile(rb"[\x20-\x7e]+")
@@ -280,8 +282,14 @@ def accepted_media(fields: HeaderFields, available: tuple[str, ...]) -> str:
         NotAcceptable: the client accepts none of them.
     """
     value = fields.get(b"accept")
-    if value is None or value == b"*/*":
+    if value is None:
         return available[0]
+    choose = _choose_media if len(value) <= CACHED_ACCEPT_BYTES_MAX else _choose_media.__wrapped__
+    return choose(value, available)
+
+
+@lru_cache(maxsize=256)
+def _choose_media(value: bytes, available: tuple[str, ...]) -> str:
     ranges = [_parse_accept_element(part.decode("latin-1").lower()) for part in split_list_header(value)]
     if not ranges:
         return available[0]
