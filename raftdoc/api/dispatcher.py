@@ -313,7 +313,7 @@ class Dispatcher:
             end_with_status(span, status)
             call.request = call.request._replace(span=None)
         if call.account is None and call.route.scope_length and status < HTTPStatus.BAD_REQUEST:
-            received_bytes = int(call.fields.get(b"content-length", len(call.body)))
+            received_bytes = call.message.header.length or len(call.body)
             call.account = self._database.tenants.count_late_request(
                 call.parameters[0], call.request.caller, received_bytes
             )
@@ -381,7 +381,7 @@ class Dispatcher:
         if PRETTY_PARAMETER in query or self._prefix or not message.target.startswith("/"):
             path, query = self._normalize_target(call, path, query)
         known = channel.known
-        if known is None or known.header is not message.header:
+        if known is None or known.header is not (message.template or message.header):
             known = CachedHeader(message)
             channel.known = known if message.header.byte_count <= HTTP_HEADER_KEPT_BYTES_MAX else None
         call.fields = known.fields
@@ -424,9 +424,10 @@ class Dispatcher:
         if terms.timeout_ms is not None:
             deadline_ns = call.started_ns + terms.timeout_ms * NS_PER_MS
             call.request = call.request._replace(deadline_ns=deadline_ns, deadline_max_ns=deadline_ns)
-        call.request = call.request._replace(
-            consistency=terms.consistency, max_staleness_ms=terms.max_staleness_ms, min_index=terms.min_index
-        )
+        if terms.consistency != "linearizable" or terms.min_index:
+            call.request = call.request._replace(
+                consistency=terms.consistency, max_staleness_ms=terms.max_staleness_ms, min_index=terms.min_index
+            )
 
     def _authenticate(self, call: Call, known: CachedHeader) -> HandlerResult:
         """Authenticate the caller, check its privileges, and continue with the call."""
@@ -652,8 +653,9 @@ class Dispatcher:
         If the client is waiting for 100 Continue, or its body is large or malformed, respond immediately and close the
         connection.
         """
-        length = call.fields.get(b"content-length")
-        if length is not None and int(length) <= self._body_bytes_max and b"expect" not in call.fields:
+        # The fields are empty if the header was rejected, and then it may have had an Expect.
+        length = call.message.header.length if call.fields else None
+        if length is not None and length <= self._body_bytes_max and b"expect" not in call.fields:
             with contextlib.suppress(RaftdocError):
                 await discard_body(call, self._body_bytes_max, self._now_ns)
         return self._build_error_response(call, error)

@@ -38,6 +38,8 @@ _FAST_PATH_REQUEST_LINE: Final = re.compile(
 )
 _REQUEST_LINE_PREFIX: Final = re.compile(rb"[A-Z-]{1,16}(?: ([\x21-\x7e]*+)(?: [HTP/\d.]{0,8})?)?\r?")
 _ABSOLUTE_TARGET_PATTERN: Final = re.compile(rb"[A-Za-z][A-Za-z0-9+.-]*+://[^/?#]")
+_LENGTH_FIELD: Final = re.compile(rb"(?:\A|\r\n)content-length: ?([0-9]+)\r\n", re.IGNORECASE)
+_LENGTH_DIGITS: Final = re.compile(rb"[0-9]{1,18}")
 _HEAD_TERMINATOR: Final = b"\r\n\r\n"
 _EMPTY_HEADER: Final = parse_header(b"")
 
@@ -56,12 +58,15 @@ class RequestHead:
     """True if the connection closes after the response."""
     traceparent: bytes = b""
     """The value of that header, which may be malformed. It is not among the fields of `header`."""
+    template: Header | None = None
+    """The header of an earlier request, if `header` differs from it only in the value of Content-Length."""
 
 
 class RequestParser:
     """An incremental request parser. The connection feeds it all bytes that arrive."""
 
     __slots__ = (
+        "_around_length",
         "_around_traceparent",
         "_begun",
         "_begun_lines",
@@ -88,6 +93,8 @@ class RequestParser:
         """The raw bytes of a header that the next request may repeat. `_header` is its parsed form."""
         self._around_traceparent: tuple[bytes, bytes] | None = None
         """Replaces `_repeated` if that header has a traceparent: the bytes before and after its value."""
+        self._around_length: tuple[bytes, bytes] | None = None
+        """The bytes of `_repeated` before and after the value of its Content-Length, if it has one."""
         self._header = _EMPTY_HEADER
         self._is_last = False
         """True if the latest request is the last one on this connection."""
@@ -156,6 +163,9 @@ class RequestParser:
         elif line is not None and self._around_traceparent and (traced := self._match_traced_header(data, line.end())):
             header, (traceparent, stop) = self._header, traced
             request = RequestHead(METHODS[line[1]], line[2].decode(), "1.1", header, False, traceparent)
+        elif line is not None and self._around_length and (resized := self._match_resized_header(data, line.end())):
+            header, stop = resized
+            request = RequestHead(METHODS[line[1]], line[2].decode(), "1.1", header, False, b"", self._header)
         else:
             while data.startswith(b"\r\n", start):
                 # Some clients send an empty line after a body (RFC 9112, 2.2).
@@ -191,8 +201,21 @@ class RequestParser:
             return None
         return value[0], value.end() + len(after)
 
+    def _match_resized_header(self, data: bytes, start: int) -> tuple[Header, int] | None:
+        """Return a header that repeats the cached one with another Content-Length, and its end offset, else None."""
+        assert self._around_length is not None
+        before, after = self._around_length
+        digits = _LENGTH_DIGITS.match(data, start + len(before)) if data.startswith(before, start) else None
+        if digits is None or not data.startswith(after, digits.end()):
+            return None
+        fields, repeated, _, codings, options, _ = self._header
+        fields, stop = {**fields, b"content-length": digits[0]}, digits.end() + len(after)
+        return Header(fields, repeated, int(digits[0]), codings, options, stop - start - 2), stop
+
     def _cache_header(self, header: Header, text: bytes, traceparent: bytes) -> None:
         self._header, self._repeated, self._around_traceparent = header, b"" if traceparent else text, None
+        length = None if traceparent or header.length is None else _LENGTH_FIELD.search(text)
+        self._around_length = None if length is None else (text[: length.start(1)], text[length.end(1) :])
         if len(traceparent) == TRACEPARENT_BYTES and text.count(traceparent) == 1 and not header.repeated:
             before, _, after = text.partition(traceparent)
             self._around_traceparent = before, after

@@ -71,6 +71,20 @@ def test_consecutive_identical_header_blocks_are_parsed_once() -> None:
     assert last is not first
 
 
+@pytest.mark.parametrize(
+    "length", [b"3", b"03", b"0", b"", b"+3", b"3 ", b"3, 3", b"9" * 19, b"3\r\nContent-Length: 3"]
+)
+def test_header_with_another_length_is_parsed_as_if_it_came_first(length: bytes) -> None:
+    put = PUT.replace(b"Host", b"X-Content-Length: 2\r\nHost")
+    resized = put.replace(b"2\r\n\r\n{}", length + b"\r\n\r\n123")
+    (cached, (first, *later)), (fresh, alone) = parse_pieces(put, resized), parse_pieces(resized)
+    assert [head.header for head, _ in later] == [head.header for head, _ in alone]
+    assert (type(cached.fault), cached.is_over) == (type(fresh.fault), fresh.is_over)
+    if length == b"3":
+        assert later[0][0].template is first[0].header
+        assert later[0][1].take_buffered() == b"123"
+
+
 def test_long_header_block_is_not_cached() -> None:
     long = GET.replace(b"X: 1", b"X: " + b"1" * HTTP_HEADER_KEPT_BYTES_MAX)
     _, ((first, _), (second, _)) = parse_pieces(long, long)

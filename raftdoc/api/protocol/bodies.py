@@ -91,9 +91,9 @@ def check_length(call: Call, limit: int, room: int = 0) -> None:
     Raises:
         TooLarge: it is over the limit.
     """
-    length = call.fields.get(b"content-length")
-    if length is not None and int(length) > limit + room:
-        raise TooLarge("the body", limit=limit, came=int(length))
+    length = call.message.header.length
+    if length is not None and length > limit + room:
+        raise TooLarge("the body", limit=limit, came=length)
 
 
 async def read_whole_body(call: Call, limit: int, now_ns: Callable[[], int], room: int = 0) -> bytes:

@@ -36,16 +36,20 @@ class CachedHeader:
     """The parsed header of the newest request on a connection.
 
     Safety: a proxy sends the requests of many clients over one connection. So the results of checks are cached here,
-    where they apply only to a header with exactly the same bytes, and not on the connection.
+    where they apply only to a header with exactly the same bytes, and not on the connection. Only the value of
+    Content-Length may differ, on which none of them depends.
     """
 
     __slots__ = ("_operation", "_terms", "fields", "header", "is_origin_checked", "request_id", "takes_fast_path")
 
     def __init__(self, message: RequestHead) -> None:
         """Parse the header fields. Raises the same errors as `read_fields`."""
-        self.header = message.header
+        self.header = message.template or message.header
         self.fields = fields = read_fields(message.header)
         """The header fields that raftdoc reads. Do not modify them, because other requests share them."""
+        if b"content-length" in fields:
+            # Each request has its own value, in `Header.length`.
+            fields[b"content-length"] = b""
         if message.version == "1.0":
             # An HTTP/1.0 client does not understand 100 Continue (RFC 9110, 10.1.1).
             fields.pop(b"expect", None)
