@@ -282,9 +282,10 @@ class Dispatcher:
         return "" if key is None else f"Raftdoc-Shard-Key: {quote(key)}\r\n"
 
     def _respond(self, call: Call, reply: Reply) -> None:
+        request = call.request
         # The lines of a batch or bulk are executed while its response is streamed, so it keeps its slot until then.
-        if call.request.slot.queue is not None and (type(reply) is Response or call.route.body is not BodyKind.LINES):
-            self._admission.finish(call.request.slot, has_timed_out=reply.status == TIMEOUT_STATUS)
+        if request.slot.queue is not None and (type(reply) is Response or call.route.body is not BodyKind.LINES):
+            self._admission.finish(request.slot, has_timed_out=reply.status == TIMEOUT_STATUS)
         length = reply.length if type(reply) is StreamedResponse else None
         if length is None:
             reply = self._apply_client_preferences(call, reply)
@@ -294,18 +295,18 @@ class Dispatcher:
         origin = call.fields.get(b"origin")
         if origin is not None and PUBLIC_CORS_HEADER not in fields:
             fields += self._origin_checks.cors_headers(call, origin.decode("latin-1"))
-        is_users_read = call.request.caller is not None and not call.route.is_write
-        rights_index = self._authenticator.catalog_index_of_rights(call.request.caller) if is_users_read else 0
-        state = format_state_headers(call.request, self._renamed_at, rights_index) + call.snapshot_header
-        state += format_rights_header(call.request) if rights_index and call.message.method == "POST" else ""
-        has_hopped = call.request.report.leader not in (None, self._node) and call.route.scope_length > 1
+        is_users_read = request.caller is not None and not call.route.is_write
+        rights_index = self._authenticator.catalog_index_of_rights(request.caller) if is_users_read else 0
+        state = format_state_headers(request, self._renamed_at, rights_index) + call.snapshot_header
+        state += format_rights_header(request) if rights_index and call.message.method == "POST" else ""
+        has_hopped = request.report.leader not in (None, self._node) and call.route.scope_length > 1
         state += self._format_shard_key_header(*call.parameters[:2]) if has_hopped else ""
         fields = f"{fields}{state}X-Request-Id: {call.request_id or self._assign_request_id(call)}\r\n"
         if self._audit is not None:
             self._audit.record_response(call, status)
         took_ns = self._now_ns() - call.started_ns
         self._metrics.record_response(call.route.id, status, took_ns)
-        if took_ns >= self._slow.after_ns and not call.request.slot.has_only_queued:
+        if took_ns >= self._slow.after_ns and not request.slot.has_only_queued:
             record_slow_call(self._slow, call, status, took_ns)
         span = call.request.span
         if span is not None and (isinstance(content, bytes) or EVENT_STREAM in call.route.media):

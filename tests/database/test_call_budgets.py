@@ -38,26 +38,26 @@ from tests.database.world import InProcessCluster
 from tests.gateway.wire import body_section, decode_response, op_msg
 
 BUDGETS = {
-    "http_get": 74,
-    "http_put": 329,
-    "find_by_id": 114,
-    "insert": 404,
-    "update_by_id": 592,
-    "update_by_filter": 825,
-    "update_ten_by_filter": 3000,
-    "find_by_fields": 270,
+    "http_get": 72,
+    "http_put": 326,
+    "find_by_id": 87,
+    "insert": 380,
+    "update_by_id": 565,
+    "update_by_filter": 795,
+    "update_ten_by_filter": 2950,
+    "find_by_fields": 235,
     "join_page": 2050,
-    "find_page": 248,
-    "transaction": 1160,
+    "find_page": 226,
+    "transaction": 1100,
 }
 """The calls that each method of `Clients` may cost. Python 3.12 needs fewer, because it inlines comprehensions."""
 MODULE_BUDGETS = {"update_by_id": 122}
 """The modules that a request may pass through."""
-DOCUMENT_BUDGETS = {"insert_many": 8.2, "build_index": 0.3, "find_many": 3.6, "read_all": 3.4, "find_by_ids": 5.2}
+DOCUMENT_BUDGETS = {"insert_many": 7.1, "build_index": 0.3, "find_many": 1.2, "read_all": 2.6, "find_by_ids": 2.0}
 """The calls that each further document may add to these methods of `Clients`."""
 TRANSACTION_LINE_BUDGET = 250
 """The calls that each further update by filter may add to a bulk in a transaction, without its commit."""
-UNIQUE_UPDATE_BUDGET = 660
+UNIQUE_UPDATE_BUDGET = 630
 """The calls of a transaction's first update by filter, if it changes the key of a unique index."""
 BULK_DOCUMENTS = 400
 SAMPLE_COUNT = 11

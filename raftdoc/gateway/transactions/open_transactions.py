@@ -119,11 +119,10 @@ class TransactionRegistry:
                 # The driver sends the whole transaction over this connection, and no other one in the meantime.
                 command.session.on_close = partial(self._abort_unless_sealed, begun)
             return self._begin(session, begun)
-        found = self.find(command)
-        if found is None:
+        if known is None or known.key != key:
             raise no_such_transaction_error(key)
-        found.check_open()
-        return found
+        known.check_open()
+        return known
 
     def get_for_running_command(self, command: MongoCommand) -> OpenTransaction | None:
         """Return the transaction of a running command, or None if the command is not in a transaction.
