@@ -48,6 +48,7 @@ async def test_no_response_encodes_a_huge_value_in_one_call(orders: Any, monkeyp
     async with await orders.watch() as stream:
         await orders.insert_one(document)
         monkeypatch.setattr(pieces, "PIECE_VALUES", PIECE_VALUES)
+        monkeypatch.setattr(encoding, "CHUNK_BYTES", PIECE_VALUES)
         monkeypatch.setattr(encoding, "SINGLE_ENCODE_BYTES_MAX", 2 * PIECE_VALUES)
         monkeypatch.setattr(bson, "encode", lambda value: counts.append(count_values(value)) or encode(value))
         assert (await read_events(stream, 1))[0]["fullDocument"] == document
