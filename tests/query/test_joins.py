@@ -206,7 +206,7 @@ def test_pipeline_with_a_limit_is_planned_once_for_all_documents(
     found, _ = run_pipeline(database, [join("k", pipeline=[{"$match": match}, {"$sort": sort}, {"$limit": 2}])])
     newest = [each for each in others[::-1] if visible.matches(each) and parse_filter(match).matches(each)]
     assert [each["found"] for each in found] == [[each for each in newest if each["k"] == k][:2] for k in range(6)]
-    assert len(planned) == 2
+    assert len(planned) == 2, "one plan for each collection"
 
 
 ID = {"$oid": "ab" * 12}

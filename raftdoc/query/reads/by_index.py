@@ -3,22 +3,26 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import replace
+from itertools import chain
 from typing import Final
 
 from raftdoc.document.key import BYTE_INVERSION_TABLE, ascending_key
 from raftdoc.document.path import Path
 from raftdoc.document.value import JsonValue
+from raftdoc.limits import INTEGER_MAX
 from raftdoc.query.context import JOINED_BYTES_MAX, EvaluationContext
 from raftdoc.query.filters.ast import And, CollatedComparison, Compare, FilterNode, In
 from raftdoc.query.filters.collated import apply_collation
-from raftdoc.query.filters.fields import iter_conjuncts
+from raftdoc.query.filters.fields import iter_conjuncts, may_fail
 from raftdoc.query.filters.filter import MATCH_ALL, Filter
 from raftdoc.query.indexes.searches import KeyRange
 from raftdoc.query.plans.cache import is_usable_for_any_values
 from raftdoc.query.plans.conjuncts import simple_conjuncts
-from raftdoc.query.plans.execute import Rows
+from raftdoc.query.plans.counters import QueryCounters
+from raftdoc.query.plans.entries import CHUNK_SIZE_MAX, EntryChunks
+from raftdoc.query.plans.execute import Rows, fetch_matching_rows, iter_plan_entries
 from raftdoc.query.plans.insertion_order import follows_insertion_order
 from raftdoc.query.plans.intervals import prefix_successor
 from raftdoc.query.plans.key_fields import leading_field_keys
@@ -26,7 +30,7 @@ from raftdoc.query.plans.orders import ID_PATH, get_index_fields
 from raftdoc.query.plans.plan import Plan
 from raftdoc.query.plans.requirements import PlanRequirements
 from raftdoc.query.plans.restrictions import FilterRestrictions
-from raftdoc.query.reader import DocumentReader
+from raftdoc.query.reader import DocumentReader, IndexEntry
 from raftdoc.query.reads.head import PipelineHead, PipelineHeadRun, split_pipeline_head
 from raftdoc.query.reads.search_inputs import needs_search_inputs, run_with_search_inputs
 from raftdoc.query.reads.selection import Selection
@@ -34,12 +38,14 @@ from raftdoc.query.sort import NATURAL, parse_sort
 from raftdoc.query.stages.group import GroupStage
 from raftdoc.query.stages.join_source import TABLE_BYTES_MAX
 from raftdoc.query.stages.plain import Count
-from raftdoc.query.stages.stage import DocumentStream, JoinEquality, RunnablePipeline
+from raftdoc.query.stages.stage import DocumentStream, JoinEquality, JoinSeek, RunnablePipeline
 
 SCAN_THRESHOLD_DIVISOR: Final = 16
 """A run counts as a scan if it examines at least 1/SCAN_THRESHOLD_DIVISOR of the collection."""
 UNIQUE_LOOKUP_COST: Final = 1
 """A value of a unique field has one match at most, so a batch reads nothing that separate runs could skip."""
+READS_PER_PAUSE: Final = 12
+"""A seek and its few entries take about 50 microseconds."""
 
 _EMPTY_HEAD: Final = split_pipeline_head(())
 _NATURAL_HEAD: Final = replace(_EMPTY_HEAD, sort=parse_sort({NATURAL: 1}, ""))
@@ -110,11 +116,14 @@ class IndexedJoinFinder:
 
     def prepare_seek(
         self, pipeline: RunnablePipeline, context: EvaluationContext, path: Path, value: JsonValue
-    ) -> Callable[[JsonValue], DocumentStream] | None:
+    ) -> JoinSeek | None:
         head = split_pipeline_head(pipeline.stages)
         others, rest = head.filter.restrict_to(self._reader.row_filter), head.rest
         if others.fields is None or path[0] in others.fields:
             # With a second condition on the path, the form of the ranges would depend on the value.
+            return None
+        if may_fail(others.root):
+            # A batch would raise the error for a document that a later `$limit` does not need.
             return None
         if rest.stages and isinstance(rest.stages[0], Count | GroupStage):
             # Their own plans may read less than all documents.
@@ -126,12 +135,20 @@ class IndexedJoinFinder:
         if run.plans.search is not None or (ranges_for := _build_range_function(plan, path, value)) is None:
             return None
 
-        def seek(value: JsonValue) -> DocumentStream:
-            run.replace_plan(plan.with_ranges(ranges_for(value)), others)
-            documents = self._decode_rows(run.output()[0], run, context)
-            return rest.run(documents, context) if rest.stages else documents
+        def run_each(plans: Iterable[Plan]) -> Rows:
+            for each in plans:
+                run.replace_plan(each, others)
+                yield from run.output()[0]
+                yield None
 
-        return seek
+        def find(values: Iterable[JsonValue]) -> DocumentStream:
+            plans = map(plan.with_ranges, map(ranges_for, values))
+            if plan.needs_predicate or plan.sort == "memory":
+                return self._decode_rows(run_each(plans), run, context)
+            chunks = _read_first_entries(plans, head.skip, run.wanted.row_count, self._reader, run.counters)
+            return self._decode_rows(fetch_matching_rows(chunks, plan, self._reader, None, run.counters), run, context)
+
+        return JoinSeek(find, rest)
 
     def find_equal(
         self,
@@ -177,10 +194,31 @@ class IndexedJoinFinder:
         counters = run.counters
         self._examined += counters.documents_examined
         examined = max(counters.documents_examined, counters.keys_examined)
-        # A seek uses the same counters for its next value.
+        # A seek uses the same counters for its next values.
         counters.documents_examined = counters.keys_examined = 0
         if examined * SCAN_THRESHOLD_DIVISOR >= self._reader.document_count:
             self._scanned[_bounded_paths(run.plan)] += examined
+
+
+def _read_first_entries(
+    plans: Iterable[Plan], skip: int, row_count: int | None, reader: DocumentReader, counters: QueryCounters
+) -> EntryChunks:
+    """Yield the entries from `skip` up to `row_count` of each plan, in chunks whose documents are fetched together."""
+    found: list[IndexEntry] = []
+    read_count = 0
+    for plan in plans:
+        start, stop = skip, row_count or INTEGER_MAX
+        # The empty chunk makes a plan without entries count towards a pause.
+        for chunk in chain(iter_plan_entries(plan, reader, counters, None, row_count), ([],)):
+            found += chunk[max(0, start) : stop]
+            start, stop, read_count = start - len(chunk), stop - len(chunk), read_count + 1
+            if read_count >= READS_PER_PAUSE or len(found) >= CHUNK_SIZE_MAX // 2:
+                yield found
+                found, read_count = [], 0
+            if stop <= 0:
+                break
+    if found:
+        yield found
 
 
 def _build_range_function(plan: Plan, path: Path, value: JsonValue) -> Callable[[JsonValue], list[KeyRange]] | None:

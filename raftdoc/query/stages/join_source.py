@@ -5,8 +5,8 @@ An equality join takes its input in batches, and looks up the values of a batch 
 three fallback strategies:
 - Once the lookups have cost as much as reading the whole collection, it is read into a hash table, if it fits.
 - A batch whose matches do not fit in memory is halved. The matches of a single document are streamed.
-- If an index lets the pipeline read only some of a document's matches, it is run for each document, if possible with
-  the same plan.
+- If an index lets the pipeline read only some of a document's matches, each value is sought separately. If one plan
+  serves all values, their results still form the table of a batch. Otherwise it is planned for each document.
 
 A pipeline that depends on neither the document nor random numbers runs only once.
 """
@@ -14,8 +14,8 @@ A pipeline that depends on neither the document nor random numbers runs only onc
 from __future__ import annotations
 
 from bisect import bisect_left
-from collections.abc import Callable, Generator, Hashable, Iterable, Iterator, Mapping, Sequence
-from itertools import accumulate, chain, repeat
+from collections.abc import Generator, Hashable, Iterable, Iterator, Mapping, Sequence
+from itertools import accumulate, chain, repeat, takewhile
 from typing import Final, NamedTuple, TypeAlias
 
 from raftdoc.document.key import try_encode_object_ids
@@ -39,6 +39,7 @@ from raftdoc.query.stages.stage import (
     DocumentStream,
     JoinEquality,
     JoinFinder,
+    JoinSeek,
     RunnablePipeline,
     StageMemoryMeter,
     with_periodic_pauses,
@@ -144,6 +145,10 @@ def _local_values(document: Document, path: Path) -> list[Value]:
     return elements_at(document, path) or [None]
 
 
+def _can_seek(values: Sequence[Value]) -> bool:
+    return len(values) == 1 and is_ordinary_scalar(values[0])
+
+
 def _evaluate_let(join: JoinSpec, document: Document, context: EvaluationContext) -> dict[str, Value]:
     variables = {**context.variables}
     for name, expression in join.let:
@@ -218,7 +223,7 @@ class _EqualityJoin:
         self._sorts_by_id = False
         """Whether the matches from a table are sorted, to be in the order in which a separate lookup finds them."""
         self._may_seek = join.seek_pipeline is not None
-        self._seek: Callable[[Value], DocumentStream] | None = None
+        self._seek: JoinSeek | None = None
         self._unpaused_count = 0
         # The batch, as parallel lists. Documents leave it at the front, so that they are freed in steps.
         self._documents: list[Document] = []
@@ -274,6 +279,15 @@ class _EqualityJoin:
         self._size_max = 1 if self._matches_max == 0 else DOCUMENTS_PER_PAUSE if finder is None else finder.values_max
         self._size = self._size_max if cost is None else min(FIRST_BATCH_SIZE, self._size_max)
 
+    def _try_prepare_seek(self) -> None:
+        pipeline, values = self._join.seek_pipeline, self._values[0]
+        if self._finder is not None and pipeline is not None and _can_seek(values):
+            self._may_seek = False
+            self._seek = self._finder.prepare_seek(pipeline, self._inner, self._path, values[0])
+            if self._seek is not None:
+                # Seeks are expensive, so start with few: a later `$limit` may not need more.
+                self._size, self._size_max = JOINED_PER_PAUSE, EVENT_LOOP_VALUES_MAX
+
     def _flush_batch(self) -> Iterator[JoinedDocuments | None]:
         """Yield the documents of the batch with their joined documents."""
         documents = self._documents
@@ -288,6 +302,8 @@ class _EqualityJoin:
             if self._matches_max == 0 and self._seek is None:
                 # The runs so far may have shown that no index serves them, so choose the strategy again.
                 self._choose_strategy()
+                if self._may_seek and self._matches_max == 0 and len(documents) > 1:
+                    self._try_prepare_seek()
             if self._whole is None and self._pays_to_read_whole:
                 yield from self._read_whole_table()
             table = self._whole
@@ -393,6 +409,8 @@ class _EqualityJoin:
     def _count_lookup_documents(self) -> int:
         """Return the number of first documents of the batch whose values are looked up together."""
         assert self._finder is not None, self._join.pointer
+        if self._seek is not None:
+            return len([*takewhile(_can_seek, self._values[: self._size])]) or 1
         totals = [*accumulate(map(len, self._values[: self._size]))]
         return min(len(totals), bisect_left(totals, self._finder.values_max) + 1)
 
@@ -406,11 +424,14 @@ class _EqualityJoin:
             self._context.budget.on_loop = False
             yield
         values = dict(zip(chain.from_iterable(self._keys[:count]), chain.from_iterable(listed), strict=True))
-        equality = JoinEquality(self._path, [*values.values()], join.collation)
-        count_max = None if self._matches_max is None else self._matches_max * count
-        # An `$in` expression is not a condition on `_id`, so looking up its values must not change the order.
-        is_natural = self._path == ("_id",) and join.correlation is not None and join.correlation.is_list
-        found = self._finder.find_equal(equality, self._context, join.pipeline, count_max, is_natural)
+        if self._seek is not None:
+            found, count_max = self._seek.find(values.values()), None
+        else:
+            equality = JoinEquality(self._path, [*values.values()], join.collation)
+            count_max = None if self._matches_max is None else self._matches_max * count
+            # An `$in` expression is not a condition on `_id`, so looking up its values must not change the order.
+            is_natural = self._path == ("_id",) and join.correlation is not None and join.correlation.is_list
+            found = self._finder.find_equal(equality, self._context, join.pipeline, count_max, is_natural)
         table, meter = self._new_table(), StageMemoryMeter(join.pointer)
         meter.set_soft_limit(TABLE_BYTES_MAX)
         if (yield from table.fill(found, meter, count_max)):
@@ -419,8 +440,9 @@ class _EqualityJoin:
         return None
 
     def _join_first(self, count: int, table: JoinHashTable | None) -> JoinedDocuments:
-        is_measured = table is not None and self._join.pipeline is None
-        if table is not None and is_measured and not self._sorts_by_id:
+        pipeline = self._join.pipeline if self._seek is None else self._seek.rest
+        is_measured = table is not None and (pipeline is None or not pipeline.stages)
+        if table is not None and is_measured and (self._seek is not None or not self._sorts_by_id):
             matches = map(table.find, self._keys[:count])
         else:
             matches = map(self._find_matches, range(count), repeat(table))
@@ -432,6 +454,8 @@ class _EqualityJoin:
             context.variables = self._variables[position]
         if table is not None and values is not _NO_FILTER:
             found = table.find(self._keys[position])
+            if self._seek is not None:
+                return self._seek.rest.run(found, context)
             found = sort_by_id(found, self._context) if self._sorts_by_id else found
             # Unlike the table, an expression distinguishes null from missing.
             is_exact = join.correlation is not None and not table.may_have_arrays and None not in values
@@ -443,12 +467,6 @@ class _EqualityJoin:
         if self._finder is None:
             assert join.pipeline is not None, join.pointer
             return run_on_collection(join.collection, join.pipeline, context)
-        if self._may_seek and len(values) == 1 and is_ordinary_scalar(values[0]):
-            assert join.seek_pipeline is not None, join.pointer
-            self._seek = self._seek or self._finder.prepare_seek(join.seek_pipeline, context, self._path, values[0])
-            if self._seek is not None:
-                return self._seek(values[0])
-            self._may_seek = False
         return self._join_without_table(values, self._finder)
 
     def _join_without_table(self, values: Sequence[Value], finder: JoinFinder) -> DocumentStream:

@@ -97,6 +97,15 @@ class JoinEquality(NamedTuple):
     collation: Collation | None
 
 
+class JoinSeek(NamedTuple):
+    """A pipeline whose head has one plan for all values of a join: see `JoinFinder.prepare_seek`."""
+
+    find: Callable[[Iterable[JsonValue]], DocumentStream]
+    """Returns the output of the head for each of some different values, one after the other."""
+    rest: RunnablePipeline
+    """The stages after the head."""
+
+
 class JoinFinder(Protocol):
     """Finds documents of one collection by its indexes, for a join. None instead of a document is a pause."""
 
@@ -128,9 +137,9 @@ class JoinFinder(Protocol):
 
     def prepare_seek(
         self, pipeline: RunnablePipeline, context: EvaluationContext, path: tuple[str, ...], value: JsonValue
-    ) -> Callable[[JsonValue], DocumentStream] | None:
-        """Return a function that runs a pipeline over the documents that have an ordinary scalar at a path, with one
-        plan for all values. Return None if there is no such plan, or if the path may lead to an array.
+    ) -> JoinSeek | None:
+        """Plan the head of a pipeline once, for the documents that have any one ordinary scalar at a path. Return None
+        if no plan serves all such values, or if the path may lead to an array.
 
         `value` is the first value. The leading filters of the pipeline must be the same for all.
         """
