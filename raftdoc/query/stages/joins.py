@@ -55,7 +55,7 @@ class Lookup:
                 else:
                     if not are_measured or type(others) is not list:
                         others = yield from self._collect(others, are_measured, context)  # noqa: PLW2901
-                    yield {**document, target[0]: others} if len(target) == 1 else with_value(document, target, others)
+                    yield with_value(document, target, others)
                 if budget.burst_left < DOCUMENT_STEPS_MAX and budget.start_next_document():
                     yield None
 
