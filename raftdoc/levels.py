@@ -227,5 +227,7 @@ class Feature:
     """Every node accepts a line that stores the computed result of an update, so a dry run may return one."""
     STATEMENT_TIMES: Final = 7
     """The writes of a driver's transaction carry the times of its statements, for validators and grants."""
+    CLOCK_SNAPSHOTS: Final = 7
+    """Every node keeps the cluster clock, so queries and transactions read all shards at one time without a hold."""
     WAIT_TABLES: Final = 7
     """A writer takes its holds on another node by age, and an open transaction keeps them until it ends."""

@@ -34,6 +34,7 @@ class SharedClientState:
     """A connection string with all nodes, for a MongoDB driver."""
     password: str = ""
     """The password of the harness's user, if the cluster needs authentication."""
+    has_upgrade: bool = False
     has_splits: bool = False
     """Whether the database is split during the run."""
     urls: Sequence[str] = ()

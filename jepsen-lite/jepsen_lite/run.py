@@ -78,6 +78,7 @@ class _Run:
             self._cluster.credentials,
             mongo_url=self._cluster.mongo_url,
             password=self._cluster.password,
+            has_upgrade="upgrade" in options.nemesis,
             has_splits="splits" in options.nemesis,
             urls=[node.url for node in self._cluster.nodes.values()],
             backup_folder=directory / "application-backups",

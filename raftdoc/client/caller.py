@@ -11,14 +11,12 @@ from raftdoc.client.collection_schemas import CheckedSchemas
 from raftdoc.client.connection import ResponseHead
 from raftdoc.client.generated_ids import IdempotencyKeyGenerator
 from raftdoc.client.options import CallOptions
-from raftdoc.read_sets.forecasts import WriteForecasts
 
 
 class RequestSender(Protocol):
     keys: IdempotencyKeyGenerator
     """Generates idempotency keys for writes that need to know their key before they are sent."""
     schemas: CheckedSchemas
-    forecasts: WriteForecasts
     starting_watches: dict[asyncio.Future[Any], str]
     """The database of each watch that has no position yet. Its writes wait, so that the watch reports them."""
 

@@ -59,7 +59,6 @@ from raftdoc.client.tracing import start_span
 from raftdoc.client.transaction_run import find_turn_calls
 from raftdoc.client.uuids import encode_request
 from raftdoc.client.values import NO_PLACEMENT_CHANGE, DatabaseInfo, build_placement_change, encode
-from raftdoc.read_sets.forecasts import WriteForecasts
 
 if TYPE_CHECKING:
     from raftdoc.client.otel import CallSpan
@@ -524,7 +523,6 @@ class AsyncClient(AsyncClusterMethods):
             self._client_options = replace(self._client_options, **given)
         self._options = (call_options or CallOptions()).changed({**changes, "typed": typed} if typed else changes)
         self.schemas = CheckedSchemas()
-        self.forecasts = WriteForecasts()
         self.keys = IdempotencyKeyGenerator()
         self.starting_watches: dict[asyncio.Future[Any], str] = {}
         self._loop: asyncio.AbstractEventLoop | None = None

@@ -100,7 +100,7 @@ class AsyncTransactionCollection(PymongoHintsMixin, Generic[DocumentT]):
         (id,) = await self._stored_ids([id])
         snapshot = None if run.writes or run.snapshot is not None else run.read_snapshot
         if snapshot is not None:
-            await snapshot.begin_read((run.database, self.name, True))
+            await snapshot.begin_read(self.name)
         if run.snapshot is not None or (snapshot is not None and snapshot.is_frozen):
             # The check of a query would turn on the change log, and an outdated run needs no more checks.
             reader = self._collection_for_read(is_checked=not run.read_snapshot.is_outdated)

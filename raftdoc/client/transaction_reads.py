@@ -55,7 +55,6 @@ class TransactionRead:
         """The sender for requests that are not part of the transaction."""
         self.keys = run.keys
         self.schemas = run.caller.schemas
-        self.forecasts = run.caller.forecasts
         self.starting_watches = run.caller.starting_watches
         self.verdict: str | None = None
         """The SNAPSHOT_HEADER of the last response."""
@@ -181,7 +180,7 @@ class TransactionRead:
             return await self._send_and_record(method, path, _ask_for_verdict(details, snapshot))
         is_first_page = self._groups is None
         if is_first_page:
-            await snapshot.begin_read((run.database, _collection_of(path), False))
+            await snapshot.begin_read(_collection_of(path))
         sees_present = not snapshot.is_frozen and (is_first_page or snapshot.at is None)
         if sees_present and (response := await self._read_present(path, details, is_first_page=is_first_page)):
             return response

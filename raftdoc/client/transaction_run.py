@@ -70,7 +70,7 @@ class TransactionRun:
         self.snapshot: str | None = None
         """The snapshot that all reads use, or None for a serializable run, which reads the latest state."""
         self.checks: dict[bytes, JsonObject] = {}
-        self.read_snapshot = RunSnapshot(caller.forecasts, self.checks, self.take_snapshot, previous)
+        self.read_snapshot = RunSnapshot(self.checks, self.take_snapshot, previous)
         """The snapshot of a serializable run before its first write."""
         self.collations: dict[str, Json] = {}
         """The default collation of each collection, keyed by the path of the query endpoint."""

@@ -12,19 +12,18 @@ from collections.abc import Awaitable, Callable
 from typing import Any, Final
 
 from raftdoc.client.errors import Conflict, InvalidRequest, NotFound
-from raftdoc.read_sets.forecasts import FirstRead, RefreshBudget, WriteForecasts
+from raftdoc.read_sets.refresh_budget import RefreshBudget
 
 JsonObject = dict[str, Any]
 
 SNAPSHOT_HEADER: Final = "Raftdoc-Snapshot"
-SHARDS_VERDICT: Final = "shards"
-NO_SNAPSHOT_VERDICT: Final = "none"
+NO_SNAPSHOT_VERDICTS: Final = ("none", "shards")
+"""The second one comes from nodes of 0.6.0."""
 
 
 class RunSnapshot:
     def __init__(
         self,
-        forecasts: WriteForecasts,
         checks: dict[bytes, JsonObject],
         take: Callable[[list[JsonObject] | None], Awaitable[str]],
         previous: RunSnapshot | None,
@@ -33,19 +32,17 @@ class RunSnapshot:
 
         If the `previous` run only read, it has failed for lack of a snapshot. If it wrote, this one needs none.
         """
-        self._forecasts = forecasts
         self._checks = checks
         self._take = take
         self._has_written = False
         self._is_supported: bool = previous is not None and previous._is_supported
         """Whether a read of this run or an earlier one has got a verdict. Until then, no snapshot is needed."""
         self._is_needed = self._is_supported
-        self._has_shards = False
-        """Whether a snapshot has to be taken in advance, and the change log is on or is needed anyway."""
         self.is_wanted = previous is None or not previous._has_written
         """False once a snapshot request has failed, and in a run that needs none."""
         self._lock = asyncio.Lock()
-        self._first: FirstRead | None = None
+        self._collection = ""
+        """The collection of the first read."""
         self.read_count = 0
         """The number of reads whose results the function has got."""
         self._budget = RefreshBudget()
@@ -64,38 +61,24 @@ class RunSnapshot:
     def preference(self) -> str:
         return "snapshot" if self.at is None else f'snapshot="{self.at}"'
 
-    async def begin_read(self, read: FirstRead) -> None:
-        """Take a frozen snapshot, if this is the time for it."""
-        first = self._first = self._first or read
-        database, _, is_by_id = read
-        if not is_by_id and database in self._forecasts.sharded:
-            self._has_shards = self._is_supported = True
+    async def begin_read(self, collection: str) -> None:
+        """Take a frozen snapshot, if the previous run has failed for lack of one."""
+        self._collection = self._collection or collection
         async with self._lock:
-            if self.at is not None or not self.is_wanted:
-                return
-            if self._is_needed:
-                self._forecasts.record_mistake(first)
+            if self._is_needed and self.is_wanted and self.at is None:
                 self.is_frozen = self.is_wanted = await self._try_refresh(None)
-            elif self._has_shards and not self._forecasts.expects_write(first, self.read_count):
-                self.is_frozen = self.is_wanted = await self._try_refresh(self._all_checks())
 
     async def finish_read(self, verdict: str | None) -> bool:
         """Return whether a read of the present may stand. If not, repeat it. Its checks must have been recorded.
 
         `verdict` is its SNAPSHOT_HEADER.
         """
-        assert self._first is not None
         self._is_supported |= verdict is not None
         async with self._lock:
-            if self.at is None and verdict == SHARDS_VERDICT:
-                self._has_shards = True
-                self._forecasts.sharded.add(self._first[0])
-                if not self.read_count and not self._forecasts.expects_write(self._first, 0):
-                    self.is_frozen = self.is_wanted = await self._try_refresh([])
-            elif self.at is None:
-                self.at = None if self.read_count or verdict == NO_SNAPSHOT_VERDICT else verdict
+            if self.at is None:
+                self.at = None if self.read_count or verdict in NO_SNAPSHOT_VERDICTS else verdict
             elif not self.is_frozen and verdict != self.at and self._refreshed_count != len(self._checks):
-                checks = self._all_checks()
+                checks = [*self._checks.values(), *self.page_checks]
                 self.is_frozen = not (self._budget.try_spend(len(checks)) and await self._try_refresh(checks))
                 self.is_outdated = self.is_frozen and not self.page_checks
             self.read_count += not self.is_frozen
@@ -103,24 +86,16 @@ class RunSnapshot:
 
     def record_write(self) -> None:
         self._has_written = True
-        if self._first is not None:
-            self._forecasts.record_write(self._first, max(1, self.read_count))
 
     def build_constant_check(self, unused_id: str, *, passes: bool) -> JsonObject:
         """Return a check that always passes or always fails, and needs no change log."""
-        assert self._first is not None
-        return {"collection": self._first[1], "id": unused_id, **({"absent": True} if passes else {"filter": {}})}
-
-    def _all_checks(self) -> list[JsonObject]:
-        return [*self._checks.values(), *self.page_checks]
+        return {"collection": self._collection, "id": unused_id, **({"absent": True} if passes else {"filter": {}})}
 
     async def _try_refresh(self, checks: list[JsonObject] | None) -> bool:
         count = len(self._checks)
         try:
             self.at = await self._take(checks)
         except (Conflict, InvalidRequest, NotFound):
-            if not checks and self._first is not None:
-                self._forecasts.record_outage(self._first)
             return False
         self._refreshed_count = count
         return True

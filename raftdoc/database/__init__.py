@@ -30,7 +30,7 @@ modules that are listed below it.
     changes                change feeds
     bulks                  writes many documents by id
     transactions           atomic checks and writes; two-phase commit across shards
-    consistent_snapshots   snapshots of all shards at one point in time
+    snapshots              snapshots of several shards: by the cluster clock, or at a standstill
     request_status         looks up the outcome of a request by its idempotency key
     waits                  orders the writers that compete for a document
     statements             what a write statement does to the documents that it finds

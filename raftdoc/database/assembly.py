@@ -157,6 +157,7 @@ class NodeAssembly:
             the.results,
         )
         the.diagnostics.health.list_unerased_groups = self._eraser.list_unerased_groups
+        self._recent_past = the.clock_snapshots.retention
         self.workers = (
             Janitor(
                 services,
@@ -174,6 +175,7 @@ class NodeAssembly:
             SearchIndexUpgrader(services, self._derived, self.database.change_index),
             the.columns,
             the.transaction_janitor,
+            self._recent_past,
             the.detached_tasks,
             self._chunk_collector,
             self._eraser,
@@ -258,6 +260,8 @@ class NodeAssembly:
                 self._derived.on_applied(replica, machine)
             if machine.has_collection(UPKEEP):
                 self._chunk_collector.on_applied(replica)
+            if machine.shard_role is not None:
+                self._recent_past.track(replica)
 
     def _on_replicas_removed(self, groups: list[GroupId]) -> None:
         self._eraser.on_replicas_removed(groups)

@@ -30,7 +30,6 @@ from raftdoc.database.changes.feeds import FeedService
 from raftdoc.database.changes.keyed import KeyedFeeds
 from raftdoc.database.changes.settings import ChangeLogSettings
 from raftdoc.database.changes.sharded import ShardedFeeds
-from raftdoc.database.consistent_snapshots.coordinator import SnapshotCoordinator
 from raftdoc.database.default_collations import DefaultCollations
 from raftdoc.database.dependencies import NodeSettings, Platform
 from raftdoc.database.history import DatabaseHistory
@@ -46,7 +45,6 @@ from raftdoc.database.quotas.traffic import TrafficLimiter
 from raftdoc.database.reads.columns import ColumnarLibraryLoader
 from raftdoc.database.reads.documents import DocumentReads
 from raftdoc.database.reads.memory_breaker import MemoryCircuitBreaker
-from raftdoc.database.reads.pinned_snapshots import SnapshotPinner
 from raftdoc.database.reads.queries import QueryRunner
 from raftdoc.database.reads.results import QueryResultStore
 from raftdoc.database.request_status import RequestStatusLookup
@@ -58,6 +56,9 @@ from raftdoc.database.resharding.splits import SplitService
 from raftdoc.database.shards.capping import ShardedCappedConverter
 from raftdoc.database.shards.operations import ShardedOperations
 from raftdoc.database.shards.queries import ShardedQueries
+from raftdoc.database.snapshots.by_clock import ClockSnapshots
+from raftdoc.database.snapshots.coordinator import SnapshotCoordinator
+from raftdoc.database.snapshots.standstill import StandstillSnapshots
 from raftdoc.database.transaction_snapshots import TransactionSnapshots
 from raftdoc.database.transactions.cross_shard import CrossShardTransactions
 from raftdoc.database.transactions.janitor import TransactionJanitor
@@ -227,13 +228,16 @@ class DatabaseComponents:
         self.capping = ShardedCappedConverter(services, primary, writes, self.bulks, self.index_collations)
         self.split_aware_bulks = SplitAwareBulks(services, self.predecessors, primary, self.bulks, group_bulks, joined)
         self.snapshots = snapshots = SnapshotCoordinator(services)
-        self.history = DatabaseHistory(services, reads, self.feeds, snapshots, queries.earlier_states)
-        self.transaction_snapshots = TransactionSnapshots(directory, reads, queries, self.history, self.transactions)
-        self.pinner = SnapshotPinner(services.node, directory, reads)
+        standstill = StandstillSnapshots(services, reads, snapshots, queries.earlier_states)
+        self.history = DatabaseHistory(services, reads, self.feeds, standstill, queries.earlier_states)
+        self.transaction_snapshots = TransactionSnapshots(
+            directory, reads, queries, self.history, standstill, self.transactions
+        )
+        self.clock_snapshots = ClockSnapshots(services, reads, queries.earlier_states)
         self.sharded = ShardedOperations(services, primary)
         self.sharded_search = ShardedSearch(services, self.updates, reads, queries)
         self.sharded_queries = ShardedQueries(
-            services, primary, snapshots, reads, queries, self.results, self.sharded_search
+            services, primary, snapshots, self.clock_snapshots, reads, queries, self.results, self.sharded_search
         )
         self.keyed_feeds = KeyedFeeds(services, reads, self.feeds)
         self.sharded_feeds = ShardedFeeds(services, primary, snapshots, self.keyed_feeds)

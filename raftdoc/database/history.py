@@ -12,17 +12,16 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Sequence
-from functools import partial
 from itertools import takewhile
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, TypeVar
 
 from raftdoc.cluster.services import NodeServices
 from raftdoc.database import rpcs
 from raftdoc.database.changes.feeds import FeedService
 from raftdoc.database.changes.token import FeedPosition, build_layout_token, shards_of
-from raftdoc.database.consistent_snapshots.coordinator import SnapshotCoordinator
 from raftdoc.database.reads.documents import DocumentReads
 from raftdoc.database.reads.earlier_states import RecentStateCache
+from raftdoc.database.snapshots.standstill import HistorySnapshot, StandstillSnapshots
 from raftdoc.errors import Compacted, DeadlineExceeded
 from raftdoc.ids import GroupId, Index
 from raftdoc.limits import NS_PER_MS
@@ -40,20 +39,13 @@ T = TypeVar("T")
 BACKOFF_MS_MIN: Final = 2
 
 
-class HistorySnapshot(NamedTuple):
-    indexes: tuple[tuple[GroupId, Index], ...]
-    """The last included entry of each group, primary shard first."""
-    time: int
-    """An operation time that is at or after the times of all these entries."""
-
-
 class DatabaseHistory:
     def __init__(
         self,
         services: NodeServices,
         reads: DocumentReads,
         feeds: FeedService,
-        snapshots: SnapshotCoordinator,
+        snapshots: StandstillSnapshots,
         earlier_states: RecentStateCache,
     ) -> None:
         self._node = services.node
@@ -74,23 +66,7 @@ class DatabaseHistory:
 
         This enables the change log, including old documents.
         """
-        return await self._retries.run(self._take_snapshot, request, database)
-
-    async def _take_snapshot(self, request: Request, database: str) -> HistorySnapshot:
-        groups, step = await self._get_groups(request, database), request.subrequest()
-        if len(groups) > 1:
-            step = step._replace(barriers=None)
-        look = partial(self._dispatcher.dispatch_to_groups, groups, rpcs.GROUP_STATE, step, database)
-        states = await look()
-        indexes = [index for index, _, _ in states]
-        # Fast path: if no group has advanced between two reads, all groups were in these states at the same time, and
-        # writes need not be held back.
-        if len(groups) > 1 and (any(has_locks for _, _, has_locks in states) or await look() != states):
-            held = await self._snapshots.take(step, database)
-            self._snapshots.release_pins(step, database, held)
-            groups, indexes = [each.group for each in held.pinned], [each.index for each in held.pinned]
-            states = await look()
-        return HistorySnapshot(tuple(zip(groups, indexes, strict=True)), max(time for _, time, _ in states))
+        return await self._retries.run(self._snapshots.take, request, database)
 
     async def take_shard_snapshot(
         self, request: Request, database: str, shard: GroupId
@@ -116,7 +92,7 @@ class DatabaseHistory:
         )
         if len(groups) == 1:
             return HistorySnapshot(((groups[0], indexes[0]),), time)
-        now = await self._take_snapshot(request, database)
+        now = await self._snapshots.take(request, database)
         indexes = await self._dispatcher.dispatch_to_groups(
             groups, rpcs.INDEX_AT_TIME, request.subrequest(), database, time
         )

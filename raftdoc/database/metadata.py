@@ -13,7 +13,6 @@ from contextlib import AbstractContextManager, closing, suppress
 
 from raftdoc.cluster.services import NodeServices
 from raftdoc.database import rpcs
-from raftdoc.database.consistent_snapshots.coordinator import SnapshotCoordinator
 from raftdoc.database.descriptions import (
     DESCRIPTION_WAIT_NS,
     IndexStatus,
@@ -21,6 +20,7 @@ from raftdoc.database.descriptions import (
 )
 from raftdoc.database.reads.documents import DocumentReads
 from raftdoc.database.reads.queries import QueryRunner
+from raftdoc.database.snapshots.coordinator import SnapshotCoordinator
 from raftdoc.database.writes.primary_shard import PrimaryShard
 from raftdoc.document import is_same_json
 from raftdoc.errors import (

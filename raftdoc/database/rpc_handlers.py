@@ -60,6 +60,7 @@ def build_rpc_handlers(the: DatabaseComponents) -> dict[RpcKind[Any], RpcHandler
         rpcs.ARCHIVED_REQUEST_STATUS: RpcHandlers(the.statuses.get_archived),
         rpcs.ARE_COLLECTIONS_IN_SYNC: RpcHandlers(the.sharded_feeds.are_collections_in_sync_here),
         rpcs.TRANSACTION_DECISIONS: RpcHandlers(the.transaction_janitor.get_decisions_here),
+        rpcs.FIND_COMMITS: RpcHandlers(the.clock_snapshots.find_commits_here),
         rpcs.TAKE_SNAPSHOT: RpcHandlers(the.snapshots.take_here),
         # On one shard, or on the only group of a database
         rpcs.SHARD_QUERY: RpcHandlers(
@@ -75,6 +76,8 @@ def build_rpc_handlers(the: DatabaseComponents) -> dict[RpcKind[Any], RpcHandler
         rpcs.SHARD_STATE: RpcHandlers(the.history.get_shard_state_here),
         rpcs.INDEX_AT_TIME: RpcHandlers(the.history.find_index_at_time_here),
         rpcs.FEED_START_AT_TIME: RpcHandlers(the.history.find_feed_start_here),
+        rpcs.FIND_CUTS: RpcHandlers(the.clock_snapshots.find_cuts_here),
+        rpcs.KEEP_STATE: RpcHandlers(the.clock_snapshots.keep_state_here),
         rpcs.HOLD_WRITES: RpcHandlers(the.snapshots.holds.hold),
         rpcs.PIN_STATE: RpcHandlers(the.snapshots.holds.pin),
         rpcs.RELEASE_PINS: RpcHandlers(the.snapshots.holds.release_pins),

@@ -22,8 +22,11 @@
     INDEX_AT_TIME             an operation time -> the group's last entry as of that time
     FEED_START_AT_TIME        an operation time, the clock skew -> the entry after which a feed starts, and its epoch
     UNPROPAGATED_COLLECTIONS  () -> the collection changes that shards may still lack
+    FIND_CUTS                 groups, a time on the cluster clock, ... -> their cuts: see `snapshots.by_clock`
+    FIND_COMMITS              transactions -> those that the primary shard had committed as of a snapshot
+    KEEP_STATE                an index -> nothing, once that state is cached
     TAKE_SNAPSHOT             () -> a consistent snapshot
-    HOLD_WRITES, PIN_STATE    the name of a snapshot, ... -> see `consistent_snapshots`
+    HOLD_WRITES, PIN_STATE    the name of a snapshot, ... -> see `snapshots`
     ARE_COLLECTIONS_IN_SYNC   () -> whether all shards were aligned, as of a snapshot
     RELEASE_PINS              the name of a snapshot, optionally a ticket -> nothing
 
@@ -37,7 +40,7 @@ of an existing one, needs a new cluster version (`raftdoc.levels`).
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any, Final, TypeAlias
+from typing import Any, Final, NamedTuple, TypeAlias
 
 from raftdoc.cluster.descriptions import OperationInfo
 from raftdoc.database.descriptions import IndexStatus, RequestStatus, RetiredShardStatuses
@@ -73,6 +76,16 @@ UnpropagatedCollections: TypeAlias = tuple[Index, Sequence[tuple[str, commands.C
 """The collections whose definition in some shards may still differ from the primary shard's, together with the primary
 shard's index as of which this holds.
 """
+
+
+class Cut(NamedTuple):
+    """The state of a group during an interval of the cluster clock."""
+
+    last_index: Index
+    since: int
+    until: int
+    prepared: Sequence[bytes]
+    """The cross-shard transactions that are prepared in that state."""
 
 
 # Results ------------------------------------------------------------------------------------------
@@ -241,6 +254,11 @@ UNIQUE_KEY_HOLDERS: Final[RpcKind[Sequence[bytes | None]]] = RpcKind("holders", 
 ARE_UNCLAIMED: Final[RpcKind[bool]] = RpcKind("unclaimed", passthrough, passthrough)
 DOCUMENT_SIZES: Final[RpcKind[Sequence[int]]] = RpcKind("document_sizes", passthrough, passthrough)
 WAIT_FOR_UNLOCK: Final[RpcKind[None]] = RpcKind("wait_for_unlock", passthrough, passthrough)
+FIND_CUTS: Final[RpcKind[Sequence[Cut | None]]] = RpcKind(
+    "cuts", passthrough, lambda value: [each and Cut(*each) for each in value]
+)
+FIND_COMMITS: Final[RpcKind[Sequence[bytes]]] = RpcKind("commits", passthrough, passthrough)
+KEEP_STATE: Final[RpcKind[None]] = RpcKind("keep_state", passthrough, passthrough)
 TAKE_SNAPSHOT: Final[RpcKind[ConsistentSnapshot]] = RpcKind(
     "cut",
     passthrough,

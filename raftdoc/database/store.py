@@ -110,7 +110,7 @@ class DocumentStore:
         self.waits = components.waits
         self.turns = components.turns
         self.precommit_checks = components.precommit_checks
-        self.pinner = components.pinner
+        self.clock_snapshots = components.clock_snapshots
         self.transaction_snapshots = components.transaction_snapshots
         # Bind these methods instead of wrapping them. That saves one call for every GET, every PUT and every document
         # of a query.
@@ -128,6 +128,7 @@ class DocumentStore:
         self.open_spill = components.queries.open_spill
         self.build_internal_request = components.dispatcher.internal_subrequest
         self.find_shard = components.placements.find_shard
+        self.route_to_local_shard = components.reads.route_to_local_shard
         self.shard_key_of = components.placements.shard_key
         self.record_of = components.directory.database_record
         self.build_update_plan = components.updates.build_plan

@@ -1,7 +1,7 @@
 """Keeps the reads of a transaction in one snapshot until its first write, so that a read-only one needs no commit.
 
 Without shards, the snapshot is the state that served the first read, and costs nothing. With shards, it consists of the
-states of the local replicas just before that read, if they are consistent. A later read sees the present, because a
+states of the local replicas just before that read, if they stand still. A later read sees the present, because a
 transaction that goes on to write would conflict on anything older. Then:
 
 1. If its result was the same in the snapshot, nothing happens.
@@ -11,12 +11,12 @@ transaction that goes on to write would conflict on anything older. Then:
 
 Reads by id need no change log for this, because the node caches the snapshot's state (`reads.earlier_states`).
 
-Busy shards have a consistent state only while their writes are held back. Such a snapshot needs the change log, is
-taken only for a likely reader (`read_sets.forecasts`), and is frozen from the start. Its reads are still recorded as
-checks, in case the transaction writes.
+On busy shards, the first run has no snapshot, and the commit validates its reads. If a run that only reads fails that,
+the next one holds back the writes for a snapshot, which is frozen from the start. A snapshot by the clock would not do:
+it is serializable, but not strictly so.
 
 The gateway keeps a `ReadPhase` for each transaction. The Python client keeps the same state itself, and uses the
-methods after `end_phase` over HTTP.
+methods after `finish_read` over HTTP.
 
 Source: the read refresh in R. Taft et al., CockroachDB: The Resilient Geo-Distributed SQL Database (2020), 3.4.
 """
@@ -26,12 +26,12 @@ from __future__ import annotations
 from collections.abc import Sequence
 from contextlib import closing, suppress
 from dataclasses import dataclass, field
-from typing import Final, TypeAlias
+from typing import Final
 
 from raftdoc.database.history import DatabaseHistory
 from raftdoc.database.reads.documents import DocumentReads
-from raftdoc.database.reads.pinned_snapshots import REFRESH_NS_MAX, await_read_barriers
 from raftdoc.database.reads.queries import QueryRunner
+from raftdoc.database.snapshots.standstill import Snapshot, StandstillSnapshots
 from raftdoc.database.statements.commits import ON_LOOP_STEPS_MAX, TransactionCheck, TransactionRead
 from raftdoc.database.transactions.transactions import (
     TransactionCommitter,
@@ -39,23 +39,17 @@ from raftdoc.database.transactions.transactions import (
     restrict_check_to_rights,
 )
 from raftdoc.errors import TRANSIENT_ERRORS, Compacted, Conflict, InvalidRequest, NotFound, Resharded
-from raftdoc.ids import GroupId, Index
-from raftdoc.limits import DATABASES_MAX, NS_PER_MS
+from raftdoc.ids import Index
+from raftdoc.limits import NS_PER_S
 from raftdoc.node.replica import Replica
-from raftdoc.read_sets.forecasts import FirstRead, RefreshBudget, WriteForecasts
+from raftdoc.read_sets.refresh_budget import RefreshBudget
 from raftdoc.routing.directory import ClusterDirectory, database_machine
-from raftdoc.routing.fan_out import fan_out
 from raftdoc.routing.requests import Request
-from raftdoc.routing.retries import ROUTING_ERRORS
 from raftdoc.statemachine.database_machine import DatabaseMachine
 from raftdoc.statemachine.transactions.checks import CheckKind
 
-Snapshot: TypeAlias = tuple[tuple[GroupId, Index], ...]
-
-LOCAL_ATTEMPTS_MAX: Final = 3
-"""The first attempt lets the replicas catch up, and the second one finishes the transactions that this has revealed."""
-BUSY_NS: Final = 100 * NS_PER_MS
-"""After all attempts have failed, a database's transactions make none for this long. Each can wait for a log entry."""
+REFRESH_NS_MAX: Final = 2 * NS_PER_S
+"""After this long, a transaction continues without a snapshot. It may not need the shard that is unavailable."""
 REFRESH_ERRORS: Final = (Conflict, InvalidRequest, NotFound, *TRANSIENT_ERRORS)
 
 
@@ -65,7 +59,6 @@ class ReadPhase:
 
     needs_snapshot: bool = False
     """Whether the previous run only read, and failed for lack of a snapshot."""
-    first: FirstRead | None = None
     read_count: int = 0
     snapshot: Snapshot = ()
     """A state in which all reads so far have their results. Empty if none is known."""
@@ -85,6 +78,7 @@ class TransactionSnapshots:
         reads: DocumentReads,
         queries: QueryRunner,
         history: DatabaseHistory,
+        standstill: StandstillSnapshots,
         committer: TransactionCommitter,
     ) -> None:
         self._directory = directory
@@ -92,35 +86,29 @@ class TransactionSnapshots:
         self._queries = queries
         self._history = history
         self._committer = committer
-        self.forecasts = WriteForecasts()
-        self._busy_until_ns: dict[str, int] = {}
+        self._standstill = standstill
 
-    async def begin_read(
-        self, phase: ReadPhase, request: Request, read: FirstRead, earlier: Sequence[TransactionRead]
-    ) -> Request:
+    async def begin_read(self, phase: ReadPhase, request: Request, database: str) -> Request:
         """Return the request for the next read. Call `finish_read` after recording its checks."""
-        first = phase.first = phase.first or read
-        database, is_by_id = first[0], read[2]
-        if phase.needs_snapshot and not phase.read_count:
-            await self.enable_change_log(request, database)
-            self.forecasts.record_mistake(first)
-        if phase.wants_snapshot and not phase.snapshot and not self._directory.database_replica(database):
-            is_reader = not self.forecasts.expects_write(first, phase.read_count)
-            if is_reader and (phase.needs_snapshot or not is_by_id or self.may_use_change_log(database)):
-                phase.snapshot = await self.refresh(request, database, [each.check for each in earlier])
-                phase.is_frozen, phase.wants_snapshot = bool(phase.snapshot), False
-                if not (phase.snapshot or earlier):
-                    self.forecasts.record_outage(first)
-            elif not phase.read_count:
+        if phase.wants_snapshot and not phase.snapshot and not phase.read_count:
+            if not phase.needs_snapshot:
                 phase.snapshot = await self.take_from_local_shards(request, database)
+            elif self._directory.database_replica(database):
+                await self.enable_change_log(request, database)
+            else:
+                phase.snapshot = await self._take_logged(request, database)
+                phase.is_frozen, phase.wants_snapshot = bool(phase.snapshot), False
         return request._replace(at=phase.snapshot if phase.is_frozen else request.at, is_validated=True)
 
     async def finish_read(
-        self, phase: ReadPhase, request: Request, latest: Sequence[TransactionRead], reads: Sequence[TransactionRead]
+        self,
+        phase: ReadPhase,
+        request: Request,
+        database: str,
+        latest: Sequence[TransactionRead],
+        reads: Sequence[TransactionRead],
     ) -> bool:
         """Return whether the `latest` of the `reads` may stand. If not, begin the read again: it then has an `at`."""
-        assert phase.first is not None
-        database = phase.first[0]
         phase.read_count += 1
         if phase.is_frozen:
             return True
@@ -135,17 +123,6 @@ class TransactionSnapshots:
                 request.report.indexes = request.report.oldest = ()
         return not phase.is_frozen
 
-    def end_phase(self, phase: ReadPhase) -> None:
-        """Note a transaction's first write.
-
-        Raises:
-            Conflict: the transaction has read an outdated snapshot.
-        """
-        if phase.first is not None:
-            self.forecasts.record_write(phase.first, phase.read_count)
-        if phase.is_outdated:
-            raise Conflict("documents that the transaction has read have changed since")
-
     def adopt(self, request: Request, database: str) -> Snapshot:
         """Return the state that has just served a read as a snapshot, or () if no local replica served it."""
         replica = self._directory.database_replica(database)
@@ -157,35 +134,10 @@ class TransactionSnapshots:
         return request.report.indexes
 
     async def take_from_local_shards(self, request: Request, database: str) -> Snapshot:
-        """Return a snapshot of the present without holding back writes or using the change log, or () if there is none.
-
-        If no replica advances during a round of read barriers, all shards were in these states at the same time.
-        """
-        replicas = self._local_shards(database)
-        if not replicas or None in replicas or self._reads.now_ns() < self._busy_until_ns.get(database, 0):
+        """Return a snapshot of the present that needs no hold and no change log, or () if there is none."""
+        if not self._standstill.list_local_shards(database):
             return ()
-        (primary, *_) = shards = [*filter(None, replicas)]
-        step = self._build_short_request(request)
-        with suppress(*REFRESH_ERRORS, *ROUTING_ERRORS):
-            for _ in range(LOCAL_ATTEMPTS_MAX):
-                snapshot = _list_applied_indexes(shards)
-                await await_read_barriers(self._reads, step, database, shards)
-                if self._local_shards(database) != shards:
-                    break
-                # Safety: a committed transaction that is still prepared in a shard would be visible only in part.
-                decided = database_machine(primary).transactions.decision
-                unfinished = [
-                    each for each in shards if any(map(decided, database_machine(each).transactions.list_prepared()))
-                ]
-                if not unfinished and _list_applied_indexes(shards) == snapshot:
-                    for each in shards:
-                        self._queries.earlier_states.cache_current_state(each)
-                    return snapshot
-                await fan_out(self._reads.read_barrier(step.for_shard(each.group), database) for each in unfinished)
-        if len(self._busy_until_ns) >= DATABASES_MAX:
-            self._busy_until_ns.clear()
-        self._busy_until_ns[database] = self._reads.now_ns() + BUSY_NS
-        return ()
+        return await self._standstill.try_take_locally(self._build_short_request(request), database)
 
     def holds_at(self, request: Request, database: str, snapshot: Snapshot, checks: Sequence[TransactionCheck]) -> bool:
         """Return whether a read that has just been served would have had the same result in an earlier snapshot.
@@ -252,34 +204,27 @@ class TransactionSnapshots:
         if not all(map(_holds_throughout, checks)):
             return ()
         snapshot = await self.take_from_local_shards(request, database) if checks else ()
-        if not snapshot and (not checks or self.may_use_change_log(database)):
+        if not snapshot and (not checks or self._may_use_change_log(database)):
             snapshot = (await self._history.take_snapshot(request, database)).indexes
         if snapshot and checks:
             await self._committer.commit(request, database, checks, [], bytes_max=0)
         return snapshot
 
-    def may_use_change_log(self, database: str) -> bool:
+    def _may_use_change_log(self, database: str) -> bool:
         """Return False if this node knows that the change log of a sharded database records no old documents."""
-        shards = [*filter(None, self._local_shards(database))]
+        shards = [*filter(None, self._standstill.list_local_shards(database))]
         return not shards or all(database_machine(each).keeps_old_documents for each in shards)
 
     async def enable_change_log(self, request: Request, database: str) -> None:
         """Make sure that the change logs of the local replicas record old documents, before a query that needs them."""
         replica = self._directory.database_replica(database)
-        if not (database_machine(replica).keeps_old_documents if replica else self.may_use_change_log(database)):
-            with suppress(*REFRESH_ERRORS):
-                await self._history.take_snapshot(self._build_short_request(request), database)
+        if not (database_machine(replica).keeps_old_documents if replica else self._may_use_change_log(database)):
+            await self._take_logged(request, database)
 
-    def _local_shards(self, database: str) -> list[Replica | None]:
-        """Return the local replica of each shard, starting with the primary shard. Return [] without shards."""
-        record = self._directory.database_record(database)
-        if record is None or not record.parts:
-            return []
-        return [*map(self._directory.group_replica, (record.group, *record.parts))]
-
-
-def _list_applied_indexes(replicas: Sequence[Replica]) -> Snapshot:
-    return tuple([(each.group, each.machine.applied_index) for each in replicas])
+    async def _take_logged(self, request: Request, database: str) -> Snapshot:
+        with suppress(*REFRESH_ERRORS):
+            return (await self._history.take_snapshot(self._build_short_request(request), database)).indexes
+        return ()
 
 
 def _holds_throughout(read: TransactionCheck) -> bool:

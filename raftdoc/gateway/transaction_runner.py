@@ -257,11 +257,10 @@ class TransactionRunner:
             if has_time:
                 raise CommandRefused("a serializable transaction cannot have atClusterTime", INVALID_OPTIONS)
             return
-        is_fixed = concern.get("level") == "snapshot"
         try:
             if has_time and can_see(command.request, name):
                 at = (await self._snapshots.resolve_snapshot(command, name)).indexes
-            await take_snapshot(database, transaction, command.request, collection, is_fixed=is_fixed, at=at)
+            await take_snapshot(database, transaction, command.request, at)
         except NotFound as error:
             raise WriteConflict(error.detail) from None
 

@@ -13,7 +13,7 @@ The other modules, by subject:
 - cut links: `relays`, `detours`
 - idle groups: `quiescent_groups`, `patrol`
 - snapshots: `snapshots`, `snapshot_stream`, `snapshot_sender`, `snapshot_receiver`, `incarnations`
-- time and disk: `clock`, `ticker`, `campaigns`, `health`, `disk_reserve`, `maintenance`
+- time and disk: `clock`, `cluster_clock`, `ticker`, `campaigns`, `health`, `disk_reserve`, `maintenance`
 - sharing between databases: `tenants`, `fairness`, `usage`
 - work off the cycle: `executors`, `prefetching`, `parser`, `background_tasks`
 - metrics: `metrics`, `gauges`, `snapshot_metrics`

@@ -181,6 +181,8 @@ class CycleRunner:
         notes: list[PostPersistWork] = []
         roles: list[tuple[GroupId, RoleChange]] = []
         for replica in touched:
+            if replica.commit_times is not None:
+                replica.commit_times.record(replica.core, node.clock.now_ns)
             if not (replica.core.has_ready() and node.is_hosting(replica)):
                 continue
             ready = replica.core.take_ready()

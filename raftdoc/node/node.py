@@ -23,6 +23,7 @@ from raftdoc.limits import (
 from raftdoc.node.admission import RequestAdmission, check_admission
 from raftdoc.node.applying import PeerApplyTracker
 from raftdoc.node.clock import Clock
+from raftdoc.node.cluster_clock import ClusterClock
 from raftdoc.node.digests import DigestChecker
 from raftdoc.node.disk_reserve import DiskReserve
 from raftdoc.node.executors import Executors
@@ -100,7 +101,7 @@ class Node:
         quiesce_after_ms: int = QUIESCE_AFTER_MS,
     ) -> None:
         self.node = node
-        self.clock = clock
+        self.clock, self.cluster_clock = clock, ClusterClock(clock, election_timeout_ms * NS_PER_MS)
         self.replicas: dict[GroupId, Replica] = {}
         self.staleness = StalenessTracker(node)
         self.round_trips = RoundTrips(node, metrics.round_trips)
@@ -127,7 +128,7 @@ class Node:
         self.relays = Relays(
             transport, clock.now_ns, send=self.send, receive=self.receive, on_unreachable=self.on_peer_unreachable
         )
-        self.outbox = Outbox(transport, self.relays)
+        self.outbox = Outbox(transport, self.relays, self.cluster_clock)
         self._on_fatal = on_fatal
         self._loop = asyncio.get_running_loop()
         self.executors = Executors(self._loop, metrics.prefetched_keys)

@@ -6,11 +6,13 @@ from collections.abc import Callable, Iterable
 from typing import Any
 
 from raftdoc.ids import CATALOG_GROUP, GroupId, NodeId
+from raftdoc.node.cluster_clock import ClusterClock
 from raftdoc.node.heartbeats import coalesce_heartbeat_responses, coalesce_heartbeats
 from raftdoc.node.relays import Relays
 from raftdoc.raft.messages import AppendEntries, HeartbeatResponse
 from raftdoc.transport.transport import Lane, Transport
 from raftdoc.wire.messages import (
+    ClockReading,
     DatabaseCall,
     Envelope,
     ForwardRequest,
@@ -49,9 +51,10 @@ Snapshot begin and end must stay in order with the chunks, and a reset must not 
 class Outbox:
     """Collects the messages of a cycle."""
 
-    __slots__ = ("_beats", "_bulk", "_relays", "_responses", "_small", "_transport")
+    __slots__ = ("_beats", "_bulk", "_clock", "_relays", "_responses", "_small", "_transport")
 
-    def __init__(self, transport: Transport, relays: Relays) -> None:
+    def __init__(self, transport: Transport, relays: Relays, clock: ClusterClock) -> None:
+        self._clock = clock
         self._transport = transport
         self._relays = relays
         self._small: dict[NodeId, list[OutboxItem]] = {}
@@ -87,6 +90,10 @@ class Outbox:
         if self._relays.routes:
             self._small = self._relays.reroute(self._small, is_bulk=False)
             self._bulk = self._relays.reroute(self._bulk, is_bulk=True)
+        if self._clock.is_shared and (self._small or self._bulk):
+            reading = CATALOG_GROUP, ClockReading(self._clock.now())
+            for items in (*self._small.values(), *self._bulk.values()):
+                items.insert(0, reading)
         if self._small:
             small, self._small = self._small, {}
             for peer, items in small.items():

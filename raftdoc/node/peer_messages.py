@@ -22,6 +22,7 @@ from raftdoc.raft.messages import ReadIndexRequest, ReadIndexResponse, VoteReque
 from raftdoc.raft.quorum import has_quorum
 from raftdoc.telemetry.tracing import Span
 from raftdoc.wire.messages import (
+    ClockReading,
     CommitNotifyRequest,
     ForwardRequest,
     ForwardResponse,
@@ -54,6 +55,8 @@ def handle_frame(node: Node, peer: NodeId, items: list[tuple[GroupId, Any]], now
         kind = type(message)
         if kind in _HANDLERS:
             _HANDLERS[kind](node, peer, message, now_ns)
+        elif kind is ClockReading:
+            node.cluster_clock.observe(message.time)
         elif kind is ForwardResponse:
             node.forwarding.on_response(message)
         elif kind is Pong:

@@ -87,7 +87,7 @@ class Proposal:
 class GroupWriteHold(NamedTuple):
     """Briefly keeps the writes of a group out of its log.
 
-    See `raftdoc.database.consistent_snapshots` and `raftdoc.database.resharding.backpressure`.
+    See `raftdoc.database.snapshots` and `raftdoc.database.resharding.backpressure`.
     """
 
     name: str

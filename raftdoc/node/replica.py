@@ -11,6 +11,7 @@ from typing import Protocol
 from raftdoc.errors import DiskFull, NoLeader, NotHosted, NotLeader, OverBudget, RaftdocError, Unavailable
 from raftdoc.ids import CATALOG_GROUP, NO_INDEX, GroupId, Incarnation, Index
 from raftdoc.limits import APPLY_REST_MS, DIGEST_INTERVAL_ENTRIES, NS_PER_MS, NS_PER_US, PIECE_BYTES
+from raftdoc.node.cluster_clock import CommitTimes
 from raftdoc.node.health import HealthVerdict
 from raftdoc.node.proposals import ProposalQueue
 from raftdoc.node.reads import PendingReads
@@ -129,6 +130,8 @@ class Replica:
     """Estimated CPU time since this node started: for applying entries, and for serving clients."""
     matched_everywhere: Index = NO_INDEX
     """Every member is known to hold the log durably up to here."""
+    commit_times: CommitTimes | None = None
+    """Kept only in the groups of a sharded database."""
     is_parked: bool = False
     """The node does not tick this replica: see `quiescent_groups`."""
     quiesced_index: Index = NO_INDEX

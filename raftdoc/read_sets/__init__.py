@@ -6,6 +6,6 @@ Optimistic transactions use this in the client, in the gateway and at apply, so 
     collations     the conditions of a filter that hold under every collation
     equalities     the values that a filter requires, which are used to match queries with writes
     projections    the fields that a read depends on
-    forecasts      whether a transaction is likely to write, and how often it may move its snapshot
+    refresh_budget how often a transaction may move its snapshot
     id_lists       splits ids into lists that fit into a filter
 """

@@ -18,12 +18,12 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, Final, Literal, NamedTuple, Protocol
 
 from raftdoc.access.caller import Caller
 from raftdoc.errors import NoLeader, NotFound
-from raftdoc.ids import REVISION_ORDINAL_BITS, GroupId, Index, NodeId
+from raftdoc.ids import CATALOG_GROUP, REVISION_ORDINAL_BITS, GroupId, Index, NodeId
 from raftdoc.limits import MIB, NS_PER_MS, REQUEST_TIMEOUT_MS_PER_MIB
 from raftdoc.node.admission import NO_SLOT, Slot
 from raftdoc.query.context import QueryBudget
@@ -44,7 +44,7 @@ UNKNOWN_AGE_MS: Final = 1 << 62
 
 
 class SnapshotPin(NamedTuple):
-    """Identifies a consistent snapshot that is retained for one request: see `database.consistent_snapshots`."""
+    """Identifies a consistent snapshot that is retained for one request: see `database.snapshots`."""
 
     snapshot: str
     """The unique name of the consistent snapshot."""
@@ -62,7 +62,7 @@ class PinnedSnapshotHolder(NamedTuple):
 
 
 class ConsistentSnapshot(NamedTuple):
-    """One point in time over all groups of a database: see `database.consistent_snapshots`."""
+    """One point in time over all groups of a database: see `database.snapshots`."""
 
     pin: SnapshotPin
     pinned: tuple[PinnedSnapshotHolder, ...] = ()
@@ -78,6 +78,30 @@ class ConsistentSnapshot(NamedTuple):
             if each.group == group:
                 return each.node
         raise NoLeader(f"the consistent snapshot does not include group {group}")
+
+
+@dataclass(slots=True, eq=False, kw_only=True)
+class RecentSnapshot:
+    """One time on the cluster clock, and what is known of it so far: see `database.snapshots.by_clock`."""
+
+    layout: tuple[GroupId, int] = (CATALOG_GROUP, 0)
+    """The primary shard and the shard layout of the database."""
+    time: int = 0
+    """0 without shards, and before the first read."""
+    is_time_final: bool = False
+    """If False, only one shard has been read, and `time` may be later than that shard's next entry."""
+    indexes: dict[GroupId, Index] = field(default_factory=dict)
+    """The last included entry of each group that has been read."""
+    commits: set[bytes] = field(default_factory=set)
+    """The cross-shard transactions that belong to the snapshot, although they are only prepared at these entries."""
+    undecided: set[bytes] = field(default_factory=set)
+    """The prepared transactions about which the primary shard has not been asked yet."""
+    is_lasting: bool = False
+    """Whether more reads are likely to follow, so that a node should cache its state for them."""
+    lock: asyncio.Lock = field(default_factory=asyncio.Lock)
+
+    def __iter__(self) -> Iterator[tuple[GroupId, Index]]:
+        return iter(self.indexes.items())
 
 
 class ShardRoute(NamedTuple):
@@ -254,10 +278,8 @@ class Request(NamedTuple):
     """True if a transaction or a live query later compares each shard with the state that this query has read there."""
     written: LatestWriteTime | None = None
     """If set, collects the operation time of the request's writes."""
-    at: tuple[tuple[GroupId, Index], ...] = ()
-    """The historical snapshot that queries read: see `database.history`. If empty, they read the current state."""
-    at_shards: tuple[GroupId, ...] | None = None
-    """If set, the only shards in which a query may read `at`. One that needs others raises `ShardNotCovered`."""
+    at: tuple[tuple[GroupId, Index], ...] | RecentSnapshot = ()
+    """The snapshot that queries read. Plain indexes are from `database.history`. If empty, they read the present."""
     validates: bool = True
     """False if the request asks to bypass schemas and validators (see `auth.permissions`)."""
     deadline_max_ns: int = 0

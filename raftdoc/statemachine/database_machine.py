@@ -10,6 +10,7 @@ This class reads documents, collections and idempotency records itself, and dele
     command_costs     `command_weight` and `estimate_apply_us`
     .index_work       index builds, expiry and search indexes
     .changes          the change log
+    .undo_log         the recent past of a group in a sharded database
     .alignment        the collection changes that a primary shard has yet to send to the other shards
     .splits           the reads that a split needs
 """
@@ -19,7 +20,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping, Sequence
 
 from raftdoc.document import JsonValue
-from raftdoc.errors import Fatal, IsView, Resharded
+from raftdoc.errors import Compacted, Fatal, IsView, Resharded
 from raftdoc.ids import Index, log_index_of_revision
 from raftdoc.query.indexes.definition import IndexDefinition
 from raftdoc.query.indexes.entries import KeyMaker
@@ -31,6 +32,7 @@ from raftdoc.statemachine.applier import Applier
 from raftdoc.statemachine.changes.reads import ChangeLogReads
 from raftdoc.statemachine.changes.retention import DEFAULT_LIMITS as DEFAULT_CHANGE_BOUNDS
 from raftdoc.statemachine.changes.retention import ChangeLog, ChangeLogLimits, needs_trimming
+from raftdoc.statemachine.changes.undo import UndoRecord
 from raftdoc.statemachine.claims.view import ClaimsView
 from raftdoc.statemachine.collection import Collection, decode_stored_document
 from raftdoc.statemachine.command_costs import estimate_bulk_effort, estimate_weight
@@ -59,7 +61,7 @@ from raftdoc.statemachine.shards.alignment import AlignmentReads
 from raftdoc.statemachine.shards.bindings import is_route_current, is_surely_absent, read_binding
 from raftdoc.statemachine.shards.service import DEFAULT_DISTRIBUTION, Distribution, ShardRole, distribution_of
 from raftdoc.statemachine.size_limit import SizeLimit, count_bytes
-from raftdoc.statemachine.staging import state_format
+from raftdoc.statemachine.staging import TransactionLocks, state_format
 from raftdoc.statemachine.transactions.open_transactions import OpenTransactions
 from raftdoc.storage.engine import Engine, EngineSnapshot, UncachedKeys, find_uncached
 from raftdoc.storage.keyspace import GroupKeys, prefix_stop
@@ -97,6 +99,7 @@ class DatabaseMachine:
         self.alignment = AlignmentReads(state)
         self.splits = SplitReads(state)
         self.changes = ChangeLogReads(state)
+        self.undo_log = state.undo_log
 
     @property
     def split_participation(self) -> SplitParticipation:
@@ -507,6 +510,19 @@ class DatabaseMachine:
         """The cross-shard transactions that are open in this group."""
         state = self._state
         return OpenTransactions(state.engine, state.keys, state.progress, state.prepared)
+
+    @property
+    def prepared(self) -> Mapping[bytes, TransactionLocks]:
+        """What each prepared transaction has locked. Apply replaces the mapping, so the caller may retain it."""
+        return self._state.prepared
+
+    def list_undo_records(self, index: Index) -> list[UndoRecord]:
+        """Return what the entries after `index` have overwritten. Raise Compacted if that is no longer known."""
+        if index >= self.applied_index:
+            return []
+        if self._state.service is None:
+            raise Compacted(index, self.applied_index, "the node no longer has the snapshot")
+        return self.undo_log.list_after(index)
 
     @property
     def idempotency_usage(self) -> IdempotencyUsage:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
+from itertools import repeat
 from typing import Any, ClassVar, Final, NamedTuple
 
 from raftdoc.access.staging import TEMPORARY_MARK
@@ -33,6 +34,7 @@ from raftdoc.statemachine.changes.retention import (
     should_close_segment,
     trim_expired,
 )
+from raftdoc.statemachine.changes.undo import ARRIVED, CREATED, REMOVED, UndoRecord
 from raftdoc.statemachine.claims.ledger import NO_PERMITS, ClaimLedger, Permits
 from raftdoc.statemachine.collection import BINDINGS_ID, Collection, new_collection
 from raftdoc.statemachine.commands.bindings import Route
@@ -98,6 +100,7 @@ class Savepoint(NamedTuple):
     next_collection_id: int
     dropped: dict[str, bytes]
     log: ChangeLog | None
+    undo_count: int
 
 
 @dataclass(slots=True, eq=False, repr=False)
@@ -136,6 +139,8 @@ class DatabaseSlice:
     """A cache for `locks.conditions_in`, by collection."""
     writer: ChangeWriter | None = None
     """Writes to the change log, or None if changes are not logged."""
+    undo: list[UndoRecord] | None = None
+    """The slice's records for the undo log, or None if the group keeps none."""
     is_restoring: bool = False
     """Whether the current command belongs to a restore. Capped collections evict nothing during a restore."""
     pending_evictions: list[tuple[Collection, OrderIndex, int]] | None = None
@@ -220,6 +225,7 @@ class DatabaseSlice:
         staged = self.staged
         collection = new_collection(staged.keys, name, collection_id, created_ms, options)
         self._collection_count += 1
+        self.record_undo(name, b"", CREATED)
         self._take_name(collection)
         if self.writer is not None:
             self.writer.add_schema_change(staged, CREATE_COLLECTION, collection, options)
@@ -244,6 +250,18 @@ class DatabaseSlice:
                 (staged.time_ms - REVISION_EPOCH_MS) * ENTRIES_PER_MS_MAX, TIMED_REVISION_BASE_MAX
             )
             staged.put_meta(staged.keys.meta_key(REVISIONS_BEGIN_META_NAME), b"%d" % staged.revisions_begin)
+
+    def record_undo(self, collection: str, id_key: bytes, old: bytes | None, number: int = 0) -> None:
+        """Note what the current entry overwrites: see `changes.undo`."""
+        if self.undo is not None:
+            self.undo.append((self.staged.index, collection, id_key, old, number, self.staged.transaction))
+
+    def record_undo_batch(
+        self, collection: str, id_keys: Sequence[bytes], old: Sequence[bytes | None], numbers: Sequence[int]
+    ) -> None:
+        if self.undo is not None:
+            index, transaction = repeat(self.staged.index), repeat(self.staged.transaction)
+            self.undo += zip(index, repeat(collection), id_keys, old, numbers, transaction)
 
     def set_shard_role(self, service: ShardRole) -> None:
         self.service = service
@@ -285,6 +303,7 @@ class DatabaseSlice:
         if self.writer is not None:
             self.writer.add_schema_change(staged, RENAME_COLLECTION | feeds, collection, encode_json({"to": name}))
         self._vacate_name(collection)
+        self.record_undo(name, b"", ARRIVED)
         collection.name, collection.watch = name, 0
         self._take_name(collection)
 
@@ -299,6 +318,7 @@ class DatabaseSlice:
         if self.service is not None:
             record_vacated_name(self.staged, collection)
         self.touched[name] = None
+        self.record_undo(name, b"", REMOVED)
         self.staged.put_meta(self.staged.keys.collection_key(name), None)
         if TEMPORARY_MARK in name:
             self.staged.put_meta(self.staged.keys.meta_key(STAGING_PREFIX + name), None)
@@ -413,6 +433,7 @@ class DatabaseSlice:
             self.next_collection_id,
             self.dropped.copy(),
             self.log,
+            len(self.undo or ()),
         )
 
     def roll_back(self, savepoint: Savepoint) -> None:
@@ -428,6 +449,8 @@ class DatabaseSlice:
         self.next_collection_id = savepoint.next_collection_id
         self.dropped = savepoint.dropped
         self.log = savepoint.log
+        if self.undo:
+            del self.undo[savepoint.undo_count :]
 
     def finish(self) -> None:
         """Add the totals of the touched collections, and the counters, to the pending writes."""

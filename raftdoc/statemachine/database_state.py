@@ -13,6 +13,7 @@ from raftdoc.ids import Index
 from raftdoc.levels import Feature
 from raftdoc.query.search_indexes.columns import ColumnChangeTracker
 from raftdoc.statemachine.changes.retention import ChangeLogLimits, load_log, log_digest
+from raftdoc.statemachine.changes.undo import UndoLog
 from raftdoc.statemachine.collection import Collection, load_collections
 from raftdoc.statemachine.database_slice import (
     CLOSED_META_NAME,
@@ -112,6 +113,7 @@ class DatabaseState:
             load_prepared(engine, keys) if self.progress.prepared_count else {}
         )
         self.gathered = EMPTY_PIECE_BUFFER
+        self.undo_log = UndoLog(self.progress.applied_index)
 
     @property
     def is_closed(self) -> bool:
@@ -141,6 +143,7 @@ class DatabaseState:
             size_limit=self.size_limit,
             committed_bytes=self.counted_bytes,
             requests=self.requests,
+            undo=None if self.service is None or self.participation.stage == SplitStage.FILLING else [],
         )
 
     def commit(self, target: DatabaseSlice) -> None:
@@ -184,6 +187,10 @@ class DatabaseState:
             self._record_modifications(self.modifications, target)
         if target.participation.stage == SplitStage.RETIRED and self.collections:
             self._hide_collections()
+        if self.service is not None:
+            # A step of a split can move documents without writing them.
+            is_undoable = target.participation is self.participation
+            self.undo_log.append(self.progress.applied_index, target.undo if is_undoable else None)
         self.participation = target.participation
         self.log = target.log
         self.revisions_begin = target.staged.revisions_begin

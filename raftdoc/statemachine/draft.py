@@ -19,7 +19,7 @@ from raftdoc.ids import Index
 from raftdoc.limits import KIB
 from raftdoc.query.plans.insertion_order import UNCOMMITTED_NUMBER_MIN
 from raftdoc.statemachine.changes.retention import ChangeLog
-from raftdoc.statemachine.changes.rewind import WantedDocuments, rewind
+from raftdoc.statemachine.changes.rewind import OldDocuments, WantedDocuments, restore_documents, rewind
 from raftdoc.statemachine.changes.since import build_read_to_validate, find_affected_queries
 from raftdoc.statemachine.collection import Collection
 from raftdoc.statemachine.commands.ops import Command, Op, command_from_array, decode
@@ -153,6 +153,15 @@ class Draft:
             return True
 
         return self._try_inline(run_rewind, wanted) is not None
+
+    def restore(self, documents: OldDocuments) -> bool:
+        """Like `rewind`, for documents from the undo log. Return True."""
+        restore_documents(self._target, documents)
+        return True
+
+    def restore_inline(self, documents: OldDocuments) -> bool:
+        """Fast path of `restore` for the event loop. Return False, with nothing done, if it would take long."""
+        return bool(self._try_inline(self.restore, documents))
 
     def apply_inline(self, command: bytes) -> Outcome | None:
         """Fast path of `apply_command` for the event loop.

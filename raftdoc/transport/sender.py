@@ -29,6 +29,7 @@ from raftdoc.transport.transport import RESPONSES, SENT_ONCE, Lane, Peer, Refusa
 from raftdoc.wire.codec import Item, encode_messages, messages_supported_by, pack_messages
 from raftdoc.wire.compression import COMPRESSED_BYTES_MIN
 from raftdoc.wire.frames import FrameKind, encode_frame, encode_header
+from raftdoc.wire.messages import ClockReading
 
 log = logging.getLogger("raftdoc.transport")
 
@@ -197,13 +198,13 @@ class Sender:
         body = pack_messages(items, self._version)
         if len(body) <= self._settings.frame_bytes_max:
             self._send_frame(body, items)
-        elif len(items) > 1:
-            middle = len(items) // 2
+        elif len(items) > len(clock := _get_clock_reading(items)) + 1:
+            middle = (len(items) + len(clock)) // 2
             self.send(items[:middle])
-            self.send(items[middle:])
+            self.send(clock + items[middle:])
         else:
             self._metrics.dropped_too_large.value += 1
-            if type(items[0][1]) in SENT_ONCE:
+            if type(items[-1][1]) in SENT_ONCE:
                 self._signal_message_loss(f"a message of {len(body)} bytes is too large for a frame")
 
     def start(self) -> None:
@@ -453,5 +454,11 @@ class Sender:
 def _keep_kinds(kinds: frozenset[type], items: list[Item], dropped: Counter) -> list[Item]:
     """Return the items of these kinds. If there are others, count a dropped frame."""
     kept = [item for item in items if type(item[1]) in kinds]
+    kept = kept and _get_clock_reading(items) + kept
     dropped.value += len(kept) < len(items)
     return kept
+
+
+def _get_clock_reading(items: list[Item]) -> list[Item]:
+    """Return the item that every part of a frame has to begin with, if there is one."""
+    return items[:1] if type(items[0][1]) is ClockReading else []

@@ -402,6 +402,15 @@ class LinkReset(NamedTuple):
     """The sender has abandoned a path to the receiver, and the requests in flight between them."""
 
 
+class ClockReading(NamedTuple):
+    """The sender's cluster clock, which precedes the other messages of a frame: see `raftdoc.node.cluster_clock`.
+
+    It does not wait for its cluster version, so that the clocks already agree when the first snapshot needs them.
+    """
+
+    time: int
+
+
 HandshakeMessage: TypeAlias = Hello | Challenge | HandshakeProof | BootstrapProof | Welcome | ConnectionRefusal
 
 MESSAGE_NUMBERS: Final[Mapping[int, type[tuple[Any, ...]]]] = MappingProxyType(
@@ -449,11 +458,12 @@ MESSAGE_NUMBERS: Final[Mapping[int, type[tuple[Any, ...]]]] = MappingProxyType(
         62: LinkReset,
         63: Saturated,
         64: HolderForwardRequest,
+        65: ClockReading,
     }
 )
 """The messages that a MESSAGES frame may contain. A number is never reused for another message."""
 
-MESSAGE_VERSIONS: Final[Mapping[type[tuple[Any, ...]], int]] = MappingProxyType({})
+MESSAGE_VERSIONS: Final[Mapping[type[tuple[Any, ...]], int]] = MappingProxyType({ClockReading: 7})
 """The wire version that introduced each message, for those that are newer than WIRE_VERSION_MIN."""
 
 HANDSHAKE_NUMBERS: Final[Mapping[int, type[tuple[Any, ...]]]] = MappingProxyType(

@@ -33,6 +33,7 @@ class Raftdoc:
         checkout: Path = ROOT,
         *,
         with_gateway: bool = False,
+        is_replica_set: bool = True,
         variables: dict[str, str] | None = None,
     ) -> None:
         environment = os.environ | {"PYTHONPATH": str(checkout)} | (variables or {})
@@ -43,8 +44,8 @@ class Raftdoc:
         self.mongo_uri = ""
         if with_gateway:
             mongo_port = machine.port(NODES)
-            flags += "--mongo", mongo_port, "--replica-set", "rs"
-            self.mongo_uri = f"mongodb://{LOOPBACK}:{mongo_port}/?replicaSet=rs"
+            flags += "--mongo", mongo_port, *(("--replica-set", "rs") if is_replica_set else ())
+            self.mongo_uri = f"mongodb://{LOOPBACK}:{mongo_port}/{'?replicaSet=rs' if is_replica_set else ''}"
         command = [sys.executable, "-m", "raftdoc", "dev", *flags]
         self.process_ids = [machine.start(command, signal.SIGTERM, **self._options)]
         machine.wait_until("raftdoc is ready", lambda: all(map(is_ready, self.urls)))

@@ -14,14 +14,10 @@ import pytest_asyncio
 from pymongo.errors import DuplicateKeyError
 from pymongo.read_concern import ReadConcern
 
-from raftdoc.database.interactive import snapshot_isolation
-from raftdoc.database.reads import pinned_snapshots
 from raftdoc.database.transactions.coordinator import TwoPhaseCoordinator
 from raftdoc.database.waits.leader import WaitTables
 from raftdoc.gateway.settings import GatewaySettings
-from raftdoc.limits import NS_PER_S
 from raftdoc.node.proposals import ProposalQueue
-from raftdoc.node.replica import Replica
 from raftdoc.node.wait_table import Hold
 from tests.database.world import InProcessCluster
 from tests.support.long import long_case
@@ -100,31 +96,8 @@ def parts() -> int:
 async def bank(world: InProcessCluster, client: Any, parts: int) -> AsyncIterator[Bank]:
     await (bank := Bank(client)).open(world, parts)
     yield bank
-    assert not world.database("n1").pinner._weights
+    assert not world.database("n1").clock_snapshots._pinner._weights
     assert not any(replica.proposals.waits.holds for replica in world.node("n1").replicas.values())
-
-
-@pytest.fixture
-def during_pins(monkeypatch: pytest.MonkeyPatch) -> list[Callable[[], Awaitable[object]]]:
-    """Work that is done between the two sets of states of the next snapshots, as on busy shards with other leaders."""
-    work: list[Callable[[], Awaitable[object]]] = []
-    await_read_barriers = pinned_snapshots.await_read_barriers
-
-    async def work_then_await(*arguments: Any) -> None:
-        if work:
-            await work.pop(0)()
-        await await_read_barriers(*arguments)
-
-    monkeypatch.setattr(Replica, "can_serve_lease_read", lambda *_: False)
-    monkeypatch.setattr(pinned_snapshots, "await_read_barriers", work_then_await)
-    return work
-
-
-@pytest_asyncio.fixture
-async def after_short_transactions(bank: Bank, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The node expects that the next transactions need no exact snapshot."""
-    monkeypatch.setattr(snapshot_isolation, "NEEDS_NO_EXACT_NS", 600 * NS_PER_S)
-    await bank.run(("add", 5), ("add", 5, -1))
 
 
 @sharded_too
@@ -167,12 +140,9 @@ async def test_plain_write_waits_for_the_transaction_that_has_written_its_docume
 
 
 @sharded_too
-async def test_snapshot_moves_to_avoid_a_conflict_only_after_a_rerun_and_only_if_its_reads_hold(bank: Bank) -> None:
-    assert await bank.run(0, bank.other_adds(1), 1, ("add", 1)) == [[0, 0], [0, 1]]
-    assert await bank.run(0, bank.other_adds(1), 1, ("add", 1)) == [[0, 3]]
-    assert await bank.run(0, bank.other_adds(2), 2, level="snapshot") == [[0, 0]]
-    assert await bank.run(0, bank.other_adds(0, 3), 3) == [[0, 0]]
-    assert await bank.run("sum", bank.other_adds(4), 4) == [[7, 0]]
+async def test_outcome_of_a_transaction_does_not_depend_on_earlier_ones(bank: Bank) -> None:
+    for before in range(0, 6, 2):
+        assert await bank.run(0, bank.other_adds(1), 1, ("add", 1)) == [[0, before], [0, before + 1]]
 
 
 @sharded
@@ -186,47 +156,6 @@ async def test_snapshot_has_all_of_a_commit_that_its_shards_have_not_finished(
     assert not has_change_log(world)
 
 
-@sharded
-@pytest.mark.usefixtures("after_short_transactions")
-async def test_document_that_changes_while_the_shards_are_pinned_is_read_from_the_present(
-    world: InProcessCluster, bank: Bank, during_pins: list[Any]
-) -> None:
-    during_pins += [lambda: bank.accounts.update_one({"_id": 0}, {"$inc": {"n": 1}})] * 2
-    assert await bank.run(1, 0, bank.other_adds(0, 1, 2), 0, 1, 2) == [[0, 1, 1, 0, 0]]
-    assert not has_change_log(world)
-
-
-@sharded
-@pytest.mark.parametrize("last", [0, "sum"])
-@pytest.mark.usefixtures("after_short_transactions")
-async def test_uncertain_read_after_an_outdated_one_causes_one_rerun_with_an_exact_snapshot(
-    bank: Bank, during_pins: list[Any], last: Any
-) -> None:
-    during_pins.append(lambda: bank.accounts.update_one({"_id": 0}, {"$inc": {"n": 1}}))
-    assert await bank.run(1, bank.other_adds(1), last) == [[0], [1, 1 if last == 0 else 2]]
-
-
-@sharded
-@pytest.mark.usefixtures("after_short_transactions")
-async def test_snapshot_that_is_not_exact_serves_queries_of_the_collections_that_were_not_written(
-    bank: Bank, during_pins: list[Any]
-) -> None:
-    await bank.client.bank.visits.insert_one({})
-    during_pins.append(lambda: bank.client.bank.visits.insert_many([{} for _ in range(9)]))
-    assert await bank.run(1, bank.other_adds(1, 2), "sum", ("add", 3), "sum") == [[0, 0, 1]]
-
-
-@sharded
-@pytest.mark.parametrize("last", [0, "sum"])
-async def test_read_after_a_write_causes_no_rerun_on_busy_shards(bank: Bank, during_pins: list[Any], last: Any) -> None:
-    async def run() -> int:
-        during_pins[:] = [lambda: bank.accounts.update_one({"_id": 0}, {"$inc": {"n": 1}})] * 2
-        return len(await bank.run(1, ("add", 2), bank.other_adds(1), last))
-
-    # The other client's transaction needs no exact snapshot, which must not decide for the second run.
-    assert [await run(), await run()] == [1, 1]
-
-
 @pytest.mark.extended
 async def test_read_after_a_write_causes_no_rerun_on_a_node_that_lacks_a_replica() -> None:
     async with InProcessCluster(5) as world:
@@ -235,16 +164,10 @@ async def test_read_after_a_write_causes_no_rerun_on_a_node_that_lacks_a_replica
                 bank = Bank(client)
                 if id == "n1":
                     await bank.open(world, 3)
-                assert len(await bank.run(1, ("add", 2), bank.other_adds(1), 0, "sum")) == 1
-
-
-@sharded
-async def test_snapshot_that_is_exact_at_the_second_attempt_needs_no_change_log(
-    world: InProcessCluster, bank: Bank, during_pins: list[Any]
-) -> None:
-    during_pins.append(lambda: bank.accounts.update_one({"_id": 0}, {"$inc": {"n": 1}}))
-    assert await bank.run(1, bank.other_adds(1), 0) == [[0, 1]]
-    assert not has_change_log(world)
+                before = world.ids.index(id)
+                runs = await bank.run(1, ("add", 2), bank.other_adds(0, 1, 3), 0, "sum")
+                assert runs == [[before, before, 4 * before + 1]]
+        assert not has_change_log(world)
 
 
 @sharded_too
@@ -286,10 +209,8 @@ async def count_visit(bank: Bank, name: str, session: Any, overtakers: list[Any]
 @pytest.mark.extended
 @pytest.mark.parametrize(("work", "name"), [(count_visit, "home"), (place_order, "_id"), (place_order, "number")])
 async def test_duplicate_that_follows_from_an_outdated_read_is_a_conflict_on_a_node_that_lacks_a_replica(
-    monkeypatch: pytest.MonkeyPatch, work: Any, name: str
+    work: Any, name: str
 ) -> None:
-    monkeypatch.setattr(snapshot_isolation.ExactnessForecasts, "needs_exact", lambda *_: False)
-
     async def run(bank: Bank, overtakers: list[Any]) -> None:
         async with bank.client.start_session() as session:
             await session.with_transaction(lambda _: work(bank, name, session, overtakers))
@@ -313,7 +234,7 @@ async def test_duplicate_that_follows_from_an_outdated_read_is_a_conflict_on_a_n
                 async with client.start_session() as session:
                     with pytest.raises(DuplicateKeyError):
                         await session.with_transaction(partial(insert_duplicate, bank, runs))
-                assert len(runs) <= 2
+                assert len(runs) == 1
 
 
 @pytest.mark.extended
@@ -337,4 +258,4 @@ async def test_no_run_sees_part_of_a_transfer_between_busy_shards(node_count: in
 
         await asyncio.gather(*map(work, range(6)))
         assert await banks[0].run("sum") == [[0]]
-        assert not any(world.database(id).pinner._weights for id in world.ids)
+        assert not any(world.database(id).clock_snapshots._pinner._weights for id in world.ids)

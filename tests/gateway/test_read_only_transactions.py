@@ -49,7 +49,7 @@ async def own(world: InProcessCluster, parts: int) -> AsyncIterator[AsyncClient]
 @pytest.fixture
 def busy_shards(monkeypatch: pytest.MonkeyPatch) -> None:
     """The shards never stand still, so a snapshot has to hold back their writes."""
-    monkeypatch.setattr("raftdoc.database.transaction_snapshots.LOCAL_ATTEMPTS_MAX", 0)
+    monkeypatch.setattr("raftdoc.database.snapshots.standstill.LOCAL_ATTEMPTS_MAX", 0)
 
 
 async def run_steps(transaction: Callable[[Any], Awaitable[object]], steps: list[Step]) -> list[list[Any]]:
@@ -95,7 +95,7 @@ def change(own: AsyncClient, *ids: int) -> Callable[[], Awaitable[object]]:
 
 
 def has_change_log(world: InProcessCluster) -> bool:
-    machines = [replica.machine for replica in world.node("n1").replicas.values()]
+    machines = [replica.machine for id in world.ids for replica in world.node(id).replicas.values()]
     return any(isinstance(machine, DatabaseMachine) and machine.change_log is not None for machine in machines)
 
 
@@ -195,7 +195,7 @@ async def test_busy_shards_are_read_by_id_without_the_change_log_until_a_reader_
     assert len(await transact([get(0), get(1)])) == len(await transact([get(0), get(1), add(0)])) == 1
     assert not has_change_log(world)
     audit = [get(0), change(own, 0, 1), get(1)]
-    assert [len(await transact(audit)) for _ in range(2)] == [2, 1]
+    assert [len(await transact(audit)) for _ in range(2)] == [2, 2]
 
 
 @pytest.mark.parametrize("parts", [3])
@@ -223,22 +223,6 @@ async def test_transaction_that_has_read_a_frozen_snapshot_cannot_write(
     steps = [get(8), change(own, 8, 1), get(1), lambda: own["bank"]["accounts"].delete(8), add(2)]
     assert [run[1]["n"] for run in await transact(steps)] == [0, 1]
     assert not has_change_log(world)
-
-
-@pytest.mark.parametrize("parts", [3])
-@pytest.mark.usefixtures("busy_shards")
-async def test_only_transactions_that_read_more_than_writers_take_a_snapshot_of_busy_shards(
-    own: AsyncClient, transact: Transact
-) -> None:
-    await own["bank"].keep_changes(old=True)
-    first, _ = await transact([get(0), change(own, 1), get(1), add(0)])
-    assert first[1]["n"] == 0
-    (second,) = await transact([get(0), change(own, 1), get(1), add(0)])
-    assert second[1]["n"] == 2
-    (long,) = await transact([get(0), get(1), get(2), change(own, 0, 3), get(3)])
-    assert long[3]["n"] == 0
-    # A reader that was taken for a writer gets a snapshot in its second run.
-    assert len(await transact([get(0), change(own, 0), get(1)])) == 2
 
 
 async def test_snapshot_without_the_change_log_outlasts_many_later_ones(own: AsyncClient, transact: Transact) -> None:
@@ -277,7 +261,7 @@ async def test_read_only_transaction_with_a_key_stores_its_result_in_the_first_r
 async def test_moves_of_a_snapshot_check_a_linear_number_of_reads(
     world: InProcessCluster, own: AsyncClient, transact: Transact, monkeypatch: pytest.MonkeyPatch, writes: bool
 ) -> None:
-    monkeypatch.setattr("raftdoc.read_sets.forecasts.FREE_REFRESH_CHECKS", 0)
+    monkeypatch.setattr("raftdoc.read_sets.refresh_budget.FREE_REFRESH_CHECKS", 0)
     snapshots, ids, counts = world.database("n1").transaction_snapshots, range(10, 34), []
     refresh = snapshots.refresh
     monkeypatch.setattr(snapshots, "refresh", lambda *each: counts.append(len(each[2])) or refresh(*each))

@@ -21,6 +21,7 @@ from raftdoc.client.errors import InvalidRequest, InvalidUse
 from raftdoc.database.interactive import write_checks
 from raftdoc.database.reads import earlier_states, pinned_snapshots
 from raftdoc.database.shards.queries import ShardedQueries
+from raftdoc.database.snapshots import retention
 from raftdoc.gateway.settings import GatewaySettings
 from raftdoc.simulation.checkers.list_append import check_snapshot_isolation
 from raftdoc.simulation.history import Operation
@@ -136,11 +137,15 @@ async def test_plain_write_after_a_transactions_uncommitted_write_is_not_lost(sh
 
 @pytest.mark.extended
 @pytest.mark.usefixtures("undoing")
-async def test_a_lost_snapshot_makes_the_transaction_run_again(shop: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_lost_snapshot_makes_the_transaction_run_again(
+    world: InProcessCluster, shop: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(rewind, "REWOUND_DOCUMENTS_MAX", 0)
+    monkeypatch.setattr(retention, "UNDO_BYTES_MAX", 0)
     for lose in (lambda: mutate_stock(shop), shop.stock.drop):
         async with transaction(shop) as session:
             await lose()
+            world.database("n1").clock_snapshots.retention.trim()
             with pytest.raises(OperationFailure) as refusal:
                 await shop.stock.find_one({}, session=session)
             await session.abort_transaction()

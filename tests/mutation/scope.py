@@ -22,9 +22,10 @@ MODULES = (
     "raftdoc.database.transactions.coordinator",
     "raftdoc.database.transactions.intent_resolver",
     # Consistent snapshots over shards
-    "raftdoc.database.consistent_snapshots.coordinator",
-    "raftdoc.database.consistent_snapshots.holds",
-    "raftdoc.database.consistent_snapshots.pins",
+    "raftdoc.database.snapshots.by_clock",
+    "raftdoc.database.snapshots.coordinator",
+    "raftdoc.database.snapshots.holds",
+    "raftdoc.database.snapshots.pins",
     # Feed tokens
     "raftdoc.database.changes.token",
     # Backup chains
@@ -97,9 +98,10 @@ TESTS = (
     "tests/database/changes/test_older_tokens.py",
     "tests/database/changes/test_restored_disks.py",
     "tests/database/changes/test_tokens.py",
-    "tests/database/consistent_snapshots/test_queue.py",
-    "tests/database/consistent_snapshots/test_snapshots.py",
-    "tests/database/consistent_snapshots/test_steps.py",
+    "tests/database/snapshots/test_by_clock.py",
+    "tests/database/snapshots/test_queue.py",
+    "tests/database/snapshots/test_snapshots.py",
+    "tests/database/snapshots/test_steps.py",
     "tests/database/indexes/test_claim_keeper.py",
     "tests/database/outputs/test_staging.py",
     "tests/database/outputs/test_unique_values.py",

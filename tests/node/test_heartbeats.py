@@ -6,6 +6,8 @@ from types import MappingProxyType, SimpleNamespace
 from typing import Any
 
 from raftdoc.ids import BootId, GroupId, Index, NodeId, Term
+from raftdoc.node.clock import SystemClock
+from raftdoc.node.cluster_clock import ClusterClock
 from raftdoc.node.heartbeats import (
     GroupHeartbeat,
     GroupHeartbeatResponse,
@@ -73,7 +75,7 @@ class RecordingTransport:
 
 def test_heartbeats_and_responses_of_one_cycle_share_a_frame_on_the_heartbeat_lane() -> None:
     frames = RecordingTransport()
-    outbox = Outbox(frames, NO_RELAYS)  # type: ignore[arg-type]
+    outbox = Outbox(frames, NO_RELAYS, ClusterClock(SystemClock(), 0))  # type: ignore[arg-type]
     for group, message in beat(1), response(1), beat(2), response(2):
         outbox.put(N2, group, message)
     outbox.send()
@@ -84,7 +86,7 @@ def test_heartbeats_and_responses_of_one_cycle_share_a_frame_on_the_heartbeat_la
 
 def test_single_heartbeat_is_sent_without_coalescing() -> None:
     frames = RecordingTransport()
-    outbox = Outbox(frames, NO_RELAYS)  # type: ignore[arg-type]
+    outbox = Outbox(frames, NO_RELAYS, ClusterClock(SystemClock(), 0))  # type: ignore[arg-type]
     outbox.put(N2, *beat(1))
     outbox.send()
     outbox.send()

@@ -10,6 +10,8 @@ import pytest
 
 from raftdoc.ids import CATALOG_GROUP, BootId, GroupId, NodeId
 from raftdoc.limits import NS_PER_MS, NS_PER_S
+from raftdoc.node.clock import SystemClock
+from raftdoc.node.cluster_clock import ClusterClock
 from raftdoc.node.detours import LAG_ROUNDS, RETURN_ROUNDS
 from raftdoc.node.outbox import Outbox
 from raftdoc.node.relays import NEVER_WRAPPED, Relays
@@ -51,7 +53,7 @@ class Member:
             receive=self.receive,
             on_unreachable=self.unreachable.append,
         )
-        self._outbox = Outbox(self.transport, self.relays)
+        self._outbox = Outbox(self.transport, self.relays, ClusterClock(SystemClock(), NS_PER_S))
         self.transport.set_receiver(self.receive, self.relays.on_link_broken)
         self.transport.set_peers(dict.fromkeys(self.peers, "host:1"))
         network.hub.join(self.transport)

@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
-from raftdoc.database.consistent_snapshots import coordinator
 from raftdoc.database.files.versions import FileVersions
+from raftdoc.database.snapshots import coordinator
 from raftdoc.errors import DeadlineExceeded, NoLeader
 from raftdoc.query.reads.prepared import READ_KINDS, PreparedRead
 from tests.database.world import InProcessCluster

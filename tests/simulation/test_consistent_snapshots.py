@@ -12,8 +12,8 @@ from tests.support.long import long_case
 
 from .planting import InjectedBug, inject_bug
 
-CUTS: Final = "raftdoc.database.consistent_snapshots.coordinator"
-HOLDS: Final = "raftdoc.database.consistent_snapshots.holds"
+CUTS: Final = "raftdoc.database.snapshots.coordinator"
+HOLDS: Final = "raftdoc.database.snapshots.holds"
 MS: Final = 1_000_000
 CROWD: Final = {"client_count": 1, "delay_tail_ns": 100 * MS, "persist_ns": MS, "has_index": False}
 """Some messages are heavily delayed, so that a lot can happen between two steps of taking a snapshot."""

@@ -39,9 +39,9 @@ BUGS = (
         "G-single",
         InjectedBug(
             "a read by id that sees the present",
-            "raftdoc.database.interactive.snapshot_isolation",
-            "await self._read(request, self.at, name, id), 0",
-            "getattr(await self._get_present(request, collection, id), 'body', None), 0",
+            "raftdoc.database.reads.pinned_snapshots",
+            "self._snapshot.get(found.prefix + key)",
+            "self.source.engine.get(found.prefix + key)",
             level="nodes",
         ),
     ),

@@ -28,7 +28,14 @@ from raftdoc.transport.settings import TcpSettings
 from raftdoc.transport.tcp import TcpTransport
 from raftdoc.transport.transport import Lane, parse_address
 from raftdoc.wire.codec import Item, Versions, decode_messages
-from raftdoc.wire.messages import WIRE_VERSION_MIN, DatabaseCall, ForwardRequest, ForwardResponse, ResponsePiece
+from raftdoc.wire.messages import (
+    WIRE_VERSION_MIN,
+    ClockReading,
+    DatabaseCall,
+    ForwardRequest,
+    ForwardResponse,
+    ResponsePiece,
+)
 
 from .conftest import PeerCertificates
 from .strangers import NonReadingPeer, RawPeer, make_local_identity
@@ -194,9 +201,10 @@ async def test_full_queue_keeps_messages_that_are_never_retransmitted(narrow: Tc
         make(1, 20_000)
         for make in (make_forward_request, make_forward_response, make_database_call, make_response_chunk)
     ]
-    a.transport.send(N2, Lane.BULK, [*make_bulk_items(1, 10_000), *items[:2]])
+    clock = GroupId(0), ClockReading(1)
+    a.transport.send(N2, Lane.BULK, [clock, *make_bulk_items(1, 10_000), *items[:2]])
     a.transport.send(N2, Lane.BULK, items[2:])
-    assert await _drain_bulk_lane(narrow, a, b) == items
+    assert await _drain_bulk_lane(narrow, a, b) == [clock, *items]
     assert a.reports == b.reports == []
 
 

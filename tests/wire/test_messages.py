@@ -69,6 +69,7 @@ def test_message_numbers_are_never_reassigned() -> None:
         62: "LinkReset",
         63: "Saturated",
         64: "HolderForwardRequest",
+        65: "ClockReading",
     }
 
 

@@ -111,7 +111,8 @@ class BankWorkload:
         headers = {"Idempotency-Key": f"open-{self.collection}"}
         await send_with_retries(client, Request("POST", f"{DATABASE_PATH}/txn", body, headers))
         if await is_ever_sharded(client):
-            self._levels = (SNAPSHOT_HEADERS,)
+            # Until an upgrade is finished, a default query takes each shard as it is.
+            self._levels = (SNAPSHOT_HEADERS,) if client.shared.has_upgrade else ({}, SNAPSHOT_HEADERS)
 
     async def step(self, client: Client) -> None:
         if client.random.random() < 0.5:

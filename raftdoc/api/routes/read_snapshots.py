@@ -12,8 +12,8 @@ from typing import Final, TypeVar
 from raftdoc.api.protocol.exchange import Call
 from raftdoc.api.protocol.request_fields import parse_index_token
 from raftdoc.database.database import Database
+from raftdoc.database.snapshots.standstill import Snapshot
 from raftdoc.database.statements.commits import TransactionCheck
-from raftdoc.database.transaction_snapshots import Snapshot
 from raftdoc.errors import NotFound
 from raftdoc.ids import CATALOG_GROUP
 from raftdoc.routing.requests import Request
@@ -53,7 +53,6 @@ async def read_and_compare(
         known = await snapshots.take_from_local_shards(call.request, name) or None
 
     def report(result: T | None) -> None:
-        record = database.record_of(name)
         if (
             known
             and (checks := checks_of(result)) is not None
@@ -62,9 +61,6 @@ async def read_and_compare(
             verdict = format_snapshot(known)
         elif token is not None:
             verdict = "changed"
-        elif record and record.parts:
-            # A snapshot of busy shards turns the change log on. A query needs it anyway, but a read by id does not.
-            verdict = "shards" if call.message.method != "GET" or snapshots.may_use_change_log(name) else ""
         else:
             verdict = format_snapshot(snapshots.adopt(call.request, name))
         call.snapshot_header = f"Raftdoc-Snapshot: {verdict or 'none'}\r\n"

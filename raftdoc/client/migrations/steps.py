@@ -70,7 +70,6 @@ class StepSender:
         self.keys: IdempotencyKeyGenerator = keys
         # The client's own cache would let the requests of a run depend on what else the program has done.
         self.schemas = CheckedSchemas()
-        self.forecasts = sender.forecasts
         self.starting_watches = sender.starting_watches
         self._database = journal.lease.database
         self._report = report

@@ -32,7 +32,7 @@ from raftdoc.database.changes.token import (
     layout_of,
     sharded_epoch_of,
 )
-from raftdoc.database.consistent_snapshots.coordinator import SnapshotCoordinator
+from raftdoc.database.snapshots.coordinator import SnapshotCoordinator
 from raftdoc.database.writes.primary_shard import PrimaryShard
 from raftdoc.errors import DatabaseReplaced, InvalidRequest, OverBudget, RaftdocError, Resharded
 from raftdoc.ids import GroupId, Index

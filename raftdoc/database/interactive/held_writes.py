@@ -30,7 +30,7 @@ from raftdoc.database.statements.plan import UpdatePlan, UpdateSpec
 from raftdoc.database.statements.results import FilterUpdateResult
 from raftdoc.database.store import DocumentStore
 from raftdoc.database.updates.updates import restrict_spec_to_rights
-from raftdoc.errors import AccessDenied, Conflict, InvalidCursor, InvalidRequest, NotFound, RaftdocError, TooLarge
+from raftdoc.errors import AccessDenied, InvalidCursor, InvalidRequest, NotFound, RaftdocError, TooLarge
 from raftdoc.levels import Feature
 from raftdoc.limits import LIST_BYTES_MAX, LIST_LIMIT_MAX, MIB
 from raftdoc.node.parser import InputParser
@@ -183,10 +183,8 @@ class StatementBuffer:
         transaction, request = self._transaction, self._request
         if (phase := transaction.read_phase) is not None:
             transaction.read_phase = None
-            try:
-                self._database.transaction_snapshots.end_phase(phase)
-            except Conflict as conflict:
-                raise WriteConflict(conflict.detail) from None
+            if phase.is_outdated:
+                raise WriteConflict("documents that the transaction has read have changed since")
         if transaction.unchecked is not None and transaction.unchecked.statement_count >= STATEMENTS_PER_CONFLICT_CHECK:
             await check_conflicts(self._database, transaction, request)
             drop_read_barriers(request)

@@ -6,7 +6,6 @@ Each read is sent together with the writes that can affect it. See `write_set`.
 from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Mapping
-from contextlib import suppress
 from dataclasses import dataclass
 from itertools import islice
 from typing import Any, Final, NamedTuple, TypeVar
@@ -23,7 +22,6 @@ from raftdoc.database.interactive.runs import enable_change_log_for_query
 from raftdoc.database.interactive.transaction import InteractiveTransaction
 from raftdoc.database.interactive.write_set import WriteSet, find_insert_positions
 from raftdoc.database.read_set import QueryReadSet, find_read_projection
-from raftdoc.database.reads.pinned_snapshots import UncertainRead
 from raftdoc.database.statements.commits import TransactionRead, TransactionWrite
 from raftdoc.database.statements.plan import ID_PATH
 from raftdoc.database.store import DocumentStore
@@ -113,7 +111,7 @@ class TransactionReader:
     def find_key(self, collection: str, filter: Filter, *, takes_any: bool) -> DocumentId | None:
         """Return the id to pass to `find_by_id` with a cheap filter that fixes an id or a unique key, or else None.
 
-        Unlike a query, that lets the snapshot move, and needs neither an exact snapshot nor the change log. A unique
+        That is cheaper than a query, and needs no change log. A unique
         key counts only if the caller `takes_any` match, because more may appear once the index is dropped.
         """
         if not _is_decided_by_document(filter):
@@ -130,8 +128,7 @@ class TransactionReader:
         """Return a document in a list if it exists and matches, and record the read. None means: run a query."""
         transaction = self._transaction
         if (phase := transaction.read_phase) is not None:
-            first = transaction.database, collection, True
-            request = await self._snapshots.begin_read(phase, request, first, transaction.reads)
+            request = await self._snapshots.begin_read(phase, request, transaction.database)
             if phase.is_frozen:
                 return None
         if (got := await self._get_by_id(request, collection, id, filter)) is None:
@@ -151,7 +148,9 @@ class TransactionReader:
         if got.revision is not None:
             since = request.report.oldest or request.report.indexes
             read = transaction.record_revision(collection, id, got.key, got.revision, since)
-            if phase is not None and not await self._snapshots.finish_read(phase, request, [read], transaction.reads):
+            if phase is not None and not await self._snapshots.finish_read(
+                phase, request, transaction.database, [read], transaction.reads
+            ):
                 return None
         return [] if text is None else [text]
 
@@ -167,11 +166,9 @@ class TransactionReader:
         if held is not None:
             return VisibleDocument(held.text)
         if transaction.snapshot is not None:
-            is_contended = (transaction.database, collection) in transaction.shared.contended_ns
-            with translate_snapshot_errors(), suppress(UncertainRead):
-                get = transaction.snapshot.get
-                return VisibleDocument(await get(request, collection, id, key, filter, is_contended=is_contended))
-            return None
+            with translate_snapshot_errors():
+                texts = await transaction.snapshot.get(request, collection, id, key, filter)
+            return None if texts is None else VisibleDocument(texts[0] if texts else None)
         try:
             found = await maybe_await(self._database.get_document(request, transaction.database, collection, id))
             is_there = True
@@ -196,10 +193,7 @@ class TransactionReader:
         if collection in written and not _is_surely_unaffected(written[collection], own_collection_filter(body)):
             return None
         request = request._replace(at=at)
-        started = self._database.query_fast_path(request, transaction.database, collection, work, max_time_ms=None)
-        if started is not None:
-            transaction.snapshot.freeze_as_it_is()
-        return started
+        return self._database.query_fast_path(request, transaction.database, collection, work, max_time_ms=None)
 
     async def query(self, request: Request, collection: str, search: TransactionQueryState, work: PreparedRead[T]) -> T:
         """Return a page of a search, and record its read set for the commit, even if the query fails."""
@@ -210,18 +204,17 @@ class TransactionReader:
         phase, latest = transaction.read_phase, list[TransactionRead]()
         if phase is None:
             return await self._query_and_record(request, collection, search, work, latest)
-        first = transaction.database, collection, False
-        request = await self._snapshots.begin_read(phase, request, first, transaction.reads)
+        request = await self._snapshots.begin_read(phase, request, transaction.database)
         try:
             answer = await self._query_and_record(request, collection, search, work, latest)
         except NotFound as error:
             if error.what == "database":
                 # No snapshot explains this result, so the commit has to validate the reads.
                 phase.snapshot, phase.is_frozen, phase.wants_snapshot = (), False, False
-            if await self._snapshots.finish_read(phase, request, latest, transaction.reads):
+            if await self._snapshots.finish_read(phase, request, transaction.database, latest, transaction.reads):
                 raise
         else:
-            if await self._snapshots.finish_read(phase, request, latest, transaction.reads):
+            if await self._snapshots.finish_read(phase, request, transaction.database, latest, transaction.reads):
                 return answer
             if isinstance(answer, FindResult):
                 self._database.results.close(answer.rest)

@@ -16,9 +16,9 @@ from raftdoc.auth.permissions import can_see
 from raftdoc.database.interactive.aborts import SnapshotLost, TransactionAborted, WriteConflict
 from raftdoc.database.interactive.snapshot_isolation import TransactionSnapshot
 from raftdoc.database.interactive.transaction import InteractiveTransaction, LostRuns, drop_read_barriers
+from raftdoc.database.snapshots.standstill import Snapshot
 from raftdoc.database.statements.commits import TransactionCheck, TransactionRead, TransactionWrite
 from raftdoc.database.store import DocumentStore
-from raftdoc.database.transaction_snapshots import Snapshot
 from raftdoc.database.waits.turns import TURN_DOCUMENTS_MAX, extend_turn, select_documents
 from raftdoc.database.waits.writers import build_session_ticket
 from raftdoc.errors import InvalidRequest, NotFound, RaftdocError, TransactionConflict
@@ -81,33 +81,23 @@ async def bind_database(
 
 
 async def take_snapshot(
-    database: DocumentStore,
-    transaction: InteractiveTransaction,
-    request: Request,
-    collection: str,
-    *,
-    is_fixed: bool,
-    at: Snapshot | None,
+    database: DocumentStore, transaction: InteractiveTransaction, request: Request, at: Snapshot | None
 ) -> None:
     """Put a new transaction under snapshot isolation, `at` an earlier snapshot or at one of the present.
 
     Raises:
         NotFound: the database has just been dropped or renamed.
     """
-    snapshot = TransactionSnapshot(database, transaction.database, collection, is_fixed=is_fixed)
+    snapshot = TransactionSnapshot(database, transaction.database)
     transaction.check_open()
     transaction.snapshot, transaction.read_phase = snapshot, None
     if not can_see(request, transaction.database):
         # A caller without access can get here, because a bulkWrite's privileges are checked later.
         return
-    may_pin, exactness = not transaction.has_lost_snapshot, transaction.shared.exactness
-    if at is not None:
-        snapshot.fix_at(at)
-    elif snapshot.is_sharded and may_pin and exactness.expects_one_shard(snapshot.kind):
-        snapshot.narrow()
+    if at is None:
+        await snapshot.take(request.subrequest(), may_pin=not transaction.has_lost_snapshot)
     else:
-        wants_exact = exactness.needs_exact(snapshot.kind, transaction.started_ns)
-        await snapshot.take(request.subrequest(), may_pin=may_pin, wants_exact=wants_exact)
+        snapshot.at = at
 
 
 async def enable_change_log_for_query(

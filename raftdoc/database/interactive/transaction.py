@@ -8,11 +8,12 @@ from typing import Any, Final
 
 from raftdoc.access.caller import Caller, has_kept_rights
 from raftdoc.database.interactive.aborts import NoSuchTransaction, TransactionFailed, WriteConflict
-from raftdoc.database.interactive.snapshot_isolation import ExactnessForecasts, TransactionSnapshot
+from raftdoc.database.interactive.snapshot_isolation import TransactionSnapshot
 from raftdoc.database.interactive.unique_values import UniqueValueDelta
 from raftdoc.database.interactive.write_set import BufferedWrite, WriteSet
+from raftdoc.database.snapshots.standstill import Snapshot
 from raftdoc.database.statements.commits import TransactionCheck, TransactionRead, TransactionWrite
-from raftdoc.database.transaction_snapshots import ReadPhase, Snapshot
+from raftdoc.database.transaction_snapshots import ReadPhase
 from raftdoc.database.waits.leader import LEASE_NS
 from raftdoc.database.waits.writers import Writer
 from raftdoc.document import DocumentId, JsonValue, encode_json
@@ -39,8 +40,6 @@ UNIQUE_VALUE_OVERHEAD_BYTES: Final = 100
 """The memory charged for a unique value, besides its key."""
 STATEMENT_TIMES_MAX: Final = 64
 """A document that is invalid at the time of the commit is validated again for each of these times."""
-CONTENDED_NS: Final = 10 * NS_PER_S
-"""How long a collection counts as contended after a rerun. If that prevents all conflicts, it costs one rerun."""
 
 
 @dataclass(slots=True)
@@ -76,16 +75,8 @@ class SharedState:
 
     now_ns: Callable[[], int]
     memory: SharedBudget = field(default_factory=SharedBudget)
-    contended_ns: dict[tuple[str, str], int] = field(default_factory=dict)
-    """For each database and collection, when a transaction last committed after a conflict in it."""
-    exactness: ExactnessForecasts = field(default_factory=ExactnessForecasts)
     change_logs: dict[str, tuple[GroupId | None, int]] = field(default_factory=dict)
     """For each database name: its primary shard, and until when its change log is known to be enabled."""
-
-    def evict_expired(self) -> None:
-        self.exactness.evict_expired(self.now_ns())
-        recent_ns = self.now_ns() - CONTENDED_NS
-        self.contended_ns = {name: then for name, then in self.contended_ns.items() if then > recent_ns}
 
 
 @dataclass(slots=True)
@@ -363,10 +354,6 @@ class InteractiveTransaction:
         """Drop everything but the fact that the transaction committed."""
         self.release()
         self.is_committed = True
-        if self.snapshot is not None:
-            self.shared.exactness.record_commit(self.snapshot, self.shared.now_ns())
-        for collection, _ in () if self.lost is None else self.lost.documents:
-            self.shared.contended_ns[self.database, collection] = self.shared.now_ns()
 
     def abort(self) -> None:
         self.release()
@@ -380,8 +367,6 @@ class InteractiveTransaction:
         self.byte_count = self.checks_bytes = self.reserved_bytes = 0
         self.stop_writing()
         if self.snapshot is not None:
-            if self.snapshot.is_sharded and not self.snapshot.is_closed:
-                self.shared.exactness.record_end(self.snapshot, self.shared.now_ns())
             self.snapshot.close()
 
 

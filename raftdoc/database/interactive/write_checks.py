@@ -27,7 +27,7 @@ from raftdoc.database.interactive.write_set import BufferedWrite, WriteSet
 from raftdoc.database.reads.queries import rejected_write_position
 from raftdoc.database.statements.commits import TransactionWrite
 from raftdoc.database.store import DocumentStore
-from raftdoc.document import check_id
+from raftdoc.document import DocumentId, check_id
 from raftdoc.document.key import decode_key
 from raftdoc.document.path import MISSING, is_object
 from raftdoc.document.pieces import decode_json
@@ -107,13 +107,20 @@ class WriteChecks:
             rejected = await self._find_rejected_write()
         if rejected is not None:
             self.writes, self.moves = self.writes[: rejected.position], self.moves[: rejected.position]
-        new = [write.item.id for write in self.writes if write.before is None and write.key not in written.documents]
-        if transaction.snapshot is not None and new:
-            with translate_snapshot_errors():
-                # A valid insert may have the id of a document that was deleted since the snapshot.
-                if await transaction.snapshot.has_any(self._request, self._collection, new):
-                    raise self._taken_key_error()
+        if transaction.snapshot is not None:
+            await self._check_new_ids(transaction.snapshot)
         return rejected
+
+    async def _check_new_ids(self, snapshot: TransactionSnapshot) -> None:
+        """Raise a write conflict if a valid insert has the id of a document that was deleted since the snapshot."""
+        new: dict[GroupId | None, list[DocumentId]] = {}
+        for write in self.writes:
+            if write.before is None and write.key not in self._written.documents:
+                new.setdefault(self._find_shard(write) if self._is_sharded else None, []).append(write.item.id)
+        for shard, ids in new.items():
+            with translate_snapshot_errors():
+                if await snapshot.has_any(self._request, self._collection, shard, ids):
+                    raise self._taken_key_error()
 
     def _find_changed_keys(self) -> set[str] | None:
         """Return the indexed fields that the writes change, if they can only fail as duplicates. Otherwise return None.
@@ -215,21 +222,11 @@ class WriteChecks:
             await self._compute_moves(unique, None)
             rejected = await self._run_trial()
         if rejected is not None and snapshot and isinstance(rejected.error, DuplicateKey):
-            then = await self._run_trial(snapshot if snapshot.roughly_at else None)
+            then = await self._run_trial(snapshot if snapshot.at else None)
             if then is None or then.position != rejected.position:
                 raise self._taken_key_error()
         tried_count = len(self.writes) if rejected is None else rejected.position
-        rejected = await self._find_duplicate_in_other_shards(tried_count) or rejected
-        if rejected is not None and snapshot and isinstance(rejected.error, DuplicateKey):
-            # Without an exact snapshot, the duplicate was found in a later state. It may then follow from an outdated
-            # read, such as that of an upsert or of a counter, and no driver reruns a transaction after a duplicate.
-            with translate_snapshot_errors():
-                is_confirmed = await snapshot.confirm_reads(self._request.subrequest())
-            if not is_confirmed:
-                # The rerun gets an exact snapshot, so that it reports a true duplicate however often its reads change.
-                self._transaction.has_lost_snapshot = True
-                raise self._taken_key_error()
-        return rejected
+        return await self._find_duplicate_in_other_shards(tried_count) or rejected
 
     async def _run_trial(self, snapshot: TransactionSnapshot | None = None) -> RejectedWrite | None:
         """Try the writes on a private copy of the current state or of a snapshot. Return the first failure, or None."""
@@ -246,7 +243,7 @@ class WriteChecks:
                     read = replace(parse_get_many({"ids": ids, "projection": {"_id": 1}}), pending=pending)
                     work = PreparedRead.from_request(read, make_get_many_work)
                     if snapshot:
-                        await snapshot.run_covered(step, collection, work, is_rough=True)
+                        await snapshot.query(step, collection, work)
                     else:
                         await database.run_query(step, self._name, collection, work, max_time_ms=None)
         except RaftdocError as error:

@@ -22,9 +22,9 @@ from raftdoc.database.interactive.transaction import (
 )
 from raftdoc.database.interactive.write_set import BufferedWrite
 from raftdoc.database.reads.pinned_snapshots import try_get_plain_state
+from raftdoc.database.snapshots.standstill import Snapshot
 from raftdoc.database.statements.commits import TransactionCheck
 from raftdoc.database.store import DocumentStore, get_document_or_none
-from raftdoc.database.transaction_snapshots import Snapshot
 from raftdoc.database.waits.turns import TURN_DOCUMENTS_MAX
 from raftdoc.database.waits.writers import find_home
 from raftdoc.errors import Moved, NotFound, Resharded
@@ -143,9 +143,8 @@ async def protect_documents(
         transaction.record_revision(collection, id, key, stored.revision, read_at)
         transaction.record_reached(read_at)
 
-    documents, snapshot = {(collection, write.key) for write in writes}, transaction.snapshot
+    snapshot = transaction.snapshot
     assert snapshot is not None, transaction.key
-    snapshot.record_writes(documents)
     is_keyed = snapshot.is_sharded and database.shard_key_of(transaction.database, collection) is not None
     changes = [write for write in writes if write.before is not None]
     state = try_get_plain_state(snapshot.at, [collection]) if 0 < len(changes) <= CONCURRENT_READS_MAX else None

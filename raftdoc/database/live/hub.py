@@ -14,7 +14,7 @@ from raftdoc.database.changes.rpcs import FOLLOW
 from raftdoc.database.changes.scope import FeedScope, FeedScopeParameters
 from raftdoc.database.changes.token import encode_token
 from raftdoc.database.live.runs import STEP_TIMEOUT_NS, LiveResources, RunTable, Subscriber
-from raftdoc.database.transaction_snapshots import Snapshot
+from raftdoc.database.snapshots.standstill import Snapshot
 from raftdoc.errors import (
     Compacted,
     DatabaseReplaced,

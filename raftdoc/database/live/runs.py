@@ -15,8 +15,8 @@ from raftdoc.database.changes.scope import FeedScope
 from raftdoc.database.live.evaluation import Evaluation, ReadSet, build_scopes, evaluate
 from raftdoc.database.live.memory import KEY_BYTES, PARSED_SIZE_FACTOR, RUN_OVERHEAD_BYTES, LiveMemory
 from raftdoc.database.live.queries import LiveQuery
+from raftdoc.database.snapshots.standstill import Snapshot
 from raftdoc.database.store import DocumentStore
-from raftdoc.database.transaction_snapshots import Snapshot
 from raftdoc.document import encode_json
 from raftdoc.errors import (
     Compacted,

@@ -16,8 +16,8 @@ from raftdoc.database.live.memory import PARSED_SIZE_FACTOR, QUERY_OVERHEAD_BYTE
 from raftdoc.database.live.queries import LiveQuery, NamedQueries, build_lookup_query
 from raftdoc.database.live.runs import LiveResources, Run, Subscriber, WantedQuery
 from raftdoc.database.lookups import read_lookup_result
+from raftdoc.database.snapshots.standstill import Snapshot
 from raftdoc.database.store import DocumentStore
-from raftdoc.database.transaction_snapshots import Snapshot
 from raftdoc.document import encode_json
 from raftdoc.errors import AccessDenied, Compacted, NotFound, NotHosted, RaftdocError, Resharded, Unavailable
 from raftdoc.ids import GroupId, Index

@@ -4,7 +4,7 @@
     queries          runs a query in time slices, on the event loop or in a thread
     sole_shard       whether one shard can run a whole query
     earlier_states   caches recent states, so that snapshot reads have few changes to undo
-    pinned_snapshots pins the snapshot of a driver's transaction in the local replicas
+    pinned_snapshots pins states of the local replicas for the reads of a snapshot
     views            reads a view by running a pipeline over its source collection
     results          retains a computed result until the client has fetched all pages
     columns          loads the columnar library once the node has a large collection

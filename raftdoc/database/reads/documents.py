@@ -441,11 +441,12 @@ class DocumentReads:
             Compacted: the snapshot belongs to another database, or to the shards from before a split.
         """
         replica, at = await self.find_replica(request, database), dict(request.at)
-        if replica.group not in at or replica.machine.applied_index < at[replica.group]:
+        if (index := at.get(replica.group)) is None or replica.core.commit_index < index:
             replica = await self._router.read_barrier_for(request, replica.group)
+        elif replica.machine.applied_index < index:
+            await self._node.wait_applied(replica, index, request.deadline_ns)
         self.check_still_hosted(replica)
         check_layout(request, replica)
-        index = at.get(replica.group)
         if index is None or index > replica.machine.applied_index:
             detail = f"the snapshot is of another database than the one that is called {database} now"
             raise Compacted(0, 0, f"{detail}, or of the shards that it had before a split")

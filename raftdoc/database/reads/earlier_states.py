@@ -3,29 +3,29 @@
 A snapshot read undoes the changes between its snapshot and its starting state. Starting from the current state, each
 read of a transaction would have to undo everything that others have written since the snapshot. So a node caches a
 state whenever a snapshot is taken or read. On a miss, the read starts from the current state and returns the same
-result, provided that the change log is enabled.
+result, provided that the change log or the undo log has those changes.
 
-In contrast, `consistent_snapshots.pins` retains the exact state that a request needs, and the read fails without it.
+In contrast, `snapshots.pins` retains the exact state that a request needs, and the read fails without it.
 """
 
 from __future__ import annotations
 
 import asyncio
 from bisect import bisect_left
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass
-from functools import partial
 from operator import attrgetter
 from typing import Final
 
+from raftdoc.database.reads.pinned_snapshots import PinnedSnapshot, PinnedState
 from raftdoc.ids import Index
 from raftdoc.limits import NS_PER_MS, NS_PER_S
 from raftdoc.node.node import Node
 from raftdoc.node.replica import Replica
 from raftdoc.routing.directory import database_machine
-from raftdoc.statemachine.draft import Draft, DraftSource
-from raftdoc.storage.engine import EngineSnapshot
-from raftdoc.storage.overlay import BorrowedSnapshot
+from raftdoc.routing.requests import RecentSnapshot
+from raftdoc.statemachine.database_machine import DatabaseMachine
+from raftdoc.statemachine.draft import Draft
 
 IDLE_TIMEOUT_S: Final = 10
 LIFETIME_S_MAX: Final = 60
@@ -40,17 +40,16 @@ UNLOGGED_STATES_FACTOR: Final = 16
 UNLOGGED_COLLECTIONS_MAX: Final = 256
 """A state has a copy of the table of collections, so the factor does not apply to a larger database."""
 
+_APPLIED_INDEX: Final = attrgetter("pinned.source.applied_index")
+
 
 @dataclass(slots=True, eq=False)
 class _CachedState:
-    source: DraftSource
-    snapshot: EngineSnapshot
+    pinned: PinnedState
     kept_ns: int
     used_ns: int
     alarm: asyncio.TimerHandle | None = None
     """The expiry timer, or None once the state has been evicted."""
-    is_lent: bool = False
-    """True while a read uses the state. Only one read at a time can use an engine snapshot."""
 
 
 class RecentStateCache:
@@ -62,12 +61,32 @@ class RecentStateCache:
 
     def cache_current_state(self, replica: Replica) -> None:
         """Cache the current state of a replica, because a snapshot of it is being taken."""
-        states = self._states.get(replica)
-        if states and states[-1].source.applied_index == replica.machine.applied_index:
-            states[-1].used_ns = self._now_ns()
+        self.keep(replica, replica.machine.applied_index)
+
+    def keep(self, replica: Replica, index: Index) -> PinnedState:
+        """Cache the state after an entry, or renew its lifetime. Raise Compacted if it cannot be restored."""
+        state = self._find(replica, index) or self._add_state(replica, index)
+        state.kept_ns = state.used_ns = self._now_ns()
+        self._evict_excess(replica)
+        return state.pinned
+
+    def _find(self, replica: Replica, index: Index) -> _CachedState | None:
+        states = self._states.get(replica, [])
+        later = states[bisect_left(states, index, key=_APPLIED_INDEX) :]
+        return next((each for each in later if each.pinned.index == index), None)
+
+    def find_source(
+        self, snapshot: RecentSnapshot, replica: Replica, collections: Collection[str]
+    ) -> PinnedState | DatabaseMachine:
+        """Return the state with the fewest changes to undo for a snapshot by the clock. The replica has reached it."""
+        index = snapshot.indexes[replica.group]
+        if isinstance(snapshot, PinnedSnapshot):
+            state = snapshot.get_state(replica, collections)
+        elif snapshot.is_lasting:
+            state = self.keep(replica, index)
         else:
-            self._add_state(replica)
-            self._evict_excess(replica)
+            state = cached.pinned if (cached := self._find(replica, index)) else None
+        return state if state and state.can_serve(replica, collections) else database_machine(replica)
 
     def create_draft(self, replica: Replica, index: Index, collections: Iterable[str]) -> Draft:
         """Return a draft of the earliest usable state at or after `index`.
@@ -78,17 +97,17 @@ class RecentStateCache:
             NotFound: the database is closed.
         """
         states, now = self._states.get(replica, []), database_machine(replica).definitions_of(collections)
-        later = states[bisect_left(states, index, key=lambda state: state.source.applied_index) :]
+        later = states[bisect_left(states, index, key=_APPLIED_INDEX) :]
         state = next(
-            (each for each in later if not each.is_lent and each.source.has_definitions(now)), None
-        ) or self._add_state(replica)
-        state.is_lent, state.used_ns = True, self._now_ns()
+            (each for each in later if not each.pinned.is_lent and each.pinned.source.has_definitions(now)), None
+        ) or self._add_state(replica, replica.machine.applied_index)
+        draft, state.used_ns = state.pinned.open_draft(), self._now_ns()
         self._evict_excess(replica)
-        return state.source.create_draft(BorrowedSnapshot(state.snapshot, partial(_release_borrowed_state, state)))
+        return draft
 
-    def _add_state(self, replica: Replica) -> _CachedState:
+    def _add_state(self, replica: Replica, index: Index) -> _CachedState:
         now_ns = self._now_ns()
-        state = _CachedState(*database_machine(replica).draft_source(), now_ns, now_ns)
+        state = _CachedState(PinnedState(replica, index), now_ns, now_ns)
         state.alarm = asyncio.get_running_loop().call_later(IDLE_TIMEOUT_S, self._evict_if_expired, replica, state)
         self._states.setdefault(replica, []).append(state)
         return state
@@ -110,11 +129,11 @@ class RecentStateCache:
         if len(states) <= STATES_MAX:
             return
         if database_machine(replica).keeps_old_documents:
-            position = choose_state_to_evict([(state.source.applied_index, now_ns - state.used_ns) for state in states])
+            position = choose_state_to_evict([(_APPLIED_INDEX(state), now_ns - state.used_ns) for state in states])
             self._evict(replica, states[position])
         elif (
             len(states) > STATES_MAX * UNLOGGED_STATES_FACTOR
-            or len(states[-1].source.collections) > UNLOGGED_COLLECTIONS_MAX
+            or len(states[-1].pinned.source.collections) > UNLOGGED_COLLECTIONS_MAX
         ):
             # Without a change log, a state serves only its own snapshot, so its neighbours do not matter.
             self._evict(replica, min(states[: STATES_MAX + 1], key=attrgetter("used_ns")))
@@ -126,8 +145,7 @@ class RecentStateCache:
         self._states[replica].remove(state)
         if not self._states[replica]:
             del self._states[replica]
-        if not state.is_lent:
-            state.snapshot.close()
+        state.pinned.close()
 
     def close(self) -> None:
         for replica, states in [*self._states.items()]:
@@ -146,9 +164,3 @@ def choose_state_to_evict(states: Sequence[tuple[int, int]]) -> int:
     gaps = [after - before for before, after in zip([indexes[0], *indexes], indexes[1:], strict=False)]
     losses = [gap / (1 + idle_ns) for gap, (_, idle_ns) in zip(gaps, states, strict=False)]
     return losses.index(min(losses)) if losses else 0
-
-
-def _release_borrowed_state(state: _CachedState) -> None:
-    state.is_lent = False
-    if state.alarm is None:
-        state.snapshot.close()

@@ -23,7 +23,7 @@ from raftdoc.database.reads.columns import ColumnarLibraryLoader
 from raftdoc.database.reads.documents import DocumentReads
 from raftdoc.database.reads.earlier_states import RecentStateCache
 from raftdoc.database.reads.memory_breaker import MemoryCircuitBreaker, may_use_much_memory
-from raftdoc.database.reads.pinned_snapshots import IS_PINNED, PinnedSnapshot, PinnedState
+from raftdoc.database.reads.pinned_snapshots import PINNED_BY_PREVIOUS_RELEASE, PinnedState
 from raftdoc.database.reads.sole_shard import confine_joins, find_permitted_shard
 from raftdoc.document import JsonValue, check_id, format_id
 from raftdoc.document.key import decode_key
@@ -47,9 +47,9 @@ from raftdoc.read_sets.dependencies import joined_collections, uses_synonyms
 from raftdoc.routing.cancellation import Cancellation
 from raftdoc.routing.directory import database_machine
 from raftdoc.routing.outcomes import error_for_item, error_from_code
-from raftdoc.routing.requests import Request
-from raftdoc.statemachine.changes.rewind import WantedDocuments
-from raftdoc.statemachine.commands import bulk_size
+from raftdoc.routing.requests import RecentSnapshot, Request
+from raftdoc.statemachine.changes.rewind import WantedDocuments, select_old_documents
+from raftdoc.statemachine.commands import bulk_size, finish
 from raftdoc.statemachine.commands.ops import decode
 from raftdoc.statemachine.database_machine import DatabaseMachine
 from raftdoc.statemachine.draft import Draft
@@ -325,20 +325,29 @@ class QueryRunner:
         replica, index = await self._reads.wait_for_snapshot(request, database)
         if with_synonyms:
             wanted = {**wanted, **dict.fromkeys(database_machine(replica).synonym_collections_of(wanted))}
-        if isinstance(request.at, PinnedSnapshot):
-            state = request.at.get_state(replica, wanted)
-            if not (commits := state.list_unfinished_commits()) and pending is None:
-                return state.open_reader()
-            draft = state.create_draft()
-        elif IS_PINNED in request.at:
+        old = None
+        if isinstance(at := request.at, RecentSnapshot):
+            source = self.earlier_states.find_source(at, replica, wanted)
+            old = select_old_documents(source.list_undo_records(index), wanted, at.commits)
+            commits = [
+                id
+                for id, locks in source.prepared.items()
+                if id in at.commits and any(name in wanted for name, _ in locks.documents)
+            ]
+            if not (old or commits) and pending is None:
+                return source.open_reader()
+            draft = source.open_draft()
+        elif PINNED_BY_PREVIOUS_RELEASE in at:
             raise Compacted(0, 0, "the snapshot is pinned on another node")
         else:
             draft, commits = self.earlier_states.create_draft(replica, index, wanted), []
         try:
-            if not draft.rewind_inline(index, wanted):
+            if old is None and not draft.rewind_inline(index, wanted):
                 await self.run_in_thread(draft.rewind, index, wanted)
-            for commit in commits:
-                await self.apply_to_draft(draft, commit)
+            elif old and not draft.restore_inline(old):
+                await self.run_in_thread(draft.restore, old)
+            for id in commits:
+                await self.apply_to_draft(draft, finish(id, is_committed=True))
         except BaseException:
             draft.close()
             raise

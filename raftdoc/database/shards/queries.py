@@ -1,8 +1,8 @@
 """Queries on a sharded database. Each shard runs its share, and the node that received the request merges the results.
 
 `query.sharded` defines the shards' work and how their results are merged. This module sends the requests, with one RPC
-for all groups on the same node. Each shard reads one point in time, after its own read barrier. With consistency
-`snapshot`, all shards read from one consistent snapshot.
+for all groups on the same node. All shards read one snapshot (`database.snapshots`): by the clock, or with consistency
+`snapshot` by a hold. Only a stale read takes each shard as it is.
 
 A query that concerns one shard needs no merge: see `reads.sole_shard`.
 """
@@ -20,10 +20,9 @@ from typing import Any, Final, TypeVar
 from raftdoc.auth.permissions import row_filter_of
 from raftdoc.cluster.services import NodeServices
 from raftdoc.database import rpcs
-from raftdoc.database.consistent_snapshots.coordinator import SnapshotCoordinator
 from raftdoc.database.reads.documents import DocumentReads
 from raftdoc.database.reads.memory_breaker import may_use_much_memory
-from raftdoc.database.reads.pinned_snapshots import PinnedSnapshot, ShardNotCovered
+from raftdoc.database.reads.pinned_snapshots import PinnedSnapshot
 from raftdoc.database.reads.queries import QueryRunner, documents_needed_by
 from raftdoc.database.reads.results import QueryResultStore
 from raftdoc.database.reads.sole_shard import (
@@ -41,6 +40,8 @@ from raftdoc.database.shards.pending import (
     divide_pending_writes,
     request_all_shares,
 )
+from raftdoc.database.snapshots.by_clock import ClockSnapshots
+from raftdoc.database.snapshots.coordinator import SnapshotCoordinator
 from raftdoc.database.updates.shard_search import ShardedSearch
 from raftdoc.database.writes.primary_shard import PrimaryShard
 from raftdoc.document.tagged import date_value
@@ -134,6 +135,7 @@ class ShardedQueries:
         services: NodeServices,
         primary: PrimaryShard,
         snapshots: SnapshotCoordinator,
+        clock_snapshots: ClockSnapshots,
         reads: DocumentReads,
         queries: QueryRunner,
         results: QueryResultStore,
@@ -147,6 +149,7 @@ class ShardedQueries:
         self._dispatcher = services.dispatcher
         self._primary = primary
         self._snapshots = snapshots
+        self._clock_snapshots = clock_snapshots
         self._reads = reads
         self._queries = queries
 
@@ -236,10 +239,12 @@ class ShardedQueries:
                     return answer
                 filter = find_claimable_filter(request, work)
                 claim = self._search.find_local_claim(collection, filter, record.parts) if filter else None
-                if claim and (group := await self._locate_value(request, record, collection, claim, filter)):
-                    return await in_shard(group, ShardRoute(distribution, collection_id=claim.collection_id))
-        if request.at and request.at_shards is not None:
-            raise ShardNotCovered(None)
+                if claim and (found := await self._locate_value(request, record, collection, claim, filter)):
+                    group, has_owner = found
+                    answer = await in_shard(group, ShardRoute(distribution, collection_id=claim.collection_id))
+                    # Safety: since the lookup, a transaction may have moved the value to a document in another shard.
+                    if not has_owner or answer.stats.documents_examined or answer.stats.keys_examined:
+                        return answer
         if work.paging is not None:
             self._results.evict_if_full()
         context = ShardRequestContext(date_value(request.now_ms or self._reads.wall_ms()), self._reads.now_ns())
@@ -253,8 +258,11 @@ class ShardedQueries:
 
     async def _locate_value(
         self, request: Request, record: DatabaseRecord, collection: str, local: ValueClaim, filter: JsonValue
-    ) -> GroupId | None:
-        """Return the only shard that can have the unique value of a filter, or None if that is unknown."""
+    ) -> tuple[GroupId, bool] | None:
+        """Return the only shard that can have the unique value of a filter, and whether it has claimed the value.
+
+        Return None if that is unknown.
+        """
         # Safety: a client may use the token in a check of all shards. A document that gets the value after the lookup
         # must be newer than these indexes, so take them first.
         known = {group: self._router.known_applied_index(group) for group in record.parts if request.needs_token}
@@ -268,7 +276,7 @@ class ShardedQueries:
         group = claim.owners[0] if claim.owners else claim.home
         if known.pop(group, None):
             request.report.merge(RequestReport(indexes=tuple(known.items())))
-        return group
+        return group, bool(claim.owners)
 
     async def _run_in_shard(
         self,
@@ -291,8 +299,8 @@ class ShardedQueries:
             if not may_join_in_shard(route.distribution, others.values(), work):
                 raise OnePartOnly("a join needs documents from other shards")
             route = route._replace(joins_in_shard=not route.distribution.is_whole)
-        if request.at and request.at_shards is not None and group not in request.at_shards:
-            raise ShardNotCovered(group)
+        if request.at:
+            await self._clock_snapshots.cover(request, database, [group])
         if pending is not None:
             command, numbers = pending.for_group(group)
             work, route = (
@@ -323,14 +331,23 @@ class ShardedQueries:
             request.record_scatter(collection, len(plan.first), len(reading.groups), reading.distribution)
         # Without a join, a read of one shard is consistent by itself.
         is_consistent = bool(request.at) or (len(plan.first) < 2 and shared.value.kind != "aggregate")
-        if request.consistency != "snapshot" or is_consistent:
+        is_by_clock = request.consistency == "linearizable" and self._clock_snapshots.is_available
+        if is_consistent or not (is_by_clock or request.consistency == "snapshot"):
             return await self._query_and_merge(request, reading, plan)
+        plans = [(reading, plan)] if is_by_clock else []
 
         async def run_and_merge(subrequest: Request) -> Any:
-            # Look up the placements again: the snapshot may belong to another database that has taken over the name.
-            reading = self._prepare_read(database, collection, shared, spill, pending)
-            return await self._query_and_merge(subrequest, reading, split_query(shared, reading.shards, paging))
+            if not plans:
+                # Look up the placements again: the snapshot may belong to another database of this name.
+                reading = self._prepare_read(database, collection, shared, spill, pending)
+                plans.append((reading, split_query(shared, reading.shards, paging)))
+            return await self._query_and_merge(subrequest, *plans.pop())
 
+        if is_by_clock:
+            reads_again = bool(plan.joined)
+            return await self._clock_snapshots.run_with_snapshot(
+                request, database, run_and_merge, reads_again=reads_again
+            )
         return await self._snapshots.run_with_snapshot(request, database, run_and_merge)
 
     def _explains_unique_lookup(self, reading: _ShardedRead) -> bool:
@@ -356,6 +373,11 @@ class ShardedQueries:
         """Query the shards, in several rounds if needed, and return the merged result."""
         share_context = reading.shared.value.moment
         terms, answers = plan.first, dict[int, ShardResponse]()
+        if plan.joined and request.at and not any(request.at):
+            # Only the groups that choose a snapshot's time are certain to show all that they have acknowledged.
+            names = map(reading.resolve_collection_name, plan.joined)
+            groups = [group for name in names for group in self._placements.shard_groups(reading.database, name)]
+            await self._clock_snapshots.cover(request, reading.database, [*[reading.groups[n] for n in terms], *groups])
         try:
             while True:
                 answers |= await self._query_shards(request, reading, terms)
@@ -480,8 +502,7 @@ class ShardedQueries:
                 attempt += 1
             except NotFound as missing:
                 groups = [reading.groups[shard] for shard in terms]
-                # A pinned snapshot has compared the shard's collections with the primary shard's.
-                if missing.what != "collection" or isinstance(request.at, PinnedSnapshot):
+                if missing.what != "collection":
                     raise
                 if request.snapshot is not None:
                     # Safety: one shard may still lack a collection that has documents in the others.
@@ -524,6 +545,7 @@ class ShardedQueries:
         self, request: Request, reading: _ShardedRead, terms: Mapping[int, ShardParams]
     ) -> dict[int, ShardResponse]:
         pending = reading.pending
+        await self._clock_snapshots.cover(request, reading.database, [reading.groups[shard] for shard in terms])
         # Send a long query to the leaders, so that all nodes work in parallel. A short query is cheaper on the local
         # replicas.
         is_movable = request.consistency == "linearizable" and not isinstance(request.at, PinnedSnapshot)

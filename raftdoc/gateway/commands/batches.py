@@ -15,6 +15,7 @@ from typing import Final, NamedTuple
 from raftdoc.access.caller import Caller, check_same_rights, has_same_rights
 from raftdoc.database.database import Database
 from raftdoc.database.reads.results import RENEW_INTERVAL_S
+from raftdoc.database.snapshots.standstill import Snapshot
 from raftdoc.errors import InvalidCursor, NotFound, RaftdocError
 from raftdoc.gateway.codec.converter import BsonBatchConverter
 from raftdoc.gateway.codec.encoding import DocumentArray
@@ -22,7 +23,6 @@ from raftdoc.gateway.protocol.failures import CURSOR_NOT_FOUND, QUERY_PLAN_KILLE
 from raftdoc.gateway.protocol.framing import Body
 from raftdoc.gateway.reads.cursors import BATCH_BYTES, FIRST_PAGE_SIZE, CursorBatch, CursorRegistry
 from raftdoc.gateway.request.command import MongoCommand
-from raftdoc.ids import GroupId, Index
 from raftdoc.limits import KIB, LIST_LIMIT_MAX, NS_PER_S
 from raftdoc.query.reads import answers, requests
 from raftdoc.query.reads.answers import FindResult
@@ -31,7 +31,7 @@ from raftdoc.query.reads.paging import NO_LIMIT, PageBookmark, Paging
 from raftdoc.query.reads.prepared import PreparedRead
 from raftdoc.query.reads.requests import ReadRequest
 from raftdoc.routing.fast_path import MaybeAwaitable, maybe_await
-from raftdoc.routing.requests import Request
+from raftdoc.routing.requests import RecentSnapshot, Request
 
 PREFETCH_BYTES_RANGE: Final = range(64 * KIB, 2 * BATCH_BYTES)
 """The next batch is prefetched if the size of the current batch is in this range."""
@@ -100,7 +100,7 @@ class FindBatchSource:
 
         If the value advanced, a filter that uses it could miss documents between batches.
         """
-        self._at: tuple[tuple[GroupId, Index], ...] = ()
+        self._at: Snapshot | RecentSnapshot = ()
         """The snapshot of the first batch, if it has one."""
         self._bookmark: PageBookmark | None = None
         self._ahead: _Prefetch | None = None

@@ -16,7 +16,7 @@ from typing import Final
 import orjson
 
 from raftdoc.database.database import Database
-from raftdoc.database.history import HistorySnapshot
+from raftdoc.database.snapshots.standstill import HistorySnapshot
 from raftdoc.database.store import find_request_status
 from raftdoc.errors import Compacted, KeyReused, NotFound
 from raftdoc.errors.mongo_codes import INVALID_OPTIONS

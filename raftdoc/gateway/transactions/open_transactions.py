@@ -199,7 +199,6 @@ class TransactionRegistry:
 
     def evict_expired(self) -> None:
         """Evict expired transactions."""
-        self._shared.evict_expired()
         now_ns = self._now_ns()
         for session, transaction in list(self._known.items()):
             if transaction.expires_ns < now_ns:

@@ -14,12 +14,19 @@ import msgpack
 from raftdoc.access.caller import Identity
 from raftdoc.access.lookups import Bindings, Lookup
 from raftdoc.errors import RaftdocError
-from raftdoc.ids import GroupId, Index
+from raftdoc.ids import CATALOG_GROUP, GroupId, Index
 from raftdoc.node.admission import NO_SLOT, Slot
 from raftdoc.query.context import QueryBudget
 from raftdoc.query.joined_reads import JoinedReads
 from raftdoc.routing.cancellation import Cancellation
-from raftdoc.routing.requests import ConsistentSnapshot, LatestWriteTime, Request, RequestReport, SnapshotPin
+from raftdoc.routing.requests import (
+    ConsistentSnapshot,
+    LatestWriteTime,
+    RecentSnapshot,
+    Request,
+    RequestReport,
+    SnapshotPin,
+)
 from raftdoc.routing.rpc.errors import decode_error, encode_error
 from raftdoc.statemachine.commands.bindings import Route
 from raftdoc.statemachine.outcome import Idempotency
@@ -113,11 +120,33 @@ def encode_call(
     sender = None if caller is None else (caller.identity, caller.number, *caller.rights.bindings.items())
     pin = None if request.snapshot is None else request.snapshot.pin
     terms = request.consistency, request.max_staleness_ms, request.min_index, request.idempotency, sender, pin
-    asks = request.joined_reads is not None, not request.validates, request.written is not None, request.at
+    at = _encode_recent_snapshot(request.at) if isinstance(request.at, RecentSnapshot) else request.at
+    asks = request.joined_reads is not None, not request.validates, request.written is not None, at
     later = *asks, is_divided, parent, request.required_collection, is_queued
     routes = (request.routes,) if request.routes and kind.has_routes else ()
     arguments = kind.encode_arguments(arguments)
     return _pack((kind.name, database, arguments, (*terms, request.attempt, request.now_ms, *later, *routes)))
+
+
+def _encode_recent_snapshot(at: RecentSnapshot) -> MsgpackValue:
+    if not at.time:
+        # The state of an unsharded database is identified by its index. An empty list would mean the present.
+        return [*at] or [(CATALOG_GROUP, 0)]
+    return {"recent": (at.layout, at.time, at.is_time_final, [*at], sorted(at.commits), at.is_lasting)}
+
+
+def _decode_snapshot(value: MsgpackValue) -> tuple[tuple[GroupId, Index], ...] | RecentSnapshot:
+    if not isinstance(value, dict):
+        return tuple([(GroupId(group), Index(index)) for group, index in value])
+    (primary, layout), time, is_time_final, indexes, commits, is_lasting = value["recent"]
+    return RecentSnapshot(
+        layout=(primary, layout),
+        time=time,
+        is_time_final=is_time_final,
+        indexes=dict(indexes),
+        commits=set(commits),
+        is_lasting=is_lasting,
+    )
 
 
 def decode_call(data: bytes, kinds: Mapping[str, RpcKind[Any]], deadline_ns: int) -> RpcCall:
@@ -152,7 +181,7 @@ def _decode_call(data: bytes, kinds: Mapping[str, RpcKind[Any]], deadline_ns: in
         joined_reads=JoinedReads() if notes_joins else None,
         validates=not is_unvalidated,
         written=LatestWriteTime() if notes_time else None,
-        at=tuple([(GroupId(group), Index(index)) for group, index in at]),
+        at=_decode_snapshot(at) if at else (),
         snapshot=None if pin is None else ConsistentSnapshot(SnapshotPin(*pin)),
         cancellation=Cancellation() if kind.is_write else None,
         slot=Slot() if is_queued else NO_SLOT,

@@ -22,6 +22,7 @@ A. Adya, Weak Consistency (1999).
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections.abc import Iterator, Sequence
 from itertools import chain, pairwise
 from math import inf
@@ -29,7 +30,7 @@ from typing import Any, Final, NamedTuple
 
 from raftdoc.simulation.checkers.cycles import DUMMY_EDGE_KIND, CycleFinder, Edge, EdgePath, Graph
 from raftdoc.simulation.checkers.verdict import DETAILS_MAX, CheckReport, build_report
-from raftdoc.simulation.history import HistoryInvalid, Operation
+from raftdoc.simulation.history import HistoryEvent, HistoryInvalid, Operation
 
 WW: Final = "ww"
 WR: Final = "wr"
@@ -37,6 +38,11 @@ RW: Final = "rw"
 CYCLE_KINDS: Final = ((WW, (WW,)), (WR, (WW, WR)), (RW, (WW, WR)), (RW, (WW, WR, RW)))
 """The kinds of cycle, most severe first. Each is the kind of one edge, and the allowed kinds of the other edges."""
 REPORTED_VALUES_MAX: Final = 4
+QUERY: Final = "query_lists"
+CLOCK_LAG_NS_MAX: Final = 100_000_000
+"""How far a node's cluster clock may be behind another's. A driver's transaction can miss a write that was acknowledged
+less than this before it began, in a shard that its first read does not need.
+"""
 
 
 class _ListRead(NamedTuple):
@@ -69,6 +75,33 @@ def check_snapshot_isolation(operations: Sequence[Operation]) -> CheckReport:
     return _ListAppendChecker([one for one in operations if one.f == "txn"], allows_write_skew=True).check()
 
 
+def check_queries(operations: Sequence[Operation], *, allows_write_skew: bool = False) -> CheckReport:
+    """Check the reads of all lists by one default query over shards, whose `f` is QUERY.
+
+    Each has a place in the serial order, and every append that was acknowledged before it began. Unlike a transaction,
+    it may see a concurrent append without another one that ended just before that began.
+    """
+    queries = [one for one in operations if one.f == QUERY and one.type == "ok"]
+    transactions = [one for one in operations if one.f == "txn"] if queries else []
+    missing = [
+        f"p{query.process}[{query.start}-{query.stop}] read {key} without the acknowledged {value!r}"
+        for query in queries
+        for seen in [{key: set(values) for _, key, values in query.result}]
+        for one in transactions
+        if one.type == "ok" and one.stop is not None and one.stop < query.start
+        for f, key, value in one.value
+        if f == "append" and key in seen and value not in seen[key]
+    ]
+    timeless = [one._replace(stop=None) for one in (*transactions, *queries)]
+    return _ListAppendChecker(timeless, allows_write_skew=allows_write_skew).check("queries", missing)
+
+
+def backdate(operations: Sequence[Operation], events: Sequence[HistoryEvent], lead_ns: int) -> list[Operation]:
+    """Return the operations as if each had begun a little earlier, so that it may miss what ended just before."""
+    times, time_of = [event.time for event in events], {event.index: event.time for event in events}
+    return [one._replace(start=events[bisect_left(times, time_of[one.start] - lead_ns)].index) for one in operations]
+
+
 def check_list_append(operations: Sequence[Operation]) -> CheckReport:
     """Check strict serializability: a serial order exists, with each transaction between call and response.
 
@@ -88,7 +121,8 @@ class _ListAppendChecker:
         for number, one in enumerate(transactions):
             self._record_transaction(number, one.result if one.type == "ok" else one.value, has_read=one.type == "ok")
 
-    def check(self) -> CheckReport:
+    def check(self, name: str = "list-append", illegal: Sequence[str] = ()) -> CheckReport:
+        self._illegal += illegal
         for key, one in self._lists.items():
             one.order = max((read.values for read in one.reads), key=len, default=[])
             self._check_append_order(key, one)
@@ -99,7 +133,7 @@ class _ListAppendChecker:
         for key, one in self._lists.items():
             self._add_dependency_edges(key, one)
             self._add_unread_append_edges(key, one, happened)
-        return build_report("list-append", [*self._illegal[:DETAILS_MAX], *self._describe_cycles()])
+        return build_report(name, [*self._illegal[:DETAILS_MAX], *self._describe_cycles()])
 
     def _record_transaction(self, number: int, steps: Sequence[Sequence[Any]], *, has_read: bool) -> None:
         """Record a transaction's appends and reads. Its reads must agree with each other and with its appends."""

@@ -28,6 +28,7 @@ from raftdoc.simulation.nodes.actors import ActorWorld
 from raftdoc.simulation.nodes.gateway import CALL_ERRORS
 from raftdoc.simulation.nodes.lists import LISTS_COLLECTION, STEPS_MAX, ListClient
 from raftdoc.simulation.nodes.process import SimulatedProcess
+from raftdoc.simulation.nodes.shards import ShardedClientBase
 from raftdoc.simulation.nodes.swaps import SHARED_NAME
 
 THINK_NS: Final = 20 * NS_PER_MS
@@ -105,3 +106,9 @@ class DriverListClient(ListClient):
             body = build_error_response(error, message.body)
         # The document follows the header, the flags and the kind of its section.
         return bson.decode(encode_response(message, body)[HEADER.size + 5 :])
+
+
+class ShardedDriverListClient(ShardedClientBase, DriverListClient):
+    async def _run_operation(self) -> None:
+        if await self._ensure_created():
+            await super()._run_operation()

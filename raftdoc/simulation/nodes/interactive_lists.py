@@ -46,7 +46,7 @@ class InteractiveListClient(ListClient):
         steps = [["r", key, None] for key in keys] + appends
         idempotency = self._new_idempotency_key(f"txn {steps}") if appends else None
         invoked = self._record_invocation("txn", LISTS_COLLECTION, steps, id=idempotency and idempotency.key)
-        if (found := await self._read_or_fail(invoked, partial(self._read_lists, keys, bool(appends)))) is None:
+        if (found := await self._read_or_fail(invoked, partial(self._read_lists, keys))) is None:
             return
         phase, lists, reads = found
         if idempotency is not None and not phase.is_outdated:
@@ -68,22 +68,19 @@ class InteractiveListClient(ListClient):
             self._record_completion(invoked, "fail", None, error=Conflict.code)
 
     async def _read_lists(
-        self, keys: list[str], will_write: bool, process: SimulatedProcess
+        self, keys: list[str], process: SimulatedProcess
     ) -> tuple[ReadPhase, dict[str, list[int]], list[TransactionRead]]:
         phase, lists, reads = ReadPhase(), dict[str, list[int]](), list[TransactionRead]()
         snapshots = process.database.transaction_snapshots
         while len(lists) < len(keys):
             await asyncio.sleep(self._random.random() * self._plan.think_ns / NS_PER_S)
             key, request, is_by_id = keys[len(lists)], self._build_request(process, None), self._random.random() < 0.5
-            first = self.database, self._collection_of(key), is_by_id
-            request = await snapshots.begin_read(phase, request, first, reads)
+            request = await snapshots.begin_read(phase, request, self.database)
             read = self._get if is_by_id and not phase.is_frozen else self._query
             bodies, check = await read(process.database, request, key)
             reads.append(TransactionRead(check, request.report.indexes))
-            if await snapshots.finish_read(phase, request, reads[-1:], reads):
+            if await snapshots.finish_read(phase, request, self.database, reads[-1:], reads):
                 lists[key] = [value for body in bodies for value in orjson.loads(body).get("values", ())]
-        if will_write and not phase.is_outdated:
-            snapshots.end_phase(phase)
         return phase, lists, reads
 
     async def _get(self, on: Database, request: Request, key: str) -> tuple[list[bytes], TransactionCheck]:

@@ -110,6 +110,8 @@ class NodeRunPlan:
     """Whether they use the sharded database instead."""
     driver_client_count: int = 0
     """The number of list clients that send a driver's commands, which follow the splits."""
+    has_driver_shards: bool = False
+    """Whether they use the sharded database instead."""
     mongo_isolation: str = "snapshot"
     driver_read_concern: str | None = None
     """`linearizable` makes their transactions serializable, whatever the setting above is."""

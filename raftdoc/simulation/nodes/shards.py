@@ -12,7 +12,8 @@ from raftdoc.document import JsonValue, id_key
 from raftdoc.document.shard_hash import hash_of, shard_of
 from raftdoc.errors import suppress_missing
 from raftdoc.ids import GroupId, Index, NodeId, Term
-from raftdoc.routing.requests import Request
+from raftdoc.routing.requests import Consistency, Request
+from raftdoc.simulation.checkers.list_append import QUERY
 from raftdoc.simulation.history import RaftPosition
 from raftdoc.simulation.nodes.clients import (
     COLLECTION,
@@ -37,7 +38,9 @@ LIST_KEYS: Final = tuple(f"list{number}" for number in range(5))
 PRIMARY_SHARD_COLLECTION: Final = "lists_at_home"
 """The `whole` collection that holds the first list, so that it is stored in the primary shard."""
 SNAPSHOT_READ_PROBABILITY: Final = 0.3
-"""The fraction of a list client's operations that are snapshot reads."""
+"""The fraction of a list client's operations that read all lists."""
+DEFAULT_QUERY_PROBABILITY: Final = 0.6
+"""The fraction of those that do not ask for consistency `snapshot`."""
 PRIVATE_HISTORY_KEY: Final = "own"
 """The history key of all operations on a client's private collections."""
 DISTRIBUTION_OPTIONS: Final[tuple[dict[str, Any], ...]] = ({}, {"near": "/"}, {"whole": True})
@@ -214,15 +217,20 @@ class ShardedListClient(ShardedClientBase, ListClient):
             await super()._run_operation()
 
     async def _read_all_lists(self) -> None:
-        """Read all lists with one query, which is recorded as a read-only transaction."""
-        invoked = self._record_invocation("txn", LISTS_NAME, [["r", key, None] for key in self.lists])
-        lists = await self._read_or_fail(invoked, self._query_lists)
+        """Read all lists with one query. With consistency `snapshot`, it is recorded as a read-only transaction."""
+        # Until an upgrade is finished, a default query takes each shard as it is.
+        may_be_default = not self._plan.old_count
+        f = QUERY if may_be_default and self._random.random() < DEFAULT_QUERY_PROBABILITY else "txn"
+        invoked = self._record_invocation(f, LISTS_NAME, [["r", key, None] for key in self.lists])
+        lists = await self._read_or_fail(
+            invoked, partial(self._query_lists, "linearizable" if f == QUERY else "snapshot")
+        )
         if lists is not None:
-            self._world.increment_counter("snapshots_read")
+            self._world.increment_counter("default_queries" if f == QUERY else "snapshots_read")
             self._record_completion(invoked, "ok", [["r", key, lists.get(key, [])] for key in self.lists])
 
-    async def _query_lists(self, process: SimulatedProcess) -> dict[str, list[int]]:
-        request = self._build_request(process, None)._replace(consistency="snapshot")
+    async def _query_lists(self, consistency: Consistency, process: SimulatedProcess) -> dict[str, list[int]]:
+        request = self._build_request(process, None)._replace(consistency=consistency)
         pipeline = [{"$unionWith": LISTS_NAME}]
         documents = await aggregate(self.database, PRIMARY_SHARD_COLLECTION, pipeline, process.database, request)
         return {document["_id"]: document["values"] for document in documents}

@@ -174,9 +174,10 @@ class World:
         self._keepers += self._add_clients(OverloadClient, int(plan.has_overload), random)
         if plan.driver_client_count:
             # Only these clients need the gateway's optional dependency.
-            from raftdoc.simulation.nodes.driver_lists import DriverListClient
+            from raftdoc.simulation.nodes.driver_lists import DriverListClient, ShardedDriverListClient
 
-            self._add_clients(DriverListClient, plan.driver_client_count, random)
+            driver = ShardedDriverListClient if plan.has_driver_shards else DriverListClient
+            self._add_clients(driver, plan.driver_client_count, random)
 
     def _add_split_clients(self, random: Random) -> None:
         self._keepers += self._add_clients(ShardSplitOperator, 1, random)

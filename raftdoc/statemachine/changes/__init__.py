@@ -6,7 +6,8 @@
     handlers       SET_CHANGES
     replacements   logs the switch of a large `$out` for the feeds of its target
     since          checks whether later changes have invalidated a query's result
-    rewind         undoes changes, for snapshot reads
+    undo           the old versions of a shard's recent changes, in memory
+    rewind         undoes changes, from either log, for snapshot reads
     times          maps an operation time to a position in the log
     filter_index   narrows many filters down to those that a document may match
 

@@ -1,4 +1,4 @@
-"""Rewinds a draft to an earlier state by undoing the changes logged since then.
+"""Rewinds a draft to an earlier state by undoing the changes since then, from the change log or the undo log.
 
 This lets any replica serve a snapshot read, without any node keeping state for the snapshot. The cost grows with the
 number of changes between the snapshot and the draft. Only documents are rewound: indexes and options keep their current
@@ -7,7 +7,7 @@ state.
 
 from __future__ import annotations
 
-from collections.abc import Container, Mapping
+from collections.abc import Container, Iterable, Mapping
 from typing import Final, NamedTuple, TypeAlias
 
 from raftdoc.errors import Compacted
@@ -15,6 +15,8 @@ from raftdoc.ids import REVISION_ORDINAL_BITS, Index
 from raftdoc.limits import MIB
 from raftdoc.statemachine.changes.log import decode_change
 from raftdoc.statemachine.changes.retention import ChangeLog, entry_end_position
+from raftdoc.statemachine.changes.undo import CREATED, REMOVED, UndoRecord, transaction_of
+from raftdoc.statemachine.collection import DOCUMENT_HEADER
 from raftdoc.statemachine.database_slice import DatabaseSlice
 from raftdoc.statemachine.documents.writes import delete_document, write_document
 from raftdoc.statemachine.effort import DOCUMENT_EFFORT
@@ -44,6 +46,10 @@ class _OldDocument(NamedTuple):
     """Its position in the insertion order, if the collection keeps one."""
 
 
+OldDocuments: TypeAlias = dict[tuple[str, bytes], _OldDocument]
+"""By collection and id key."""
+
+
 def rewind(target: DatabaseSlice, log: ChangeLog | None, index: Index, wanted: WantedDocuments) -> None:
     """Restore the wanted documents to their state after entry `index`. `log` is the slice's change log.
 
@@ -56,9 +62,42 @@ def rewind(target: DatabaseSlice, log: ChangeLog | None, index: Index, wanted: W
     if log is None or log.first_old is None or log.first_old > entry_end_position(index):
         first = staged.progress.applied_index if log is None else (log.first_old or 0) >> REVISION_ORDINAL_BITS
         raise Compacted(index, first, "the snapshot is older than the documents that the change log keeps")
+    restore_documents(target, _find_old_documents(target, index, wanted))
+
+
+def select_old_documents(
+    records: Iterable[UndoRecord], wanted: WantedDocuments, kept: Container[bytes]
+) -> OldDocuments:
+    """Return the wanted documents as they were before these records, but with the writes of the `kept` transactions.
+
+    Raises:
+        Compacted: a wanted collection was dropped or renamed.
+    """
+    found: OldDocuments = {}
+    created: set[str] = set()
+    for record in records:
+        index, name, id_key, old, number, _ = record
+        if name not in wanted or (name, id_key) in found:
+            continue
+        if not id_key:
+            if old is CREATED:
+                created.add(name)
+            elif old != REMOVED or name not in created:
+                raise _build_compacted_error(index, f"the collection {name} was dropped or renamed since the snapshot")
+            continue
+        # A kept transaction had locked its documents by then, so its writes precede all others.
+        if ((keys := wanted[name]) is None or id_key in keys) and transaction_of(record) not in kept:
+            found[name, id_key] = _OldDocument(old and old[DOCUMENT_HEADER.size :], number)
+    return found
+
+
+def restore_documents(target: DatabaseSlice, found: OldDocuments) -> None:
+    """Replace documents with their old versions."""
+    staged = target.staged
+    staged.check_effort_budget(DOCUMENT_EFFORT * len(found))
     documents = [
         (collection, id_key, old, number)
-        for (name, id_key), (old, number) in _find_old_documents(target, index, wanted).items()
+        for (name, id_key), (old, number) in found.items()
         if (collection := target.collection(name)) is not None
     ]
     # Delete all documents before rewriting any: one may now hold a unique key that another held earlier.
@@ -77,9 +116,7 @@ def rewind(target: DatabaseSlice, log: ChangeLog | None, index: Index, wanted: W
     target.is_restoring = False
 
 
-def _find_old_documents(
-    target: DatabaseSlice, index: Index, wanted: WantedDocuments
-) -> dict[tuple[str, bytes], _OldDocument]:
+def _find_old_documents(target: DatabaseSlice, index: Index, wanted: WantedDocuments) -> OldDocuments:
     """Return the old version of each wanted document changed since entry `index`."""
     staged, found, byte_count = target.staged, dict[tuple[str, bytes], _OldDocument](), 0
     if staged.progress.change_position <= entry_end_position(index):

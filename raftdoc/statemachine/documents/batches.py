@@ -85,6 +85,7 @@ def try_create_batch(
     staged.changes.update(zip(keys, values, strict=True))
     collection.add_many_to_totals(count, byte_count, digest_of_all(keys, values))
     numbers = [0] * count if collection.order is None else collection.order.add_many(staged, id_keys)
+    target.record_undo_batch(collection.name, id_keys, [None] * count, numbers)
     if target.writer is not None:
         for id_key, revision, document, number in zip(id_keys, revisions, documents, numbers, strict=True):
             target.writer.add(staged, INSERT, collection, id_key, revision, document, None, number)
@@ -155,10 +156,13 @@ def _replace_documents(
     collection.add_many_to_totals(
         0, growth_bytes, digest_of_all(old.keys, values) - digest_of_all(old.keys, old.stored)
     )
+    numbers, order = [0] * len(documents), collection.order
+    if order is not None and (target.writer is not None or target.undo is not None):
+        numbers = [order.sequence_number_of(staged, id_key) for id_key in old.id_keys]
+    target.record_undo_batch(collection.name, old.id_keys, old.stored, numbers)
     if target.writer is not None:
-        changes = zip(old.id_keys, revisions, documents, old.stored, operations, strict=True)
-        for id_key, revision, document, stored, operation in changes:
-            number = 0 if collection.order is None else collection.order.sequence_number_of(staged, id_key)
+        changes = zip(old.id_keys, revisions, documents, old.stored, operations, numbers, strict=True)
+        for id_key, revision, document, stored, operation, number in changes:
             target.writer.add(staged, operation, collection, id_key, revision, document, stored, number)
     return revisions
 
@@ -177,6 +181,7 @@ def _try_delete_batch(
     collection.add_many_to_totals(-count, -sum(map(len, bodies)), -digest_of_all(keys, stored))
     order = collection.order
     numbers = [0] * count if order is None else [order.remove(staged, id_key) for id_key in id_keys]
+    target.record_undo_batch(collection.name, id_keys, stored, numbers)
     if target.writer is not None:
         for id_key, revision, value, number in zip(id_keys, revisions, stored, numbers, strict=True):
             target.writer.add(staged, DELETE, collection, id_key, revision, None, value, number)

@@ -45,7 +45,7 @@ def check_work_budget(target: DatabaseSlice) -> None:
         raise RetryableConflict(Outcome(LOCKED, time_ms=staged.time_ms))
 
 
-def write_document(
+def write_document(  # noqa: PLR0912 - every write runs this, and a helper would cost it a call
     target: DatabaseSlice,
     collection: Collection,
     id_key: bytes,
@@ -92,6 +92,8 @@ def write_document(
     number, order = 0, collection.order
     if order is not None:
         number = order.add(staged, id_key) if old is None else order.sequence_number_of(staged, id_key)
+    if target.undo is not None:
+        target.record_undo(collection.name, id_key, old, number)
     if target.writer is not None:
         target.writer.add(
             staged,
@@ -167,6 +169,9 @@ def create_fast_path(target: DatabaseSlice, collection: Collection, items: Seque
         revision += 1
     count = revision - first
     staged.allocate_revisions(count)
+    if target.undo is not None:
+        created = [id_key for id_key, result in zip(items[::2], results, strict=True) if result is not DUPLICATE_ID]
+        target.record_undo_batch(collection.name, created, [None] * count, [0] * count)
     staged.work_keys += count
     collection.add_many_to_totals(count, byte_count, digest)
     return tuple(results)
@@ -186,6 +191,8 @@ def delete_document(target: DatabaseSlice, collection: Collection, id_key: bytes
     staged.changes[key] = None
     # A deletion is a change of the document like any other, and uses a revision.
     revision = decided or staged.allocate_revisions()
+    if target.undo is not None:
+        target.record_undo(collection.name, id_key, old, number)
     if target.writer is not None:
         # A snapshot read needs the number to put the document back.
         if number and collection.is_capped and staged.progress.feature_level < Feature.CAPPED_SNAPSHOTS:

@@ -13,6 +13,7 @@ import msgpack
 
 from raftdoc.errors import QuotaExceeded
 from raftdoc.levels import Feature
+from raftdoc.statemachine.changes.undo import TRANSACTIONS
 from raftdoc.statemachine.commands import Op
 from raftdoc.statemachine.commands.ops import Command
 from raftdoc.statemachine.database_slice import DatabaseSlice
@@ -67,6 +68,7 @@ def commit_own_share(target: DatabaseSlice, command: Command) -> Outcome:
         if decided.verdict is not True:
             outcome = outcome._replace(data={**outcome.data, "time": decided.verdict})
         staged.progress.decision_count += 1
+        target.record_undo(TRANSACTIONS, id, None)
     here = iter(outcome.data["results"])
     merged = tuple([next(here) if result is None else result for result in command.results])
     return outcome._replace(data={**outcome.data, "results": merged, "transaction": id})

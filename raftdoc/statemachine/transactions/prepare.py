@@ -17,6 +17,7 @@ from typing import Any, Final
 import msgpack
 
 from raftdoc.statemachine.changes.log import encode_transaction_tag, tag_for_member
+from raftdoc.statemachine.changes.undo import TRANSACTIONS
 from raftdoc.statemachine.collection import DOCUMENT_HEADER, Collection
 from raftdoc.statemachine.commands.ops import Command
 from raftdoc.statemachine.commands.transactions import Verdict
@@ -166,6 +167,7 @@ def _store_prepared(
     fields = record if members else record[:-1] if record.session else record[:-2]
     staged.put_meta(staged.keys.transaction_key(KeyKind.PREPARED, id), msgpack.packb(fields))
     staged.progress.prepared_count += 1
+    target.record_undo(TRANSACTIONS, id, None)
     staged.prepared = {**staged.prepared, id: record.held_locks}
     staged.progress.condition_count += len(conditions)
     target.conditions.clear()
@@ -184,11 +186,13 @@ def finish(target: DatabaseSlice, command: Command) -> Outcome:
         staged.put_meta(prepared, None)
         staged.prepared = {other: locked for other, locked in staged.prepared.items() if other != id}
         progress.prepared_count -= 1
+        target.record_undo(TRANSACTIONS, id, b"")
         record_ended(target, id, is_committed=is_committed)
     elif staged.get(decision) is not None:
         # This is the primary shard, and all participants have finished the transaction.
         staged.put_meta(decision, None)
         progress.decision_count -= 1
+        target.record_undo(TRANSACTIONS, id, b"")
         record_ended(target, id, is_committed=True)
     elif not is_committed and not is_ended_or_expired(target, id):
         # The PREPARE may still be in flight. Record the abort, so that it cannot take any locks.

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 
-from raftdoc.database.consistent_snapshots.pins import SnapshotPins
+from raftdoc.database.snapshots.pins import SnapshotPins
 from raftdoc.errors import NotLeader, Unavailable
 from raftdoc.ids import GroupId, Index
 from raftdoc.limits import NS_PER_MS, NS_PER_S

@@ -1,11 +1,21 @@
-"""Consistent snapshots: one point in time across all shards, without clocks. Unrelated to Raft snapshots.
+"""Snapshots of several shards. Unrelated to Raft snapshots. There are two ways to take one.
+
+*By the clock*, for default queries and for the transactions of drivers. It holds back no write:
+
+    by_clock      chooses a time on the cluster clock, and finds each shard's state at that time
+    retention     bounds how much of their recent past the shards retain for that
+
+*At a standstill*, where all shards must be at exactly one instant, or the snapshot must be plain log indexes:
+
+    standstill    notices that the shards stand still, or else has `coordinator` stop them
+    coordinator   runs the protocol below on the leader of the primary shard; other nodes call it by RPC
+    holds         the part of each group's leader: it holds back writes, and pins the state
+    pins          the pinned states, retained for requests on the nodes that led the groups
+
+The rest of this text is about the hold.
 
     snapshot = await snapshots.take(request, "shop")          `snapshot.pinned` has each group's last included entry
     await snapshots.run_with_snapshot(request, "shop", act)   `act` reads all groups as of one snapshot
-
-    coordinator   runs the protocol on the leader of the primary shard; other nodes call it by RPC
-    holds         the part of each group's leader: it holds back writes, and pins the state
-    pins          the pinned states, retained for requests on the nodes that led the groups
 
 A snapshot contains every write that was acknowledged before the snapshot was requested. If it contains a write, it also
 contains every write, in any group, that was acknowledged before that write began. It contains a cross-shard transaction

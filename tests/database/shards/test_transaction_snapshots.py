@@ -1,4 +1,4 @@
-"""Transactions that read one shard take their snapshots only there, and still see one state if they read more."""
+"""A transaction that reads one shard needs no other, and still sees one state if it reads more."""
 
 from __future__ import annotations
 
@@ -10,7 +10,6 @@ from typing import Any
 import pytest
 from bson import Int64
 
-from raftdoc.database.interactive.snapshot_isolation import NARROW_STREAK_MIN
 from tests.database.shards.costs import SHARD_COUNTS, Cost, MeteredDatabase, metered_database
 
 KEYED = {"shard_key": "tenant"}
@@ -56,14 +55,6 @@ class Driver:
         )
         await self.run("admin", commitTransaction=1)
 
-    async def begin_narrow(self) -> None:
-        # In the first one, the node may still have to learn the shard key.
-        for _ in range(1 + NARROW_STREAK_MIN):
-            self.begin()
-            await self.read("t0", by_id=False)
-            await self.run("admin", commitTransaction=1)
-        self.begin()
-
 
 @asynccontextmanager
 async def help_desk(shard_count: int, node_count: int = 1) -> AsyncIterator[MeteredDatabase]:
@@ -86,7 +77,7 @@ async def test_transaction_of_one_tenant_has_the_same_rpcs_with_any_number_of_sh
     costs: list[Cost] = []
     for shard_count in SHARD_COUNTS:
         async with help_desk(shard_count) as shop:
-            costs.append(await shop.measure(Driver(shop, "n1").open_ticket, NARROW_STREAK_MIN))
+            costs.append(await shop.measure(Driver(shop, "n1").open_ticket, 1))
             assert shop.record.group not in shop.groups_asked
     assert all(cost.rpcs == costs[0].rpcs for cost in costs), costs
     # The commit, the binding of the new id, and two claims, of which some may share an entry.
@@ -95,44 +86,26 @@ async def test_transaction_of_one_tenant_has_the_same_rpcs_with_any_number_of_sh
 
 @pytest.mark.extended
 @pytest.mark.parametrize("by_id", [True, False])
-@pytest.mark.parametrize("changed", [[], TENANTS[1:], TENANTS], ids=["none", "others", "all"])
-async def test_narrow_snapshot_never_mixes_two_states(changed: list[str], by_id: bool) -> None:
-    # A node with a replica of the shard pins its state. The fourth node has none, and uses the shard's change log.
+async def test_shard_that_is_read_late_is_as_it_was_at_the_first_read(by_id: bool) -> None:
+    # Each node lacks a replica of some shard, and follows others.
     async with help_desk(4, 4) as shop:
-        shard = shop.world.database("n1").find_shard("shop", "accounts", b"", b'{"tenant":"t0"}')
-        for node in {shard in shop.world.node(id).replicas: id for id in shop.world.ids}.values():
+        for version, node in enumerate(shop.world.ids):
             driver = Driver(shop, node)
-            await driver.begin_narrow()
-            first = await driver.read("t0", by_id=by_id)
-            await raise_versions(shop, changed)
-            assert await driver.read("t0", by_id=by_id) == first
-            seen = []
-            for tenant in TENANTS[1:]:
-                seen.append(await driver.read(tenant, by_id=by_id))
-                if seen[-1] is None:
-                    break
-            if changed == TENANTS:
-                assert seen == [first] * (len(seen) - 1) + [None]
-            elif not changed:
-                assert seen == [first] * len(seen)
-            elif seen[-1] is not None:
-                # The snapshot has moved, and so has not shown any of these documents before its change.
-                assert seen == [each["version"] for each in await shop.run(find="accounts", skip=1)]
-            if seen[-1] is None:
-                # The rerun has a snapshot of all shards.
-                driver.begin()
-                first = await driver.read("t0", by_id=by_id)
-                await raise_versions(shop, TENANTS[:2])
-                assert None not in (first, await driver.read(TENANTS[-1], by_id=by_id))
+            driver.begin()
+            assert await driver.read("t0", by_id=by_id) == 2 * version
+            await raise_versions(shop, TENANTS)
+            assert [await driver.read(tenant, by_id=by_id) for tenant in TENANTS[:4]] == [2 * version] * 4
+            await raise_versions(shop, TENANTS)
+            assert [await driver.read(tenant, by_id=by_id) for tenant in TENANTS] == [2 * version] * len(TENANTS)
             await driver.run("admin", commitTransaction=1)
 
 
 @pytest.mark.parametrize("holder", TENANTS[:3])
-async def test_old_duplicate_is_no_conflict_for_a_narrow_snapshot(holder: str) -> None:
+async def test_old_duplicate_in_another_shard_is_no_conflict(holder: str) -> None:
     async with help_desk(4) as shop:
         await shop.run(insert="tickets", documents=[{"tenant": holder, "number": 1, "code": "taken"}])
         driver = Driver(shop, "n1")
-        await driver.begin_narrow()
+        driver.begin()
         await driver.read("t0", by_id=False)
         response = await driver.send(insert="tickets", documents=[{"tenant": "t0", "number": 2, "code": "taken"}])
         assert response["writeErrors"][0]["code"] == DUPLICATE_KEY
@@ -163,12 +136,11 @@ QUERIES: dict[str, dict[str, Any]] = {
 }
 
 
-@pytest.mark.parametrize("is_changed", [False, True])
 @pytest.mark.parametrize(
     ("query", "node_count"), [*[(name, 1) for name in QUERIES], pytest.param("find", 4, marks=pytest.mark.extended)]
 )
-async def test_narrow_snapshot_costs_a_run_only_if_a_result_has_changed(
-    query: str, node_count: int, is_changed: bool
+async def test_read_of_all_shards_costs_no_run_although_an_earlier_result_has_changed(
+    query: str, node_count: int
 ) -> None:
     """After a write, a rerun can make an object mapper skip that write."""
     async with help_desk(4, node_count) as shop:
@@ -176,7 +148,7 @@ async def test_narrow_snapshot_costs_a_run_only_if_a_result_has_changed(
             # The node learns the shard key.
             await shop.run("shop", node, find="tickets")
             driver, ticket = Driver(shop, node), {"tenant": "t0", "number": node, "code": node}
-            await driver.begin_narrow()
+            driver.begin()
             await driver.run(**QUERIES[query])
             await driver.run(insert="tickets", documents=[{"_id": node, **ticket}])
             await driver.run(
@@ -185,24 +157,7 @@ async def test_narrow_snapshot_costs_a_run_only_if_a_result_has_changed(
             # Some of the other tenants share the shard.
             others = [{**ticket, "_id": node + each, "tenant": each, "code": node + each} for each in TENANTS[1:]]
             await shop.run(insert="tickets", documents=others)
-            if is_changed:
-                await shop.run(insert="accounts", documents=[{"_id": node, "tenant": "t0", "version": 0}])
-            response = await driver.send(find="accounts", filter={"version": -1})
-            assert response.get("errorLabels") == (["TransientTransactionError"] if is_changed else None)
-            if not is_changed:
-                await driver.run("admin", commitTransaction=1)
-                assert len(await shop.run(find="tickets", filter={"code": node, "n": 1})) == 1
-
-
-async def test_snapshots_stay_wide_once_a_second_shard_was_read_after_a_write() -> None:
-    async with help_desk(4) as shop:
-        driver = Driver(shop, "n1")
-        for number, changed in enumerate([[], TENANTS]):
-            await driver.begin_narrow()
-            await driver.read("t0", by_id=False)
-            await driver.run(
-                insert="tickets", documents=[{"_id": number, "tenant": "t0", "number": number, "code": number}]
-            )
-            await raise_versions(shop, changed)
-            assert [await driver.read(tenant, by_id=False) for tenant in TENANTS] == [0] * len(TENANTS)
+            await shop.run(insert="accounts", documents=[{"_id": node, "tenant": "t0", "version": -1}])
+            assert await driver.run(find="accounts", filter={"_id": node, "version": -1}) == []
             await driver.run("admin", commitTransaction=1)
+            assert len(await shop.run(find="tickets", filter={"code": node, "n": 1})) == 1

@@ -10,8 +10,8 @@ from typing import Any, Final, TypeVar
 
 from raftdoc.cluster.services import NodeServices
 from raftdoc.database import rpcs
-from raftdoc.database.consistent_snapshots.holds import WriteHolds
-from raftdoc.database.consistent_snapshots.pins import SnapshotPins
+from raftdoc.database.snapshots.holds import WriteHolds
+from raftdoc.database.snapshots.pins import SnapshotPins
 from raftdoc.errors import DeadlineExceeded, NotLeader, RaftdocError, Resharded, Unavailable
 from raftdoc.ids import GroupId
 from raftdoc.limits import NS_PER_MS, NS_PER_S

@@ -12,9 +12,9 @@ import pytest
 import pytest_asyncio
 
 from raftdoc.database import rpcs
-from raftdoc.database.consistent_snapshots import holds
-from raftdoc.database.consistent_snapshots.coordinator import SnapshotCoordinator
-from raftdoc.database.consistent_snapshots.holds import WriteHolds
+from raftdoc.database.snapshots import holds
+from raftdoc.database.snapshots.coordinator import SnapshotCoordinator
+from raftdoc.database.snapshots.holds import WriteHolds
 from raftdoc.database.statements.commits import TransactionWrite
 from raftdoc.database.statements.items import BulkItem
 from raftdoc.database.writes.primary_shard import PrimaryShard

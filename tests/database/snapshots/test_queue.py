@@ -7,7 +7,7 @@ from contextlib import closing
 
 import pytest
 
-from raftdoc.database.consistent_snapshots.holds import WriteHolds
+from raftdoc.database.snapshots.holds import WriteHolds
 from raftdoc.errors import DeadlineExceeded, NoLeader
 from raftdoc.routing.requests import Request
 from tests.database.virtual_time import SteadyLoop

@@ -12,14 +12,14 @@ import pytest
 import pytest_asyncio
 
 from raftdoc.database import rpcs
-from raftdoc.database.consistent_snapshots.coordinator import (
+from raftdoc.database.snapshots.coordinator import (
     HOLD_MS,
     HOLD_MS_MAX,
     REQUESTS_PER_SNAPSHOT_MAX,
     SNAPSHOT_DELAY_S,
     SNAPSHOT_DELAY_S_MAX,
 )
-from raftdoc.database.consistent_snapshots.pins import PIN_LIFETIME_MS_MAX, SnapshotPins
+from raftdoc.database.snapshots.pins import PIN_LIFETIME_MS_MAX, SnapshotPins
 from raftdoc.database.writes.primary_shard import PrimaryShard
 from raftdoc.document import id_key
 from raftdoc.document.shard_hash import hash_of, shard_of
@@ -99,7 +99,7 @@ def pin_fake_state(bank: Bank, pins: SnapshotPins, pin: SnapshotPin, keep_ms: in
     reader: Any = FakeReader()
     machine = SimpleNamespace(applied_index=1, open_reader=lambda: reader, draft_source=lambda: (None, FakeReader()))
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("raftdoc.database.consistent_snapshots.pins.database_machine", lambda _: machine)
+        patch.setattr("raftdoc.database.snapshots.pins.database_machine", lambda _: machine)
         pins.pin_state(pin, bank.node.replicas[bank.shard], keep_ms)
     return reader, bank.shard_request()._replace(snapshot=ConsistentSnapshot(pin))
 
@@ -146,7 +146,7 @@ async def test_released_pin_leaves_no_engine_snapshot_open_and_nothing_in_memory
 ) -> None:
     pins, pin, opened = bank.snapshots.pins, SnapshotPin("a", 0), [FakeReader(), FakeReader()]
     machine = SimpleNamespace(applied_index=1, open_reader=lambda: opened[0], draft_source=lambda: (None, opened[1]))
-    monkeypatch.setattr("raftdoc.database.consistent_snapshots.pins.database_machine", lambda _: machine)
+    monkeypatch.setattr("raftdoc.database.snapshots.pins.database_machine", lambda _: machine)
     pins.pin_state(pin, bank.node.replicas[bank.shard], 100)
     pins.release_pin(pin)
     assert ([each.closed_count for each in opened], pins._kept) == ([1, 1], {})

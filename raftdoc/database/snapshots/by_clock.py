@@ -1,0 +1,364 @@
+"""Snapshots by the cluster clock: each shard as it was at one time. They hold back no write, and write to no log.
+
+    await snapshots.run_with_snapshot(request, "shop", act)     a query
+    request = request._replace(at=snapshots.begin("shop"))      a transaction, until `close`
+    await snapshots.cover(request, "shop", groups)              before a read of these groups
+
+A snapshot is a time on the cluster clock (`node.cluster_clock`). Its *cut* in a group is the last entry that was
+committed by then. A cross-shard transaction belongs to it if the cut of the primary shard has its decision. The
+decision has caused every FINISH, and was caused by every PREPARE. So at the cut of each shard such a transaction is
+finished or prepared, and no other is finished. A read treats the prepared ones as finished.
+
+A cut is looked up only when a read needs its group, so a snapshot depends on no other group. The first read chooses
+the time: the latest commit of its groups, or later. So it sees all that they have acknowledged. A group that is first
+read later has what it had acknowledged by that time on its own clock, which can be ahead by the delay of a message.
+
+A transaction that reads only one local shard needs no time. It pins the state after a read barrier, as without shards.
+Only for a second shard does it ask until when that state was current.
+
+`tests/database/snapshots/test_model.py` checks these rules in every order of events.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Iterable, Sequence
+from contextlib import suppress
+from itertools import count
+from typing import Any, Final, TypeVar
+
+from raftdoc.cluster.services import NodeServices
+from raftdoc.database import rpcs
+from raftdoc.database.reads.documents import DocumentReads
+from raftdoc.database.reads.earlier_states import IDLE_TIMEOUT_S, RecentStateCache
+from raftdoc.database.reads.pinned_snapshots import PinnedSnapshot, PinnedState, StatePinner
+from raftdoc.database.rpcs import Cut
+from raftdoc.database.snapshots.retention import TRIM_INTERVAL_S, RecentPastRetention
+from raftdoc.errors import Compacted, NotFound, NotHosted, RaftdocError, Resharded, Unavailable
+from raftdoc.ids import GroupId, Index, NodeId
+from raftdoc.levels import Feature
+from raftdoc.limits import NS_PER_S
+from raftdoc.node.replica import Replica
+from raftdoc.routing.directory import database_machine
+from raftdoc.routing.fan_out import fan_out, fan_out_best_effort
+from raftdoc.routing.requests import RecentSnapshot, Request
+from raftdoc.routing.retries import ROUTING_ERRORS
+from raftdoc.routing.rpc.attempts import should_try_next_node
+from raftdoc.statemachine.changes.undo import find_open_transactions
+
+T = TypeVar("T")
+
+KEEP_INTERVAL_S: Final = IDLE_TIMEOUT_S / 3
+
+
+class ClockSnapshots:
+    def __init__(self, services: NodeServices, reads: DocumentReads, earlier_states: RecentStateCache) -> None:
+        self._node = services.node
+        self._clock = services.node.cluster_clock
+        self._directory = services.directory
+        self._router = services.router
+        self._placements = services.placements
+        self._dispatcher = services.dispatcher
+        self._reads = reads
+        self._earlier_states = earlier_states
+        self._pinner = StatePinner(services.node)
+        self.count_documents = services.node.tenants.count_documents
+        self.retention = RecentPastRetention(services.node)
+
+    @property
+    def is_available(self) -> bool:
+        """Whether all nodes keep the cluster clock. An unsharded database does not need it."""
+        return self._node.level >= Feature.CLOCK_SNAPSHOTS
+
+    # On the node that received the request --------------------------------------------------------
+
+    async def run_with_snapshot(
+        self, request: Request, database: str, act: Callable[[Request], Awaitable[T]], *, reads_again: bool
+    ) -> T:
+        """Run `act` with a new snapshot in its request, and again if that is lost.
+
+        If `act` `reads_again` after its first reads, as a join does, the shards keep their states while it runs.
+        """
+        report, attempt = request.report, 0
+        before = report.indexes, report.oldest
+        while True:
+            reading = request._replace(at=RecentSnapshot())
+            keeping = asyncio.create_task(self._keep_states(reading, database)) if reads_again else None
+            try:
+                return await act(reading)
+            except Compacted as lost:
+                report.indexes, report.oldest = before
+                await self._router.back_off(attempt, request.deadline_ns, Unavailable(lost.detail))
+            finally:
+                if keeping is not None:
+                    keeping.cancel()
+            attempt += 1
+
+    async def _keep_states(self, request: Request, database: str) -> None:
+        """Keep the cuts readable for longer than the undo logs would, wherever the query may be sent."""
+        step, dispatcher = _build_step(request), self._dispatcher
+        await asyncio.sleep(TRIM_INTERVAL_S)
+        while True:
+            # If a state is lost, the query finds out when it needs it.
+            with suppress(RaftdocError):
+                await fan_out_best_effort(
+                    dispatch(group, rpcs.KEEP_STATE, step, database, index)
+                    for group, index in [*request.at]
+                    for dispatch in (dispatcher.dispatch_to_group, dispatcher.dispatch_to_leader)
+                )
+            await asyncio.sleep(KEEP_INTERVAL_S)
+
+    async def begin(self, request: Request, database: str) -> PinnedSnapshot | None:
+        """Begin the snapshot of a transaction. With shards, its first read takes it.
+
+        Return None if the cluster version is too old for that, or this node cannot pin an unsharded database.
+        """
+        snapshot, record = (
+            PinnedSnapshot(pinner=self._pinner, is_lasting=True),
+            self._directory.database_record(database),
+        )
+        if record is not None and record.parts:
+            return snapshot if self.is_available else None
+        replica = self._directory.database_replica(database)
+        if record is None or replica is None or self._directory.is_lagging_read_replica(replica):
+            return None
+        if not replica.can_serve_lease_read(self._reads.now_ns()):
+            try:
+                replica = await self._reads.read_barrier(request, database)
+            except (Unavailable, *ROUTING_ERRORS):
+                return None
+        machine = database_machine(replica)
+        # A replica can be ahead of the local catalog in a split.
+        if replica.group != record.group or not machine.is_serving or machine.shard_role is not None:
+            return None
+        snapshot.layout, snapshot.indexes[replica.group] = (record.group, record.layout), machine.applied_index
+        return snapshot if snapshot.get_state(replica, ()) else None
+
+    async def cover(self, request: Request, database: str, groups: Iterable[GroupId]) -> None:
+        """Prepare the request's snapshot, if it is one by the clock, for any read of these groups.
+
+        Raises:
+            Compacted: the snapshot is lost.
+        """
+        if isinstance(snapshot := request.at, RecentSnapshot):
+            await self._add_cuts(request, database, snapshot, groups)
+            await self._find_commits(request, database, snapshot)
+
+    async def open_state(
+        self, request: Request, database: str, group: GroupId, collection: str, keys: Sequence[bytes]
+    ) -> PinnedState | None:
+        """Return the pinned state of a group, ready for `get` of these documents. None means that it takes a query.
+
+        Unlike `cover`, this asks the primary shard only if a cross-shard transaction writes one of them.
+        """
+        if not isinstance(snapshot := request.at, PinnedSnapshot):
+            return None
+        try:
+            if (state := snapshot.states.get(group)) is not None:
+                replica = state.replica
+            elif self._find_usable_replica(group) is None:
+                return None
+            else:
+                await self._add_cuts(request, database, snapshot, [group])
+                replica, _ = await self._reads.wait_for_snapshot(request.for_shard(group), database)
+            if uncached := database_machine(replica).find_uncached_documents(collection, keys):
+                await self._reads.prefetch(uncached)
+            state = snapshot.get_state(replica, [collection])
+            if (
+                state
+                and snapshot.undecided
+                and any(state.find_writer(collection, key) in snapshot.undecided for key in keys)
+            ):
+                await self._find_commits(request, database, snapshot)
+                state = snapshot.get_state(replica, [collection])
+        except (NotHosted, *ROUTING_ERRORS):
+            return None
+        return state
+
+    def _find_usable_replica(self, group: GroupId) -> Replica | None:
+        replica = self._directory.group_replica(group)
+        return None if replica is None or self._directory.is_lagging_read_replica(replica) else replica
+
+    async def _add_cuts(
+        self, request: Request, database: str, snapshot: RecentSnapshot, groups: Iterable[GroupId]
+    ) -> None:
+        if not (missing := [group for group in dict.fromkeys(groups) if group not in snapshot.indexes]):
+            return
+        async with snapshot.lock:
+            if (record := self._directory.database_record(database)) is None:
+                raise NotFound("database", database)
+            if snapshot.indexes and snapshot.layout != (record.group, record.layout):
+                raise Compacted(0, 0, f"{database} has been split or replaced since the snapshot")
+            if not {record.group, *record.parts}.issuperset(missing):
+                raise Resharded
+            snapshot.layout = record.group, record.layout
+            if snapshot.indexes:
+                cuts = await self._extend(request, database, snapshot, missing)
+            elif isinstance(snapshot, PinnedSnapshot) and len(missing) == 1:
+                cuts = await self._take_in_shard(request, database, snapshot, missing[0])
+            else:
+                cuts = await self._take(request, database, snapshot, missing)
+            for group, cut in cuts.items():
+                _add_cut(snapshot, group, cut.last_index, cut.prepared)
+
+    async def _take(
+        self, request: Request, database: str, snapshot: RecentSnapshot, groups: Sequence[GroupId]
+    ) -> dict[GroupId, Cut]:
+        """Choose a time at which the groups have all that they have acknowledged, and return their cuts."""
+        for attempt in count():
+            try:
+                cuts = await self._find_cuts(request, database, groups, None)
+                earliest = min(cut.until for cut in cuts.values())
+                time = max(earliest, self._clock.jumped_to, *[cut.since for cut in cuts.values()])
+                behind = [group for group, cut in cuts.items() if cut.until < time]
+                cuts |= await self._find_cuts(request, database, behind, time)
+                break
+            except Compacted as lost:
+                await self._router.back_off(attempt, request.deadline_ns, Unavailable(lost.detail))
+        snapshot.time, snapshot.is_time_final = time, True
+        return cuts
+
+    async def _take_in_shard(
+        self, request: Request, database: str, snapshot: PinnedSnapshot, group: GroupId
+    ) -> dict[GroupId, Cut]:
+        """Like `_take`, but if the shard is local, only pin it. Its cut is then not returned, but added at once."""
+        if self._find_usable_replica(group) is None:
+            return await self._take(request, database, snapshot, [group])
+        replica = await self._reads.read_barrier(request.subrequest().for_shard(group), database, lambda _: ())
+        snapshot.time = self._clock.now()
+        # Under a lease the state is still current. See `_find_cut` for jumps.
+        is_current = replica.can_serve_lease_read(self._reads.now_ns())
+        snapshot.is_time_final = is_current and self._time_until_steady_ns() <= 0
+        _add_cut(snapshot, group, replica.machine.applied_index, database_machine(replica).prepared)
+        snapshot.get_state(replica, ())
+        return {}
+
+    async def _extend(
+        self, request: Request, database: str, snapshot: RecentSnapshot, groups: Sequence[GroupId]
+    ) -> dict[GroupId, Cut]:
+        if not snapshot.is_time_final:
+            ((first, index),) = snapshot
+            cuts = await self._find_cuts(request, database, [first], snapshot.time, index)
+            snapshot.time, snapshot.is_time_final = cuts[first].until, True
+        missing = [group for group in groups if group not in snapshot.indexes]
+        cuts = await self._find_cuts(request, database, missing, snapshot.time)
+        if snapshot.time < self._clock.jumped_to:
+            raise Compacted(0, 0, "the node's clock was behind those of its peers when it took the snapshot")
+        return cuts
+
+    async def _find_commits(self, request: Request, database: str, snapshot: RecentSnapshot) -> None:
+        """Find out which of the transactions that are prepared at the snapshot's cuts belong to it."""
+        if ids := sorted(snapshot.undecided):
+            primary = snapshot.layout[0]
+            await self._add_cuts(request, database, snapshot, [primary])
+            step = _build_step(request)._replace(at=((primary, snapshot.indexes[primary]),))
+            commits = await self._dispatcher.dispatch_to_group(primary, rpcs.FIND_COMMITS, step, database, ids)
+            snapshot.commits.update(commits)
+            snapshot.undecided.difference_update(ids)
+
+    async def _find_cuts(
+        self,
+        request: Request,
+        database: str,
+        groups: Sequence[GroupId],
+        time: int | None,
+        index_max: Index | None = None,
+    ) -> dict[GroupId, Cut]:
+        """Ask the leaders for their cuts, with one RPC for each node. The arguments are those of `find_cuts_here`."""
+        step, batches = _build_step(request), dict[NodeId | GroupId, list[GroupId]]()
+        for group in groups:
+            batches.setdefault(self._router.leader_and_applied_index(group)[0] or group, []).append(group)
+
+        async def ask_leader(batch: list[GroupId]) -> list[tuple[GroupId, Cut]]:
+            cuts = await self._dispatcher.dispatch_to_leader(
+                batch[0], rpcs.FIND_CUTS, step, database, batch, time, index_max
+            )
+            return [
+                (group, cut or await self._ask_replicas(step, database, group, time, index_max))
+                for group, cut in zip(batch, cuts, strict=True)
+            ]
+
+        return {group: cut for found in await fan_out(map(ask_leader, batches.values())) for group, cut in found}
+
+    async def _ask_replicas(self, request: Request, database: str, group: GroupId, *terms: Any) -> Cut:
+        """Find the replica that led a group at the time of a cut."""
+        for node in self._placements.group_placement(group).hosts:
+            try:
+                (cut,) = await self._dispatcher.dispatch_to_replica(
+                    node, group, rpcs.FIND_CUTS, request, database, [group], *terms
+                )
+            except RaftdocError as error:
+                if not should_try_next_node(error):
+                    raise
+            else:
+                if cut is not None:
+                    return cut
+        raise Compacted(0, 0, "the snapshot has expired, or a shard has lost the node that led it at that time")
+
+    # On the nodes that host the groups ------------------------------------------------------------
+
+    async def find_cuts_here(
+        self, request: Request, database: str, groups: Sequence[GroupId], time: int | None, index_max: Index | None
+    ) -> list[Cut | None]:
+        """Return the cuts of groups at a time or, with None, now. A cut is None if this node does not know it.
+
+        With `index_max`, go back in time until the cut has no later entry.
+        """
+        # Safety: the next leader's clock must be past this time. Under a lease that holds, unless this clock has jumped
+        # since the followers last heard it.
+        if (wait_ns := self._time_until_steady_ns()) > 0:
+            await asyncio.sleep(wait_ns / NS_PER_S)
+        finding = (self._find_cut(request.for_shard(group), database, time, index_max) for group in groups)
+        replicas, now_ns = map(self._directory.group_replica, groups), self._reads.now_ns()
+        if all(each and each.core.is_lease_valid(now_ns) and not database_machine(each).has_locks for each in replicas):
+            return [await each for each in finding]
+        return await fan_out(finding)
+
+    def _time_until_steady_ns(self) -> int:
+        return self._clock.jumped_to + self._node.election_timeout_ns - self._clock.now()
+
+    async def _find_cut(self, request: Request, database: str, time: int | None, index_max: Index | None) -> Cut | None:
+        assert request.shard is not None, database
+        if self._directory.group_replica(request.shard) is None:
+            return None
+        if time is None:
+            # This also finishes the transactions that the primary shard has acknowledged.
+            await self._reads.read_barrier(request, database)
+            time = self._clock.now()
+        replica = await self._reads.read_barrier(request, database, lambda _: ())
+        times = self.retention.track(replica)
+        if index_max is not None:
+            time = times.find_time_before_next(index_max, time)
+        if (found := times.find(time, replica.core.term if replica.is_leader else None)) is None:
+            return None
+        if replica.machine.applied_index < found.last:
+            await self._node.wait_applied(replica, found.last, request.deadline_ns)
+        machine = database_machine(replica)
+        with suppress(Compacted):
+            records = machine.list_undo_records(found.first)
+            if not records or records[0][0] > found.last:
+                is_primary = machine.shard_role is None or machine.shard_role.span is None
+                prepared = () if is_primary else sorted(find_open_transactions(records, machine.prepared))
+                return Cut(found.first, found.since, time, prepared)
+        return None
+
+    async def find_commits_here(self, request: Request, database: str, ids: Sequence[bytes]) -> list[bytes]:
+        """Return those of the transactions that the primary shard had committed at `request.at`."""
+        replica, index = await self._reads.wait_for_snapshot(request, database)
+        machine = database_machine(replica)
+        committed = find_open_transactions(machine.list_undo_records(index), filter(machine.transactions.decision, ids))
+        return [id for id in ids if id in committed]
+
+    async def keep_state_here(self, request: Request, database: str, index: Index) -> None:
+        assert request.shard is not None, database
+        replica, _ = await self._reads.wait_for_snapshot(request._replace(at=((request.shard, index),)), database)
+        self._earlier_states.keep(replica, index)
+
+
+def _add_cut(snapshot: RecentSnapshot, group: GroupId, index: Index, prepared: Iterable[bytes]) -> None:
+    snapshot.indexes[group] = index
+    snapshot.undecided.update(id for id in prepared if id not in snapshot.commits)
+
+
+def _build_step(request: Request) -> Request:
+    return request.subrequest()._replace(at=(), barriers=None)

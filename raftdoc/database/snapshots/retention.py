@@ -1,0 +1,55 @@
+"""Bounds how much of their recent past the local shards retain for snapshots: their commit times and undo logs."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Final
+
+from raftdoc.limits import MIB, NS_PER_S
+from raftdoc.node.cluster_clock import CommitTimes
+from raftdoc.node.node import Node
+from raftdoc.node.replica import Replica
+from raftdoc.routing.directory import database_machine
+
+RETENTION_NS: Final = 70 * NS_PER_S
+"""Somewhat longer than a transaction lives."""
+UNDO_BYTES_MAX: Final = 64 * MIB
+"""For the whole node. That is 10 s of 10,000 updates a second, of documents of 450 bytes."""
+TRIM_INTERVAL_S: Final = 0.25
+
+
+class RecentPastRetention:
+    def __init__(self, node: Node) -> None:
+        self._node = node
+        self._active: dict[Replica, CommitTimes] = {}
+        """The replicas that have something to trim."""
+        self._has_work = asyncio.Event()
+
+    def track(self, replica: Replica) -> CommitTimes:
+        """Note that a replica in a sharded database has advanced, and return its commit times."""
+        if replica.commit_times is None:
+            replica.commit_times = CommitTimes(self._node.cluster_clock, replica.core.commit_index)
+            self._node.cluster_clock.is_shared = True
+        if replica not in self._active:
+            self._active[replica] = replica.commit_times
+            self._has_work.set()
+        return replica.commit_times
+
+    async def run(self) -> None:
+        while True:
+            await self._has_work.wait()
+            await asyncio.sleep(TRIM_INTERVAL_S)
+            self.trim()
+            if not self._active:
+                self._has_work.clear()
+
+    def trim(self) -> None:
+        logs = {replica: database_machine(replica).undo_log for replica in self._active}
+        bytes_left, oldest = UNDO_BYTES_MAX, self._node.cluster_clock.now() - RETENTION_NS
+        # The smallest logs come first, and leave what they do not need of their share to the others.
+        for number, replica in enumerate(sorted(logs, key=lambda each: logs[each].byte_count)):
+            log, times = logs[replica], self._active[replica]
+            log.trim(times.trim(oldest), bytes_left // (len(logs) - number))
+            bytes_left -= log.byte_count
+            if not self._node.is_hosting(replica) or (len(times) == 1 and not log.byte_count):
+                del self._active[replica]

@@ -1,0 +1,236 @@
+"""Default queries and transactions read all shards at one time on the cluster clock, and hold back no write."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import closing, nullcontext, suppress
+from random import Random
+from typing import Any
+
+import orjson
+import pytest
+import pytest_asyncio
+
+from raftdoc.database.shards.queries import ShardedQueries
+from raftdoc.database.snapshots import retention
+from raftdoc.database.statements.commits import TransactionWrite
+from raftdoc.database.statements.items import BulkItem
+from raftdoc.database.transactions.coordinator import TwoPhaseCoordinator
+from raftdoc.document import id_key
+from raftdoc.document.shard_hash import hash_of, shard_of
+from raftdoc.errors import Compacted, RaftdocError
+from raftdoc.ids import GroupId, NodeId
+from raftdoc.limits import MIB
+from raftdoc.routing.directory import database_machine
+from raftdoc.statemachine.documents import update_steps
+from raftdoc.statemachine.documents.update_steps import BulkMode
+from tests.database.world import InProcessCluster, SteadyClock
+
+from .test_snapshots import ACCOUNTS, START, query_accounts, transfer
+
+TOTAL = START * len(ACCOUNTS)
+SHARD_COUNT = 4
+JOIN = [{"$lookup": {"from": "accounts", "localField": "_id", "foreignField": "_id", "as": "again"}}]
+
+
+class ClockAhead(SteadyClock):
+    def wall_ms(self) -> int:
+        return super().wall_ms() + 2000
+
+
+async def open_bank(world: InProcessCluster) -> None:
+    await world.database("n1").create_database(world.request(), "bank", {"parts": SHARD_COUNT})
+    await insert(world, ACCOUNTS)
+
+
+@pytest_asyncio.fixture
+async def world() -> AsyncIterator[InProcessCluster]:
+    async with InProcessCluster(4) as world:
+        await open_bank(world)
+        yield world
+
+
+async def insert(world: InProcessCluster, ids: list[str], node: str = "n1") -> None:
+    items = [(id, orjson.dumps({"_id": id, "sum": START})) for id in ids]
+    await world.database(node).create_documents(world.request(), "bank", "accounts", items, atomic=False)
+
+
+async def read(world: InProcessCluster, node: str, at: Any = (), **body: Any) -> dict[str, int]:
+    page = await query_accounts(world, node, "find", {"limit": 1000, **body}, world.request()._replace(at=at))
+    return {each["_id"]: each["sum"] for each in map(orjson.loads, page.documents)}
+
+
+async def begin(world: InProcessCluster, node: str) -> Any:
+    """Return a transaction's snapshot, which has read only the first account."""
+    snapshot = await world.database(node).clock_snapshots.begin(world.request(), "bank")
+    await read(world, node, snapshot, filter={"_id": ACCOUNTS[0]})
+    return snapshot
+
+
+def shard_with(world: InProcessCluster, id: str) -> GroupId:
+    return world.database("n1").record_of("bank").parts[shard_of(hash_of(id_key(id)), SHARD_COUNT)]
+
+
+def leader_of(world: InProcessCluster, group: GroupId) -> NodeId | None:
+    replicas = {id: world.node(id).replicas.get(group) for id in world.processes}
+    return next((id for id, each in replicas.items() if each and each.is_leader), None)
+
+
+async def make_transfers(world: InProcessCluster, node: str, count: int = 6, seed: int = 0) -> None:
+    random = Random(seed)
+    for _ in range(count):
+        await transfer(world, node, random)
+
+
+@pytest.mark.parametrize("has_leases", [True, False])
+async def test_default_query_sees_whole_transfers_whatever_the_wall_clocks_say(has_leases: bool) -> None:
+    async with InProcessCluster(4, leases=has_leases) as world:
+        await world.stop(NodeId("n4"))
+        await world.start(NodeId("n4"), ClockAhead())
+        await open_bank(world)
+        work = asyncio.gather(*[make_transfers(world, id, 10, seed) for seed, id in enumerate(world.ids)])
+        seen = set()
+        while not work.done():
+            for accounts in await asyncio.gather(*[read(world, id) for id in world.ids]):
+                assert sum(accounts.values()) == TOTAL
+                seen.add(tuple(accounts.values()))
+        await work
+        assert len(seen) > 2
+        assert not any(each.database.components.snapshots.taken_count for each in world.processes.values())
+
+
+async def test_default_query_sees_a_commit_that_no_shard_has_finished(
+    world: InProcessCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(TwoPhaseCoordinator, "_broadcast_decision", lambda *_, **__: asyncio.sleep(0))
+    await make_transfers(world, "n1", 1)
+    assert sorted((await read(world, "n2")).values())[:: len(ACCOUNTS) - 1] == [START - 7, START + 7]
+
+
+@pytest.mark.parametrize("is_finished_later", [False, True])
+async def test_snapshot_has_a_commit_that_was_only_prepared_at_its_time(
+    world: InProcessCluster, monkeypatch: pytest.MonkeyPatch, is_finished_later: bool
+) -> None:
+    writes = [
+        TransactionWrite("accounts", BulkItem(id, update_steps.delete_step(id_key(id)), None, 0)) for id in ACCOUNTS
+    ]
+    with monkeypatch.context() as patch:
+        patch.setattr(TwoPhaseCoordinator, "_broadcast_decision", lambda *_, **__: asyncio.sleep(0))
+        await world.database("n1").commit_transaction(world.request(), "bank", [], writes[1:], bytes_max=MIB)
+    snapshots = {id: await begin(world, id) for id in world.ids}
+    if is_finished_later:
+        await insert(world, ACCOUNTS[1:])
+    for id, snapshot in snapshots.items():
+        with closing(snapshot):
+            assert await read(world, id, snapshot) == {ACCOUNTS[0]: START}
+
+
+async def test_snapshot_undoes_every_kind_of_write(world: InProcessCluster) -> None:
+    random, database, snapshots = Random(1), world.database("n1"), []
+    for number in range(8):
+        node, before = world.ids[number % 4], await read(world, "n1")
+        snapshots.append((node, await begin(world, node), before))
+        await insert(world, [f"new-{number}-{each}" for each in range(random.choice((1, 80)))])
+        if number == 3:
+            await database.create_index(world.request(), "bank", "accounts", {"fields": {"sum": 1}})
+        change = update_steps.encode_change(update_steps.ChangeKind.UPDATE, {"$inc": {"sum": 1}})
+        ids = random.sample(sorted(before.keys() - ACCOUNTS), len(before.keys() - ACCOUNTS) // 2)
+        items = [
+            BulkItem(id, update_steps.update_step(id_key(id)), change, 0)
+            if number % 2
+            else BulkItem(id, update_steps.delete_step(id_key(id)), None, 0)
+            for id in ids
+        ]
+        if items:
+            await database.write_bulk(
+                world.request(), "bank", "accounts", items, mode=BulkMode.UNORDERED, bytes_max=MIB
+            )
+        await make_transfers(world, node, 2, number)
+    for node, snapshot, before in snapshots:
+        with closing(snapshot):
+            assert await read(world, node, snapshot) == before
+            rich = {id: amount for id, amount in before.items() if amount > START}
+            assert await read(world, node, snapshot, filter={"sum": {"$gt": START}}) == rich
+
+
+async def test_snapshot_outlasts_a_transfer_of_leadership(world: InProcessCluster) -> None:
+    snapshots = {id: await begin(world, id) for id in world.ids}
+    await make_transfers(world, "n1", 12)
+    for group in world.database("n1").record_of("bank").parts:
+        old = leader_of(world, group)
+        await world.database("n1").components.membership.transfer_leadership(group, None)
+        await world.wait_until("a new leader", lambda group=group, old=old: leader_of(world, group) not in (None, old))
+    await make_transfers(world, "n2", 12)
+    for id, snapshot in snapshots.items():
+        with closing(snapshot):
+            assert await read(world, id, snapshot) == dict.fromkeys(ACCOUNTS, START)
+
+
+@pytest.mark.parametrize("is_written", [False, True])
+async def test_lost_leader_costs_a_snapshot_only_if_it_has_committed_since(
+    world: InProcessCluster, is_written: bool
+) -> None:
+    # The followers learn of the last commits with a heartbeat.
+    await asyncio.sleep(1)
+    first = shard_with(world, ACCOUNTS[0])
+    lost = next(leader_of(world, shard_with(world, id)) for id in ACCOUNTS if shard_with(world, id) != first)
+    node = next(id for id in world.ids if id != lost)
+    with closing(await begin(world, node)) as snapshot:
+        if is_written:
+            await insert(world, [f"new-{number}" for number in range(20)])
+        await world.kill(lost)
+        with pytest.raises(Compacted) if is_written else nullcontext():
+            assert await read(world, node, snapshot) == dict.fromkeys(ACCOUNTS, START)
+    assert len(await read(world, node)) == len(ACCOUNTS) + 20 * is_written
+
+
+async def test_snapshot_of_one_shard_needs_no_other_group(world: InProcessCluster) -> None:
+    _, killed = await world.break_shard_quorums("bank")
+    node, served = next(id for id in world.ids if id not in killed), 0
+    for id in ACCOUNTS:
+        with closing(await world.database(node).clock_snapshots.begin(world.request(), "bank")) as snapshot:
+            results = []
+            for at in ((), snapshot):
+                request = world.request(timeout_ms=1500)._replace(at=at)
+                with suppress(RaftdocError):
+                    results.append(await query_accounts(world, node, "find", {"filter": {"_id": id}}, request))
+            assert len(results) in (0, 2)
+            served += bool(results)
+    assert 0 < served < len(ACCOUNTS)
+
+
+async def test_long_join_keeps_its_states_while_the_undo_logs_are_trimmed(
+    world: InProcessCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    supply, join_count = ShardedQueries._supply_join_documents, 0
+    monkeypatch.setattr(retention, "UNDO_BYTES_MAX", 0)
+
+    async def supply_late(*arguments: Any) -> None:
+        nonlocal join_count
+        join_count += 1
+        await asyncio.sleep(1)
+        await make_transfers(world, "n2")
+        await asyncio.sleep(15)
+        await supply(*arguments)
+
+    monkeypatch.setattr(ShardedQueries, "_supply_join_documents", supply_late)
+    page = await query_accounts(world, "n1", "aggregate", {"pipeline": JOIN}, world.request(timeout_ms=60_000))
+    assert [each["again"][0]["sum"] for each in map(orjson.loads, page.documents)] == [START] * len(ACCOUNTS)
+    assert join_count == 1
+
+
+async def test_shards_forget_their_recent_past(world: InProcessCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    await make_transfers(world, "n1")
+    replicas = [each for id in world.ids for each in world.node(id).replicas.values() if each.commit_times]
+    assert any(database_machine(each).undo_log.byte_count for each in replicas)
+    monkeypatch.setattr(retention, "RETENTION_NS", 0)
+    await asyncio.sleep(1)
+    assert {(len(each.commit_times), database_machine(each).undo_log.byte_count) for each in replicas} == {(1, 0)}
+
+
+async def test_transaction_takes_no_snapshot_by_the_clock_before_the_upgrade_is_finished() -> None:
+    async with InProcessCluster(3, old=["n3"]) as world:
+        await open_bank(world)
+        assert await world.database("n1").clock_snapshots.begin(world.request(), "bank") is None
+        assert await read(world, "n1") == dict.fromkeys(ACCOUNTS, START)
