@@ -145,6 +145,12 @@ def processor_s(process_ids: Collection[int]) -> float:
     return ticks / os.sysconf("SC_CLK_TCK")
 
 
+def exact_cpu_s(process_id: int) -> float:
+    """Return the CPU time of all threads of one process, to the nanosecond."""
+    # This is the clock that `clock_getcpuclockid` returns.
+    return time.clock_gettime(~process_id << 3 | 2)
+
+
 def summarize(figures: Collection[float]) -> dict[str, float]:
     """Return the median and the range of some figures. Unlike a mean, the median does not follow one outlier."""
     return {"median": statistics.median(figures), "min": min(figures), "max": max(figures)}

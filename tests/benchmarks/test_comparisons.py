@@ -150,5 +150,20 @@ def test_help_desk_is_measured_with_and_without_shards(tmp_path: Path) -> None:
     scale = "--shards", "1,2", "--only", "^get|transaction"
     output_of([sys.executable, "-m", "tests.benchmarks.compare_scale", *flags, *scale], cwd=ROOT)
     assert [len(rows) for rows in json.loads((tmp_path / "rows").read_text())["raftdoc"].values()] == [5, 5]
+
+
+@pytest.mark.long
+@pytest.mark.processes
+def test_capacity_is_measured_on_slow_machines(tmp_path: Path) -> None:
+    skip_unless_installed("faketime")
+    flags = "--tenants", 4, "--seconds", 1, "--rounds", 1, "--slowdown", 2, "--port", 32400, "--json", tmp_path / "rows"
     output_of([sys.executable, "-m", "tests.benchmarks.compare_capacity", *flags, "--clusters", "1x1,1x2"], cwd=ROOT)
-    assert [row["failed"] for row in json.loads((tmp_path / "rows").read_text()).values()] == [{}, {}]
+    assert [row["failed"] for row in json.loads((tmp_path / "rows").read_text())["mix"].values()] == [0, 0]
+
+
+@pytest.mark.long
+@pytest.mark.processes
+def test_the_floor_returns_the_same_results_as_both_databases(tmp_path: Path) -> None:
+    skip_unless_installed("mongod")
+    rows = run_and_load_results("compare_floor", 32500, tmp_path, "--requests", 2)
+    assert [list(row) for row in rows.values()] == [["mongodb", "raftdoc", "floor"]] * 4
