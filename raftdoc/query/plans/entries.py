@@ -22,12 +22,14 @@ EntryChunks: TypeAlias = Iterator[list[IndexEntry]]
 
 CHUNK_SIZE_INITIAL: Final = 8
 CHUNK_SIZE_MAX: Final = 64
+CHUNK_COST_DOCUMENTS: Final = 4
+"""Starting a chunk takes about as long as fetching and testing this many documents."""
 
 
 class EntryScan:
     """A scan of a plan without branches. If the plan has no index, each entry holds only a document id."""
 
-    __slots__ = ("_counters", "_edge", "_plan", "_reader", "_size", "_test", "_wanted", "last_key")
+    __slots__ = ("_counters", "_edge", "_is_limited", "_plan", "_reader", "_size", "_test", "_wanted", "last_key")
 
     def __init__(self, plan: Plan, reader: DocumentReader, counters: QueryCounters, wanted: int | None = None) -> None:
         """`wanted` is the number of entries that the caller probably needs."""
@@ -36,7 +38,8 @@ class EntryScan:
         self._counters = counters
         self._test = None if plan.key_filter is None else KeyFilterEvaluator(plan.key_filter)
         self._wanted = wanted or 0
-        self._size = CHUNK_SIZE_INITIAL
+        self._is_limited = wanted is not None and plan.needs_predicate
+        self._size = 2 * CHUNK_SIZE_INITIAL if self._is_limited else CHUNK_SIZE_INITIAL
         self._edge: bytes | None = None
         self.last_key = b""
         """The value key of the last entry read, whether or not it passed the key filter."""
@@ -60,7 +63,10 @@ class EntryScan:
                 size = min(self._wanted, CHUNK_SIZE_MAX)
                 self._wanted -= size
             else:
-                size, self._size = self._size, min(2 * self._size, CHUNK_SIZE_MAX)
+                size = self._size
+                # If the caller stops after a few matches, half of the last chunk is fetched in vain. Growing by a
+                # constant step balances that waste against the cost of the chunks.
+                self._size = min(size + (CHUNK_COST_DOCUMENTS if self._is_limited else size), CHUNK_SIZE_MAX)
             # A range costs a seek even if it is empty, so a chunk has no more ranges than entries.
             window = ranges[max(0, left - size) : left][::-1] if reverse else ranges[-left : len(ranges) - left + size]
             if self._edge is not None:
