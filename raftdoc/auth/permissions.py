@@ -25,6 +25,7 @@ from raftdoc.errors import AccessDenied, DuplicateKey, SchemaViolation
 from raftdoc.query.expressions.calendar import tagged_now
 from raftdoc.query.filters.filter import Filter, parse_filter
 from raftdoc.query.filters.named import extract_filter_id, is_id_only_filter
+from raftdoc.query.filters.shapes import ShapedFilter, try_parse_by_shape
 from raftdoc.query.spec_size import LONG_QUERY_LIMITS
 from raftdoc.query.stages.stage import JoinFinder
 from raftdoc.routing.requests import Request
@@ -106,8 +107,11 @@ def _parse_row_filter(request: Request, database: str, collection: str) -> Filte
     if filter_ is None:
         return None
     # A filter for chunks lists the files of one request, so it can be long and is not worth sharing.
-    is_listed = follows_files(request, Verb.READ, database, collection)
-    return parse_filter(filter_) if is_listed else parse_grant_filter(encode_json(filter_))
+    if follows_files(request, Verb.READ, database, collection):
+        return parse_filter(filter_)
+    parsed, shaped = parse_grant_filter(encode_json(filter_)), try_parse_by_shape(filter_)
+    # With a shape, a query finds its cached plan without a look at the conditions.
+    return shaped if type(shaped) is ShapedFilter else parsed
 
 
 def replaceable_filter_of(request: Request, database: str, collection: str) -> JsonValue:

@@ -77,7 +77,8 @@ def run_read(
     """Return the result of a read, with the plan cache or without one."""
     context, reader = EvaluationContext(now=NOW), database.machine.open_reader()
     try:
-        documents = reader.collection("c", None if row_filter is None else parse_filter(row_filter))
+        shaped = None if row_filter is None or plans is None else try_parse_by_shape(row_filter)
+        documents = reader.collection("c", None if row_filter is None else shaped or parse_filter(row_filter))
         start = partial(prepare_read((kind, body, None, None)), documents, replace(context, reader=reader))
         if plans is None:
             return run_to_completion(start())
@@ -109,6 +110,9 @@ def events(monkeypatch: pytest.MonkeyPatch) -> Counter[str]:
     return counts
 
 
+GRANTS = [{"b": {"$gte": 0}}, {"a": 1}, {"a": {"$in": [1, 2]}, "b": {"$ne": 0}}, {"$or": [{"a": 1}, {"b": 2}]}]
+
+
 @pytest.mark.parametrize("generator_class", [RandomQueryGenerator, ArrayQueryGenerator])
 def test_a_cached_plan_returns_what_a_new_plan_returns(
     generator_class: Any, events: Counter[str], monkeypatch: pytest.MonkeyPatch
@@ -120,7 +124,7 @@ def test_a_cached_plan_returns_what_a_new_plan_returns(
         indexes = generator.indexes()
         database = populate(InProcessDatabase(), generator.documents(60), indexes)
         for _ in range(10):
-            shape, sort, granted = generator.filter(), generator.sort(indexes), {"b": {"$gte": 0}}
+            shape, sort, granted = generator.filter(), generator.sort(indexes), generator.random.choice(GRANTS)
             allows_trials, is_restricted = (generator.random.random() < share for share in (0.7, 0.3))
             for filter in [shape, *[with_other_values(shape, generator) for _ in range(4)]]:
                 row_filter = with_other_values(granted, generator) if is_restricted else None
@@ -147,6 +151,14 @@ def test_a_shape_is_planned_once(events: Counter[str], filter_of: Any) -> None:
     for user in range(1, 20):
         found = run_read(database, "find", {"filter": filter_of(user)}, plans)
         assert orjson.loads(found.documents[-1])["_id"] == 1950 + user
+    assert events["planned"] == 1
+
+
+def test_users_with_row_filters_of_one_shape_share_a_plan_but_not_their_rows(events: Counter[str]) -> None:
+    database, plans = orders(), new_plan_cache()
+    for user in range(1, 20):
+        found = run_read(database, "find", {"filter": {"state": "closed"}}, plans, {"user": user})
+        assert [orjson.loads(each)["_id"] for each in found.documents] == [1950 + user]
     assert events["planned"] == 1
 
 

@@ -85,6 +85,31 @@ class ShapedFilter(Filter):
 
     _position_root = root
 
+    def restrict_to(self, outer: Filter | None) -> Filter:
+        return _RestrictedFilter(self, outer) if type(outer) is ShapedFilter else super().restrict_to(outer)
+
+
+class _RestrictedFilter(ShapedFilter):
+    """The conjunction of a request's filter and a row filter. Users whose row filters have one shape share its plan."""
+
+    __slots__ = ("_outer", "_own")
+
+    def __init__(self, own: ShapedFilter, outer: ShapedFilter) -> None:
+        self._own, self._outer, self._root, self._idle = own, outer, None, []
+        self._fields = (own.fields | outer.fields,)  # type: ignore[operator]  # a shaped filter has fields
+        self.spec, self.is_brief, self.condition_count = None, False, own.condition_count + outer.condition_count
+        self.shape, self.values = (outer.shape, "restricts", own.shape), outer.values + own.values
+
+    @property
+    def root(self) -> FilterNode:  # type: ignore[override]  # as in the base class
+        if self._root is None:
+            self._root = And((self._outer.root, self._own.root))
+        return self._root
+
+    @property
+    def _position_root(self) -> FilterNode:  # type: ignore[override]  # as in the base class
+        return self._own._position_root
+
 
 class _Template(NamedTuple):
     filter: Filter

@@ -313,7 +313,7 @@ class PlanReuse:
             allows_trial,
         )  # fmt: skip
         entry, plan, shape = None, None, None
-        if type(filter) is ShapedFilter:
+        if isinstance(filter, ShapedFilter):
             entry, plan = _bind_entry((filter.shape, frame), reader, filter, filter.values, None)
         if plan is None:
             shape = QueryShape(wanted)
@@ -393,7 +393,7 @@ def _build_entry(plan: Plan, shape: QueryShape, frame: object, reader: DocumentR
     template = _build_template(plan, shape, shape.map_sources())
     if template is None:
         return _CacheEntry((structure, frame), reader.indexes, _choice_of(plan))
-    if type(filter) is ShapedFilter and shape.is_plain and template.needs_only_values:
+    if isinstance(filter, ShapedFilter) and shape.is_plain and template.needs_only_values:
         assert len(shape.leaves) == len(filter.values), filter.shape
         structure = filter.shape
     return _CacheEntry((structure, frame), reader.indexes, template._replace(undecided=shape.find_undecided(plan)))

@@ -8,6 +8,7 @@ from typing import Any, Final, NamedTuple, TypeVar
 
 from raftdoc.document import encode_key
 from raftdoc.errors import IndexRequired
+from raftdoc.primitives.generated import field_replacer
 from raftdoc.query.context import EvaluationContext
 from raftdoc.query.filters.filter import Filter
 from raftdoc.query.filters.ranked import RankedSearch
@@ -52,7 +53,10 @@ Query = TypeVar("Query", bound=Selection)
 
 def apply_row_filter(query: Query, reader: DocumentReader) -> Query:
     """Return the selection of a request, restricted to the documents that it may see."""
-    return query if reader.row_filter is None else replace(query, filter=query.filter.restrict_to(reader.row_filter))
+    if reader.row_filter is None:
+        return query
+    restricted: Query = field_replacer(type(query), "filter")(query, query.filter.restrict_to(reader.row_filter))
+    return restricted
 
 
 class PlanChoice(NamedTuple):
