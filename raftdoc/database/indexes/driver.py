@@ -144,7 +144,7 @@ class IndexDriver:
                         # Safety: do not scale the byte limit. It is the only bound on the memory of the entries that a
                         # step creates for arrays.
                         stop = work.find_step_end(rest, documents_max=documents_max, bytes_max=INDEX_STEP_BYTES_MAX)
-                    command = commands.build_index(*build.ref, start, stop, entries)
+                    command = commands.build_index(*build.ref, start, stop, work.discard_if_stale(build.ref, entries))
                     steps.append(self._propose(replica, command, is_patient=pace.is_busy))
                     stops.append(stop)
                     start = stop

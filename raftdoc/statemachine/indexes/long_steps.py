@@ -40,6 +40,9 @@ class StepEntries(NamedTuple):
     room_bytes: int
     multikey_paths: tuple[bool, ...]
 
+    def is_current(self, collection: Collection) -> bool:
+        return int.from_bytes(self.documents_digest) == collection.digest
+
 
 class LongStep:
     """A step that the leader will propose. Create it on the event loop, and call `compute` once, in any thread."""
@@ -101,7 +104,7 @@ def try_store_step_entries(
     staged: StagedWrites, collection: Collection, index: CollectionIndex, step: StepEntries
 ) -> bool:
     """Store the entries that the leader has computed, unless they are stale, or the index has one of their keys."""
-    if int.from_bytes(step.documents_digest) != collection.digest or index.definition.prepare_unique:
+    if not step.is_current(collection) or index.definition.prepare_unique:
         return False
     staged.charge_effort(len(step.keys) * STORED_ENTRY_EFFORT * (1 + index.definition.unique))
     entries = dict(zip(map(add, repeat(index.prefix), step.keys), step.values, strict=True))

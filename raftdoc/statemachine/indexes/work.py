@@ -6,7 +6,7 @@ from raftdoc.query.search_indexes.view import SearchIndexProgress
 from raftdoc.statemachine.collection import Collection
 from raftdoc.statemachine.database_state import DatabaseState
 from raftdoc.statemachine.indexes.expiry import find_next_expired
-from raftdoc.statemachine.indexes.long_steps import LongStep
+from raftdoc.statemachine.indexes.long_steps import LongStep, StepEntries
 from raftdoc.statemachine.indexes.reads import (
     IndexBuild,
     IndexRef,
@@ -78,6 +78,11 @@ class IndexWorkReads:
         index = collection.find_index_by_id(build.ref.index_id)
         assert index is not None, build.ref
         return LongStep(StagedWrites(state.engine, state.keys, state.progress), collection, index, build)
+
+    def discard_if_stale(self, ref: IndexRef, entries: StepEntries | None) -> StepEntries | None:
+        """Return a step's entries unless the collection has changed. They may then quote a document that was erased."""
+        collection = self._state.collections.get(ref.collection)
+        return entries if entries and collection and entries.is_current(collection) else None
 
     def find_expired_indexes(self, time_ms: int) -> list[IndexRef]:
         """Return the TTL indexes that have an expired document at `time_ms`."""

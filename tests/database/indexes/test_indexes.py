@@ -129,6 +129,8 @@ async def test_index_build_resumes_after_a_delayed_step_from_the_former_leader(
         # Steps that start at other ids are no-ops. They must stop soon, rather than cover the whole collection.
         assert starts.index(late_stop) <= INDEX_STEPS_IN_FLIGHT_MAX_BUSY
         assert [machine.index_infos(C)[0].entry_count for machine in machines(world)] == [3000] * 3
+        assert all(member.engine.precomputed_key_count for member in world.members.values())
+        await assert_replicas_agree(world)
 
 
 async def test_duplicate_fails_a_unique_index_build_and_the_error_names_both_documents() -> None:

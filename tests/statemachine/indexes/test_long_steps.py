@@ -87,6 +87,16 @@ def test_step_has_the_documents_of_its_digest_even_if_writes_precede_its_computa
     assert runner.machine.index_infos("c")[0].entry_count == len(DOCUMENTS)
 
 
+def test_entries_of_a_deleted_document_do_not_enter_the_log() -> None:
+    runner = start_build(DOCUMENTS, {"fields": {"n": 1}})
+    work = runner.machine.index_work
+    (build,) = work.index_builds()
+    _, entries = work.begin_long_step(build).compute(CLUSTER_VERSION_MAX)
+    assert work.discard_if_stale(build.ref, entries) is not None
+    runner.run(commands.delete("c", 7))
+    assert work.discard_if_stale(build.ref, entries) is None
+
+
 def test_step_has_entries_only_from_their_cluster_version_on() -> None:
     runner = start_build(DOCUMENTS, {"fields": {"n": 1}})
     old, new = [decode(encode_long_step(runner, Feature.PRECOMPUTED_STEPS - back)) for back in (1, 0)]
