@@ -210,7 +210,7 @@ STATE = (
     InjectedBug(
         "a build step that is done twice",
         "raftdoc.statemachine.indexes.handlers",
-        "        index.built_to == start\n",
+        "        index.built_to == command.start\n",
         "        index.built_to is not None\n",
         "nodes",
         test="statemachine/indexes/test_indexes.py::test_build_step_with_the_wrong_start_position_does_nothing",
