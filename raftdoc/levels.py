@@ -231,3 +231,5 @@ class Feature:
     """Every node keeps the cluster clock, so queries and transactions read all shards at one time without a hold."""
     WAIT_TABLES: Final = 7
     """A writer takes its holds on another node by age, and an open transaction keeps them until it ends."""
+    FREE_IDS: Final = 7
+    """A binding can be replaced, so an id is free once no document has it, and the value of a shard key can change."""

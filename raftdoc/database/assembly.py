@@ -28,6 +28,7 @@ from raftdoc.database.indexes.readiness import IndexReadiness
 from raftdoc.database.rpc_handlers import build_rpc_handlers
 from raftdoc.database.search_indexes.upgrader import SearchIndexUpgrader
 from raftdoc.database.search_indexes.worker import SearchIndexWorker
+from raftdoc.database.shards.sweeper import BindingSweeper
 from raftdoc.ids import CATALOG_GROUP, GroupId, Index, NodeId
 from raftdoc.levels import SERVED_VERSION_MIN
 from raftdoc.node.cycle import CycleRunner
@@ -176,6 +177,7 @@ class NodeAssembly:
             the.columns,
             the.transaction_janitor,
             self._recent_past,
+            BindingSweeper(services, settings.idempotency_retention_ms),
             the.detached_tasks,
             self._chunk_collector,
             self._eraser,

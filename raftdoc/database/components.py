@@ -64,6 +64,7 @@ from raftdoc.database.transactions.cross_shard import CrossShardTransactions
 from raftdoc.database.transactions.janitor import TransactionJanitor
 from raftdoc.database.transactions.precommit_checks import PrecommitChecks
 from raftdoc.database.transactions.transactions import TransactionCommitter
+from raftdoc.database.updates.all_shards import AllShardUpdates
 from raftdoc.database.updates.cross_shard import ShardedSingleUpdates
 from raftdoc.database.updates.interrupted import SplitAwareUpdates
 from raftdoc.database.updates.shard_search import ShardedSearch
@@ -249,7 +250,9 @@ class DatabaseComponents:
             self.sharded_search,
             reads,
             queries,
-            ShardedUpdates(services, primary),
+            ShardedUpdates(
+                services, primary, AllShardUpdates(services, primary, cross_shard, self.updates, writes, reads, queries)
+            ),
             self.sharded.get_request_status,
         )
         self.split_aware_updates = SplitAwareUpdates(

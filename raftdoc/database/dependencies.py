@@ -18,6 +18,7 @@ from raftdoc.limits import (
     COLUMN_DOCUMENTS_MIN,
     ERASE_INTERVAL_MS,
     FLUSH_APPLIED_BYTES,
+    IDEMPOTENCY_RETENTION_MS,
     NODE_GROUPS_MAX,
     REPLICAS,
     SEARCH_BUILD_BYTES,
@@ -124,6 +125,8 @@ class NodeSettings:
     """See `StorageMaintenance`."""
     erase_interval_ms: int = ERASE_INTERVAL_MS
     """See `Eraser`."""
+    idempotency_retention_ms: int = IDEMPOTENCY_RETENTION_MS
+    """See `BindingSweeper`."""
     snapshot_bytes_per_s: int = SNAPSHOT_BYTES_PER_S
     replica_count: int = REPLICAS
     """The number of replicas of a new database."""

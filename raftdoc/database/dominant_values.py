@@ -40,7 +40,7 @@ async def find_dominant_value(
         if not keyed:
             return None
         largest = max(keyed, key=lambda info: info.document_bytes)
-        field = largest.options["shard_key"]
+        field = distribution_from_dict(largest.options).shard_key or ""
         pipeline = [{"$sample": {"size": SAMPLE_SIZE}}, {"$sortByCount": f"${field}"}]
         work = PreparedRead.from_request(parse_aggregate({"pipeline": pipeline}), make_aggregate_work)
         result = await store.run_query(request.for_shard(shard), database, largest.name, work, max_time_ms=None)

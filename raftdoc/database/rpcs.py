@@ -191,6 +191,7 @@ GET: Final[RpcKind[StoredDocument | None]] = RpcKind(
 LOOK_UP_BINDINGS: Final[RpcKind[tuple[Route, str | None]]] = RpcKind(
     "bindings", passthrough, lambda value: (Route(*value[0]), value[1])
 )
+PROBE_IDS: Final[RpcKind[tuple[Sequence[bool], int, int]]] = RpcKind("probe_ids", passthrough, passthrough)
 QUERY: Final[RpcKind[Any]] = RpcKind(
     "query",
     _encode_query_result,

@@ -11,6 +11,7 @@ from collections.abc import Awaitable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
+from itertools import accumulate
 from typing import Any, Final, TypeAlias, TypeVar
 
 import orjson
@@ -47,6 +48,7 @@ from raftdoc.errors import (
     Moved,
     NotFound,
     RaftdocError,
+    Resharded,
     Unavailable,
     Unfinished,
     suppress_missing,
@@ -55,7 +57,6 @@ from raftdoc.ids import CATALOG_GROUP, GroupId, Index, NodeId
 from raftdoc.levels import Feature
 from raftdoc.limits import LIST_BYTES_MAX, NS_PER_MS, NS_PER_S
 from raftdoc.query.collections.options import (
-    OPTIONS_WITHOUT_KEY,
     build_initial_options,
     build_shard_key_error,
     check_options,
@@ -71,6 +72,7 @@ from raftdoc.query.values.collation import contains_string, specification_of
 from raftdoc.read_sets.dependencies import joined_collections, uses_synonyms
 from raftdoc.routing.directory import database_machine
 from raftdoc.routing.fast_path import MaybeAwaitable, maybe_await
+from raftdoc.routing.pacing import STEP_TIMEOUT_MS
 from raftdoc.routing.requests import Request
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.catalog.records import LOST_SHARDS_FIELD, RESTORING_OPTION, RESTORING_SUFFIX
@@ -446,6 +448,18 @@ class DocumentStore:
         command = commands.set_collection(name, changes, idempotency=request.idempotency)
         return await self.components.collection_writes.write(request, database, name, command)
 
+    async def fetch_shard_key(self, database: str, collection: str) -> str | None:
+        """Return the option `shard_key` of a collection, from a local replica if there is one."""
+        record = self._directory.database_record(database)
+        replicas = map(self._directory.group_replica, () if record is None else (record.group, *record.parts))
+        with suppress(NotFound, Resharded):
+            if (replica := next(filter(None, replicas), None)) is not None:
+                return database_machine(replica).shard_key_of(collection)
+            own = self._dispatcher.internal_request(self.now_ns() + STEP_TIMEOUT_MS * NS_PER_MS)
+            info = await self.components.primary.refresh_collection(own, database, collection, creates=False)
+            return None if info is None else info.options.get("shard_key")
+        return None
+
     async def _check_key_values(self, request: Request, database: str, name: str, field: str) -> None:
         """Reject a new shard key if a document has an array or a regular expression in its field.
 
@@ -454,9 +468,10 @@ class DocumentStore:
         own = self.build_internal_request(request)
         with suppress_missing("collection"):
             options = (await self.collection_info(own, database, name)).options
-            if "shard_key" in options or not options.keys().isdisjoint(OPTIONS_WITHOUT_KEY):
+            if options.get("shard_key") == field or "view_on" in options:
                 return
-        body = {"filter": {field: {"$type": ["array", "regex"]}}, "projection": {"_id": 1}, "limit": 1}
+        invalid = [{path: {"$type": "array"}} for path in accumulate(field.split("."), "{}.{}".format)]
+        body = {"filter": {"$or": [*invalid, {field: {"$type": "regex"}}]}, "projection": {"_id": 1}, "limit": 1}
         for document in (await find_first_page(self, own, database, name, body))[0]:
             is_readable = can_read_all(request, database, name)
             what = f"document {format_id(check_id(document['_id']))}" if is_readable else "a document"

@@ -78,6 +78,10 @@ def hash_of_place(place: int) -> int:
     return place << _NEAR_PREFIX_BITS
 
 
+def place_of_hash(id_hash: int) -> int:
+    return id_hash >> _NEAR_PREFIX_BITS
+
+
 def shard_hash_ranges(shard_count: int) -> tuple[HashRange, ...]:
     """Return the hash range of each shard. Together, the ranges cover all hashes."""
     # Round up, so that each range starts at the first hash that `shard_of` maps to that shard.

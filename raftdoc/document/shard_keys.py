@@ -16,6 +16,16 @@ def encode_shard_value(value: JsonValue) -> bytes | None:
         return None
 
 
-def read_shard_value(document: bytes, field: str) -> bytes | None:
+def find_shard_value(document: JsonValue, path: str) -> JsonValue:
+    """Return the value at a dotted path, or the array that the path leads through."""
+    value = document
+    for name in path.split("."):
+        if isinstance(value, list):
+            break
+        value = value.get(name) if isinstance(value, dict) else None
+    return value
+
+
+def read_shard_value(document: bytes, path: str) -> bytes | None:
     """Like `encode_shard_value`, for a field of a document in canonical JSON."""
-    return encode_shard_value(decode_named_fields(document, {field}).get(field))
+    return encode_shard_value(find_shard_value(decode_named_fields(document, {path.partition(".")[0]}), path))

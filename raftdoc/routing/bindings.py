@@ -2,14 +2,29 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from itertools import chain
+from operator import attrgetter
+from typing import Any, NamedTuple
 
-from raftdoc.document.shard_hash import hash_of
+from raftdoc.document.shard_hash import hash_of, shard_of, shard_of_place
 from raftdoc.ids import GroupId
-from raftdoc.routing.claims import ClaimShardAccess, run_in_chunks
+from raftdoc.routing.claims import run_in_chunks
+from raftdoc.routing.fan_out import fan_out
 from raftdoc.routing.outcomes import check_outcome
 from raftdoc.routing.pacing import iter_cooperatively
-from raftdoc.statemachine.commands.bindings import Places, Route, bind, wrap_with_routes
+from raftdoc.statemachine.commands.bindings import (
+    Binding,
+    Places,
+    RevocationResult,
+    Route,
+    ShardPosition,
+    bind,
+    parse_binding,
+    rebind,
+    revoke_ids,
+    wrap_with_routes,
+)
 from raftdoc.statemachine.commands.inspection import (
     only_records_answer,
     unwrap_fence,
@@ -18,12 +33,13 @@ from raftdoc.statemachine.commands.inspection import (
 )
 from raftdoc.statemachine.commands.ops import OP_OFFSET, OPS, TRANSACTION_OPS, Op, decode
 from raftdoc.statemachine.documents.update_steps import StepKind, creates_document
+from raftdoc.statemachine.outcome import Outcome
 from raftdoc.statemachine.shards.service import Distribution
 from raftdoc.statemachine.transactions.checks import CheckKind
 
 
 async def ask_homes(
-    locate: Callable[[int], GroupId], wanted: Route, ask: Callable[[GroupId, Route], Awaitable[Route]]
+    shards: Sequence[GroupId], wanted: Route, ask: Callable[[GroupId, Route], Awaitable[Route]]
 ) -> Route:
     """Divide the ids of a route among their homes, and return the route with the bindings that `ask` gets from each.
 
@@ -32,8 +48,8 @@ async def ask_homes(
     """
     by_home: dict[GroupId, list[bytes]] = {}
     async for id_key in iter_cooperatively(wanted.bindings):
-        by_home.setdefault(locate(hash_of(id_key)), []).append(id_key)
-    bindings: dict[bytes, int | None] = {}
+        by_home.setdefault(shards[shard_of(hash_of(id_key), len(shards))], []).append(id_key)
+    bindings: dict[bytes, Any] = {}
     collection_ids = {wanted.collection_id} - {0}
 
     async def ask_home(home: GroupId, id_keys: Sequence[bytes]) -> None:
@@ -47,20 +63,154 @@ async def ask_homes(
     return wanted._replace(bindings=bindings, collection_id=max(collection_ids, default=0))
 
 
-async def bind_ids(shards: ClaimShardAccess, collection: str, shard_key: str, places: Places) -> Route:
-    """Bind the ids that are still unbound to these places, and return the bindings of all.
+class IdBinder:
+    """Obtains and replaces the bindings of one collection, in one layout.
 
-    Raises:
-        Moved: the collection does not have this shard key.
-        Resharded: a split has replaced the homes.
+    Its methods raise Moved if the collection does not have the shard key, and Resharded if a split has replaced the
+    shards.
     """
 
-    async def bind_in_home(home: GroupId, wanted: Route) -> Route:
-        outcome = await shards.ask(home, bind(collection, shard_key, wanted.bindings))
-        collection_id, bound = check_outcome(outcome, {"collection": collection}).data
-        return Route(collection, shard_key, dict(zip(wanted.bindings, bound, strict=True)), collection_id)
+    def __init__(
+        self,
+        shards: Sequence[GroupId],
+        route: Route,
+        ask: Callable[[GroupId, bytes], Awaitable[Outcome]],
+        back_off: Callable[[int], Awaitable[None]],
+    ) -> None:
+        self._shards = shards
+        self.route = route._replace(bindings={})
+        """It has the id of the collection, once a home has reported that."""
+        self._ask = ask
+        self._back_off = back_off
 
-    return await ask_homes(shards.locate, Route(collection, shard_key, places), bind_in_home)
+    async def bind(self, places: Places, *, is_patient: bool = True) -> dict[bytes, Binding | None]:
+        """Return settled bindings. An id with a place is bound to its shard, unless another shard has its document."""
+        found: dict[bytes, Binding | None] = {}
+        attempt, name, shard_key = 0, *self.route[:2]
+        while True:
+            found |= await self._write_to_homes(places, lambda own: bind(name, shard_key, own))
+            wrong = {key: old for key in places if (old := found[key]) and not self._is_settled(old, places[key])}
+            # Settling would abort a move that has not locked its document yet, so first give that time to finish.
+            due = {key: old for key, old in wrong.items() if attempt or old.target is None or not is_patient}
+            settled = await self.settle(due, places) if due else {}
+            found |= settled
+            if not (places := {key: places[key] for key in wrong if key not in settled}):
+                return found
+            await self._back_off(attempt)
+            attempt += 1
+
+    async def announce_moves(self, source: int, targets: Mapping[bytes, int]) -> dict[bytes, Binding]:
+        """Give targets to those ids that are bound to the shard of `source`. The others' documents have left it."""
+        found = await self.bind(dict.fromkeys(targets, source))
+        own = {key: old for key, old in found.items() if old and self._is_settled(old, source)}
+        return await self.replace({key: old._replace(target=targets[key], vacant_ms=0) for key, old in own.items()})
+
+    async def settle(self, bindings: Mapping[bytes, Binding], wanted: Places) -> dict[bytes, Binding]:
+        """Bind each id to the shard that has its document, or else to the wanted place, or else mark it as vacant.
+
+        Return the resulting bindings, except those that another writer has changed meanwhile.
+        """
+        # Safety: ask the target second. The first shard responds only once a move from there has its locks in the
+        # target.
+        first = await self._revoke({key: old.place for key, old in bindings.items()}, bindings)
+        targets = {key: old.target for key, old in bindings.items() if old.target is not None and key in first}
+        second = await self._revoke(targets, bindings)
+        kept, changed, followers = {}, {}, dict[int, dict[bytes, list[ShardPosition]]]()
+        for key, old in bindings.items():
+            absences = [each[key] for each in (first, second) if key in each]
+            if not absences and old.target is None:
+                kept[key] = old
+                continue
+            place = targets[key] if key in targets and key not in second else old.place
+            is_absent = len(absences) == 1 + (old.target is not None)
+            if is_absent and (new_place := wanted.get(key)) is not None:
+                place = new_place
+            number = self._number_of(place)
+            left = [each for each in absences if each.position.number != number]
+            formers = {self._number_of(each[0]): each for each in (*old.formers, *[each[:2] for each in left])}
+            formers.pop(number, None)
+            vacant_ms = absences[0].time_ms if is_absent and old.target is None and wanted.get(key) is None else 0
+            changed[key] = old._replace(place=place, target=None, formers=[*formers.values()], vacant_ms=vacant_ms)
+            if is_absent and left:
+                followers.setdefault(number, {})[key] = [each.position for each in left]
+        await fan_out(
+            self.revoke_in(
+                self._shards[number], [bindings[key] for key in own], (), sorted({*chain.from_iterable(own.values())})
+            )
+            for number, own in followers.items()
+        )
+        return kept | await self.replace(changed)
+
+    async def replace(self, bindings: Mapping[bytes, Binding], horizon_ms: int | None = None) -> dict[bytes, Binding]:
+        """Replace the bindings that have these ballots, and return the new ones. With a horizon, remove them."""
+
+        def build_command(own: Mapping[bytes, Binding]) -> bytes:
+            changes = [(key, new.ballot, new if horizon_ms is None else None) for key, new in own.items()]
+            return rebind(self.route, changes, horizon_ms or 0)
+
+        return {key: new for key, new in (await self._write_to_homes(bindings, build_command)).items() if new}
+
+    async def revoke_in(
+        self,
+        group: GroupId,
+        voided: Iterable[Binding] = (),
+        id_keys: Sequence[bytes] = (),
+        follows: Sequence[ShardPosition] = (),
+    ) -> tuple[RevocationResult, int]:
+        """Send REVOKE_IDS to a group. Return the result and its log time."""
+        floors = {each.home: each.ballot + 1 for each in sorted(voided, key=attrgetter("ballot"))}
+        outcome = await self._ask(group, revoke_ids(self.route, floors, id_keys, follows))
+        return RevocationResult(*self._check(outcome).data), outcome.time_ms
+
+    async def _revoke(self, places: Mapping[bytes, int], bindings: Mapping[bytes, Binding]) -> dict[bytes, _Absence]:
+        """Void the ballots of ids in the shards of these places. Return the ids that have no document there."""
+        by_shard, absences = dict[int, list[bytes]](), dict[bytes, _Absence]()
+        for key, place in places.items():
+            by_shard.setdefault(self._number_of(place), []).append(key)
+
+        async def revoke_chunk(number: int, keys: Sequence[bytes]) -> None:
+            result, time_ms = await self.revoke_in(self._shards[number], [bindings[key] for key in keys], keys)
+            position = ShardPosition(number, result.log_index, result.revision)
+            for key, is_stored in zip(keys, result.are_stored, strict=True):
+                if not is_stored:
+                    absences[key] = _Absence(places[key], time_ms, position)
+
+        await run_in_chunks(by_shard, revoke_chunk)
+        return absences
+
+    async def _write_to_homes(
+        self, values: Mapping[bytes, Any], build_command: Callable[[Mapping[bytes, Any]], bytes]
+    ) -> dict[bytes, Binding | None]:
+        async def write_to_home(home: GroupId, own: Route) -> Route:
+            collection_id, reported = self._check(await self._ask(home, build_command(own.bindings))).data
+            return own._replace(bindings=dict(zip(own.bindings, reported, strict=True)), collection_id=collection_id)
+
+        found = await ask_homes(self._shards, self.route._replace(bindings=values), write_to_home)
+        self.route = found._replace(bindings={})
+        return {key: parse_binding(each) for key, each in found.bindings.items()}
+
+    def _is_settled(self, binding: Binding, wanted: int | None) -> bool:
+        # A home below cluster version 7 never changes a binding.
+        is_elsewhere = wanted is not None and self._number_of(wanted) != self._number_of(binding.place)
+        return not binding.home or (binding.target is None and not is_elsewhere)
+
+    def _number_of(self, place: int) -> int:
+        return shard_of_place(place, len(self._shards))
+
+    def _check(self, outcome: Outcome) -> Outcome:
+        return check_outcome(outcome, {"collection": self.route.collection})
+
+
+class _Absence(NamedTuple):
+    """A shard's confirmation that it has no document with an id, and accepts no earlier permit for it."""
+
+    place: int
+    time_ms: int
+    position: ShardPosition
+
+
+def with_permits(route: Route, bindings: Mapping[bytes, Binding | None], *, is_by_id: bool = False) -> Route:
+    return route._replace(bindings={key: each and each.to_permit(is_by_id=is_by_id) for key, each in bindings.items()})
 
 
 def attach_routes(command: bytes, routes: Sequence[Route]) -> bytes:

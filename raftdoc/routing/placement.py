@@ -25,6 +25,7 @@ from raftdoc.errors import (
     Resharded,
 )
 from raftdoc.ids import CATALOG_GROUP, GroupId, NodeId
+from raftdoc.levels import Feature
 from raftdoc.node.replica import Replica
 from raftdoc.query.filters.filter import Filter
 from raftdoc.query.sharded.share import CollectionShards
@@ -34,7 +35,7 @@ from raftdoc.routing.pacing import iter_cooperatively
 from raftdoc.routing.requests import Request
 from raftdoc.routing.router import Router
 from raftdoc.statemachine.catalog.machine import DatabaseRecord
-from raftdoc.statemachine.commands.bindings import Route
+from raftdoc.statemachine.commands.bindings import Route, parse_binding
 from raftdoc.statemachine.shards.service import DEFAULT_DISTRIBUTION, Distribution
 
 CACHED_DISTRIBUTIONS_MAX: Final = 10_000
@@ -129,9 +130,9 @@ class PlacementResolver:
             return None
         if (home := self._directory.group_replica(self._choose_group(record, DEFAULT_DISTRIBUTION, id))) is not None:
             with suppress(Moved, NotFound, Resharded):
-                place = database_machine(home).read_bindings(Route(collection, shard_key, {key: None})).bindings[key]
-                if place is not None:
-                    return self._directory.group_replica(record.parts[shard_of_place(place, len(record.parts))])
+                found = database_machine(home).read_bindings(Route(collection, shard_key, {key: None}))
+                if (bound := parse_binding(found.bindings[key])) is not None:
+                    return self._directory.group_replica(record.parts[shard_of_place(bound.place, len(record.parts))])
         return None
 
     def find_shard(self, database: str, collection: str, id_key: bytes, known: bytes | Filter | None) -> GroupId | None:
@@ -184,6 +185,10 @@ class PlacementResolver:
     def shard_key(self, database: str, collection: str) -> str | None:
         """Return the field that places the documents of a collection in a sharded database, as this node knows it."""
         return self.distribution(database, collection).shard_key if self._distributions else None
+
+    @property
+    def has_free_ids(self) -> bool:
+        return self._directory.cluster_version >= Feature.FREE_IDS
 
     def group_placement(self, group: GroupId) -> Placement:
         """Return the placement of a group."""

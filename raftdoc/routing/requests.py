@@ -131,6 +131,19 @@ class LatestWriteTime:
             self.time = max(self.time, operation_time(group, index, outcome.time_ms))
 
 
+class SummedCosts(NamedTuple):
+    """The costs of a request's reads in several shards or steps."""
+
+    documents_examined: int
+    keys_examined: int
+    plan: Any
+    index_name: str | None = None
+    """Always None, because each shard counts the use of its own index."""
+
+
+NO_COSTS: Final = SummedCosts(0, 0, None)
+
+
 @dataclass(slots=True, kw_only=True)
 class RequestReport:
     """The metadata of a response: the state that served the request, and the costs that diagnostics show."""
@@ -166,6 +179,8 @@ class RequestReport:
     def merge(self, other: RequestReport) -> None:
         """Merge in the state that served a fork, and its violations."""
         self.extended_for_bytes = max(self.extended_for_bytes, other.extended_for_bytes)
+        if other.work is not None:
+            self.add_costs(other.work)
         is_first = not self.indexes
         self.group, self.leader = (other.group, other.leader) if is_first else (None, None)
         reached, oldest = dict(self.indexes), dict(self.oldest)
@@ -177,6 +192,14 @@ class RequestReport:
         self.merge_staleness(other)
         if other.violations is not None:
             self.add_violations(*other.violations)
+
+    def add_costs(self, work: QueryBudget) -> None:
+        """Add the costs of a step, unless the request reports a query of its own. Keep the first plan."""
+        known = NO_COSTS if self.work is None else self.work.costs
+        if isinstance(known, SummedCosts) and (costs := work.costs) is not None:
+            document_count = known.documents_examined + costs.documents_examined + work.joined_count
+            summed = SummedCosts(document_count, known.keys_examined + costs.keys_examined, known.plan or costs.plan)
+            self.work = QueryBudget(costs=summed)
 
     def merge_all(self, others: Sequence[RequestReport]) -> None:
         """Like `merge`, but for the forks of several groups that have been read."""

@@ -3,7 +3,8 @@
 This is the retry loop for commands; `dispatcher` has the one for RPCs, and `retries` those for routing errors. It
 retries a command that certainly had no effect (no leader, not the leader, draining, locked, held). It retries after
 an unknown outcome only if an idempotency key makes that safe. A command that lacks permits for a unique index across
-shards obtains them here (`claims`), and so does one that lacks the bindings of its ids (`bindings`).
+shards obtains them here (`claims`), and so does one that lacks the bindings of its ids (`bindings`). A command
+that moves documents between shards is prepared, and committed by `Router.commit_move`.
 
 A command with an idempotency key that targets a retired shard can only get a stored outcome or a rejection. If the
 primary shard has archived that shard's records, it gives the same result, so the command is sent there.
@@ -12,7 +13,7 @@ primary shard has archived that shard's records, it gives the same result, so th
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from random import Random
 from typing import NamedTuple, TypeAlias
@@ -43,7 +44,7 @@ from raftdoc.node.round_trips import window_factor
 from raftdoc.node.wait_table import WAITER_TICKET, is_held_error
 from raftdoc.node.waiters import ProposalWaiter, TracedWaiter
 from raftdoc.primitives.backoff import exponential_backoff
-from raftdoc.routing.bindings import attach_routes, bind_ids, find_upsert
+from raftdoc.routing.bindings import IdBinder, attach_routes, find_upsert, with_permits
 from raftdoc.routing.callers import CallerResolver
 from raftdoc.routing.claims import ClaimRetryNeeded, ClaimShardAccess, UniqueKeyClaimer, WantedUniqueKey, unclaimed_keys
 from raftdoc.routing.directory import ClusterDirectory
@@ -65,12 +66,14 @@ from raftdoc.statemachine.commands import (
     wrap_with_lease,
     writes_documents,
 )
-from raftdoc.statemachine.commands.bindings import Route, wrap_with_routes
+from raftdoc.statemachine.commands.bindings import Route, wrap_with_move, wrap_with_routes
+from raftdoc.statemachine.commands.inspection import op_of
 from raftdoc.statemachine.commands.ops import OP_OFFSET, Op, decode
 from raftdoc.statemachine.documents.written import count_written_documents
 from raftdoc.statemachine.outcome import Idempotency, Outcome
-from raftdoc.statemachine.shards.bindings import UNBOUND
+from raftdoc.statemachine.shards.bindings import MOVING, UNBOUND
 from raftdoc.statemachine.shards.redistribution import UNSEARCHED
+from raftdoc.statemachine.transactions.moves import DEPARTING
 from raftdoc.telemetry.tracing import child_span
 
 BACKOFF_S_MIN = 0.01
@@ -80,6 +83,8 @@ READS_PER_ITERATION = 16
 """Once an iteration of the event loop has had this many reads, a task that reads again waits for the next one."""
 PRECLAIM_BYTES_MAX = 128 * KIB
 """Unique keys are extracted in advance only from commands up to this size. For larger ones, apply reports them."""
+MOVE_DOUBLINGS_MAX = 3
+"""A slow move must not be aborted again and again, so its later attempts may hold their locks for longer."""
 TICKET_TTL_MS = 2 * TRANSACTION_MS
 """How long permits stay valid: as long as the largest transaction may take."""
 
@@ -173,7 +178,7 @@ class FirstAttemptWaiter:
         self._deliver(result)
 
     def _deliver(self, result: Outcome) -> None:
-        if result.code in (UNCLAIMED, UNSEARCHED, UNBOUND):
+        if result.code in (UNCLAIMED, UNSEARCHED, UNBOUND, MOVING):
             self.retry_on_slow_path(result)
             return
         if self._request is not None and self._request.written is not None:
@@ -257,6 +262,8 @@ class Router:
         self._loop = asyncio.get_running_loop()
         self._reads_in_iteration = 0
         self._readers_in_iteration = set[object]()
+        self.commit_move: Callable[[GroupId, bytes, Outcome, int], Awaitable[Outcome]] | None = None
+        """Finishes the transaction of a MOVE that a group has prepared. The database layer has the coordinator."""
 
     def start_write(
         self,
@@ -340,6 +347,7 @@ class Router:
         last, lack = (after, None) if isinstance(after, RaftdocError) else (None, after)
         claimer: UniqueKeyClaimer | None = None
         routes: list[Route] = []
+        moving: Outcome | None = None
         if database is None and request is not None:
             database = self._directory.database_name_of(group)
         while True:
@@ -357,19 +365,23 @@ class Router:
                     group, database, has_no_leader=request is not None and isinstance(last, NoLeader)
                 )
                 if lack:
+                    moving = lack if isinstance(lack, Outcome) and lack.code == MOVING else moving
                     claimer, wanted, lack = claimer or self.create_claimer(group, deadline_ns), lack, None
                     routes += await self._supply(claimer, group, command, wanted, deadline_ns)
-                waiter: asyncio.Future[Outcome] = self._loop.create_future()
                 sent = command if claimer is None else claimer.attach_permits(group, command)
-                self._attempt(group, wrap_with_routes(sent, routes) if routes else sent, deadline_ns, waiter, sender)
-                outcome = await waiter
-                if outcome.code in (UNSEARCHED, UNBOUND) or (outcome.code == UNCLAIMED and waits):
+                if moving is not None and op_of(command) != Op.PREPARE:
+                    move = self._new_ticket(moving.time_ms, min(attempt, MOVE_DOUBLINGS_MAX))
+                    outcome = await self._attempt_move(group, sent, move, routes, deadline_ns, sender)
+                else:
+                    waiter: asyncio.Future[Outcome] = self._loop.create_future()
+                    self._attempt(
+                        group, wrap_with_routes(sent, routes) if routes else sent, deadline_ns, waiter, sender
+                    )
+                    outcome = await waiter
+                if outcome.code in (UNSEARCHED, UNBOUND, MOVING) or (outcome.code == UNCLAIMED and waits):
                     last, lack = None, outcome
                     continue
-                if request is not None:
-                    self.count_written(request, group, command, outcome)
-                    if request.written is not None:
-                        request.written.record(group, outcome)
+                self._record_written(request, group, command, outcome)
                 check_conclusive(outcome, is_earlier_unknown=is_unknown, is_chained=command[OP_OFFSET] == Op.FOLLOWING)
                 if outcome.code != Locked.code or not waits:
                     return outcome
@@ -386,6 +398,17 @@ class Router:
                         ) from error
                     raise
                 last, is_unknown = error, is_unknown or isinstance(error, OutcomeUnknown)
+
+    async def _attempt_move(
+        self, group: GroupId, command: bytes, id: bytes, routes: list[Route], deadline_ns: int, request: Request | None
+    ) -> Outcome:
+        """Run a command as the transaction `id`, if it still moves documents. After an abort, return `locked`."""
+        waiter: asyncio.Future[Outcome] = self._loop.create_future()
+        self._attempt(group, wrap_with_routes(wrap_with_move(command, id), routes), deadline_ns, waiter, request)
+        if (outcome := await waiter).code != DEPARTING:
+            return outcome
+        assert self.commit_move is not None
+        return await self.commit_move(group, id, outcome, deadline_ns)
 
     def _continue_waiting(self, request: Request) -> Request:
         """Free the slot of a request whose document is held, and return a copy with a ticket for its next attempt.
@@ -411,6 +434,8 @@ class Router:
         """Provide what a command lacks: its permits, the search for its idempotency key, or the returned bindings."""
         if isinstance(lack, list) or lack.code == UNCLAIMED:
             await _claim_unique_keys(claimer, group, lack)
+        elif lack.code == MOVING:
+            return await self._announce_moves(group, *lack.data, deadline_ns=deadline_ns)
         elif lack.code == UNBOUND:
             # The unique values of an upsert are usually those in its filter. A wrong guess only leaves a stale claim.
             wants = self._keys_to_preclaim(group, command, upsert) if (upsert := find_upsert(command)) else []
@@ -423,17 +448,34 @@ class Router:
         return []
 
     async def _bind_for_shard(self, group: GroupId, unbound: Outcome, deadline_ns: int) -> Route:
+        name, shard_key, places = unbound.data
+        binder = self.create_binder(self.record_of_shard(group), Route(name, shard_key, {}), deadline_ns)
+        bindings = await binder.bind(places)
+        return with_permits(binder.route, bindings)
+
+    async def _announce_moves(
+        self, group: GroupId, source: int, strays: Sequence[tuple[str, str, bytes, int]], *, deadline_ns: int
+    ) -> list[Route]:
+        routes = []
+        for name, shard_key in sorted({stray[:2] for stray in strays}):
+            binder = self.create_binder(self.record_of_shard(group), Route(name, shard_key, {}), deadline_ns)
+            bindings = await binder.announce_moves(source, {key: place for its, _, key, place in strays if its == name})
+            routes.append(with_permits(binder.route, bindings))
+        return routes
+
+    def record_of_shard(self, group: GroupId) -> DatabaseRecord:
+        """Return the record of a shard's database. Raise Resharded unless the shard is in its current layout."""
         record = self._directory.owning_database(group)
         if record is None:
             raise self._directory.not_found_error(group)
         if group not in record.parts:
             raise Resharded
-        return await bind_ids(self.shard_access(record, deadline_ns), *unbound.data)
+        return record
 
-    def shard_access(self, record: DatabaseRecord, deadline_ns: int) -> ClaimShardAccess:
-        """Like `claim_shard_access`, for the shards of one layout, even if a split replaces them."""
-        ask = self.claim_shard_access(record.group, deadline_ns).ask
-        return ClaimShardAccess(lambda id_hash: record.parts[shard_of(id_hash, len(record.parts))], ask)
+    def create_binder(self, record: DatabaseRecord, route: Route, deadline_ns: int) -> IdBinder:
+        """Return a binder for the shards of one layout, even if a split replaces them."""
+        back_off = partial(self.back_off, deadline_ns=deadline_ns, last=Locked("another write is taking over an _id"))
+        return IdBinder(record.parts, route, self.claim_shard_access(record.group, deadline_ns).ask, back_off)
 
     def _destination_group(self, group: GroupId, command: bytes) -> GroupId:
         """Return the group to whose leader `_attempt` sends a command."""
@@ -485,14 +527,21 @@ class Router:
 
         return ClaimShardAccess(locate, send_command)
 
-    def _new_ticket(self, log_ms: int) -> bytes:
-        return build_transaction_id(max(self._node.time_ms(), log_ms) + TICKET_TTL_MS, self._random.randbytes(7))
+    def _new_ticket(self, log_ms: int, slow_count: int = 0) -> bytes:
+        end_ms = max(self._node.time_ms(), log_ms) + TICKET_TTL_MS
+        return build_transaction_id(end_ms, self._random.randbytes(7), slow_count)
 
     def count_written(self, request: Request, group: GroupId, command: bytes, outcome: Outcome) -> None:
         """Add the documents that a command has changed to the usage of its database and user."""
         if count := count_written_documents(command, outcome):
             self._node.metrics.documents_written.value += count
             self._node.tenants.count_documents(group, request.caller, 0, count)
+
+    def _record_written(self, request: Request | None, group: GroupId, command: bytes, outcome: Outcome) -> None:
+        if request is not None:
+            self.count_written(request, group, command, outcome)
+            if request.written is not None:
+                request.written.record(group, outcome)
 
     def record_violations(self, request: Request, outcome: Outcome) -> None:
         """Record the schema violations of a command's outcome in the request's report and in the metrics."""

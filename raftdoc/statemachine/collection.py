@@ -87,7 +87,7 @@ class Collection:
     redistributed_ms: int = 0
     """When a collection with this name and another distribution last ended, or 0. See `shards.redistribution`."""
     shard_key: str | None = None
-    """The field whose value never changes, whether or not the documents are placed by it yet."""
+    """The field that places the documents, or else the one that will after the next split. Its values must be valid."""
     bindings: BindingTotals | None = None
     """Set if shards place the documents by the shard key."""
     is_described_anew: bool = False
@@ -146,8 +146,9 @@ class Collection:
 
     def load_shard_key(self) -> None:
         if b'"shard_key":' in self.options or self.shard_key:
-            self.shard_key = orjson.loads(self.options).get("shard_key")
-            self.bindings = (self.bindings or BindingTotals()) if distribution_of(self.options).shard_key else None
+            placing = distribution_of(self.options).shard_key
+            self.shard_key = placing or orjson.loads(self.options).get("shard_key")
+            self.bindings = (self.bindings or BindingTotals()) if placing else None
 
     def find_index(self, name: str) -> CollectionIndex | None:
         """Return the index with this name, or None."""

@@ -7,7 +7,14 @@ from typing import Any
 import orjson
 
 from raftdoc.errors import InvalidRequest
-from raftdoc.query.collections.options import merge_options, ttl_index_definition, without_key_state
+from raftdoc.levels import Feature
+from raftdoc.query.collections.options import (
+    merge_options,
+    merge_placement,
+    select_placement,
+    ttl_index_definition,
+    without_key_state,
+)
 from raftdoc.query.collections.views import check_view_graph, view_from_options
 from raftdoc.query.indexes.definition import EXPIRY_INDEX_NAME
 from raftdoc.statemachine import pieces
@@ -34,7 +41,7 @@ def create_collection(target: DatabaseSlice, command: Command) -> Outcome:
     collection = target.collection(command.collection)
     if collection is not None:
         options = collection.options
-        if collection.shard_key is not None:
+        if b'"awaits_split":' in options or b'"placed_by_split":' in options:
             options = encode_collection_options(without_key_state(orjson.loads(options)))
         code = OK if options == command.options else "conflict"
         return Outcome(code, data=collection.id, time_ms=time_ms)
@@ -57,13 +64,30 @@ def set_collection(target: DatabaseSlice, command: Command) -> Outcome:
     if collection is None:
         return Outcome("collection_not_found", time_ms=time_ms)
     try:
-        options = merge_options(orjson.loads(collection.options), orjson.loads(command.changes))
+        merge = merge_placement if target.staged.progress.feature_level >= Feature.FREE_IDS else merge_options
+        options = merge(known := orjson.loads(collection.options), orjson.loads(command.changes))
         _check_view(target, command.collection, options)
     except InvalidRequest as error:
         return _build_rejection(target, error)
+    if obstacle := _find_placement_obstacle(target, collection, known, options):
+        return Outcome("conflict", data={"detail": obstacle}, time_ms=time_ms)
     target.set_options(collection, options)
     _sync_ttl_index(target, collection, options)
     return Outcome(OK, data=collection.id, time_ms=time_ms)
+
+
+def _find_placement_obstacle(
+    target: DatabaseSlice, collection: Collection, old: dict[str, Any], new: dict[str, Any]
+) -> str:
+    """Return why the placement of a collection cannot change in this way now, or an empty string."""
+    placing, changes_whole = target.participation.placing[1:], old.get("whole") != new.get("whole")
+    if changes_whole and target.service is not None:
+        return (
+            f"whole cannot be changed once the database has shards: copy {collection.name} with $merge, and rename it"
+        )
+    if (changes_whole and placing) or (collection.id in placing and select_placement(old) != select_placement(new)):
+        return f"a split is placing {collection.name}: wait until it has ended, or cancel it"
+    return ""
 
 
 def _build_rejection(target: DatabaseSlice, error: InvalidRequest) -> Outcome:

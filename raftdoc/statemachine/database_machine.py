@@ -18,10 +18,13 @@ This class reads documents, collections and idempotency records itself, and dele
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from functools import partial
+from itertools import islice
+from typing import Any
 
 from raftdoc.document import JsonValue
 from raftdoc.errors import Compacted, Fatal, IsView, Resharded
-from raftdoc.ids import Index, log_index_of_revision
+from raftdoc.ids import Index, log_index_of_revision, make_revision
 from raftdoc.query.indexes.definition import IndexDefinition
 from raftdoc.query.indexes.entries import KeyMaker
 from raftdoc.query.indexes.hashed import HASHED_KIND
@@ -34,9 +37,9 @@ from raftdoc.statemachine.changes.retention import DEFAULT_LIMITS as DEFAULT_CHA
 from raftdoc.statemachine.changes.retention import ChangeLog, ChangeLogLimits, needs_trimming
 from raftdoc.statemachine.changes.undo import UndoRecord
 from raftdoc.statemachine.claims.view import ClaimsView
-from raftdoc.statemachine.collection import Collection, decode_stored_document
+from raftdoc.statemachine.collection import BINDINGS_ID, Collection, decode_stored_document
 from raftdoc.statemachine.command_costs import estimate_bulk_effort, estimate_weight
-from raftdoc.statemachine.commands.bindings import Route
+from raftdoc.statemachine.commands.bindings import Binding, Route
 from raftdoc.statemachine.database_slice import RECREATED_META_NAME
 from raftdoc.statemachine.database_state import DatabaseState, should_evict_records
 from raftdoc.statemachine.disk_reads import find_uncached_documents, list_keys_read_by
@@ -58,7 +61,13 @@ from raftdoc.statemachine.reader import DatabaseReader
 from raftdoc.statemachine.resharding.reads import SplitReads
 from raftdoc.statemachine.resharding.state import NOT_IN_SPLIT, SplitParticipation, SplitStage
 from raftdoc.statemachine.shards.alignment import AlignmentReads
-from raftdoc.statemachine.shards.bindings import is_route_current, is_surely_absent, read_binding
+from raftdoc.statemachine.shards.bindings import (
+    decode_binding,
+    is_route_current,
+    is_surely_absent,
+    read_binding,
+    report_binding,
+)
 from raftdoc.statemachine.shards.service import DEFAULT_DISTRIBUTION, Distribution, ShardRole, distribution_of
 from raftdoc.statemachine.size_limit import SizeLimit, count_bytes
 from raftdoc.statemachine.staging import TransactionLocks, state_format
@@ -232,6 +241,10 @@ class DatabaseMachine:
         found = self._state.collections.get(collection)
         return DEFAULT_DISTRIBUTION if found is None or self._state.service is None else distribution_of(found.options)
 
+    def shard_key_of(self, collection: str) -> str | None:
+        found = self._state.collections.get(collection)
+        return None if found is None else found.shard_key
+
     def check_route(self, route: Route) -> Collection:
         """Return the collection of a route. Raise Moved unless this shard has it, as the route describes it."""
         service, found = self._state.service, self._state.collections.get(route.collection)
@@ -241,10 +254,41 @@ class DatabaseMachine:
         return found
 
     def read_bindings(self, route: Route) -> Route:
-        """Return a route with the bindings of its ids, whose home this shard is. Raises like `check_route`."""
+        """Return a route with the encoded `Binding` of each id, whose home this shard is. Raises like `check_route`."""
         engine, keys, id_ = self._state.engine, self._state.keys, self.check_route(route).id
-        bindings = {id_key: read_binding(engine, keys, id_, id_key) for id_key in route.bindings}
+        report = self._build_binding_reporter()
+        bindings = {id_key: report(read_binding(engine, keys, id_, id_key)) for id_key in route.bindings}
         return route._replace(bindings=bindings, collection_id=id_)
+
+    def list_bindings(self, route: Route, after: bytes, count: int) -> dict[bytes, Any]:
+        """Like `read_bindings`, for the next ids that are bound here."""
+        prefix = self._state.keys.index_prefix(self.check_route(route).id, BINDINGS_ID)
+        stored, report = (
+            self._state.engine.scan(prefix + after + b"\0", prefix_stop(prefix)),
+            self._build_binding_reporter(),
+        )
+        return {key[len(prefix) :]: report(decode_binding(value)) for key, value in islice(stored, count)}
+
+    def list_bound_collections(self) -> list[Route]:
+        """Return a route for each collection of which this shard stores bindings."""
+        bound = [each for each in self._state.collections.values() if each.bindings and each.bindings.binding_count]
+        return [Route(each.name, distribution_of(each.options).shard_key or "", {}, each.id) for each in bound]
+
+    def probe_ids(self, route: Route, id_keys: Sequence[bytes]) -> tuple[list[bool], int, int]:
+        """Return whether each document is stored here, and this shard's numbers of documents and bindings."""
+        found = self.check_route(route)
+        stored = self._state.engine.get_many([found.prefix + id_key for id_key in id_keys])
+        return [each is not None for each in stored], found.document_count, (found.bindings or (0,))[0]
+
+    @property
+    def next_revision(self) -> int:
+        """The first revision of the next entry."""
+        state = self._state
+        return make_revision(Index(self.applied_index + 1 + state.revisions_begin + state.revisions_above), 0)
+
+    def _build_binding_reporter(self) -> Callable[[Binding | None], object]:
+        level = self._state.progress.feature_level
+        return partial(report_binding, home=self._state.keys.group, seen=self.next_revision, level=level)
 
     def look_up_outcome(self, key: str, fingerprint: bytes) -> Outcome | None:
         """Return what a command with this idempotency key would get without running, or None if it would run."""
@@ -454,7 +498,7 @@ class DatabaseMachine:
         collection = self._state.collections.get(name)
         if collection is None or collection.rules is not None or collection.is_view or collection.is_capped:
             return None
-        if collection.shard_key not in (None, shard_key):
+        if collection.shard_key not in (None, shard_key) or "." in (shard_key or ""):
             return None
         definitions = [index.definition for index in collection.indexes]
         if any(index.partial is not None or index.kind not in (ORDERED_KIND, HASHED_KIND) for index in definitions):

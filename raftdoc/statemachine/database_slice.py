@@ -22,6 +22,7 @@ from raftdoc.statemachine.changes.log import (
     WRITER,
     WRITER_WITH_OLD,
     ChangeWriter,
+    DocumentWrite,
 )
 from raftdoc.statemachine.changes.retention import (
     CHANGES_META_NAME,
@@ -152,6 +153,10 @@ class DatabaseSlice:
     """The current command's ledger, if the command writes to a collection with claims."""
     routes: Mapping[str, Route] = field(default_factory=dict)
     """How the current command has reached this shard, for each of its collections that has a shard key."""
+    written: list[DocumentWrite] | None = None
+    """While a command is being prepared, its writes so far."""
+    strays: dict[tuple[str, bytes], None] | None = None
+    """Likewise, the collection and id key of each document that it has given a value of another shard."""
     _collection_count: int = field(init=False)
 
     def __post_init__(self) -> None:

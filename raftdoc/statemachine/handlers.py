@@ -35,8 +35,8 @@ from raftdoc.statemachine.indexes import handlers as indexes
 from raftdoc.statemachine.outcome import OK, Outcome
 from raftdoc.statemachine.resharding import filling, retiring, shaping
 from raftdoc.statemachine.resharding.state import SplitStage
+from raftdoc.statemachine.shards import binding_handlers, routes
 from raftdoc.statemachine.shards import handlers as shards
-from raftdoc.statemachine.shards import routes
 from raftdoc.statemachine.shards.service import ShardRole
 from raftdoc.statemachine.transactions import decide, group_commits, locks, prepare
 from raftdoc.statemachine.transactions import handlers as transactions
@@ -185,7 +185,10 @@ DATABASE_HANDLERS: Final[Mapping[Op, OpHandlers]] = {
     Op.REVOKE: OpHandlers(claims.revoke_claims),
     Op.FAIL_INDEX: OpHandlers(shards.reject_moved, on_primary=shards.wrap_mark_unsettled(claims.fail_index)),
     # Shard keys
-    Op.BIND: OpHandlers(routes.bind),
+    Op.BIND: OpHandlers(binding_handlers.bind),
+    Op.REVOKE_IDS: OpHandlers(binding_handlers.revoke_ids),
+    Op.REBIND: OpHandlers(binding_handlers.rebind),
+    Op.MOVE: OpHandlers(_with_handler_refresh(prepare.prepare_if_moving)),
     Op.ROUTED: OpHandlers(routes.apply_routed),
     # Splits
     Op.FILL: OpHandlers(_with_handler_refresh(filling.begin_filling)),

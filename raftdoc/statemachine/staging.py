@@ -139,6 +139,10 @@ class TransactionLocks(NamedTuple):
     """The collection and id key of each locked document."""
     conditions: tuple[str, ...]
     """The collections on which the transaction holds conditions."""
+    key: str = ""
+    """The idempotency key that this group will record if the transaction commits."""
+    departing: frozenset[tuple[str, bytes]] = frozenset()
+    """The documents that will move to other shards."""
 
 
 class PieceBuffer(NamedTuple):
@@ -231,6 +235,8 @@ class StagedWrites:
     """The cross-shard transaction whose writes are currently being applied, if any."""
     session: bytes = b""
     """The `LoggedChange.session` of the writes that are currently being applied."""
+    move: tuple[int, str, int] | None = None
+    """The `LoggedChange.move` of the write that is currently being logged."""
     prepared: Mapping[bytes, TransactionLocks] = field(default_factory=dict)
     """The prepared cross-shard transactions that await their decision. The mapping is replaced, never mutated."""
     gathered: PieceBuffer = EMPTY_PIECE_BUFFER

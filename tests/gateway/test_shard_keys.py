@@ -15,7 +15,6 @@ from pymongo.errors import BulkWriteError, OperationFailure
 from raftdoc.api.server import HttpServer
 from raftdoc.api.settings import HttpSettings
 from raftdoc.client.client import AsyncClient
-from raftdoc.client.errors import InvalidRequest
 from raftdoc.limits import SHORT_QUERY_VALUES_MAX
 from raftdoc.query.filters.portable import TRIED_CONDITIONS_MAX
 from raftdoc.telemetry.metrics import Registry
@@ -73,16 +72,13 @@ async def test_transaction_sees_its_writes_and_commits_them(tickets: Any, client
     assert await tickets.distinct("_id", {"n": 2}) == [0, 1, 2, 10, 12]
 
 
-async def test_transaction_gets_each_error_at_its_statement(tickets: Any, client: Any, own: AsyncClient) -> None:
-    statements = [(66, "update_one", {"_id": 0}, {"$set": {"tenant": "b"}}), (2, "insert_one", {"tenant": []})]
+async def test_transaction_gets_each_error_at_its_statement(tickets: Any, client: Any) -> None:
+    statements = [(11000, "update_one", {"_id": 0}, {"$set": {"tenant": "b"}}), (2, "insert_one", {"tenant": []})]
     statements += [(2, "insert_one", {"tenant": "long" * 1000})]
     statements += [(11000, "insert_one", {"_id": 0, "tenant": tenant}) for tenant in TENANTS]
     await tickets.insert_one({"tenant": "a", "number": 1})
     await tickets.create_index(["tenant", "number"], unique=True)
     statements += [(11000, "insert_one", {"tenant": "a", "number": 1})]
-    if (await own.database("desk").info())["options"].get("parts", 1) > 1:
-        await tickets.delete_one({"_id": 1})
-        statements += [(11000, "insert_one", {"_id": 1, "tenant": tenant}) for tenant in "acdefghijk"]
     for code, method, *arguments in statements:
         async with client.start_session() as session:
             await session.start_transaction()
@@ -91,10 +87,35 @@ async def test_transaction_gets_each_error_at_its_statement(tickets: Any, client
             assert error.value.code == code
 
 
-async def test_out_does_not_replace_a_keyed_collection(tickets: Any) -> None:
-    with pytest.raises(OperationFailure) as error:
-        await tickets.aggregate([{"$out": "tickets"}])
-    assert error.value.code == 72
+async def test_transaction_sees_the_documents_that_it_moves(tickets: Any, client: Any) -> None:
+    async def work(session: Any) -> None:
+        await tickets.delete_one({"_id": 0}, session=session)
+        await tickets.insert_one({"_id": 0, "tenant": "f"}, session=session)
+        await tickets.update_many({"tenant": {"$lt": "f"}}, {"$set": {"tenant": "f"}}, session=session)
+        assert [await tickets.count_documents({"tenant": each}, session=session) for each in "bf"] == [0, 6]
+
+    async with client.start_session() as session:
+        await session.with_transaction(work)
+    assert await tickets.count_documents({"tenant": "f"}) == await tickets.count_documents({}) == 6
+
+
+async def test_stream_reports_a_move_as_an_update_under_the_old_value(tickets: Any) -> None:
+    async with await tickets.watch() as stream:
+        await tickets.update_one({"_id": 0}, {"$set": {"tenant": "b"}})
+        await tickets.delete_one({"_id": 0})
+        events = [await stream.next() for _ in range(2)]
+    assert [(each["operationType"], each["documentKey"]) for each in events] == [
+        ("update", {"tenant": "a", "_id": 0}),
+        ("delete", {"tenant": "b", "_id": 0}),
+    ]
+
+
+@pytest.mark.parametrize("count", [1, pytest.param(3000, marks=pytest.mark.extended)])
+async def test_out_replaces_a_keyed_collection(tickets: Any, count: int) -> None:
+    ids = [{"$limit": 1}, {"$project": {"id": {"$range": [0, 4 * count]}}}, {"$unwind": "$id"}]
+    await tickets.aggregate([*ids, {"$project": {"_id": "$id", "tenant": {"$mod": ["$id", 4]}}}, {"$out": "tickets"}])
+    assert (await tickets.count_documents({"tenant": 3}), await tickets.count_documents({})) == (count, 4 * count)
+    assert await tickets.find_one(3) == {"_id": 3, "tenant": 3}
 
 
 @pytest.mark.usefixtures("tickets")
@@ -136,15 +157,15 @@ async def test_replacement_is_upserted_by_its_id_and_value(tickets: Any, client:
 
 
 @pytest.mark.parametrize("tickets", [4], indirect=True)
-async def test_python_transaction_reports_an_upsert_without_a_value_as_such(tickets: Any, own: AsyncClient) -> None:
+async def test_python_transaction_upserts_without_a_value(tickets: Any, own: AsyncClient) -> None:
     async def upsert(id: int, transaction: Any) -> None:
         transaction["tickets"].update_one({"_id": id}, {"$inc": {"n": 1}}, upsert=True)
         await transaction["tickets"].count_documents({})
 
     await own.database("desk").transaction(partial(upsert, 0))
     for id in range(10, 14):
-        with pytest.raises(InvalidRequest, match="must name one value"):
-            await own.database("desk").transaction(partial(upsert, id))
+        await own.database("desk").transaction(partial(upsert, id))
+    assert await tickets.count_documents({"tenant": None, "n": 1}) == 4
 
 
 @pytest.mark.parametrize("tickets", [4], indirect=True)

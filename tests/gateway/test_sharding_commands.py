@@ -89,13 +89,11 @@ async def test_command_that_is_repeated_during_its_split_causes_no_other(world: 
 async def test_rejected_command_changes_nothing(world: InProcessCluster, client: Any) -> None:
     await client.shop.orders.insert_many([*ORDERS, {"tags": [1]}])
     await client.shop.create_collection("capped", capped=True, size=4096)
-    await client.shop.create_collection("names", collation={"locale": "en"})
     for code, collection, key, options in (
         *((2, "new", key, {}) for key in (None, {}, {"a": -1}, {"a": "hashed", "b": "hashed"}, {"a": "text"})),
-        (72, "new", {"a.b": 1}, {}),
+        (72, "new", {"a.$b": 1}, {}),
         (16764, "new", {"a": "hashed"}, {"unique": True}),
         (72, "capped", {"_id": 1}, {}),
-        (72, "names", {"a": 1}, {}),
         (2, "orders", {"tags": 1}, {}),
         (11000, "orders", {"tenant": 1}, {"unique": True}),
     ):

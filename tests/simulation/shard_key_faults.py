@@ -9,29 +9,114 @@ from .planting import InjectedBug
 _fault = partial(InjectedBug, level="nodes")
 KEYS = "database/shards/test_keys.py::test_"
 FEEDS = "database/shards/test_keyed_feeds.py::test_"
+FREE = "database/shards/test_free_ids.py::test_"
 RACES = "database/shards/test_key_races.py::test_"
 
 SHARD_KEY_FAULTS = (
     _fault(
         "a binding that the next writer replaces",
-        "raftdoc.statemachine.shards.routes",
-        " if place is not None and bound[id_key] is None}",
-        " if place is not None}",
-        test=KEYS + "id_stays_reserved_for_its_first_value",
+        "raftdoc.statemachine.shards.binding_handlers",
+        "are_stored.append(is_stored)",
+        "are_stored.append(False)",
+        test=KEYS + "id_is_taken_exactly_while_a_document_has_it",
     ),
     _fault(
         "a document created at another place than its binding",
         "raftdoc.statemachine.documents.shard_keys",
-        "if bound not in (None, place) or not",
-        "if not",
-        test=KEYS + "id_stays_reserved_for_its_first_value",
+        "if permit is not None and not service.serves_place(permit.place):",
+        "if False:",
+        test=KEYS + "id_is_taken_exactly_while_a_document_has_it",
     ),
     _fault(
-        "a value of a shard key that can change",
-        "raftdoc.statemachine.documents.shard_keys",
-        "before not in (None, value):",
-        "False:",
-        test="database/shards/test_key_values.py::test_no_write_changes_the_value",
+        "a revoked permit that stays valid",
+        "raftdoc.statemachine.shards.binding_handlers",
+        "    raise_floors(staged, command.floors)\n",
+        "",
+        test=RACES + "delayed_insert_does_not_use_its_binding[do_nothing]",
+    ),
+    _fault(
+        "a takeover of a binding that was granted again",
+        "raftdoc.statemachine.shards.binding_handlers",
+        " and old.ballot == expected:",
+        ":",
+        test=FREE + "takeover_fails_if_the_binding_was_granted_again",
+    ),
+    _fault(
+        "a move that leaves its permit valid",
+        "raftdoc.statemachine.transactions.moves",
+        "    raise_floors(target.staged, voided)\n",
+        "",
+        test=FREE + "delayed_insert_does_not_duplicate_a_document_that_has_left",
+    ),
+    _fault(
+        "a retry that ignores the former shards of its id",
+        "raftdoc.database.writes.locator",
+        "if key is None or not formers:",
+        "if True:",
+        test=FREE + "retry_by_id_finds_its_record_in_a_former_shard",
+    ),
+    _fault(
+        "an attempt that is accepted after its document has returned",
+        "raftdoc.statemachine.shards.routes",
+        "return bool(permit.seen) and",
+        "return False and",
+        test=FREE + "delayed_attempt_is_not_applied_after_its_document_has_returned",
+    ),
+    _fault(
+        "a retry that overtakes a prepared move",
+        "raftdoc.statemachine.idempotency.records",
+        "if staged.prepared and key in",
+        "if False and key in",
+        test=FREE + "retry_waits_for_an_attempt_that_is_moving_another_document",
+    ),
+    _fault(
+        "a read by id that trusts its first lookup",
+        "raftdoc.database.shards.operations",
+        "            known = bound\n",
+        "            return None\n",
+        test=FREE + "read_by_id_follows_a_document_that_moves_meanwhile",
+    ),
+    _fault(
+        "revisions that begin again in a new shard",
+        "raftdoc.statemachine.shards.binding_handlers",
+        "staged.revisions_begin += lag + 1",
+        "pass",
+        test=FREE + "revisions_of_an_id_rise_across_shards",
+    ),
+    _fault(
+        "a feed that does not wait for the former shard",
+        "raftdoc.database.changes.joining",
+        "return find_awaited(groups[number]) is None",
+        "return True",
+        test=FREE + "feed_reports_the_old_shard_first_although_it_lags",
+    ),
+    _fault(
+        "a moved document that loses its claims",
+        "raftdoc.statemachine.transactions.moves",
+        "    return [(table, key) for table, holdings",
+        "    return [] and [(table, key) for table, holdings",
+        test=FREE + "moved_document_keeps_its_unique_value",
+    ),
+    _fault(
+        "an update that each shard runs although it moves documents",
+        "raftdoc.database.updates.sharded",
+        "if distribution.shard_key is not None and self._placements.has_free_ids:",
+        "if False:",
+        test=FREE + "update_of_many_changes_a_document_once_that_another_client_moves",
+    ),
+    _fault(
+        "a sweep that removes the way to an idempotency record",
+        "raftdoc.database.shards.sweeper",
+        " + self._retention_ms * any(each.has_records for each in results)",
+        "",
+        test=FREE + "binding_stays_while_a_retry_may_need_it",
+    ),
+    _fault(
+        "a split that removes the newer copy of a moved document",
+        "raftdoc.statemachine.resharding.filling",
+        "0 < revision_of(old) < value:",
+        "0 < revision_of(old):",
+        test="database/resharding/test_shard_keys.py::test_documents_that_move_between_old_shards_during_the_copy_are_copied_once",
     ),
     _fault(
         "a binding used in a later collection",
@@ -43,16 +128,16 @@ SHARD_KEY_FAULTS = (
     _fault(
         "a binding used in a later layout",
         "raftdoc.database.writes.locator",
-        "        if KeyExpired.code in located",
+        "        if KeyExpired.code in recorded",
         "        located = located._replace(shards=(await self._get_record(request, database)).parts)\n"
-        "        if KeyExpired.code in located",
+        "        if KeyExpired.code in recorded",
         test=RACES + "delayed_insert_does_not_use_its_binding[split]",
     ),
     _fault(
         "a home that reports a bound id as absent",
         "raftdoc.statemachine.shards.bindings",
-        "if bound is None else service.serves_place(bound)",
-        "if bound is None else True",
+        "return service.serves_place(bound.place) and bound.target is None",
+        "return True",
         test=RACES + "node_that_does_not_know_the_key_finds_a_document_by_id",
     ),
     _fault(

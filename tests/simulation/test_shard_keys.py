@@ -8,7 +8,15 @@ from typing import Any
 
 import pytest
 
-from raftdoc.simulation.checkers.shard_keys import APPEND, DELETE, INSERT, KEYED_OPERATIONS, READ, check_shard_keys
+from raftdoc.simulation.checkers.shard_keys import (
+    APPEND,
+    DELETE,
+    INSERT,
+    KEYED_OPERATIONS,
+    MOVE,
+    READ,
+    check_shard_keys,
+)
 from raftdoc.simulation.checkers.verdict import CheckVerdict
 from raftdoc.simulation.history import HistoryRecorder, events_to_operations
 from raftdoc.simulation.nodes.plan import KEYED_SEED_OFFSET, KEYED_SEED_PERIOD, MS, random_keyed_plan
@@ -25,13 +33,22 @@ SMALL = replace(random_keyed_plan(Random(0)), node_count=3, duration_ns=2_000 * 
     ("is_legal", "steps"),
     [
         (True, [INSERTED, (APPEND, 2, 11, False), (APPEND, None, 12, True), (READ, 1, 0, [[1, [10, 12]]])]),
-        (True, [INSERTED, (DELETE, None, 0, True), (INSERT, 2, 11, False), (READ, None, 0, [])]),
-        (False, [INSERTED, (DELETE, None, 0, True), (INSERT, 1, 11, False)]),
+        (
+            True,
+            [
+                INSERTED,
+                (DELETE, None, 0, True),
+                (INSERT, 2, 11, True),
+                (MOVE, 2, 13, True),
+                (READ, 3, 0, [[3, [11, 13]]]),
+            ],
+        ),
+        (False, [INSERTED, (DELETE, None, 0, True), (INSERT, 2, 11, False)]),
         (False, [INSERTED, (INSERT, 2, 11, True)]),
         (False, [INSERTED, (READ, None, 0, [])]),
         (False, [INSERTED, (APPEND, None, 11, True), (READ, 1, 0, [[1, [10, 11, 11]]])]),
     ],
-    ids=["by id and value", "reserved", "rejected without a reason", "duplicate", "missed", "applied twice"],
+    ids=["by id and value", "reused and moved", "reserved", "duplicate", "missed", "applied twice"],
 )
 def test_checker_accepts_only_one_document_for_each_id(is_legal: bool, steps: list[tuple[Any, ...]]) -> None:
     recorder = HistoryRecorder()

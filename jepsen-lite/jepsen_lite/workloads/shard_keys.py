@@ -23,19 +23,21 @@ from raftdoc.simulation.checkers.shard_keys import (
     DELETE,
     INSERT,
     KEYED_OPTIONS,
+    MOVE,
     READ,
     KeyedOperation,
     check_shard_keys,
     draw_keyed_operation,
 )
 from raftdoc.simulation.checkers.verdict import CheckReport, build_report
+from raftdoc.statemachine.documents.shard_keys import RESERVED_ID_DETAIL
 
 COLLECTION = "keyed"
 OPERATIONS_PER_ID = 12
 
 
 class ShardKeysWorkload:
-    """Insert, change, delete and read by id and by value: each id must be one linearizable document."""
+    """Insert, change, move, delete and read by id and by value: each id must be one linearizable document."""
 
     ok_min: ClassVar[Mapping[str, int]] = {INSERT: 3, APPEND: 3, READ: 3}
     is_resolved: ClassVar[bool] = False
@@ -71,7 +73,7 @@ class ShardKeysWorkload:
             [wanted.tenant, wanted.mark],
             _build_request(client, wanted),
             read=_extract_documents if wanted.f == READ else _has_written,
-            revise=lambda reply: accept_errors(reply, "document_not_found", "duplicate_key"),
+            revise=_accept_rejections,
         )
 
     @staticmethod
@@ -90,8 +92,8 @@ def _build_request(client: Client, wanted: KeyedOperation) -> Request:
         return query if is_filtered else Request("GET", path)
     generated = {"Idempotency-Key": new_key(), "Idempotency-Scope": "request"}
     headers = client.random.choice((idempotency_headers(client), generated))
-    update = {"update": {"$push": {"marks": wanted.mark}}} if wanted.f == APPEND else {}
-    verb = {INSERT: "insert", APPEND: "update", DELETE: "delete"}[wanted.f]
+    update = {} if wanted.update is None else {"update": wanted.update}
+    verb = {INSERT: "insert", APPEND: "update", MOVE: "update", DELETE: "delete"}[wanted.f]
     if is_filtered and wanted.f != INSERT:
         return Request("POST", command_path(COLLECTION, verb), {"filter": wanted.filter, **update}, headers)
     if way == "transaction":
@@ -99,9 +101,15 @@ def _build_request(client: Client, wanted: KeyedOperation) -> Request:
         return Request("POST", f"{DATABASE_PATH}/txn", {"writes": [write]}, headers)
     if wanted.f == INSERT:
         return Request("POST", document_path(COLLECTION), wanted.document, headers)
-    if wanted.f == APPEND:
+    if update:
         return Request("PATCH", path, update["update"], headers | {"Content-Type": UPDATE_PATCH})
     return Request("DELETE", path, None, headers)
+
+
+def _accept_rejections(reply: Reply) -> Reply:
+    """At cluster version 6, an id may be reserved. That says nothing about its document."""
+    is_reserved = isinstance(reply.body, dict) and RESERVED_ID_DETAIL in reply.body.get("detail", "")
+    return reply if is_reserved else accept_errors(reply, "document_not_found", "duplicate_key")
 
 
 def _extract_documents(reply: Reply) -> list[list[Any]]:

@@ -8,7 +8,7 @@ in the package docstring.
 
 from __future__ import annotations
 
-from collections.abc import Generator, Iterator, Sequence
+from collections.abc import Container, Generator, Iterator, Sequence
 from typing import Final, NamedTuple, Protocol
 
 from raftdoc.database.changes.head_start import SplitHeadStart, Watermark
@@ -186,11 +186,13 @@ def read_batch(
     start: FeedPosition,
     budget: QueryBudget,
     head_start: SplitHeadStart | None = None,
+    departing: Container[tuple[str, bytes]] = (),
 ) -> Generator[EventBatch | None, None, None]:
     """Yield None at pause points, then the batch that follows `start`, which is empty if there is nothing new.
 
     `documents` is required during the initial snapshot. The snapshot skips the documents that `head_start` covers, but
-    reports their changes.
+    reports their changes. It pauses before a `departing` document, because its new shard may already have reported a
+    later version.
 
     Raises:
         Compacted: the changes after `start` are no longer retained.
@@ -231,7 +233,7 @@ def read_batch(
         assert documents is not None
         least = watermark if head_start is None else head_start.least
         left = iter(()) if least is None else _iter_documents_after(documents, scope, max(watermark, least))
-        reached = yield from _add_snapshot_documents(writer, documents, left, reached)
+        reached = yield from _add_snapshot_documents(writer, documents, left, reached, departing)
     yield EventBatch(tuple(writer.events), reached)
 
 
@@ -251,11 +253,12 @@ def _add_snapshot_documents(
     state: DocumentSource,
     documents: Iterator[tuple[str, Watermark, StoredDocument]],
     reached: FeedPosition,
+    departing: Container[tuple[str, bytes]],
 ) -> Generator[None, None, FeedPosition]:
     """Fill a batch with the next documents of the initial snapshot, and return the feed's new position."""
     end, _, changed_ms = reached
     for collection, watermark, document in documents:
-        if writer.is_full:
+        if writer.is_full or (collection, watermark[1]) in departing:
             return reached
         if writer.count_and_should_pause(len(document.body)):
             yield None

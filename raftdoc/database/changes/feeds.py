@@ -56,6 +56,7 @@ from raftdoc.statemachine.changes.retention import ChangeLog, entry_end_position
 from raftdoc.statemachine.commands import ChangesAction, set_changes
 from raftdoc.statemachine.outcome import Outcome
 from raftdoc.statemachine.shards.service import distribution_in_layout
+from raftdoc.statemachine.transactions.locks import list_departing
 
 logger = logging.getLogger("raftdoc.database")
 
@@ -442,9 +443,12 @@ class FeedService:
         # No entry has been applied since the view was created, so the view and the readers below see the same state.
         head_start = _find_split_head_start(self._directory, replica, scope, reached)
         documents = None if reached.watermark is None or scope.subject.is_put_off else machine.open_reader()
-        budget = QueryBudget(on_loop=True)
+        budget, departing = (
+            QueryBudget(on_loop=True),
+            () if documents is None else list_departing(machine.transactions.locked),
+        )
         try:
-            with closing(read_batch(view, documents, scope, reached, budget, head_start)) as steps:
+            with closing(read_batch(view, documents, scope, reached, budget, head_start, departing)) as steps:
                 return await self._queries.run_steps(steps, budget, deadline_ns)
         finally:
             view.close()

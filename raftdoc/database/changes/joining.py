@@ -1,6 +1,6 @@
 """Merges the feeds of the primary shard and all other shards into one feed. No I/O.
 
-Each group reports its changes in log order. There is one ordering rule between groups. The primary shard decides
+Each group reports its changes in log order. There are two ordering rules between groups. The primary shard decides
 changes to collections, and each shard applies them a little later. The shard then logs an `align` record with the
 primary shard's index that it has caught up to. The merged order is:
 
@@ -9,8 +9,10 @@ primary shard's index that it has caught up to. The merged order is:
     3. the shard's changes after its `align`
 
 So a `drop` is held back until every shard has reported its changes to the collection, and a shard's changes to a new
-collection of the same name are held back until the `drop`. The same applies to a `rename`. All other events are
-reported as soon as they are known, oldest first.
+collection of the same name are held back until the `drop`. The same applies to a `rename`.
+
+Second, a shard logs a `follow` record before it gets an id from another shard. Its later changes are held back until
+that shard's earlier ones are reported. All other events are reported as soon as they are known, oldest first.
 """
 
 from __future__ import annotations
@@ -20,7 +22,13 @@ from collections.abc import Sequence
 from heapq import heappop, heappush
 from typing import NamedTuple
 
-from raftdoc.database.changes.batches import CONCURRENT_SNAPSHOTS_MAX, ChangeFeedEvent, EventBatch, FeedBatch
+from raftdoc.database.changes.batches import (
+    CONCURRENT_SNAPSHOTS_MAX,
+    INDEX_AFTER_ALL,
+    ChangeFeedEvent,
+    EventBatch,
+    FeedBatch,
+)
 from raftdoc.database.changes.head_start import RangeWatermarks
 from raftdoc.database.changes.token import (
     INITIAL_ID_WATERMARK,
@@ -30,10 +38,13 @@ from raftdoc.database.changes.token import (
     list_first_hashes,
 )
 from raftdoc.ids import REVISION_ORDINAL_BITS, Index
+from raftdoc.statemachine.changes.log import SHARD_NUMBERS
 from raftdoc.statemachine.changes.retention import entry_end_position
 
 ALIGN_OPERATION = "align"
 """The operation that records that a shard has caught up with the primary shard. It is not shown to readers."""
+FOLLOW_OPERATION = "follow"
+MARKER_OPERATIONS = (ALIGN_OPERATION, FOLLOW_OPERATION)
 PRIMARY_SHARD_OPERATIONS = ("drop", "rename")
 
 
@@ -70,7 +81,7 @@ def find_deferred_groups(reached: Sequence[FeedPosition]) -> frozenset[int]:
 def is_reported_by_shard(event: ChangeFeedEvent) -> bool:
     """Return whether readers see an event of a shard. Only the primary shard reports drops, renames and definitions."""
     is_definition = event.document is not None and not event.id
-    return not is_definition and event.operation != ALIGN_OPERATION and event.operation not in PRIMARY_SHARD_OPERATIONS
+    return not is_definition and event.operation not in (*MARKER_OPERATIONS, *PRIMARY_SHARD_OPERATIONS)
 
 
 def build_sharded_position(
@@ -114,17 +125,34 @@ def merge_batches(
         if not group.events:
             assert isinstance(group.end, FeedPosition)
             reached[number] = group.end
-        elif group.events[0].operation in (PRIMARY_SHARD_OPERATIONS if group is primary else (ALIGN_OPERATION,)):
+        elif group.events[0].operation in (PRIMARY_SHARD_OPERATIONS if group is primary else MARKER_OPERATIONS):
             held.add(number)
         else:
             heappush(ready, (group.events[0].time_ms, number))
 
+    def find_awaited(shard: _GroupMergeState) -> _GroupMergeState | None:
+        """Return the shard whose earlier changes hold back the next event of a shard, if there is one."""
+        if not shard.events or shard.events[0].operation != FOLLOW_OPERATION:
+            return None
+        index, number = divmod(shard.events[0].revision, SHARD_NUMBERS)
+        other = shards[number]
+        has_ended = not other.events and other.aligned == INDEX_AFTER_ALL
+        return None if has_ended or other.merged_up_to >= entry_end_position(Index(index)) else other
+
+    def has_caught_up(shard: _GroupMergeState, index: Index) -> bool:
+        # A marker that waits for a shard past its alignment was logged after the drop, and so after the collection was
+        # closed. Holding the drop for that shard would be a deadlock.
+        other = find_awaited(shard)
+        return shard.has_caught_up_to(index) if other is None else has_caught_up(other, index)
+
     def can_emit_next(number: int) -> bool:
         event = groups[number].events[0]
+        if event.operation == FOLLOW_OPERATION:
+            return find_awaited(groups[number]) is None
         if number:
             return primary.merged_up_to >= entry_end_position(Index(event.revision))
         index = Index(event.reached.position >> REVISION_ORDINAL_BITS)
-        return all(shard.has_caught_up_to(index) for shard in shards)
+        return all(has_caught_up(shard, index) for shard in shards)
 
     for number in range(len(groups)):
         examine_next_event(number)

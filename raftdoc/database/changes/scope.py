@@ -17,7 +17,7 @@ from typing import Any, Final, NamedTuple, TypeAlias
 from raftdoc.database.changes.head_start import RangeWatermarks
 from raftdoc.document import JsonValue, encode_json
 from raftdoc.document.pieces import decode_json
-from raftdoc.document.shard_hash import shard_of_value
+from raftdoc.document.shard_hash import shard_of_place, shard_of_value
 from raftdoc.errors import InvalidQuery
 from raftdoc.errors.mongo_codes import BAD_VALUE
 from raftdoc.ids import GroupId, Index
@@ -28,7 +28,7 @@ from raftdoc.query.plans.bounds import conjunction_of
 from raftdoc.query.plans.intervals import are_points
 from raftdoc.query.spec_size import SHORT_QUERY_LIMITS
 from raftdoc.read_sets.equalities import keys_at_path
-from raftdoc.statemachine.changes.log import FOR_DATABASE_FEEDS, LoggedChange
+from raftdoc.statemachine.changes.log import FOR_DATABASE_FEEDS, LoggedChange, MoveRole, MoveTag
 from raftdoc.statemachine.changes.retention import entry_end_position
 
 SCOPE_HASH_BYTES: Final = 8
@@ -57,7 +57,7 @@ class FeedScopeParameters(NamedTuple):
     """Whether events include the old document, if the change log has it."""
     shard_count: int = 0
     """The database's shard count if this feed reads one group of a sharded database, or 0 if the database is not
-    sharded. If nonzero, the feed also reports `align` records.
+    sharded. If nonzero, the feed also reports `align` and `follow` records.
     """
     until: tuple[tuple[GroupId, Index], ...] = ()
     """The index in each group at which the feed ends, taken from an earlier response. Empty
@@ -181,11 +181,13 @@ class FeedScope:
         if change.feeds and not self.covers_change(change):
             return None
         if operation not in WRITE_OPERATIONS:
-            if operation == "align":
+            if operation in ("align", "follow"):
                 return operation if self.subject.shard_count else None
             if self.subject.with_definitions and operation in DEFINITION_CHANGES:
                 return operation
             return operation if self.subject.with_schema else SCHEMA_CHANGES.get(operation)
+        if change.move and not self._reports_move(MoveTag(*change.move)):
+            return None
         if self.subject.required and not self._has_required_keys(change, parse):
             return None
         if self.filter is None:
@@ -198,6 +200,13 @@ class FeedScope:
         if change.old is not None and not self.matches_filter(change.old, parse):
             return None
         return operation if operation == "delete" else "leave"
+
+    def _reports_move(self, tag: MoveTag) -> bool:
+        """Return whether this shard reports a move. The new one does, unless the feed may read only the old one."""
+        if tag.role == MoveRole.REMOVED or not (count := self.subject.shard_count):
+            return tag.role != MoveRole.REMOVED
+        sole = self.find_sole_shard(tag.shard_key, count)
+        return tag.role == MoveRole.ARRIVES if sole is None else sole == shard_of_place(tag.place, count)
 
     def _has_required_keys(self, change: LoggedChange, parse: DocumentParser) -> bool:
         if change.old is None and change.operation != "insert":

@@ -31,6 +31,7 @@ from raftdoc.document import DocumentId, check_id
 from raftdoc.document.key import decode_key
 from raftdoc.document.path import MISSING, is_object
 from raftdoc.document.pieces import decode_json
+from raftdoc.document.shard_keys import read_shard_value
 from raftdoc.errors import DuplicateKey, NotFound, RaftdocError
 from raftdoc.ids import GroupId
 from raftdoc.node.parser import InputParser
@@ -181,6 +182,15 @@ class WriteChecks:
     async def _compute_moves(self, unique: UniqueIndexSet, changed: Set[str] | None) -> None:
         def compute() -> None:
             self.moves = [unique.compute_delta(each.before, each.after, changed, self._decoded) for each in self.writes]
+            if (
+                changed is None
+                and unique.indexes
+                and (path := self._database.shard_key_of(self._name, self._collection))
+            ):
+                versions = [(each.before, each.after) for each in self.writes if each.before and each.after]
+                self._written.has_moves |= any(
+                    read_shard_value(old, path) != read_shard_value(new, path) for old, new in versions
+                )
 
         if changed is not None:
             compute()
@@ -207,7 +217,7 @@ class WriteChecks:
     def _list_spanning_indexes(self) -> set[str]:
         """Return the unique indexes in which documents of different shards can be duplicates."""
         # Documents that are equal in an index on the shard key share a shard, unless a collation makes them equal.
-        shard_key = self._database.shard_key_of(self._name, self._collection)
+        shard_key = None if self._written.has_moves else self._database.shard_key_of(self._name, self._collection)
         indexes = self._written.unique.indexes.values() if self._written.unique else ()
         return {index.name for index in indexes if index.collation is not None or shard_key not in dict(index.fields)}
 

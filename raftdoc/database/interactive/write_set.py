@@ -88,6 +88,8 @@ class WriteSet:
         """The collection's unique indexes, or None if no write has needed them yet."""
         self.documents: dict[bytes, BufferedDocument] = {}
         """The written documents, keyed by id key."""
+        self.has_moves = False
+        """Whether a write has changed the value of a shard key. The document moves only at the commit."""
         self.bytes_max = 0
         """The size of the largest version of a document."""
         self.changed_fields: set[str] | None = set()

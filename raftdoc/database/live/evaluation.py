@@ -39,7 +39,7 @@ from raftdoc.query.reads.answers import FindResult
 from raftdoc.query.reads.viewed import find_to_pipeline
 from raftdoc.read_sets.collations import drop_string_conditions
 from raftdoc.read_sets.dependencies import ReadSetEntry, derive_read_set, uses_synonyms
-from raftdoc.routing.requests import Request
+from raftdoc.routing.requests import Request, SummedCosts
 from raftdoc.routing.rpc.encoding import RemoteCosts
 
 ReadSet: TypeAlias = list[tuple[str | None, Any]]
@@ -100,7 +100,9 @@ async def evaluate(
             # Without a read set, writes do not repeat the query, so it does not hold up the others of its stream.
             evaluation.read_set = DEFINITIONS
     # Safety: other nodes look up the caller's rights themselves, and may find newer ones than the query's key has.
-    has_run_here = request.report.work is not None and not isinstance(request.report.work.costs, RemoteCosts)
+    has_run_here = request.report.work is not None and not isinstance(
+        request.report.work.costs, RemoteCosts | SummedCosts
+    )
     if request.caller is not None and not has_run_here and not evaluation.is_personal:
         evaluation.is_personal = not await _are_rights_unchanged(store, request.caller)
     return evaluation

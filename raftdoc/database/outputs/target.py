@@ -38,7 +38,7 @@ class OutTarget:
         """Whether the caller's grants could hide some of those documents."""
 
     async def get_info(self) -> CollectionInfo | None:
-        """Return the target, or None if it does not exist. Reject a view, a capped or a keyed collection."""
+        """Return the target, or None if it does not exist. Reject a view or a capped collection."""
         with suppress_missing("collection"):
             request = self._progress.build_internal_request()
             info = await self._store.collection_info(request, self._output.database, self._output.collection)
@@ -47,8 +47,8 @@ class OutTarget:
             if "cap_bytes" in info.options:
                 detail = f"{info.name} is capped, so $out cannot replace its documents"
                 raise InvalidQuery(detail, pointer=self._output.pointer, mongo_code=OUT_TO_CAPPED_ERROR_CODE)
-            if "shard_key" in info.options:
-                detail = f"{info.name} has a shard key, so $out cannot replace its documents: use $merge"
+            if "shard_key" in info.options and not self._store.components.placements.has_free_ids:
+                detail = f"{info.name} has a shard key, so $out needs cluster version 7: use $merge"
                 raise build_shard_key_error(detail, self._output.pointer)
             return info
         return None

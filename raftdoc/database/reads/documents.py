@@ -299,6 +299,12 @@ class DocumentReads:
         known = None if key is None else machine.look_up_outcome(*key)
         return machine.read_bindings(Route(*fields)), known and known.code
 
+    async def probe_ids_here(
+        self, request: Request, database: str, fields: Sequence[Any], id_keys: Sequence[bytes]
+    ) -> tuple[Sequence[bool], int, int]:
+        """See `DatabaseMachine.probe_ids`."""
+        return database_machine(await self._wait_for_consistency(request, database)).probe_ids(Route(*fields), id_keys)
+
     async def find_row_filter(self, request: Request, database: str, collection: str, id: DocumentId) -> Filter | None:
         """Return the caller's row filter for one document, or None if the caller may read all documents."""
         permitted = await self.chunk_access.for_filter(request, database, collection, {"_id": id_to_json_value(id)})

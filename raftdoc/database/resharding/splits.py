@@ -53,7 +53,8 @@ class SplitService:
     async def set_shard_count(self, request: Request, database: str, parts: object) -> Outcome:
         """Start a split into `parts` shards. "auto" turns automatic splits on, and a number turns them off.
 
-        The current number starts a split only if a collection has a shard key, because otherwise nothing would change.
+        The current number starts a split only if a collection has a shard key or awaits one, because otherwise nothing
+        would change.
 
         Raises:
             InvalidRequest: the number is not valid.
@@ -68,7 +69,9 @@ class SplitService:
         )
         record = await self._get_record(request, database)
         is_reached = count == max(1, len(record.parts)) and record.resharding.split is None
-        if not count or (is_reached and not (record.parts and await self._has_option(request, record, "shard_key"))):
+        if not count or (
+            is_reached and not (record.parts and await self._has_option(request, record, "shard_key", "awaits_split"))
+        ):
             command = commands.set_auto_split(record.group, is_auto=not count, idempotency=request.idempotency)
         elif count > 1:
             return await self._start_split(request, record, count)
@@ -197,11 +200,11 @@ class SplitService:
             command = commands.advance_split(group, 0, "cancelled", f"there is no room for it: {lack}")
             await self._write_to_catalog(self._dispatcher.internal_request(request.deadline_ns), record.name, command)
 
-    async def _has_option(self, request: Request, record: DatabaseRecord, option: str) -> bool:
-        """Return whether any collection of a database has an option."""
+    async def _has_option(self, request: Request, record: DatabaseRecord, *options: str) -> bool:
+        """Return whether any collection of a database has one of these options."""
         own = self._dispatcher.internal_request(request.deadline_ns)
         infos = await self._dispatcher.dispatch_to_group(record.group, COLLECTIONS, own, record.name, None)
-        return any(option in info.options for info in infos)
+        return any(option in info.options for info in infos for option in options)
 
     async def _get_record(self, request: Request, database: str) -> DatabaseRecord:
         record = await self._placements.fetch_record(database, deadline_ns=request.deadline_ns, is_doubted=True)

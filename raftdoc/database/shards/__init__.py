@@ -3,6 +3,7 @@
     operations      looks up a document, or the status of a request, in the groups that may have it
     queries         scatter and gather: each shard runs its share of a query, and the results are merged
     pending         divides a read's uncommitted writes among the shards
+    sweeper         removes the bindings of ids that have no document
     capping         converts a sharded collection to a capped one
 
 The primary shard's coordination is in `database.writes.primary_shard`, because every write may need it.

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Awaitable, Sequence
 from itertools import chain
 from typing import Any
 
@@ -20,6 +20,7 @@ from raftdoc.database.request_status import combine_shard_statuses, combine_spli
 from raftdoc.database.writes.predecessors import build_layout_lookups, remainder_key
 from raftdoc.database.writes.primary_shard import PrimaryShard
 from raftdoc.document import DocumentId, id_key
+from raftdoc.document.shard_hash import place_of_hash, shard_hash_ranges, shard_of_place
 from raftdoc.errors import (
     KeyExpired,
     NotFound,
@@ -28,6 +29,7 @@ from raftdoc.errors import (
     suppress_missing,
 )
 from raftdoc.ids import GroupId
+from raftdoc.routing.fan_out import fan_out
 from raftdoc.routing.outcomes import error_from_code
 from raftdoc.routing.requests import Request
 from raftdoc.statemachine.catalog.records import DatabaseRecord
@@ -50,16 +52,35 @@ class ShardedOperations:
     async def get(self, request: Request, database: str, collection: str, id: DocumentId) -> StoredDocument | None:
         async def get_from_owner() -> StoredDocument | None:
             if (shard_key := self._placements.shard_key(database, collection)) is not None:
-                found = await self._primary.locator.locate_reads(request, database, collection, shard_key, [id_key(id)])
-                if None in found.places.values():
-                    return None
-                group, routed = found.group_of(id), request._replace(routes=(found.route,))
-            else:
-                owner = await self._placements.find(database, collection, id, deadline_ns=request.deadline_ns)
-                group, routed = owner.group, request
-            return await self._dispatcher.dispatch_to_group(group, rpcs.GET, routed, database, collection, id)
+                return await self._get_keyed(request, database, collection, shard_key, id)
+            owner = await self._placements.find(database, collection, id, deadline_ns=request.deadline_ns)
+            return await self._dispatcher.dispatch_to_group(owner.group, rpcs.GET, request, database, collection, id)
 
         return await self._primary.run_following_redirects(request, database, collection, get_from_owner)
+
+    async def _get_keyed(
+        self, request: Request, database: str, collection: str, shard_key: str, id: DocumentId
+    ) -> StoredDocument | None:
+        """Follow an id's binding. The document is absent only if that has not changed while its shards were read."""
+        key, known = id_key(id), None
+
+        def get_at(place: int) -> Awaitable[StoredDocument | None]:
+            routed = request._replace(routes=(found.route._replace(bindings={}, place=place),))
+            group = found.shards[shard_of_place(place, len(found.shards))]
+            return self._dispatcher.dispatch_to_group(group, rpcs.GET, routed, database, collection, id)
+
+        while True:
+            found = await self._primary.locator.locate_reads(request, database, collection, shard_key, [key])
+            if (bound := found.bindings[key]) is None or (known and known.ballot == bound.ballot):
+                return None
+            for place in (bound.place, bound.target):
+                if place is not None and (stored := await get_at(place)) is not None:
+                    return stored
+            if request.consistency != "linearizable" or request.snapshot is not None or request.at:
+                # The home's state may be earlier or later than that of the other shards.
+                places = [place_of_hash(span.lo) for span in shard_hash_ranges(len(found.shards))]
+                return next(filter(None, await fan_out(map(get_at, places))), None)
+            known = bound
 
     # Requests -------------------------------------------------------------------------------------
 

@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from typing import Any, Final, NamedTuple, TypeVar
 
 from raftdoc.database.reads.queries import QueryRunner, rejected_write_position
-from raftdoc.database.writes.locator import DocumentLocator, expose_inserted_fields
+from raftdoc.database.writes.locator import DocumentLocator, LocatedIds, expose_inserted_fields, may_change_field
 from raftdoc.document import DocumentId, check_id, format_id
 from raftdoc.document.key import decode_key
+from raftdoc.document.shard_hash import shard_of_value
+from raftdoc.document.shard_keys import read_shard_value
 from raftdoc.document.value import id_from_stored_value
 from raftdoc.errors import DuplicateKey, InvalidRequest, RaftdocError
 from raftdoc.ids import GroupId
@@ -47,9 +49,13 @@ class GroupPendingWrites(NamedTuple):
 
 
 class ShardedPendingWrites:
-    def __init__(self, fields: Command, locators: Sequence[Callable[[DocumentId], GroupId]]) -> None:
+    def __init__(
+        self, fields: Command, locators: Sequence[Callable[[DocumentId], GroupId]], strayed: Collection[str] = ()
+    ) -> None:
         """Divide the writes among the groups. `locators` has one function per collection. May run in a thread."""
         self._all = fields
+        self.strayed = strayed
+        """The collections in which a write may give a document a value of another shard, before it has moved."""
         self.collections: Sequence[str] = fields.collections
         numbers: dict[GroupId, list[int]] = {}
         self._groups: dict[tuple[str, bytes], GroupId] = {}
@@ -95,6 +101,7 @@ async def divide_pending_writes(
     """
     fields = await queries.run_in_thread_if_large(len(pending), decode, pending)
     locators = [placements.build_locator(database, name) for name in fields.collections]
+    strayed = set()
     for number, name in enumerate(fields.collections):
         if (shard_key := placements.shard_key(database, name)) is not None:
             steps = (
@@ -104,15 +111,31 @@ async def divide_pending_writes(
             )
             uses = await queries.run_in_thread_if_large(len(pending), list_id_uses, shard_key, steps)
             located = await locator.locate_pending(request, database, name, shard_key, uses)
-            _reject_misplaced_writes(fields, number, shard_key, uses, located.places)
+            if not placements.has_free_ids:
+                _reject_misplaced_writes(fields, number, shard_key, uses, located.places)
+            if await queries.run_in_thread_if_large(len(pending), _may_stray, fields, number, located):
+                strayed.add(name)
             locators[number] = located.group_of
-    return await queries.run_in_thread_if_large(len(pending), ShardedPendingWrites, fields, locators)
+    return await queries.run_in_thread_if_large(len(pending), ShardedPendingWrites, fields, locators, strayed)
+
+
+def _may_stray(fields: Command, collection: int, located: LocatedIds) -> bool:
+    """Return whether a write may leave a document in another shard than that of its value."""
+    shard_key, shards = located.route.shard_key, located.shards
+    for step in [step for number, step in fields.writes if number == collection and step[0] != StepKind.DELETE]:
+        if step[0] == StepKind.UPDATE and may_change_field(fields.changes[step[3]], shard_key):
+            return True
+        body = step[2 if step[0] == StepKind.INSERT else 4 if step[0] == StepKind.UPDATE else 3]
+        value = read_shard_value(body, shard_key) if body else None
+        if value is not None and shards[shard_of_value(value, len(shards))] != located.group_of_key(step[1]):
+            return True
+    return False
 
 
 def _reject_misplaced_writes(
     fields: Command, collection: int, shard_key: str, uses: Mapping[bytes, IdUse], places: Places
 ) -> None:
-    """Reject the first insert whose id is bound elsewhere, or upsert without a place. Its shard cannot always tell."""
+    """Below cluster version 7, reject the first insert whose id is bound elsewhere, or upsert without a place."""
     for position, (number, step) in enumerate(fields.writes):
         kind, key, *_ = step
         if number != collection:

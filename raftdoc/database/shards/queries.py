@@ -118,7 +118,9 @@ class _ShardedRead:
 
     @property
     def shards(self) -> CollectionShards:
-        return to_query_shards(self.groups, self.distribution)
+        shards = to_query_shards(self.groups, self.distribution)
+        # No filter can name this field, so the query goes to every shard.
+        return replace(shards, shard_key="$") if self.pending and self.collection in self.pending.strayed else shards
 
     @property
     def first_group(self) -> GroupId:
@@ -222,7 +224,7 @@ class ShardedQueries:
         if record is None:
             raise NotFound("database", database)
         distribution = self._placements.distribution(database, collection)
-        if request.snapshot is None and record.parts:
+        if request.snapshot is None and record.parts and not (pending and pending.strayed):
             # Fall back to the merge if the query turns out to need other shards.
             with suppress(OnePartOnly):
                 in_shard = partial(self._run_in_shard, request, database, collection, work, pending)
@@ -722,6 +724,7 @@ class ShardedQueries:
                             steps, context.budget, request.deadline_ns, group, request.cancellation
                         )
                 self._queries.record_share(request, group, documents, context.budget, share)
+                request.report.add_costs(context.budget)
                 share = share._replace(epoch=documents.epoch)
                 if not isinstance(share.more, RemainingRows):
                     return share

@@ -7,6 +7,7 @@ and the primary shard records the decision. How the commands are applied is in `
     transactions      commits in one group, or delegates to `cross_shard`
     cross_shard       finds the shard of each check and write
     coordinator       two-phase commit: prepares in each shard, then has the primary shard decide
+    moves             takes the documents that a transaction moves to their new shards
     permits           claims the keys of unique indexes for all shards of a two-phase commit
     key_history       tracks which document of a transaction has a unique key after each write
     intent_resolver   finishes the transactions that a failed coordinator has left behind

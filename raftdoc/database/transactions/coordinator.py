@@ -14,7 +14,7 @@ from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, 
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, nullcontext
 from functools import partial
 from random import Random
-from typing import Any, Final, NamedTuple, TypeAlias
+from typing import Any, Final, NamedTuple, Protocol, TypeAlias
 
 from raftdoc.database.statements.commits import ON_LOOP_STEPS_MAX
 from raftdoc.database.transactions.permits import find_vote_problem, obtain_missing_permits, strip_key_changes
@@ -25,7 +25,7 @@ from raftdoc.limits import KIB, NS_PER_MS, NS_PER_S, TRANSACTION_MS
 from raftdoc.primitives.backoff import exponential_backoff
 from raftdoc.routing.claims import ClaimRetryNeeded, UniqueKeyClaimer
 from raftdoc.routing.fan_out import SpawnTask, fan_out, fan_out_best_effort
-from raftdoc.routing.outcomes import check_conclusive
+from raftdoc.routing.outcomes import check_conclusive, check_outcome
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.claims.ledger import UNCLAIMED
 from raftdoc.statemachine.commands import ParticipantShare
@@ -91,6 +91,20 @@ gaps, so it might otherwise never finish. It always yields to an older snapshot,
 """
 
 
+class Mover(Protocol):
+    """Takes the documents that the votes list as departures to their new shards."""
+
+    def list_destinations(self, votes: Mapping[GroupId, Outcome]) -> Collection[GroupId]: ...
+
+    async def deliver(self, id: bytes, votes: Mapping[GroupId, Outcome], deadline_ns: int) -> dict[GroupId, Outcome]:
+        """Have the new shards lock the documents, and return their votes."""
+        ...
+
+    async def settle(self, votes: Mapping[GroupId, Outcome]) -> None:
+        """Update the bindings after the commit. If that fails, the next writer of each id does it."""
+        ...
+
+
 class DistributedTransaction(NamedTuple):
     """One transaction, divided among the groups that hold its documents."""
 
@@ -120,6 +134,9 @@ class DistributedTransaction(NamedTuple):
     """Whether other transactions are known to wait for its documents, so that even the first attempt waits in line."""
     hold_share: Callable[[GroupId, ParticipantShare], AbstractAsyncContextManager[None]] | None = None
     """Keeps other writes away from the documents that a share writes."""
+    mover: Mover | None = None
+    moved: Mapping[GroupId, Outcome] | None = None
+    """The votes of the current attempt, if it moves documents."""
 
     @property
     def step_count(self) -> int:
@@ -128,6 +145,14 @@ class DistributedTransaction(NamedTuple):
     @property
     def validates_search(self) -> bool:
         return any(share.validates_search for share in self.participants.values())
+
+    def add_destinations(self, votes: Mapping[GroupId, Outcome]) -> DistributedTransaction:
+        """Return the transaction with the shards that its documents move to as participants."""
+        if self.mover is None or not (groups := self.mover.list_destinations(votes)):
+            return self
+        return self._replace(
+            participants={**dict.fromkeys(groups, ParticipantShare()), **self.participants}, moved=votes
+        )
 
     def is_large(self, command: bytes) -> bool:
         """Return whether the transaction exceeds a turn, or smaller ones could always overtake this command."""
@@ -247,12 +272,33 @@ class TwoPhaseCoordinator:
                 error.outcome = "unknown"
             raise
 
+    async def commit_prepared(
+        self, id: bytes, work: DistributedTransaction, votes: dict[GroupId, Outcome], deadline_ns: int
+    ) -> Verdict:
+        """Decide a transaction that its participants have already prepared. Return whether it has committed."""
+        try:
+            outcome = (await self._attempt_commit(id, work, deadline_ns, is_patient=False, votes=votes)).outcome
+        except _AttemptAborted as lost:
+            if not lost.is_unsettled:
+                return False
+            outcome = Outcome(lost.code)
+        if outcome.is_ok:
+            return int(outcome.data["time"])
+        return int(check_outcome(await self._ask(work.primary, commands.resolve(id), deadline_ns), {}).data)
+
     async def _attempt_commit(
-        self, id: bytes, work: DistributedTransaction, deadline_ns: int, *, is_patient: bool
+        self,
+        id: bytes,
+        work: DistributedTransaction,
+        deadline_ns: int,
+        *,
+        is_patient: bool,
+        votes: dict[GroupId, Outcome] | None = None,
     ) -> TwoPhaseDecision:
         is_committed: Verdict | None = False
+        arrivals: dict[GroupId, Outcome] = {}
         try:
-            votes = await self._prepare(id, work, deadline_ns, is_patient=is_patient)
+            votes = votes or await self._prepare(id, work, deadline_ns, is_patient=is_patient)
             if work.claimer is not None:
                 votes = strip_key_changes(await self._obtain_permits(id, work, work.claimer, votes, deadline_ns))
             refusals = [vote for vote in votes.values() if not vote.is_ok]
@@ -265,6 +311,8 @@ class TwoPhaseCoordinator:
                     return TwoPhaseDecision(refused, {})
             else:
                 _check_same_collection_ids(votes.values())
+                work = work.add_destinations(votes)
+                arrivals = await self._deliver(id, work, votes, deadline_ns)
             # From here on, only the primary shard knows whether the transaction commits.
             is_committed = None if refused is None else False
             outcome = await self._record_decision(id, work, votes, refused, deadline_ns, is_patient=is_patient)
@@ -279,13 +327,30 @@ class TwoPhaseCoordinator:
                 # Drop the votes' schema violations, because they wrote nothing. Keep their indexes, which cover what an
                 # earlier attempt may have written.
                 votes = {group: vote._replace(violations=None) for group, vote in votes.items()}
-            return TwoPhaseDecision(outcome, {work.primary: outcome, **votes})
+            return TwoPhaseDecision(outcome, {work.primary: outcome, **votes, **arrivals})
         except _AttemptAborted as lost:
             lost.is_unsettled = is_committed is None
             raise
         finally:
             if is_committed is not None and work.participants:
                 self._begin(self._broadcast_decision(id, work, is_committed=is_committed))
+
+    async def _deliver(
+        self, id: bytes, work: DistributedTransaction, votes: Mapping[GroupId, Outcome], deadline_ns: int
+    ) -> dict[GroupId, Outcome]:
+        """Return the votes of the shards that documents move to, or raise _AttemptAborted if one of them objects."""
+        if work.mover is None or not work.moved:
+            return {}
+        try:
+            arrivals = await work.mover.deliver(id, votes, deadline_ns)
+        except ClaimRetryNeeded:
+            raise _AttemptAborted("a unique index of a moving document is changing") from None
+        for vote in arrivals.values():
+            _check_decided(vote)
+            if not vote.is_ok:
+                raise _AttemptAborted(f"the new shard of a moving document responded {vote.code}")
+        # A shard's first vote has its schema violations, and its second one the later log index.
+        return {group: votes.get(group, vote).with_entry_index(vote.entry_index) for group, vote in arrivals.items()}
 
     async def _prepare(
         self, id: bytes, work: DistributedTransaction, deadline_ns: int, *, is_patient: bool
@@ -416,6 +481,8 @@ class TwoPhaseCoordinator:
         deadline_ns = self._now_ns() + FINISH_TIMEOUT_MS * NS_PER_MS
         command = commands.finish(id, is_committed=is_committed)
         answers = await fan_out_best_effort(self._ask(group, command, deadline_ns) for group in work.participants)
+        if is_committed and work.mover is not None and work.moved:
+            self._begin(work.mover.settle(work.moved))
         if is_committed and sum(answer.is_ok for answer in answers) == len(work.participants):
             await self._forget_transaction(work.primary, command)
 
@@ -505,7 +572,7 @@ def _check_same_collection_ids(votes: Iterable[Outcome]) -> None:
 def merge_write_results(work: DistributedTransaction, votes: Mapping[GroupId, Outcome]) -> Sequence[Any]:
     """Return the results of all writes in request order, with None for the primary shard's writes."""
     results = list(work.results)
-    for group, participant in work.participants.items():
-        for position, result in zip(participant.numbers[1], votes[group].data["results"], strict=True):
+    for group, vote in votes.items():
+        for position, result in zip(work.participants[group].numbers[1], vote.data["results"], strict=True):
             results[position] = result
     return results

@@ -12,8 +12,9 @@ part in every attempt, and knows the key: either it made the decision, or it was
 transaction that needs a missing collection searches all groups for an earlier attempt before it is rejected, and before
 it creates the collection.
 
-With a shard key, an id changes its shard once: when it is bound. So the primary shard decides a transaction that names
-an unbound id, and the id's home is told first. An attempt that finds the id bound learns that from its lookup.
+With a shard key, an id changes its shard with its binding. So the primary shard decides a transaction that names an
+unbound id, or one that has recently left a shard, and the id's home or those shards are told first. An attempt that
+finds the id bound learns that from its lookup.
 """
 
 from __future__ import annotations
@@ -42,6 +43,7 @@ from raftdoc.database.transactions.coordinator import (
     count_steps,
 )
 from raftdoc.database.transactions.janitor import TransactionJanitor
+from raftdoc.database.transactions.moves import DocumentMover
 from raftdoc.database.transactions.permits import keys_to_claim_in_advance
 from raftdoc.database.waits.turns import CommitTurn, TransactionTurns
 from raftdoc.database.writes.locator import LocatedIds, expose_inserted_fields
@@ -103,6 +105,8 @@ class CrossShardTransactions:
             services.node.time_ms,
             services.random,
         )
+        self._mover = DocumentMover(services, janitor.send_command, self._coordinator)
+        services.router.commit_move = self._mover.commit
 
     async def commit(
         self,
@@ -316,7 +320,7 @@ class CrossShardTransactions:
         answer: bytes | None,
         undecided: Collection[str],
     ) -> TwoPhaseDecision:
-        homes = sorted({home for each in located for home in each.list_undecided_homes()}) if located else []
+        homes = sorted({home for each in located for home in each.list_other_deciders()}) if located else []
         request = request._replace(routes=tuple([each.route for each in located])) if located else request
         if homes and not undecided and (earlier := await self._register_in_homes(homes, request, database)):
             return earlier
@@ -368,6 +372,7 @@ class CrossShardTransactions:
             wait,
             turn.is_contended,
             turn.hold_share,
+            self._mover,
         )
         if wants := keys_to_claim_in_advance(self._directory, participants):
             await claimer.claim_in_advance(wants)

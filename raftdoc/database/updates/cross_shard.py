@@ -142,7 +142,7 @@ class ShardedSingleUpdates:
             UpdateRefused: the change cannot be applied to the document. Nothing was written.
             AnswerForgotten: an earlier attempt applied the change, but its document was too large to be recorded.
         """
-        if spec.multi and spec.upsert and not spec.atomic and spec.single_target_id is None:
+        if spec.multi and spec.upsert and spec.single_target_id is None:
             await self.primary.refresh_collection(request, database, collection, creates=False)
             if self.spans_shards(database, collection, spec):
                 return await self._change_many_or_insert(request, database, collection, spec)
@@ -200,7 +200,7 @@ class ShardedSingleUpdates:
         key = key and key._replace(key=_upsert_key(key.key), begun_ms=request.report.key_begun_ms or key.begun_ms)
         with request.merging(request.fork()._replace(idempotency=key, is_key_fresh=False)) as step:
             if not changed.matched:
-                upsert = replace(spec, multi=False)
+                upsert = replace(spec, multi=False, atomic=False)
                 return await self._change_first(step, database, collection, upsert, None, may_target=False)
             # The shards' records do not show that no insert is needed, so commit an empty transaction as a record for
             # `get_status`.

@@ -7,18 +7,21 @@ count, because the caller's grants can change between two attempts.
 from __future__ import annotations
 
 from raftdoc.database.statements.plan import UpdateSpec
+from raftdoc.database.writes.locator import guess_inserted_fields, may_change_field
+from raftdoc.document import encode_json
 from raftdoc.document.shard_hash import place_of
-from raftdoc.document.shard_keys import encode_shard_value
+from raftdoc.document.shard_keys import encode_shard_value, find_shard_value
 from raftdoc.document.value import JsonValue
 from raftdoc.query.filters.named import extract_listed_ids
 from raftdoc.query.filters.normal import normalize_filter
 from raftdoc.query.values.collation import contains_string
+from raftdoc.statemachine.documents.update_steps import ChangeKind
 from raftdoc.statemachine.shards.bindings import IdUse
 
 
 def is_keyed_change(spec: UpdateSpec, shard_key: str | None) -> bool:
-    """Return whether a change goes to the shard of one value of a shard key, or is an upsert, which has to."""
-    return shard_key is not None and (spec.upsert or find_filter_place(spec, shard_key) is not None)
+    """Return whether a change goes to the shard of one value of a shard key."""
+    return shard_key is not None and find_filter_place(spec, shard_key) is not None
 
 
 def find_filter_place(spec: UpdateSpec, shard_key: str) -> int | None:
@@ -31,13 +34,17 @@ def find_filter_place(spec: UpdateSpec, shard_key: str) -> int | None:
     return places.pop() if len(places) == 1 else None
 
 
-def find_id_use(spec: UpdateSpec, shard_key: str) -> IdUse | None:
-    """Return what an update by id alone may create. Return None for an upsert whose value is not known in advance."""
-    if not spec.upsert:
+def find_id_use(spec: UpdateSpec, shard_key: str) -> IdUse:
+    """Return what an update by id alone will probably create. Without a place, an upsert begins in the id's home."""
+    if not spec.upsert or not isinstance(spec.update, dict):
         return IdUse()
-    if not isinstance(spec.update, dict) or any(name.startswith("$") for name in spec.update):
-        return None
-    return IdUse(_place_of_value(spec.update.get(shard_key)))
+    is_replacement = not any(name.startswith("$") for name in spec.update)
+    value = find_shard_value(spec.update if is_replacement else guess_inserted_fields({}, spec.update), shard_key)
+    return IdUse(_place_of_value(value) if is_replacement or value is not None else None)
+
+
+def may_change_key(spec: UpdateSpec, shard_key: str) -> bool:
+    return not spec.is_delete and may_change_field((ChangeKind.UPDATE, encode_json(spec.update), None, None), shard_key)
 
 
 def _place_of_value(value: JsonValue) -> int | None:

@@ -17,7 +17,8 @@ from raftdoc.database.statements.results import (
     add_changed_count,
     build_all_rejected_error,
 )
-from raftdoc.database.updates.keyed import find_filter_place, find_id_use, is_keyed_change
+from raftdoc.database.updates.all_shards import AllShardUpdates
+from raftdoc.database.updates.keyed import find_filter_place, find_id_use, is_keyed_change, may_change_key
 from raftdoc.database.updates.rpcs import CHANGE_BY_FILTER
 from raftdoc.database.writes.bulk import choose_reported_error
 from raftdoc.database.writes.primary_shard import PrimaryShard
@@ -25,7 +26,6 @@ from raftdoc.document import id_key
 from raftdoc.errors import (
     Conflict,
     InvalidQuery,
-    InvalidRequest,
     KeyExpired,
     Moved,
     NotFound,
@@ -40,7 +40,6 @@ from raftdoc.query.sharded.targets import target_shards
 from raftdoc.routing.placement import to_query_shards
 from raftdoc.routing.requests import Request
 from raftdoc.statemachine.commands.bindings import Route
-from raftdoc.statemachine.documents.shard_keys import SHARD_KEY_NOT_FOUND, UPSERT_WITHOUT_VALUE_DETAIL
 from raftdoc.statemachine.documents.update_steps import error_to_reason
 from raftdoc.statemachine.outcome import (
     Idempotency,
@@ -50,17 +49,17 @@ from raftdoc.statemachine.shards.service import Distribution
 
 
 class ShardedUpdates:
-    def __init__(self, services: NodeServices, primary: PrimaryShard) -> None:
+    def __init__(self, services: NodeServices, primary: PrimaryShard, all_shards: AllShardUpdates) -> None:
         self._placements = services.placements
         self._dispatcher = services.dispatcher
         self._primary = primary
+        self._all_shards = all_shards
 
     async def change(self, request: Request, database: str, collection: str, spec: UpdateSpec) -> FilterUpdateResult:
         """Change one document in the group that has it, or many documents in all groups that may have some.
 
         Raises:
-            OnePartOnly: the change is atomic, or is for one document without an id, and the collection spans several
-                groups.
+            OnePartOnly: the change is for one document without an id, and the collection spans several groups.
         """
 
         def send(group: GroupId) -> Awaitable[FilterUpdateResult]:
@@ -107,16 +106,10 @@ class ShardedUpdates:
                 await self._primary.register_key(request._replace(is_key_fresh=False), database, collection)
             group = await locator.locate_place(request, database, place)
             return await send(group, Route(collection, shard_key, {}, place=place))
-        if id is not None and (use := find_id_use(spec, shard_key)) is not None:
-            return await send(*await locator.locate_write(request, database, collection, shard_key, id, use))
-        if not spec.upsert:
+        if id is None:
             raise OnePartOnly(f"the filter does not name one value of the shard key {shard_key}")
-        await self._primary.refresh_collection(request, database, collection, creates=False)
-        if (actual := self._placements.distribution(database, collection)).shard_key != shard_key:
-            raise actual.to_moved()
-        error = InvalidRequest(UPSERT_WITHOUT_VALUE_DETAIL.format(shard_key), pointer="/filter")
-        error.mongo_code = SHARD_KEY_NOT_FOUND
-        raise error
+        use = find_id_use(spec, shard_key)
+        return await send(*await locator.locate_write(request, database, collection, shard_key, id, use))
 
     async def _change_many(
         self, request: Request, database: str, collection: str, spec: UpdateSpec
@@ -148,6 +141,10 @@ class ShardedUpdates:
         distribution = self._placements.distribution(database, collection)
         asked = self._find_named_shards(groups, distribution, spec)
         request.record_scatter(collection, len(asked), len(groups), distribution)
+        if distribution.shard_key is not None and self._placements.has_free_ids:
+            moves = may_change_key(spec, distribution.shard_key)
+            if changed := await self._all_shards.change(request, database, collection, spec, is_required=moves):
+                return changed
         key_record = await self._primary.register_key_for_shares(
             request,
             database,
@@ -236,7 +233,7 @@ class ShardedUpdates:
     async def _change_on_primary(
         self, request: Request, database: str, collection: str, spec: UpdateSpec
     ) -> FilterUpdateResult:
-        """Change documents in a collection that must be stored entirely in the primary shard."""
+        """Change documents in the primary shard if that has the collection, or else atomically in all shards."""
         primary = (await self._placements.fetch_record(database, deadline_ns=request.deadline_ns)).group
         try:
             return await self._dispatcher.dispatch_to_group(
@@ -246,6 +243,10 @@ class ShardedUpdates:
             self._placements.update_distribution(database, collection, moved)
             if spec.multi and self._is_keyed_change(database, collection, spec):
                 return await self.change(request, database, collection, spec)
+            if spec.multi and self._placements.has_free_ids:
+                changed = await self._all_shards.change(request, database, collection, spec, is_required=True)
+                assert changed is not None
+                return changed
             advice = "leave out atomic, use a transaction, or " if spec.atomic else ""
             raise OnePartOnly(
                 f"the documents of {collection} are in several groups, and this does not work over several yet: "

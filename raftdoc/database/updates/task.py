@@ -31,7 +31,7 @@ from raftdoc.errors import (
 from raftdoc.routing.outcomes import error_from_code
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.documents.searches import SearchCheck, SearchReadSet
-from raftdoc.statemachine.documents.shard_keys import RESERVED_ID_DETAIL
+from raftdoc.statemachine.documents.shard_keys import RESERVED_ID_DETAIL, TAKEN_ID_DETAIL
 from raftdoc.statemachine.documents.update_steps import BulkMode, WriteStep
 from raftdoc.statemachine.outcome import Idempotency, Outcome
 
@@ -186,7 +186,7 @@ class UpdateTask:
         """
         if isinstance(error, DuplicateKey) and error.index is not None:
             return error.holder is not None and not await self.search.exists_without_matching(error.holder, error.index)
-        if RESERVED_ID_DETAIL in error.detail:
+        if TAKEN_ID_DETAIL in error.detail or RESERVED_ID_DETAIL in error.detail:
             return False
         await self.check_upsert_retryable(id_)
         return True

@@ -10,17 +10,19 @@ from typing import NamedTuple
 
 from raftdoc.cluster.services import NodeServices
 from raftdoc.database.rpcs import LOOK_UP_BINDINGS
-from raftdoc.document import DocumentId, encode_json, id_key
+from raftdoc.document import DocumentId, JsonValue, encode_json, id_key
 from raftdoc.document.pieces import decode_json
 from raftdoc.document.shard_hash import hash_of, hash_of_place, shard_of, shard_of_place
 from raftdoc.errors import AccessDenied, KeyExpired, NotFound
 from raftdoc.ids import GroupId
-from raftdoc.routing.bindings import ask_homes, bind_ids
+from raftdoc.limits import IDEMPOTENCY_KEY_AHEAD_MS_MAX
+from raftdoc.routing.bindings import ask_homes, with_permits
 from raftdoc.routing.outcomes import error_from_code
 from raftdoc.routing.requests import Request
 from raftdoc.statemachine.catalog.records import DatabaseRecord
-from raftdoc.statemachine.commands.bindings import Places, Route
+from raftdoc.statemachine.commands.bindings import Binding, Places, Route, parse_binding
 from raftdoc.statemachine.documents.update_steps import ChangeKind, EncodedChange, StepKind, WriteStep, replace_step
+from raftdoc.statemachine.idempotency.records import uuid7_time_ms
 from raftdoc.statemachine.outcome import Idempotency
 from raftdoc.statemachine.shards.bindings import IdUse
 
@@ -34,6 +36,9 @@ class LocatedIds(NamedTuple):
     """The place that each id is sent to. None stands for its home."""
     recorded: Mapping[GroupId, str]
     """The homes that know the request's idempotency key or may have evicted it, each with the code that it replays."""
+    bindings: Mapping[bytes, Binding | None]
+    formers: Sequence[GroupId] = ()
+    """The shards that an earlier binding may have sent another attempt of the request to."""
 
     def group_of(self, id: DocumentId) -> GroupId:
         return self.group_of_key(id_key(id))
@@ -42,10 +47,14 @@ class LocatedIds(NamedTuple):
         place = self.places[key]
         return self.shards[shard_of(hash_of(key) if place is None else hash_of_place(place), len(self.shards))]
 
-    def list_undecided_homes(self) -> set[GroupId]:
-        """Return the homes that another attempt of the request may involve or have involved instead of a place."""
+    def list_other_deciders(self) -> set[GroupId]:
+        """Return the shards that another attempt of the request may involve or have involved instead of a place."""
         unbound = [key for key, place in self.route.bindings.items() if place is None]
-        return {*self.recorded, *[self.shards[shard_of(hash_of(key), len(self.shards))] for key in unbound]}
+        return {
+            *self.recorded,
+            *self.formers,
+            *[self.shards[shard_of(hash_of(key), len(self.shards))] for key in unbound],
+        }
 
 
 class DocumentLocator:
@@ -70,24 +79,37 @@ class DocumentLocator:
         if created and self._node.is_read_only:
             raise AccessDenied("the folder is open read-only")
         route, recorded = Route(collection, shard_key, {}), dict[GroupId, str]()
-        if created:
-            route = await bind_ids(
-                self._router.shard_access(record, request.deadline_ns), collection, shard_key, created
-            )
-        if others := {key: None for key, use in uses.items() if use.place is None and not use.is_insert_only}:
+        bindings: dict[bytes, Binding | None] = {}
+        if others := [key for key, use in uses.items() if use.place is None and not use.is_insert_only]:
             own = self._dispatcher.internal_subrequest(request)
-            found, recorded = await self._look_up(own, record, route._replace(bindings=others), request.idempotency)
-            route = found._replace(bindings={**route.bindings, **found.bindings})
-        places = {key: use.place if use.is_insert_only else route.bindings[key] for key, use in uses.items()}
-        return LocatedIds(record.parts, route, places, recorded)
+            route, bindings, recorded = await self._look_up(own, record, route, others, request.idempotency)
+        if wanted := dict.fromkeys(_list_moving(bindings)) | created:
+            binder = self._router.create_binder(record, route, request.deadline_ns)
+            bindings |= await binder.bind(wanted)
+            route = binder.route
+        named = {key: bindings[key] for key, use in uses.items() if not use.is_insert_only}
+        places = {key: use.place for key, use in uses.items()} | _list_places(named)
+        formers = self._find_formers(record, request.idempotency, named.values()) if named else ()
+        return LocatedIds(record.parts, with_permits(route, bindings), places, recorded, bindings, formers)
+
+    def _find_formers(
+        self, record: DatabaseRecord, key: Idempotency | None, bindings: Iterable[Binding | None]
+    ) -> list[GroupId]:
+        """Return the shards that have given up one of these ids since a key may first have been used."""
+        formers = [former for each in bindings if each for former in each.formers]
+        if key is None or not formers:
+            return []
+        used_ms = uuid7_time_ms(key.key) or self._node.time_lower_bound_ms() - key.retention_ms
+        places = [place for place, ended_ms in formers if used_ms <= ended_ms + IDEMPOTENCY_KEY_AHEAD_MS_MAX]
+        return sorted({record.parts[shard_of_place(place, len(record.parts))] for place in places})
 
     async def locate_reads(
         self, request: Request, database: str, collection: str, shard_key: str, id_keys: Iterable[bytes]
     ) -> LocatedIds:
         """Look up ids, with the consistency of the request. Raises like `locate_writes`."""
         record = await self._get_record(request, database)
-        route, _ = await self._look_up(request, record, Route(collection, shard_key, dict.fromkeys(id_keys)), None)
-        return LocatedIds(record.parts, route, route.bindings, {})
+        route, bindings, _ = await self._look_up(request, record, Route(collection, shard_key, {}), id_keys, None)
+        return LocatedIds(record.parts, with_permits(route, bindings), _list_places(bindings), {}, bindings)
 
     async def locate_pending(
         self, request: Request, database: str, collection: str, shard_key: str, uses: Mapping[bytes, IdUse]
@@ -95,17 +117,30 @@ class DocumentLocator:
         """Like `locate_writes`, for a trial run. It binds nothing, and sends an insert to the shard that rejects it."""
         own = self._dispatcher.internal_subrequest(request)
         located = await self.locate_reads(own, database, collection, shard_key, uses)
-        places = {key: uses[key].place if bound is None else bound for key, bound in located.places.items()}
-        return located._replace(places=places)
+        bindings = located.bindings
+        if moving := _list_moving(bindings):
+            binder = self._router.create_binder(await self._get_record(own, database), located.route, own.deadline_ns)
+            bindings = {**bindings, **await binder.bind(dict.fromkeys(moving))}
+        places = {key: uses[key].place if bound is None else bound.place for key, bound in bindings.items()}
+        return located._replace(places=places, bindings=bindings)
 
     async def locate_write(
         self, request: Request, database: str, collection: str, shard_key: str, id: DocumentId, use: IdUse
     ) -> tuple[GroupId, Route]:
-        """Return where a write of one id runs: in the shard of its binding, or in the home if that has to respond."""
+        """Return where a write of one id runs: in the shard of its binding, or in one that has to respond instead."""
         located = await self.locate_writes(request, database, collection, shard_key, {id_key(id): use})
-        if KeyExpired.code in located.recorded.values():
+        recorded, route, key = dict(located.recorded), located.route, request.idempotency
+        if key is not None and not use.is_insert_only:
+            route = with_permits(route, located.bindings, is_by_id=True)
+            if located.formers:
+                own, empty = self._dispatcher.internal_subrequest(request), route._replace(bindings={})
+                found = await self._dispatcher.dispatch_to_groups(
+                    located.formers, LOOK_UP_BINDINGS, own, database, empty, key[:2]
+                )
+                recorded |= {group: code for group, (_, code) in zip(located.formers, found, strict=True) if code}
+        if KeyExpired.code in recorded.values():
             raise error_from_code(KeyExpired.code, {})
-        return next(iter(located.recorded), located.group_of(id)), located.route
+        return next(iter(recorded), located.group_of(id)), route
 
     async def locate_place(self, request: Request, database: str, place: int) -> GroupId:
         """Return the shard of a value of the shard key."""
@@ -121,8 +156,8 @@ class DocumentLocator:
         return record
 
     async def _look_up(
-        self, request: Request, record: DatabaseRecord, wanted: Route, key: Idempotency | None
-    ) -> tuple[Route, dict[GroupId, str]]:
+        self, request: Request, record: DatabaseRecord, route: Route, id_keys: Iterable[bytes], key: Idempotency | None
+    ) -> tuple[Route, dict[bytes, Binding | None], dict[GroupId, str]]:
         recorded: dict[GroupId, str] = {}
 
         async def look_up_in_home(home: GroupId, own: Route) -> Route:
@@ -133,8 +168,16 @@ class DocumentLocator:
                 recorded[home] = code
             return found
 
-        locate = self._router.shard_access(record, request.deadline_ns).locate
-        return await ask_homes(locate, wanted, look_up_in_home), recorded
+        found = await ask_homes(record.parts, route._replace(bindings=dict.fromkeys(id_keys)), look_up_in_home)
+        return found, {key: parse_binding(each) for key, each in found.bindings.items()}, recorded
+
+
+def _list_places(bindings: Mapping[bytes, Binding | None]) -> dict[bytes, int | None]:
+    return {key: None if each is None else each.place for key, each in bindings.items()}
+
+
+def _list_moving(bindings: Mapping[bytes, Binding | None]) -> list[bytes]:
+    return [key for key, each in bindings.items() if each is not None and each.target is not None]
 
 
 def expose_inserted_fields(step: WriteStep, change: EncodedChange | None) -> WriteStep:
@@ -145,8 +188,29 @@ def expose_inserted_fields(step: WriteStep, change: EncodedChange | None) -> Wri
         return step
     if not change[1].startswith((b"[", b'{"$')):
         return replace_step(step[1], change[1], upsert=True)
-    # The Python client sets a UUID like this, because its filter has both forms of it.
-    match b'"$setOnInsert":' in change[1] and decode_json(change[1]):
-        case {"$setOnInsert": dict(fields)}:
-            return (*step[:4], encode_json(fields | decode_json(step[4])), *step[5:])
-    return step
+    if b'"$set' not in change[1]:
+        return step
+    return (*step[:4], encode_json(guess_inserted_fields(decode_json(step[4]), decode_json(change[1]))), *step[5:])
+
+
+def guess_inserted_fields(base: JsonValue, update: JsonValue) -> JsonValue:
+    """Return the base of an upsert with the fields that its update sets. A wrong guess only causes a move."""
+    fields = dict(base) if isinstance(base, dict) else {}
+    for operator in ("$set", "$setOnInsert"):
+        if isinstance(update, dict) and isinstance(values := update.get(operator), dict):
+            for path, value in values.items():
+                *parents, name = path.split(".")
+                inner = fields
+                for parent in parents:
+                    child = dict(known) if isinstance(known := inner.get(parent), dict) else {}
+                    inner[parent], inner = child, child
+                inner[name] = value
+    return fields
+
+
+def may_change_field(change: EncodedChange, path: str) -> bool:
+    """Return False if a change certainly leaves a field as it is, because it does not mention it."""
+    kind, body, *_ = change
+    is_partial = kind == ChangeKind.MERGE_PATCH or body.startswith(b'{"$')
+    name = encode_json(path.partition(".")[0])
+    return not is_partial or name in body or name[:-1] + b"." in body

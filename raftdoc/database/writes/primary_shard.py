@@ -276,7 +276,7 @@ class PrimaryShard:
     async def is_registered_for(self, request: Request, database: str, collection: str) -> bool:
         """Return whether a request's key is registered for the collection that has this name now."""
         info = await self.refresh_collection(request, database, collection, creates=False)
-        status = await self._get_key_status(request, database)
+        status = await self.get_key_status(request, database)
         data = None if status is None else status.outcome.data
         return info is not None and isinstance(data, dict) and data.get(REGISTERED_FIELD) == info.id
 
@@ -315,15 +315,15 @@ class PrimaryShard:
         if outcome.code in (KeyExpired.code, KeysFull.code):
             # The shard may have executed the request, or could execute another attempt once it has room for keys. So
             # the primary shard may only replay an existing outcome.
-            return None if await self._get_key_status(request, database) else outcome
+            return None if await self.get_key_status(request, database) else outcome
         if outcome.code == KeyReused.code:
             # If the other request has only left a registration in the shard, it may never reach the primary shard. The
             # key is then still unused.
-            other = await self._get_key_status(request, database, shard)
+            other = await self.get_key_status(request, database, shard)
             return None if other is not None and is_key_registration(other.outcome.data) else outcome
         return None if is_key_registration(outcome.data) else outcome
 
-    async def _get_key_status(
+    async def get_key_status(
         self, request: Request, database: str, shard: GroupId | None = None
     ) -> RequestStatus | None:
         """Return the status of a request's key in `shard`, by default the primary shard, or None if there is none."""
@@ -395,7 +395,7 @@ class PrimaryShard:
             return
         record = await self._placements.fetch_record(database, deadline_ns=request.deadline_ns)
         groups = (record.group, *record.parts) if request.has_fresh_key else (record.group,)
-        if not any(await fan_out(self._get_key_status(request, database, group) for group in groups)):
+        if not any(await fan_out(self.get_key_status(request, database, group) for group in groups)):
             await self._create_collection(request, database, collection)
             await self.refresh_collection(request, database, collection, creates=True, ids=ids)
 
@@ -414,7 +414,7 @@ class PrimaryShard:
         """
         if not request.has_fresh_key or request.idempotency is None:
             return False
-        on_primary = await self._get_key_status(request, database)
+        on_primary = await self.get_key_status(request, database)
         if not _is_multi_group_key(on_primary):
             if has_executed(on_primary):
                 self._placements.update_distribution(database, collection, Moved(is_whole=True))
@@ -423,12 +423,12 @@ class PrimaryShard:
             groups = {self._placements.document_placement(database, collection, id).group for id in ids}
             others = [shard for shard in record.parts if {shard} != groups]
             if not any(
-                map(has_executed, await fan_out(self._get_key_status(request, database, shard) for shard in others))
+                map(has_executed, await fan_out(self.get_key_status(request, database, shard) for shard in others))
             ):
                 return False
             # Another attempt may have created the collection and executed the write since the primary shard was
             # queried.
-            if not _is_multi_group_key(await self._get_key_status(request, database)):
+            if not _is_multi_group_key(await self.get_key_status(request, database)):
                 raise KeyExpired(KEY_REUSED_MESSAGE)
         # Safety: stop treating the key as fresh. The write's documents may now all be in one shard, which may not know
         # the key.
@@ -450,7 +450,7 @@ class PrimaryShard:
         if not await self._may_miss_earlier_attempt(request, database, created, primary):
             return
         await self.reject_if_applied_elsewhere(request, database, primary)
-        on_primary = await self._get_key_status(request, database)
+        on_primary = await self.get_key_status(request, database)
         if on_primary is not None and is_commit_decision(on_primary.outcome.data):
             record = await self._placements.fetch_record(database, deadline_ns=request.deadline_ns)
             await self.register_in_shards(record.parts, request, database)
@@ -495,7 +495,7 @@ class PrimaryShard:
         """Return the status of a request's key in each current group that has recorded more than a registration."""
         record = await self._placements.fetch_record(database, deadline_ns=request.deadline_ns)
         groups = [group for group in (record.group, *record.parts) if group != skipped]
-        found = zip(groups, await fan_out(self._get_key_status(request, database, at) for at in groups), strict=True)
+        found = zip(groups, await fan_out(self.get_key_status(request, database, at) for at in groups), strict=True)
         return {group: status for group, status in found if status and not is_key_registration(status.outcome.data)}
 
     async def _create_collection(self, request: Request, database: str, collection: str) -> None:
@@ -504,7 +504,7 @@ class PrimaryShard:
         record = await self._placements.fetch_record(database, deadline_ns=deadline_ns)
         command = commands.create_collection(collection)
         outcome = await self._router.write(record.group, command, deadline_ns, has_key=True, request=request)
-        if outcome.code == COLLECTION_NOT_FOUND and has_succeeded(await self._get_key_status(request, database)):
+        if outcome.code == COLLECTION_NOT_FOUND and has_succeeded(await self.get_key_status(request, database)):
             # The request requires its collection. An earlier attempt was applied, so a 404 would be untrue.
             raise KeyExpired(KEY_REUSED_MESSAGE)
         if outcome.code != "conflict":
@@ -578,7 +578,7 @@ class PrimaryShard:
         Raises:
             NoLeader, DeadlineExceeded: a shard cannot be reached.
         """
-        if await self._get_key_status(request, record.name) is None:
+        if await self.get_key_status(request, record.name) is None:
             own = self._dispatcher.internal_subrequest(request)
             await self._dispatcher.dispatch_to_groups(record.parts, COLLECTIONS, own, record.name, collection)
 

@@ -22,6 +22,7 @@ from bson.timestamp import Timestamp
 from raftdoc.database.changes.batches import EVENT_OVERHEAD_BYTES, ChangeFeedEvent, split_events_by_size
 from raftdoc.database.database import Database
 from raftdoc.document.pieces import decode_json
+from raftdoc.document.shard_keys import find_shard_value
 from raftdoc.document.tagged import timestamp_value
 from raftdoc.errors import AccessDenied, Compacted, DatabaseReplaced, InvalidCursor
 from raftdoc.errors.mongo_codes import BAD_VALUE, TYPE_MISMATCH
@@ -168,6 +169,8 @@ class ChangeStream:
         if isinstance(self._source, DatabaseSource) and self._collation is None:
             self._source.require_keys(find_required_keys(pipeline[1:]))
         self._since = self._options.since
+        self._shard_keys: dict[tuple[str, str], str | None] = {}
+        """The shard key of each database and collection in the current batch."""
         self._start = _parse_start_time(command)
         self._earliest_ms = 0
         """If the stream has a start time, events before this millisecond are skipped."""
@@ -359,6 +362,8 @@ class ChangeStream:
         converted on the event loop, and the rest in a thread.
         """
         changes = [event.change for event in events]
+        names = {(event.database, event.change.collection) for event in events if event.change.id}
+        self._shard_keys = {name: await self._database.fetch_shard_key(*name) for name in sorted(names)}
         is_quick = self._options.is_brief and sum(map(_estimate_event_bytes, changes)) <= PARSED_AT_ONCE_BYTES_MAX
         shown: list[_QueuedEvent] = []
         previous = self._encode_resume_token(self._since) if events and isinstance(self._since, bytes) else None
@@ -442,7 +447,10 @@ class ChangeStream:
         elif change.to:
             shown["to"] = {"db": event.database, "coll": change.to}
         if change.id:
-            shown["documentKey"] = {"_id": _decode_stored_value(change.id)}
+            path = self._shard_keys.get((event.database, change.collection))
+            value = path and find_shard_value(document if old is None else old, path)
+            key = {} if path is None or value is None else {path: value}
+            shown["documentKey"] = {**key, "_id": _decode_stored_value(change.id)}
         if change.operation == "update" and document is not None and old is not None:
             updated, removed = describe_update(old, document, change.paths)
             shown["updateDescription"] = {"updatedFields": updated, "removedFields": removed, "truncatedArrays": []}

@@ -27,7 +27,7 @@ from raftdoc.gateway.protocol.framing import Body
 from raftdoc.gateway.request.command import CommandSpec, MongoCommand, parse_namespace, validate_namespace
 from raftdoc.gateway.request.databases import find_collection
 from raftdoc.gateway.request.listed_indexes import visible_indexes
-from raftdoc.query.collections.options import check_options, merge_options
+from raftdoc.query.collections.options import check_options, merge_placement
 from raftdoc.statemachine.outcome import CollectionInfo
 
 SHARD_COLLECTION_FIELDS: Final = frozenset({"key", "unique", "timeseries", "implicitlyCreateIndex"})
@@ -75,7 +75,7 @@ class ShardingCommands:
         command.request = await self._database.bind_to_database(command.request, name)
         found = await self._database.collection_info(command.build_step_request(), name, collection)
         _check_can_be_sharded(found, changes)
-        # Build the index first: it can fail, and a key cannot be removed again.
+        # Build the index first: it can fail, and the command must then change nothing.
         if index is not None and "time_series" not in found.options:
             await self._ensure_index(command, collection, index)
         if changes and "shard_key" not in found.options:
@@ -138,5 +138,7 @@ def _check_can_be_sharded(found: CollectionInfo, changes: Mapping[str, Any]) -> 
     if "view_on" in found.options or ("whole" in found.options and found.name not in FILE_COLLECTIONS):
         detail = f"{found.name} cannot be sharded: it is a view, is capped or whole, or keeps its insertion order"
         raise CommandRefused(detail, INVALID_OPTIONS)
-    if changes or "shard_key" in found.options:
-        merge_options(found.options, {"shard_key": changes.get("shard_key")})
+    if (known := found.options.get("shard_key")) not in (None, changes.get("shard_key")):
+        detail = f"{found.name} has the shard key {known}, which cannot be changed by this command: set its options"
+        raise CommandRefused(detail, INVALID_OPTIONS)
+    merge_placement(found.options, changes)

@@ -32,19 +32,20 @@ from raftdoc.query.validation.schema import compile_schema
 from raftdoc.query.validation.validator import compile_validator
 from raftdoc.query.values.collation import parse_collation
 
-KEY_STATE_OPTIONS: Final = ("awaits_split", "placed_by_split")
-"""The state of a shard key that was added to a collection: its documents are still placed by id, or the number of the
-split that has placed them by the key. The database sets these, and ignores them in the options of a new collection.
+PLACEMENT_OPTIONS: Final = ("near", "whole", "shard_key")
+KEY_STATE_OPTIONS: Final = ("awaits_split", "placed_as", "placed_by_split", "placed_before")
+"""The state of a placement that was changed. While it `awaits_split`, the documents are `placed_as` before. Afterwards,
+`placed_by_split` is the number of the split, and `placed_before` the earlier placement. A placement by id is omitted.
+The database sets these, and ignores them in the options of a new collection.
 """
-KEY_OPTIONS: Final = ("shard_key", *KEY_STATE_OPTIONS)
-SHARDING_OPTIONS: Final = ("near", "whole", *KEY_OPTIONS)
+SHARDING_OPTIONS: Final = (*PLACEMENT_OPTIONS, *KEY_STATE_OPTIONS)
 """The options that determine which shard stores each document."""
 ORDER_OPTIONS: Final = ("cap_bytes", "insertion_order")
 """The options with which a collection keeps its documents in insertion order."""
 VALIDATION_OPTIONS: Final = ("schema", "validator", "on_violation", "validation")
 """The options that determine which documents a collection accepts."""
 OPTIONS_WITHOUT_KEY: Final = ("near", *ORDER_OPTIONS, "whole", "collation", "view_on")
-"""The options that exclude a shard key. Under a collation, values that are equal would have different hashes."""
+"""The options that exclude a shard key. From cluster version 7 on, a collation does not."""
 INVALID_OPTIONS: Final = 72
 """MongoDB's error code."""
 CAP_BYTES_MAX: Final = 1 << 50
@@ -140,7 +141,8 @@ def _check_field_name(value: Any, name: str) -> None:
 
 def _check_shard_key(value: Any, name: str) -> None:
     try:
-        _check_field_name(value, name)
+        for part in value.split(".") if isinstance(value, str) else [value]:
+            _check_field_name(part, name)
         if value == "_id":
             raise InvalidRequest("a collection without a shard key is already placed by _id", pointer=f"/{name}")
     except InvalidRequest as error:
@@ -175,6 +177,8 @@ OPTIONS: Final[Mapping[str, CollectionOptionSpec]] = MappingProxyType(
         "whole": CollectionOptionSpec(partial(_check_type, bool, "true or false"), is_fixed=True),
         "shard_key": CollectionOptionSpec(_check_shard_key),
         "awaits_split": CollectionOptionSpec(partial(_check_type, bool, "true or false"), is_fixed=True),
+        "placed_as": CollectionOptionSpec(partial(_check_type, dict, "an object"), is_fixed=True),
+        "placed_before": CollectionOptionSpec(partial(_check_type, dict, "an object"), is_fixed=True),
         "placed_by_split": CollectionOptionSpec(partial(_check_type, int, "an integer"), is_fixed=True),
         "validator": CollectionOptionSpec(lambda value, name: compile_validator(value, f"/{name}"), keeps_order=True),
         "validation": CollectionOptionSpec(
@@ -213,7 +217,7 @@ def check_options(options: Mapping[str, Any]) -> None:
     if not options.keys() <= {"schema", "on_violation", *SHARDING_OPTIONS}:
         _check_size(dict(options), "the options of a collection")
     for name, value in options.items():
-        if value is not None or name in ("on_violation", "whole"):
+        if value is not None or name == "on_violation":
             OPTIONS[name].check(value, name)
     if options.get("near") is not None and any(map(options.get, ("whole", *ORDER_OPTIONS))):
         raise InvalidRequest(
@@ -272,8 +276,7 @@ def merge_options(options: Mapping[str, Any], changes: Mapping[str, Any]) -> dic
         name: value for name, value in {**options, **select_mutable_options(changes)}.items() if value is not None
     }
     if "shard_key" in merged:
-        if other := next((name for name in OPTIONS_WITHOUT_KEY if name in merged), None):
-            raise build_shard_key_error(f"a collection cannot have both shard_key and {other}")
+        _check_key_fits(merged, allows_collation="shard_key" in options)
         if "shard_key" not in options:
             merged["awaits_split"] = True
     if merged.get("validation") == VALIDATION_STRICT:
@@ -290,6 +293,39 @@ def merge_options(options: Mapping[str, Any], changes: Mapping[str, Any]) -> dic
     if "view_on" in merged:
         raise InvalidRequest("a view cannot have a schema or a validator: no document is written to it")
     return {"on_violation": ACTION_REJECT, **merged}
+
+
+def _check_key_fits(options: Mapping[str, Any], *, allows_collation: bool) -> None:
+    for other in OPTIONS_WITHOUT_KEY:
+        if other in options and (other != "collation" or not allows_collation):
+            raise build_shard_key_error(f"a collection cannot have both shard_key and {other}")
+
+
+def select_placement(options: Mapping[str, Any]) -> dict[str, Any]:
+    return {name: options[name] for name in PLACEMENT_OPTIONS if options.get(name)}
+
+
+def merge_placement(options: Mapping[str, Any], changes: Mapping[str, Any]) -> dict[str, Any]:
+    """Like `merge_options`, but let the placement change too. Except for `whole`, that waits for the next split."""
+    before, wanted = select_placement(options), select_placement({**options, **changes})
+    merged = merge_options(options, {name: value for name, value in changes.items() if name not in PLACEMENT_OPTIONS})
+    if wanted == before:
+        return merged
+    merged = {
+        name: value for name, value in merged.items() if name not in (*before, "awaits_split", "placed_as")
+    } | wanted
+    if "shard_key" in wanted:
+        _check_key_fits(merged, allows_collation=True)
+    if len(wanted) > 1:
+        raise InvalidRequest(
+            "near has no meaning in a whole collection: all documents are in one group", pointer="/near"
+        )
+    if "view_on" in merged or keeps_insertion_order(merged):
+        raise InvalidRequest("the placement of a view, or of a collection with an insertion order, cannot be changed")
+    placed = options.get("placed_as", {}) if "awaits_split" in options else {} if "whole" in before else before
+    if "whole" in wanted or wanted == placed:
+        return merged
+    return merged | {"awaits_split": True} | ({"placed_as": placed} if placed else {})
 
 
 def _check_change(options: Mapping[str, Any], name: str, option: CollectionOptionSpec, value: Any) -> None:

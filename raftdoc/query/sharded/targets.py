@@ -27,7 +27,9 @@ def candidate_shard_sets(filter: Filter, shards: CollectionShards) -> Iterator[l
     """Yield the shards for each condition that names ids, then for a prefix of `near` ids, and finally all shards. Each
     choice covers every matching document.
     """
-    for node in _find_id_conditions(filter.root, ID_PATH if shards.shard_key is None else (shards.shard_key,)):
+    for node in _find_id_conditions(
+        filter.root, ID_PATH if shards.shard_key is None else tuple(shards.shard_key.split("."))
+    ):
         if type(node) is Compare and type(node.value) in (str, int):
             yield [shards.shard_of(ascending_key(node.value))]
             continue

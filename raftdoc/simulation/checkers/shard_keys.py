@@ -4,16 +4,14 @@ The history key is the id. An operation's value is [tenant, mark], and a tenant 
 
     keyed-insert   creates the document with one mark, unless it exists; returns whether it did
     keyed-append   adds a mark to the document; returns whether it matched
+    keyed-move     does that too, and gives the document the tenant that follows from the mark
     keyed-delete   returns whether it matched
     keyed-read     returns [tenant, marks] of every match
-
-An insert may also be rejected if any other insert names another tenant, because that may have reserved the id.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
-from functools import partial
 from random import Random
 from typing import Any, Final, NamedTuple
 
@@ -22,7 +20,8 @@ from raftdoc.simulation.checkers.models import ILLEGAL, Call, SequentialModel, S
 from raftdoc.simulation.checkers.verdict import CheckReport
 from raftdoc.simulation.history import Operation
 
-INSERT, APPEND, DELETE, READ = KEYED_OPERATIONS = "keyed-insert", "keyed-append", "keyed-delete", "keyed-read"
+KEYED_OPERATIONS: Final = "keyed-insert", "keyed-append", "keyed-move", "keyed-delete", "keyed-read"
+INSERT, APPEND, MOVE, DELETE, READ = KEYED_OPERATIONS
 KEYED_OPTIONS: Final[dict[str, object]] = {"shard_key": "tenant"}
 TENANT_COUNT: Final = 5
 ACTIVE_ID_COUNT: Final = 3
@@ -42,30 +41,30 @@ class KeyedOperation(NamedTuple):
     def document(self) -> dict[str, Any]:
         return {**self.filter, "marks": [self.mark]}
 
+    @property
+    def update(self) -> dict[str, Any] | None:
+        moved = {"$set": {"tenant": self.mark % TENANT_COUNT}} if self.f == MOVE else {}
+        return {"$push": {"marks": self.mark}, **moved} if self.f in (APPEND, MOVE) else None
+
 
 def draw_keyed_operation(random: Random, first_id: int, mark: int) -> KeyedOperation:
-    """Draw an operation on one of a few ids. Callers raise `first_id` steadily, because each id is bound only once."""
-    f = random.choice((INSERT, INSERT, APPEND, APPEND, APPEND, DELETE, READ, READ))
+    """Draw an operation on one of a few ids. Callers raise `first_id` steadily, so that the histories stay short."""
+    f = random.choice((INSERT, INSERT, APPEND, APPEND, MOVE, MOVE, DELETE, READ, READ))
     number = first_id + random.randrange(ACTIVE_ID_COUNT)
-    # Two tenants compete for every second id.
-    tenant = (number + random.randrange(1 + number % 2)) % TENANT_COUNT
+    tenant = random.randrange(TENANT_COUNT)
     return KeyedOperation(f, f"t{number}", tenant if f == INSERT or random.random() < 0.4 else None, mark)
 
 
 def check_shard_keys(history: Sequence[Operation], limits: SearchLimits | None = None) -> CheckReport:
     own = [each for each in history if each.f in KEYED_OPERATIONS]
-    tenants: dict[object, set[int]] = {}
-    for each in own:
-        tenants.setdefault(each.key, set()).update(each.value[:1] if each.f == INSERT else ())
-    model = SequentialModel(None, partial(_to_call, tenants), _step, _is_pure)
+    model = SequentialModel(None, _to_call, _step, _is_pure)
     return check_linearizability(own, model, limits)._replace(checker="shard_keys")
 
 
-def _to_call(tenants: dict[object, set[int]], operation: Operation) -> Call | None:
+def _to_call(operation: Operation) -> Call | None:
     """Return (operation, tenant, mark, result). The result is None if it is unknown."""
     result = freeze(operation.result) if operation.type == "ok" else None
-    may_be_reserved = operation.f == INSERT and result is False and len(tenants[operation.key]) > 1
-    if operation.type == "fail" or may_be_reserved or (operation.f == READ and result is None):
+    if operation.type == "fail" or (operation.f == READ and result is None):
         return None
     return operation.f, *operation.value, result
 
@@ -84,6 +83,6 @@ def _step(state: Any, call: Call) -> State:
     elif f == INSERT:
         result, state = state is None, state or (tenant, (mark,))
     elif is_match:
-        state = None if f == DELETE else (state[0], (*state[1], mark))
+        state = None if f == DELETE else (mark % TENANT_COUNT if f == MOVE else state[0], (*state[1], mark))
     after: State = state if recorded in (None, result) else ILLEGAL
     return after

@@ -18,7 +18,6 @@ from raftdoc.errors import OutcomeUnknown
 from raftdoc.limits import MIB
 from raftdoc.routing.requests import Request
 from raftdoc.simulation.checkers.shard_keys import (
-    APPEND,
     DELETE,
     INSERT,
     KEYED_OPTIONS,
@@ -97,7 +96,7 @@ class KeyedClient(SplitClient):
                 bodies = await find(SHARED_NAME, KEYED_COLLECTION, {"filter": filter}, on, target[0])
             return [[each["tenant"], each["marks"]] for each in map(orjson.loads, bodies)]
         if wanted.f != INSERT and (wanted.tenant is not None or way in ("filter", "range", "multi")):
-            update: Any = {"$push": {"marks": wanted.mark}} if wanted.f == APPEND else None
+            update: Any = wanted.update
             spec = UpdateSpec(filter=filter, update=update, is_delete=update is None, multi=way == "multi")
             return bool((await on.change_documents(*target, spec)).matched)
         if way == "id" and wanted.f == INSERT:
@@ -116,8 +115,8 @@ class KeyedClient(SplitClient):
 
 
 def _build_item(wanted: KeyedOperation) -> BulkItem:
-    if wanted.f == APPEND:
-        return build_update(KEYED_COLLECTION, wanted.id, {"$push": {"marks": wanted.mark}}, upsert=False).item
+    if wanted.update is not None:
+        return build_update(KEYED_COLLECTION, wanted.id, wanted.update, upsert=False).item
     is_insert = wanted.f == INSERT
     step = insert_step(wanted.id, orjson.dumps(wanted.document)) if is_insert else delete_step(id_key(wanted.id))
     return BulkItem(wanted.id, step, None, 0)

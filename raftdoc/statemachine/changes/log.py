@@ -12,7 +12,8 @@ Each change is one record, written in the same engine batch as the data that it 
 
 The command field is the command's number within the entry. In a cross-shard transaction it is [number, transaction],
 and with an insertion order it is [number, empty, insertion sequence number]. The session of a driver's
-transaction follows as a fourth element. For a deletion, the document field holds the JSON of the id, if the id
+transaction follows as a fourth element, and a `MoveTag` as a fifth.
+ For a deletion, the document field holds the JSON of the id, if the id
 is not a string and old documents are not kept.
 
 A position is `log index << 20 | ordinal`. Ordinals start at 1, so `index << 20` precedes all changes of an entry. A
@@ -21,7 +22,8 @@ position is not a revision: a change gets its revision when it is decided, and i
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
+from enum import IntEnum
 from types import TracebackType
 from typing import Any, Final, NamedTuple, Self, TypeAlias
 
@@ -53,6 +55,11 @@ ALIGN: Final = 9
 Feeds use these markers to order the changes of all groups.
 """
 RENAME_COLLECTION: Final = 10
+FOLLOW: Final = 11
+"""Marks the point from which a shard's changes come after a log index of another shard, from which it may get ids.
+`revision` is that index times SHARD_NUMBERS, plus the number of the other shard.
+"""
+SHARD_NUMBERS: Final = 1 << 8
 OPERATIONS: Final = (
     "insert",
     "update",
@@ -65,6 +72,7 @@ OPERATIONS: Final = (
     "set_collection",
     "align",
     "rename_collection",
+    "follow",
 )
 """The operation names, indexed by the number stored in a record. The meaning of a number never changes."""
 Operation: TypeAlias = int | bytes
@@ -77,6 +85,34 @@ TRANSACTION_ID_BYTES: Final = 16
 TIME_BYTES: Final = 8
 RECORDS_PER_YIELD: Final = 128
 """The maximum number of records that `read_in_steps` reads between two yields."""
+
+
+class DocumentWrite(NamedTuple):
+    """One write of a document, as the change log reports it."""
+
+    revision: int
+    operation: Operation
+    collection: str
+    id_key: bytes
+    document: bytes | None
+    """The new document as normalised JSON, or None if it was deleted."""
+
+
+class MoveRole(IntEnum):
+    """Both shards log the writes of a transaction to a document that it moves, as if the document had stayed."""
+
+    LEAVES = 0
+    REMOVED = 1
+    """The deletion that follows these writes in the old shard. No feed reports it."""
+    ARRIVES = 2
+    """The first of these writes has an old document that the new shard never had."""
+
+
+class MoveTag(NamedTuple):
+    role: int
+    shard_key: str
+    place: int
+    """A place of the shard that has logged the change."""
 
 
 class LoggedChange(NamedTuple):
@@ -108,6 +144,8 @@ class LoggedChange(NamedTuple):
     """The document's insertion sequence number, if its collection keeps that order."""
     session: bytes = b""
     """If a driver's transaction made the change, the UUID of its session and its number (8 bytes, signed)."""
+    move: Sequence[Any] = ()
+    """The fields of a `MoveTag`, if the document has moved between shards."""
     feeds: int = 0
     """The only kind of feed that reports the change, or 0 for both kinds. See `changes.replacements`."""
     paths: bytes = b""
@@ -117,6 +155,11 @@ class LoggedChange(NamedTuple):
     def byte_count(self) -> int:
         """The size of the new and the old document together."""
         return len(self.document or b"") + len(self.old or b"")
+
+    @property
+    def is_arrival(self) -> bool:
+        """Whether the document was in another shard before the transaction of this change."""
+        return bool(self.move) and self.move[0] == MoveRole.ARRIVES
 
     @property
     def new_name(self) -> str:
@@ -162,6 +205,8 @@ class ChangeWriter:
             command = staged.command, staged.transaction or b"", order
         if staged.session:
             command = staged.command, staged.transaction or b"", order, staged.session
+        if staged.move:
+            command = staged.command, staged.transaction or b"", order, staged.session, staged.move
         fields: tuple[Any, ...] = (
             UPDATE if type(operation) is bytes else operation,
             collection.id,
@@ -187,6 +232,11 @@ class ChangeWriter:
     def add_alignment(self, staged: StagedWrites, as_of: Index) -> None:
         """Append an ALIGN marker: the shard's collections now match the primary shard's at index `as_of`."""
         self._append_record(staged, (ALIGN, 0, "", b"", as_of, staged.time_ms, staged.command, None))
+
+    def add_predecessor(self, staged: StagedWrites, number: int, index: int) -> None:
+        """Append a FOLLOW marker: the later changes come after entry `index` of the shard with this number."""
+        revision = index * SHARD_NUMBERS + number
+        self._append_record(staged, (FOLLOW, 0, "", b"", revision, staged.time_ms, staged.command, None))
 
     @staticmethod
     def _append_record(staged: StagedWrites, fields: tuple[Any, ...]) -> None:

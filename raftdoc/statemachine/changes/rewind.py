@@ -137,7 +137,9 @@ def _find_old_documents(target: DatabaseSlice, index: Index, wanted: WantedDocum
             and (keys is None or change.id_key in keys)
             and (change.collection, change.id_key) not in found
         ):
-            found[change.collection, change.id_key] = _OldDocument(change.old, change.order)
+            found[change.collection, change.id_key] = _OldDocument(
+                None if change.is_arrival else change.old, change.order
+            )
             byte_count += change.byte_count
             is_unplaced = change.old is not None and not change.order
             if is_unplaced and (collection := target.collection(change.collection)) and collection.is_capped:

@@ -155,7 +155,8 @@ def find_affected_queries(
 
 def _is_update_in_place(change: LoggedChange) -> bool:
     """Return whether a change has both versions of a document, and keeps its place in the insertion order."""
-    return change.operation in ("update", "replace") and change.old is not None and not change.feeds
+    is_local = not change.feeds and not change.move
+    return change.operation in ("update", "replace") and change.old is not None and is_local
 
 
 def _has_same_read_fields(filter: Filter | None, projection: ReadProjection, old: Any, new: Any) -> bool:

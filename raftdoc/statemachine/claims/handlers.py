@@ -19,7 +19,7 @@ from raftdoc.statemachine.outcome import OK, Outcome
 from raftdoc.statemachine.refusal import RetryableConflict
 from raftdoc.statemachine.shards.service import DEFAULT_DISTRIBUTION, MOVED, distribution_of
 from raftdoc.statemachine.staging import StagedWrites
-from raftdoc.statemachine.transactions.locks import DEADLINE_BYTES, lock_of
+from raftdoc.statemachine.transactions.locks import DEADLINE_BYTES, list_departing, lock_of
 from raftdoc.statemachine.transactions.prepare import is_ended_or_expired, record_ended
 
 DOCUMENTS_PER_KEY_MAX: Final = 1000
@@ -100,7 +100,7 @@ def revoke_claims(target: DatabaseSlice, command: Command) -> Outcome:
     if service is None or not all(service.serves_document(owner, distribution) for owner in owners):
         raise _build_moved_error(staged)
     known: dict[bytes, tuple[set[bytes], set[bytes]]] = {}
-    tenures = bytearray()
+    tenures, departing = bytearray(), list_departing(staged.prepared)
     for key, owner, ticket in command.entries:
         if owner not in known:
             if staged.entry_work_bytes >= ENTRY_WORK_BYTES_MAX:
@@ -112,6 +112,8 @@ def revoke_claims(target: DatabaseSlice, command: Command) -> Outcome:
         if not is_ended_or_expired(target, ticket):
             record_ended(target, ticket, is_committed=False)
         has, will_have = [key in keys for keys in known[owner]]
+        # Safety: a moving document takes its keys along, but is listed for its new shard only later.
+        will_have = not has if (collection.name, owner) in departing else will_have
         tenures.append(
             KeyPossession.IN_DOUBT if has != will_have else KeyPossession.HAS if has else KeyPossession.LACKS
         )

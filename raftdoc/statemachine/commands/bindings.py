@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import NamedTuple, TypeAlias
+from typing import Any, NamedTuple, TypeAlias
 
 import msgpack
 
+from raftdoc.levels import Feature
 from raftdoc.statemachine.commands.envelope import encode
 from raftdoc.statemachine.commands.inspection import request_of
 from raftdoc.statemachine.commands.ops import LEVEL_OFFSET, Op
@@ -15,13 +16,67 @@ Places: TypeAlias = Mapping[bytes, int | None]
 """A place for each of some id keys, or None for an id without one."""
 
 
+class Permit(NamedTuple):
+    """A binding as a command carries it. Below cluster version 7, it is encoded as the place alone."""
+
+    place: int
+    ballot: int = 0
+    home: int = 0
+    seen: int = 0
+    """For a write by id alone, `Binding.seen`. Otherwise 0."""
+    target: int | None = None
+    """The place to which the document may move."""
+
+
+class Binding(NamedTuple):
+    """Where the document of an id is, if there is one."""
+
+    place: int
+    """Only its shard counts: the document may have any value of that shard."""
+    ballot: int = 0
+    """The revision of the home at which the binding was last granted."""
+    target: int | None = None
+    """The place that the document is moving to, or has just moved to."""
+    formers: Sequence[Sequence[int]] = ()
+    """The places in other shards that the id has had, each with the log time at which its shard gave the id up."""
+    vacant_ms: int = 0
+    """The log time at which the shard confirmed that there is no document, or 0 if the binding was granted since."""
+    home: int = 0
+    """Not stored: the group that reports the binding. 0 below cluster version 7."""
+    seen: int = 0
+    """Not stored: a revision of the home that is above this ballot, and not above any later one."""
+
+    def to_permit(self, *, is_by_id: bool = False) -> Permit | int:
+        return (
+            Permit(self.place, self.ballot, self.home, self.seen * is_by_id, self.target) if self.home else self.place
+        )
+
+
+def parse_permit(encoded: Any) -> Permit | None:
+    return None if encoded is None else Permit(encoded) if type(encoded) is int else Permit(*encoded)
+
+
+def parse_binding(encoded: Any) -> Binding | None:
+    return None if encoded is None else Binding(encoded) if type(encoded) is int else Binding(*encoded)
+
+
+class ShardPosition(NamedTuple):
+    """A point in the history of a shard."""
+
+    number: int
+    """The position of the shard in its layout."""
+    log_index: int
+    revision: int
+    """No earlier write of the shard has a higher revision."""
+
+
 class Route(NamedTuple):
     """How a request has chosen its shard for a collection with a shard key."""
 
     collection: str
     shard_key: str
-    bindings: Places
-    """What the ids' homes have reported. They hold for `collection_id`, in the layout of those homes."""
+    bindings: Mapping[bytes, Any]
+    """The encoded `Permit` of each id, or None if it is unbound. They hold for `collection_id`, in one layout."""
     collection_id: int = 0
     """0 if no home was asked."""
     place: int | None = None
@@ -35,8 +90,43 @@ def wrap_with_routes(command: bytes, routes: Sequence[Route]) -> bytes:
 
 
 def bind(collection: str, shard_key: str, places: Places) -> bytes:
-    """Bind each unbound id to its place, in the ids' home. An id without a place is only looked up.
+    """Bind each unbound id to its place, in the ids' home. Grant the other bindings again, unless
+    another place is wanted.
 
     Outcome: ok, data = [collection id, [the binding of each id, or nil]]; moved; locked.
     """
     return encode(Op.BIND, None, collection, shard_key, places)
+
+
+def revoke_ids(
+    route: Route, floors: Mapping[int, int], id_keys: Sequence[bytes] = (), follows: Sequence[ShardPosition] = ()
+) -> bytes:
+    """Make a shard reject each home's permits below a ballot, and order its later writes after `follows`.
+
+    Outcome: ok, data = `RevocationResult`; moved; locked (a prepared transaction decides whether a document exists).
+    """
+    return encode(Op.REVOKE_IDS, None, route, [*floors.items()], id_keys, follows, needs=Feature.FREE_IDS)
+
+
+class RevocationResult(NamedTuple):
+    are_stored: Sequence[bool]
+    """Whether the shard has the document of each id."""
+    log_index: int
+    revision: int
+    has_records: bool
+    """Whether the group retains any idempotency record."""
+    horizon_ms: int
+
+
+def rebind(route: Route, changes: Sequence[tuple[bytes, int, Binding | None]], horizon_ms: int = 0) -> bytes:
+    """Replace or remove each binding that still has the expected ballot, and raise the home's idempotency horizon.
+
+    Outcome: as for `bind`, with nil for a binding that was removed or had another ballot.
+    """
+    return encode(Op.REBIND, None, route, changes, horizon_ms, needs=Feature.FREE_IDS)
+
+
+def wrap_with_move(command: bytes, transaction: bytes) -> bytes:
+    """Let a command move documents to other shards. Outcome: that of the inner command; departing."""
+    encoded: bytes = msgpack.packb((Op.MOVE.number, Feature.FREE_IDS, request_of(command), transaction, command))
+    return encoded

@@ -36,6 +36,8 @@ def set_collection(name: str, changes: dict[str, Any], *, idempotency: Idempoten
 
 
 def _version_for(options: Mapping[str, Any]) -> int:
+    if (key := options.get("shard_key")) is not None and ("." in key or "collation" in options):
+        return Feature.FREE_IDS
     return Feature.SORTED_META if "sorted_meta" in options else SERVED_VERSION_MIN
 
 

@@ -61,7 +61,7 @@ def check_proposable(command: bytes, level: int) -> None:
 
 
 def _is_transaction_command(command: bytes) -> bool:
-    if command[OP_OFFSET] in (Op.PERMITTED, Op.ROUTED):
+    if command[OP_OFFSET] in (Op.PERMITTED, Op.ROUTED, Op.MOVE):
         command = unwrap_fence(command)
     return unwrap_guard(command)[OP_OFFSET] in TRANSACTION_OPS
 

@@ -196,7 +196,7 @@ class Op(IntEnum):
         10, f"{_TRANSACTION_FIELDS} transaction numbers", _TRANSACTION_TRAITS, documents=_documents_in_writes
     )
     """`numbers` is [[position of each check], [position of each write]] in the whole request. In a group commit,
-    [member of each write] follows.
+    [member of each write] follows. With an `answer`, it adds arriving documents instead: see `transactions.moves`.
     """
     DECIDE = OpSpec(
         11,
@@ -220,6 +220,8 @@ class Op(IntEnum):
     """`permits` is [ticket, granted keys, taken keys, time or 0], and `inner` is an encoded command: see `claims`."""
     ROUTED = OpSpec(25, "routes inner", OpTrait.WRITES)
     """`routes` is [`bindings.Route`], and `inner` is an encoded command: see `shards.bindings`."""
+    MOVE = OpSpec(26, "transaction inner", OpTrait.WRITES)
+    """`inner` is an encoded command, which is only prepared if it moves a document: see `transactions.moves`."""
     FOLLOWING = OpSpec(23, "previous_key previous_count mode inner", OpTrait.WRITES)
     """`inner` is an encoded chunk of a bulk: see `documents.chained_chunks`."""
 
@@ -320,6 +322,10 @@ class Op(IntEnum):
     """`entries` is [[claim key, id key, ticket]]."""
     BIND = OpSpec(109, "collection shard_key places", OpTrait.CLAIMS)
     """`places` is {id key: place or nil}."""
+    REVOKE_IDS = OpSpec(111, "route floors id_keys follows", OpTrait.CLAIMS)
+    """`floors` is [[home, ballot]], and `follows` is [`bindings.ShardPosition`]."""
+    REBIND = OpSpec(114, "route changes horizon_ms", OpTrait.CLAIMS)
+    """`changes` is [[id key, expected ballot, `bindings.Binding` or nil]]."""
     FAIL_INDEX = OpSpec(108, "collection collection_id table_id failure", OpTrait.DEFINES)
 
     INITIALISE = OpSpec(64, "cluster_id cursor_key", OpTrait.CATALOG, secret="cursor_key")
@@ -409,7 +415,9 @@ TRANSACTION_OPS: Final = _ops_with(OpTrait.TRANSACTION)
 TRANSACTION_ENDING_OPS: Final = _ops_with(OpTrait.ENDS_TRANSACTION)
 SCHEMA_CHANGE_OPS: Final = _ops_with(OpTrait.DEFINES)
 CLAIMING_OPS: Final = _ops_with(OpTrait.CLAIMS)
-WRAPPING_OPS: Final = frozenset([Op.FENCED.number, Op.PERMITTED.number, Op.FOLLOWING.number, Op.ROUTED.number])
+WRAPPING_OPS: Final = frozenset(
+    [Op.FENCED.number, Op.PERMITTED.number, Op.FOLLOWING.number, Op.ROUTED.number, Op.MOVE.number]
+)
 """Ops that wrap an encoded command in their `inner` field, and repeat that command's `request` field."""
 OWN_ENTRY_OPS: Final = _ops_with(OpTrait.OWN_ENTRY)
 

@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from typing import Any, NamedTuple, TypeAlias
 
 from raftdoc.ids import GroupId
+from raftdoc.levels import Feature
 from raftdoc.limits import DOCUMENT_BYTES_MAX
 from raftdoc.statemachine.commands.envelope import encode
 from raftdoc.statemachine.commands.ops import Op
@@ -100,6 +101,12 @@ def prepare(
     return encode(Op.PREPARE, None, *fields, id, tuple(map(tuple, share.numbers)))
 
 
+def prepare_arrivals(id: bytes, positions: Sequence[Any], departures: Sequence[Any], session: bytes) -> bytes:
+    """Add the `Departure`s from other shards to a transaction. Outcome: ok; locked; busy; aborted."""
+    fields = _transaction_fields(ParticipantShare(session=session), 0, (positions, departures))
+    return encode(Op.PREPARE, None, *fields, id, ((), ()), needs=Feature.FREE_IDS)
+
+
 def decide(
     id: bytes,
     share: ParticipantShare,
@@ -158,7 +165,7 @@ def resolve(id: bytes) -> bytes:
     return encode(Op.RESOLVE, None, id)
 
 
-def _transaction_fields(share: ParticipantShare, bytes_max: int, answer: bytes | None = None) -> tuple[Any, ...]:
+def _transaction_fields(share: ParticipantShare, bytes_max: int, answer: object = None) -> tuple[Any, ...]:
     checks, writes = share.checks, share.writes
     LARGE_LIMITS.check_counts(len(checks), len(writes))
     names = share.collections

@@ -189,7 +189,7 @@ def _try_delete_batch(
 
 
 def _can_batch(target: DatabaseSlice, collection: Collection, count: int) -> bool:
-    if collection.is_capped or collection.is_view:
+    if collection.is_capped or collection.is_view or target.written is not None:
         return False
     return count >= BATCH_DOCUMENTS_MIN and target.guards is None and has_index_budget(target.staged)
 

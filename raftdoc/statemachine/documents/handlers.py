@@ -155,7 +155,7 @@ def _create_one(target: DatabaseSlice, collection: Collection, id_key: bytes, do
     try:
         return OK, write_document(target, collection, id_key, document, None)
     except CommandRejected as refusal:
-        data = refusal.outcome.data
+        data = refusal.outcome.data or {}
         if refusal.outcome.code == DUPLICATE_ID[0] and "index" not in data:
             return DUPLICATE_ID
         return refusal.outcome.code, 0, data.get("index", data["detail"])

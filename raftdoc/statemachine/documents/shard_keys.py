@@ -1,6 +1,6 @@
-"""Enforces the rules of a shard key on each written document: its value is valid, and never changes.
+"""Checks the shard key of each written document: its value is valid, and its place is in this shard.
 
-In a shard, a new document must also be at the place to which its id is bound (`shards.bindings`).
+A document whose new value belongs to another shard is a *stray*, and has to move (`transactions.moves`).
 """
 
 from __future__ import annotations
@@ -8,21 +8,25 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Any, Final
 
+from raftdoc.document import check_id, decode_key, format_id
 from raftdoc.document.shard_hash import place_of
 from raftdoc.document.shard_keys import read_shard_value
 from raftdoc.errors import DuplicateKey, InvalidDocument, InvalidRequest, UpdateRefused
+from raftdoc.levels import Feature
 from raftdoc.limits import DOCUMENT_ID_BYTES_MAX
 from raftdoc.statemachine.collection import DOCUMENT_HEADER, Collection
+from raftdoc.statemachine.commands.bindings import parse_permit
 from raftdoc.statemachine.database_slice import DatabaseSlice
 from raftdoc.statemachine.effort import PARSED_BYTES_PER_US
 from raftdoc.statemachine.outcome import Outcome
-from raftdoc.statemachine.refusal import CommandRejected
-from raftdoc.statemachine.shards.bindings import read_binding
+from raftdoc.statemachine.refusal import CommandRejected, RetryableConflict
+from raftdoc.statemachine.shards.bindings import MOVING, read_binding
 from raftdoc.statemachine.shards.service import ShardRole
 
 IMMUTABLE_FIELD: Final = 66
 SHARD_KEY_NOT_FOUND: Final = 61
 """MongoDB's error codes."""
+TAKEN_ID_DETAIL: Final = "a document with another value of the shard key has this _id"
 RESERVED_ID_DETAIL: Final = "the _id is reserved for another value of the shard key"
 UPSERT_WITHOUT_VALUE_DETAIL: Final = "the filter of an upsert must name one value of the shard key {}"
 
@@ -33,10 +37,49 @@ def check_shard_key(
     """Check a document that is about to replace the stored value `old`, in a collection with a shard key.
 
     Raises:
-        CommandRejected: the value is invalid or would change, or the id is reserved for another value.
+        CommandRejected: the value is invalid, or another shard has a document with the id.
+        RetryableConflict: the document is a stray, and the command cannot move it.
     """
-    field = collection.shard_key
+    field, staged, service = collection.shard_key, target.staged, target.service
     assert field is not None, collection.name
+    if staged.progress.feature_level < Feature.FREE_IDS:
+        _check_fixed_value(target, collection, field, id_key, old, document)
+        return
+    staged.charge_effort(len(document) // PARSED_BYTES_PER_US)
+    if (value := read_shard_value(document, field)) is None:
+        name = format_id(check_id(decode_key(id_key)[0]))
+        raise _build_rejection(target, InvalidDocument.code, f"in document {name}, {_describe_valid_values(field)}")
+    if collection.bindings is None or service is None or target.is_draft:
+        return
+    if old is None and (route := target.routes.get(collection.name)) is not None:
+        permit = parse_permit(route.bindings.get(id_key))
+        if permit is not None and not service.serves_place(permit.place):
+            # An upsert that searches only this shard must be told that another search is pointless.
+            data = None if route.place is None else {"detail": TAKEN_ID_DETAIL}
+            raise CommandRejected(Outcome(DuplicateKey.code, data=data, time_ms=staged.time_ms))
+    if not service.serves_place(place := place_of(value)):
+        if target.strays is None:
+            raise build_moving_error(target, [(collection.name, field, id_key, place)])
+        target.strays[collection.name, id_key] = None
+
+
+def build_moving_error(target: DatabaseSlice, strays: Iterable[tuple[str, str, bytes, int]]) -> RetryableConflict:
+    assert target.service is not None
+    data = target.service.first_place, tuple(strays)
+    return RetryableConflict(Outcome(MOVING, data=data, time_ms=target.staged.time_ms))
+
+
+def _describe_valid_values(field: str) -> str:
+    return (
+        f"the shard key {field} must be valid as an _id: no array or regular expression, and at most "
+        f"{DOCUMENT_ID_BYTES_MAX} bytes"
+    )
+
+
+def _check_fixed_value(
+    target: DatabaseSlice, collection: Collection, field: str, id_key: bytes, old: bytes | None, document: bytes
+) -> None:
+    """Like `check_shard_key` below cluster version 7, where a value never changes, and an id keeps its first place."""
     target.staged.charge_effort((len(document) + len(old or b"")) // PARSED_BYTES_PER_US)
     value = read_shard_value(document, field)
     # A document from before the collection had its key may have an invalid value, which has to be replaced.
@@ -44,11 +87,7 @@ def check_shard_key(
     if value is not None and before not in (None, value):
         raise _build_change_rejection(target, field)
     if value is None:
-        detail = (
-            f"the shard key {field} must be valid as an _id: no array or regular expression, and at most "
-            f"{DOCUMENT_ID_BYTES_MAX} bytes"
-        )
-        raise _build_rejection(target, InvalidDocument.code, detail)
+        raise _build_rejection(target, InvalidDocument.code, _describe_valid_values(field))
     if old is None and collection.bindings is not None and target.service is not None:
         _check_place(target, target.service, collection, id_key, place_of(value))
 
@@ -61,6 +100,7 @@ def _check_place(target: DatabaseSlice, service: ShardRole, collection: Collecti
     bound = None if route is None else route.bindings.get(id_key)
     if bound is None:
         bound = read_binding(target.staged, target.staged.keys, collection.id, id_key)
+    bound = bound[0] if isinstance(bound, tuple) else bound
     if bound is None and not target.is_draft:
         detail = UPSERT_WITHOUT_VALUE_DETAIL.format(field)
         raise _build_rejection(target, InvalidRequest.code, detail, mongo_code=SHARD_KEY_NOT_FOUND)

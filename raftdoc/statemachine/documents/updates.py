@@ -14,7 +14,7 @@ from raftdoc.errors import DefaultCollation, InvalidRequest, PatchConflict, TooL
 from raftdoc.levels import Feature
 from raftdoc.limits import ATOMIC_BATCH_BYTES_MAX, MIB
 from raftdoc.query.values.collation import Collation, parse_collation
-from raftdoc.statemachine.changes.log import DELETE, INSERT, REPLACE, UPDATE, Operation
+from raftdoc.statemachine.changes.log import REPLACE, UPDATE, Operation
 from raftdoc.statemachine.collection import DOCUMENT_HEADER, Collection, revision_of
 from raftdoc.statemachine.commands.ops import Command
 from raftdoc.statemachine.database_slice import DatabaseSlice
@@ -97,17 +97,6 @@ REPLAY_BULK_LIMIT: Final = WriteLimit(2 * ATOMIC_BATCH_BYTES_MAX, REPLAY_OVER_BU
 ATOMIC_LIMIT: Final = WriteLimit(2 * ATOMIC_BATCH_BYTES_MAX, build_bytes_limit_result(2 * ATOMIC_BATCH_BYTES_MAX))
 
 
-class DocumentWrite(NamedTuple):
-    """One write of a document, as the change log reports it."""
-
-    revision: int
-    operation: Operation
-    collection: str
-    id_key: bytes
-    document: bytes | None
-    """The new document as normalised JSON, or None if it was deleted."""
-
-
 class StepApplier:
     """Applies one command's steps to one collection. Consecutive equal changes are parsed only once."""
 
@@ -131,8 +120,6 @@ class StepApplier:
         self._keys_before = target.staged.work_keys
         self.holder: bytes | None = None
         """If the last step violated a unique index, the id key of the document that already has the key."""
-        self.written: list[DocumentWrite] | None = None
-        """If the caller sets this to a list, the steps append their writes to it."""
 
     @property
     def work_bytes(self) -> int:
@@ -152,7 +139,7 @@ class StepApplier:
     def try_apply_together(self, steps: Sequence[WriteStep]) -> list[StepResult] | None:
         """Fast path for steps of a transaction with LARGE_LIMITS, if none can be the one that exceeds a limit."""
         is_far = 2 * self.work_bytes < LARGE_LIMITS.work_bytes and 2 * self.work_keys < LARGE_LIMITS.key_count
-        if len(steps) < COMMIT_BATCH_STEPS_MIN or not is_far or self.written is not None or self._target.ledger:
+        if len(steps) < COMMIT_BATCH_STEPS_MIN or not is_far or self._target.ledger:
             return None
         return try_apply_batch(self._target, self._name, steps, self.get_parsed_change)
 
@@ -259,9 +246,7 @@ class StepApplier:
         if number != NO_CHANGE and not self.get_parsed_change(number).matches_json(_strip_header(old)):
             return NOT_FOUND, None
         shown = self._build_returned_document(answer, old, b"null")
-        revision = delete_document(self._target, collection, id_key, old)
-        if self.written is not None:
-            self.written.append(DocumentWrite(revision, DELETE, self._name, id_key, None))
+        delete_document(self._target, collection, id_key, old)
         return StepResult(OK, StepFlag.MODIFIED), shown
 
     def _to_stored(self, document: bytes) -> bytes:
@@ -274,10 +259,6 @@ class StepApplier:
         if collection is None:
             return StepResult("limit_reached")
         revision = write_document(target, collection, id_key, document, old, operation)
-        if self.written is not None:
-            self.written.append(
-                DocumentWrite(revision, INSERT if old is None else operation, self._name, id_key, document)
-            )
         self._target.staged.work_bytes += max(0, len(document) - (0 if old is None else len(old)))
         return StepResult(OK, StepFlag.MODIFIED if old is not None else StepFlag.CREATED, revision)
 

@@ -11,7 +11,7 @@ from typing import Final
 from raftdoc.levels import Feature
 from raftdoc.limits import ENTRY_WORK_BYTES_MAX
 from raftdoc.statemachine.capped.order import OrderIndex
-from raftdoc.statemachine.changes.log import DELETE, INSERT, REPLACE, Operation
+from raftdoc.statemachine.changes.log import DELETE, INSERT, REPLACE, DocumentWrite, Operation
 from raftdoc.statemachine.collection import DOCUMENT_FORMAT, DOCUMENT_HEADER, Collection
 from raftdoc.statemachine.database_slice import DatabaseSlice
 from raftdoc.statemachine.documents.results import ItemResult
@@ -45,7 +45,7 @@ def check_work_budget(target: DatabaseSlice) -> None:
         raise RetryableConflict(Outcome(LOCKED, time_ms=staged.time_ms))
 
 
-def write_document(  # noqa: PLR0912 - every write runs this, and a helper would cost it a call
+def write_document(
     target: DatabaseSlice,
     collection: Collection,
     id_key: bytes,
@@ -89,28 +89,26 @@ def write_document(  # noqa: PLR0912 - every write runs this, and a helper would
     value = DOCUMENT_HEADER.pack(revision, staged.time_ms, DOCUMENT_FORMAT) + document
     collection.count_change(key, old, value)
     staged.changes[key] = value
+    operation = INSERT if old is None else operation
+    if target.written is not None:
+        target.written.append(DocumentWrite(revision, operation, collection.name, id_key, document))
     number, order = 0, collection.order
     if order is not None:
         number = order.add(staged, id_key) if old is None else order.sequence_number_of(staged, id_key)
     if target.undo is not None:
         target.record_undo(collection.name, id_key, old, number)
     if target.writer is not None:
-        target.writer.add(
-            staged,
-            INSERT if old is None else operation,
-            collection,
-            id_key,
-            revision,
-            document,
-            old,
-            number,
-        )
+        target.writer.add(staged, operation, collection, id_key, revision, document, old, number)
     if order is not None and order.is_capped and old is None and not target.is_restoring:
-        if target.pending_evictions is None:
-            evict_over_cap(target, collection, order, len(document))
-        else:
-            target.pending_evictions.append((collection, order, len(document)))
+        _evict_or_defer(target, collection, order, len(document))
     return revision
+
+
+def _evict_or_defer(target: DatabaseSlice, collection: Collection, order: OrderIndex, inserted_bytes: int) -> None:
+    if target.pending_evictions is None:
+        evict_over_cap(target, collection, order, inserted_bytes)
+    else:
+        target.pending_evictions.append((collection, order, inserted_bytes))
 
 
 def _list_earlier_times(target: DatabaseSlice) -> list[int]:
@@ -193,6 +191,8 @@ def delete_document(target: DatabaseSlice, collection: Collection, id_key: bytes
     revision = decided or staged.allocate_revisions()
     if target.undo is not None:
         target.record_undo(collection.name, id_key, old, number)
+    if target.written is not None:
+        target.written.append(DocumentWrite(revision, DELETE, collection.name, id_key, None))
     if target.writer is not None:
         # A snapshot read needs the number to put the document back.
         if number and collection.is_capped and staged.progress.feature_level < Feature.CAPPED_SNAPSHOTS:

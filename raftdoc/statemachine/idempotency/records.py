@@ -56,6 +56,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Sequence
+from operator import attrgetter
 from typing import Any, Final, NamedTuple, Protocol, TypeAlias, TypeVar
 
 import msgpack
@@ -87,7 +88,7 @@ from raftdoc.statemachine.idempotency.sessions import (
     find_session_slot,
 )
 from raftdoc.statemachine.outcome import OK, IdempotencyRecord, MultiCommandRequest, Outcome
-from raftdoc.statemachine.refusal import CommandRejected
+from raftdoc.statemachine.refusal import LOCKED, CommandRejected
 from raftdoc.statemachine.staging import DIGEST_MASK, MachineProgress, StagedWrites, digest_of
 from raftdoc.storage.engine import Engine
 from raftdoc.storage.keyspace import GroupKeys, KeyKind, parse_ticketed_key
@@ -129,6 +130,7 @@ BEGUN_RECORD_TAG: Final = -2
 _UUID7 = re.compile(
     r"([0-9a-f]{8})-([0-9a-f]{4})-7[0-9a-f]{3}-[89ab][0-9a-f]{3}-[0-9a-f]{12}(?:\x1f.*)?", re.ASCII | re.IGNORECASE
 )
+_KEY_OF: Final = attrgetter("key")
 _T = TypeVar("_T")
 _C = TypeVar("_C")
 
@@ -223,9 +225,16 @@ class IdempotencyRecords:
         handler: Callable[[_T, _C], Outcome],
         target: _T,
         command: _C,
+        is_admitted: bool = False,
     ) -> Outcome:
-        """Return the stored outcome for the request's key. If the key is new, run the handler and store its outcome."""
+        """Return the stored outcome for the request's key. If the key is new, run the handler and store its outcome.
+
+        A key `is_admitted` if it was accepted when its command was prepared, and so can no longer be rejected.
+        """
         key, fingerprint, retention_ms, *more = request
+        if staged.prepared and key in map(_KEY_OF, staged.prepared.values()):
+            # Safety: another attempt is prepared, and is recorded only when it commits.
+            return Outcome(LOCKED, time_ms=staged.time_ms)
         record_key = self._keys.idempotency_key(key)
         slot = session = None
         begun_ms = more[2] if more[2:] else 0
@@ -244,7 +253,7 @@ class IdempotencyRecords:
         elif (shared := _find_in_shared_record(self._keys, staged.get, key)) is not None:
             return _replay(self._keys, staged.get, shared, fingerprint, staged.time_ms)
         owner = more[1] if len(more) > 1 and staged.progress.feature_level >= Feature.KEY_OWNERS else ""
-        refusal = self._reject_new_key(key, owner, staged)
+        refusal = None if is_admitted else self._reject_new_key(key, owner, staged)
         if refusal is not None:
             return refusal
         try:

@@ -8,8 +8,10 @@ The scan has its own budget, STEP_BYTES or a third of the step, so writers canno
 above the watermark is left to the scan, and its size moves from the log's budget to the scan's. So as long as the copy
 keeps up with the log, the scan gains in each step, even against writers that append to a collection.
 
-With a shard key, a document goes to its place, and its binding to its home. The old group may have had the id under
-another value, so a logged delete goes to every new shard that does not get the current version.
+With a shard key, a document goes to its place, and its binding to its home. An earlier version may have had another
+value, and the next one may come from another old shard, whose steps can overtake these. The revisions of an id only
+rise, so the new shards keep the highest one, and a logged update or delete tells all of them to remove any copy below
+its revision.
 """
 
 from __future__ import annotations
@@ -32,6 +34,7 @@ from raftdoc.statemachine.claims.keys import compute_claims
 from raftdoc.statemachine.claims.table import CLAIM_KEY_BYTES
 from raftdoc.statemachine.collection import DOCUMENT_HEADER, Collection, revision_of
 from raftdoc.statemachine.commands.bindings import Places
+from raftdoc.statemachine.resharding.retiring import placed_options
 from raftdoc.statemachine.resharding.state import ALL_SCANNED, CopyCursor, stays_in_primary
 from raftdoc.statemachine.shards.service import distribution_of
 from raftdoc.storage.engine import EngineSnapshot
@@ -69,7 +72,9 @@ class CopyStep(NamedTuple):
     """One msgpack share for each new shard. It contains the documents, [[collection id, [id key, stored value or nil,
     ...]]]; their claims, [[table, claims]]; and the claim tables that the old group has. A table is a collection id and
     a table id. Only the tables of the step's collections are listed, and then those collections: [[id, name]]. If there
-    are bindings, they follow: [[collection id, [id key, place or nil, ...]]].
+    are bindings, they follow: [[collection id, [id key, place or nil, ...]]]. From cluster version 7 on, a last
+    element lists the collections that have or had a shard key. In those, a revision stands for nil, and a place is
+    [place or nil, revision].
     """
     change_count: int
     """The number of changes that the step read."""
@@ -96,8 +101,8 @@ class _StepDocuments:
     values: dict[int, dict[bytes, bytes | None]] = field(default_factory=dict)
     """The stored values by collection id and id key. None means that the document does not exist."""
     collections: dict[int, Collection] = field(default_factory=dict)
-    deleted: set[tuple[int, bytes]] = field(default_factory=set)
-    """The collection id and id key of the logged deletes in collections with a shard key."""
+    superseded: dict[tuple[int, bytes], int] = field(default_factory=dict)
+    """With a shard key, the revision of the last logged update or delete, by collection id and id key."""
     byte_count: int = 0
     deferred_bytes: int = 0
     """The size of the inserts that were left to the scan."""
@@ -138,6 +143,7 @@ class SplitExport:
         log_bytes: int,
         *,
         is_sharded: bool,
+        has_free_ids: bool = True,
     ) -> None:
         self._snapshot = snapshot
         self._keys = keys
@@ -145,6 +151,7 @@ class SplitExport:
         self._index = index
         self._log_bytes = log_bytes
         self._is_sharded = is_sharded
+        self._has_free_ids = has_free_ids
 
     def read_step(
         self, since: CopyCursor, shard_count: int, scan_factor: int = 1, placing: Container[int] = ()
@@ -198,14 +205,18 @@ class SplitExport:
         if collection is None:
             return True
         key = self._keys.document_key(collection.id, change.id_key)
-        # Safety: deletes are copied even above the watermark, because a shard may be ahead of this cursor.
+        # Safety: deletes and moves are copied even above the watermark, because a shard may be ahead of this cursor.
+        may_move = self._has_free_ids and change.operation != "insert"
+        if _has_shard_key(collection) and (change.document is None or may_move):
+            is_known = (collection.id, change.id_key) in found.superseded
+            if not is_known and not found.add(collection, change.id_key, self._snapshot.get(key)):
+                return False
+            found.superseded[collection.id, change.id_key] = change.revision
+            return True
         if key[HEAD_BYTES:] > watermark and change.document is not None:
             if change.operation == "insert":
                 found.deferred_bytes += _charged_bytes(collection, change.id_key, change.document)
             return True
-        if change.document is None and collection.shard_key is not None:
-            found.deleted.add((collection.id, change.id_key))
-            return found.add(collection, change.id_key, self._snapshot.get(key))
         if found.revisions.get(key, 0) > change.revision:
             return True
         value = self._snapshot.get(key)
@@ -232,40 +243,48 @@ class SplitExport:
     def _partition_by_shard(
         self, found: _StepDocuments, shard_count: int, placing: Container[int]
     ) -> tuple[bytes, ...]:
-        shares: list[dict[int, list[bytes | None]]] = [{} for _ in range(shard_count)]
-        bindings: list[dict[int, list[bytes | int | None]]] = [{} for _ in range(shard_count)]
+        shares: list[dict[int, list[object]]] = [{} for _ in range(shard_count)]
+        bindings: list[dict[int, list[object]]] = [{} for _ in range(shard_count)]
         places: dict[int, dict[bytes, int | None]] = {}
+        versioned = [id_ for id_, each in found.collections.items() if self._has_free_ids and _has_shard_key(each)]
         for id_, documents in found.values.items():
-            collection = found.collections[id_]
-            if collection.bindings is None and id_ not in placing:
-                near = distribution_of(collection.options).near
-                for id_key, value in documents.items():
-                    shares[shard_of(hash_of(id_key, near), shard_count)].setdefault(id_, []).extend((id_key, value))
-                continue
-            places[id_] = {id_key: _find_place(collection, value) for id_key, value in documents.items()}
-            for id_key, place in places[id_].items():
-                bindings[shard_of(hash_of(id_key), shard_count)].setdefault(id_, []).extend((id_key, place))
-                own = None if place is None else shard_of_place(place, shard_count)
-                for shard in range(shard_count) if own is None or (id_, id_key) in found.deleted else (own,):
-                    shares[shard].setdefault(id_, []).extend((id_key, documents[id_key] if shard == own else None))
+            collection, is_versioned = found.collections[id_], id_ in versioned
+            options = placed_options(collection, 0) if id_ in placing else collection.options
+            near, _, shard_key = distribution_of(options)
+            for id_key, value in documents.items():
+                superseded = found.superseded.get((id_, id_key))
+                revision = revision_of(value) or superseded or 0
+                home = shard_of(hash_of(id_key, near), shard_count)
+                own, told = home, range(home, home + 1)
+                if shard_key is not None:
+                    place = places.setdefault(id_, {})[id_key] = _find_place(collection, shard_key, value)
+                    bindings[home].setdefault(id_, []).extend((id_key, (place, revision) if is_versioned else place))
+                    own = home if place is None else shard_of_place(place, shard_count)
+                    told = range(shard_count) if place is None or superseded is not None else range(own, own + 1)
+                for shard in told:
+                    sent = value if shard == own and value is not None else revision if is_versioned else None
+                    shares[shard].setdefault(id_, []).extend((id_key, sent))
         tables = [(id_, ref.table_id) for id_, each in found.collections.items() for ref in compute_claims(each, ())]
         names = [(id_, each.name) for id_, each in found.collections.items()]
         claims = _compute_shard_claims(found, shard_count, places)
-        return tuple(
-            [
-                msgpack.packb(([*share.items()], its, tables, names, *([[*bound.items()]] if bound else [])))
-                for share, its, bound in zip(shares, claims, bindings, strict=True)
-            ]
-        )
+        encoded = []
+        for share, its, bound in zip(shares, claims, bindings, strict=True):
+            optional = [[*bound.items()], versioned] if versioned else [[*bound.items()]] if bound else []
+            encoded.append(msgpack.packb(([*share.items()], its, tables, names, *optional)))
+        return tuple(encoded)
 
 
-def _find_place(collection: Collection, stored: bytes | None) -> int | None:
+def _has_shard_key(collection: Collection) -> bool:
+    """Return whether a shard key places a collection now, or will after a split."""
+    return collection.shard_key is not None or collection.bindings is not None
+
+
+def _find_place(collection: Collection, shard_key: str, stored: bytes | None) -> int | None:
     if stored is None:
         return None
-    assert collection.shard_key is not None, collection.name
-    if (value := read_shard_value(stored[DOCUMENT_HEADER.size :], collection.shard_key)) is None:
+    if (value := read_shard_value(stored[DOCUMENT_HEADER.size :], shard_key)) is None:
         raise InvalidDocument(
-            f"a document of {collection.name} has an invalid value of the shard key {collection.shard_key}: "
+            f"a document of {collection.name} has an invalid value of the shard key {shard_key}: "
             "change or delete it, and begin the split again"
         )
     return place_of(value)

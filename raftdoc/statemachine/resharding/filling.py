@@ -3,15 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Final
+from typing import Any, Final
 
 import msgpack
 
 from raftdoc.document.shard_hash import HashRange
 from raftdoc.statemachine.changes.handlers import configure_log
 from raftdoc.statemachine.claims.handlers import add_copied_claims
-from raftdoc.statemachine.collection import DOCUMENT_HEADER, Collection
+from raftdoc.statemachine.collection import DOCUMENT_HEADER, Collection, revision_of
 from raftdoc.statemachine.commands import ChangesAction
+from raftdoc.statemachine.commands.bindings import Binding
 from raftdoc.statemachine.commands.claims import ClaimTableRef
 from raftdoc.statemachine.commands.ops import Command
 from raftdoc.statemachine.database_slice import REVISIONS_BEGIN_META_NAME, DatabaseSlice, dropped_documents_name
@@ -29,7 +30,7 @@ from raftdoc.statemachine.resharding.state import (
     SplitParticipation,
     SplitStage,
 )
-from raftdoc.statemachine.shards.bindings import store_binding
+from raftdoc.statemachine.shards.bindings import read_binding, store_binding
 from raftdoc.statemachine.shards.service import ShardRole, distribution_of
 
 SCHEMA_MISMATCH: Final = "unshaped"
@@ -58,7 +59,7 @@ def store_copied_documents(target: DatabaseSlice, command: Command) -> Outcome:
         return Outcome(OUTDATED, time_ms=time_ms)
     # From cluster version 4 on, a share lists the collections of its step, and only these are checked.
     batches, claims, tables, *rest = msgpack.unpackb(command.share, use_list=False)
-    scope, bindings = rest[:1], rest[1] if rest[1:] else ()
+    scope, bindings, versioned = rest[:1], *(*rest[1:], (), ())[:2]
     collections = _find_collections(target, *scope) if scope else [*target.collections().values()]
     own_tables = required_claim_tables(collections).keys()
     needed_ids = [id_ for id_, _ in (scope[0] if scope else batches)]
@@ -74,12 +75,13 @@ def store_copied_documents(target: DatabaseSlice, command: Command) -> Outcome:
             and not distribution_of(collection.options).is_whole
             and dropped_documents_name(id_) not in target.dropped
         ):
-            _store_copies(target, collection, items[::2], items[1::2])
+            copies = _select_newer(target, collection, items) if id_ in versioned else items
+            _store_copies(target, collection, copies[::2], copies[1::2])
     for id_, items in bindings:
         if id_ in names and (collection := target.collection(names[id_])) is not None:
             target.staged.charge_effort(INDEX_ENTRY_EFFORT * len(items) // 2)
             for id_key, place in zip(items[::2], items[1::2], strict=True):
-                store_binding(target.staged, collection, id_key, place)
+                _store_copied_binding(target, collection, id_key, *(place if id_ in versioned else (place, None)))
     for (id_, table_id), holdings in claims:
         if (id_, table_id) in own_tables:
             add_copied_claims(target, ClaimTableRef(names[id_], id_, table_id), holdings)
@@ -94,6 +96,27 @@ def _find_collections(target: DatabaseSlice, scope: Sequence[tuple[int, str]]) -
         return found
     ids = {id_ for id_, _ in scope}
     return [each for each in target.collections().values() if each.id in ids]
+
+
+def _select_newer(target: DatabaseSlice, collection: Collection, items: Sequence[Any]) -> list[Any]:
+    """Return the id keys and values that supersede the stored copies. A revision removes a copy that is older."""
+    id_keys, newer = items[::2], list[Any]()
+    stored = target.staged.get_many([collection.prefix + id_key for id_key in id_keys])
+    for id_key, value, old in zip(id_keys, items[1::2], stored, strict=True):
+        if type(value) is bytes and revision_of(value) > revision_of(old):
+            newer += id_key, value
+        elif type(value) is int and 0 < revision_of(old) < value:
+            newer += id_key, None
+    return newer
+
+
+def _store_copied_binding(
+    target: DatabaseSlice, collection: Collection, id_key: bytes, place: int | None, revision: int | None
+) -> None:
+    """Store or remove a binding, unless it is for a newer version. That version's revision serves as its ballot."""
+    old = read_binding(target.staged, target.staged.keys, collection.id, id_key)
+    if old is None or revision is None or old.ballot < revision:
+        store_binding(target.staged, collection, id_key, None if place is None else Binding(place, revision or 0))
 
 
 def _store_copies(

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from raftdoc.ids import Index
+from raftdoc.levels import Feature
 from raftdoc.statemachine.database_slice import REPLACED_MARK
 from raftdoc.statemachine.database_state import DatabaseState, should_evict_records
 from raftdoc.statemachine.idempotency.archive import ArchivePage, IdempotencyArchive, RetiredShardInfo, read_page
@@ -66,7 +67,11 @@ class SplitReads:
             infos = [each.info for each in decode_inventory(self.inventory(own.layout - 1))]
         else:
             infos = [each.info() for each in self._state.collections.values() if distribution_of(each.options).rule]
-        return {(info.name, info.id): info.options for info in infos if distribution_from_dict(info.options).rule}
+        return {
+            (info.name, info.id): info.options
+            for info in infos
+            if "placed_by_split" in info.options or distribution_from_dict(info.options).rule
+        }
 
     def open_export(self, position: int) -> SplitExport | None:
         """Return a snapshot of the current state for a split's copy. The caller must close it.
@@ -78,7 +83,10 @@ class SplitReads:
             return None
         snapshot, is_sharded = state.engine.snapshot(), state.service is not None
         index, log_bytes = state.progress.applied_index, state.log.closed_segment_bytes + state.progress.change_bytes
-        return SplitExport(snapshot, state.keys, state.collections, index, log_bytes, is_sharded=is_sharded)
+        has_free_ids = state.progress.feature_level >= Feature.FREE_IDS
+        return SplitExport(
+            snapshot, state.keys, state.collections, index, log_bytes, is_sharded=is_sharded, has_free_ids=has_free_ids
+        )
 
     def read_idempotency_page(self, cursor: bytes) -> ArchivePage:
         """Return a page of this retired shard's idempotency records, for the archive."""

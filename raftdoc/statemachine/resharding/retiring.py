@@ -37,18 +37,23 @@ SWEPT_COLLECTIONS_MAX: Final = 128
 def place_keys(target: DatabaseSlice, command: Command) -> Outcome:
     own, service, time_ms = target.participation, target.service, target.staged.time_ms
     if (command.split,) > own.placing[:1]:
-        waiting = [each for each in target.collections().values() if each.shard_key and each.bindings is None]
-        # Safety: until a shard has the key, a value can change there, which would leave a copy in the wrong new shard.
+        waiting = [each for each in target.collections().values() if "awaits_split" in orjson.loads(each.options)]
+        # Safety: each shard copies its documents by the options that it has.
         if service is not None and not service.unsettled.keys().isdisjoint([each.name for each in waiting]):
             raise RetryableConflict(Outcome(LOCKED, time_ms=time_ms))
         ids = [] if command.is_late else sorted([each.id for each in waiting])
+        if service is None and target.staged.progress.feature_level >= Feature.FREE_IDS:
+            # No collection has this id. It shows that a split is running, so no collection may become `whole`.
+            ids.append(0)
         target.set_participation(own := own._replace(placing=(command.split, *ids)))
     return Outcome(OK, data=own.placing[1:], time_ms=time_ms)
 
 
 def placed_options(collection: Collection, layout: int) -> bytes:
-    """Return the options of a collection whose new shard key places its documents from this layout on."""
-    return encode_collection_options(without_key_state(orjson.loads(collection.options)) | {"placed_by_split": layout})
+    """Return the options of a collection whose new placement holds from this layout on."""
+    options = orjson.loads(collection.options)
+    before = {"placed_before": options["placed_as"]} if "placed_as" in options else {}
+    return encode_collection_options(without_key_state(options) | {"placed_by_split": layout} | before)
 
 
 def freeze(target: DatabaseSlice, command: Command) -> Outcome:
@@ -63,7 +68,9 @@ def thaw(target: DatabaseSlice, command: Command) -> Outcome:
     own, ticket = target.participation, command.ticket
     if own.stage != SplitStage.RETIRED and ticket >= own.ticket:
         # Safety: keep the ticket, because its FREEZE may still be in flight and must be rejected.
-        target.set_participation(own._replace(stage=SplitStage.SERVING, ticket=ticket))
+        has_ended = command.is_cancelled and target.staged.progress.feature_level >= Feature.FREE_IDS
+        placing = own.placing[:1] if has_ended else own.placing
+        target.set_participation(own._replace(stage=SplitStage.SERVING, ticket=ticket, placing=placing))
         if command.is_cancelled:
             _release_change_log(target)
     return Outcome(OK, time_ms=target.staged.time_ms)

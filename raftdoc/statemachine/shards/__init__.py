@@ -4,7 +4,8 @@
     alignment       what the primary shard still has to send to the shards
     redistribution  protects retries after a collection's name has got another distribution
     bindings        how an id finds its document in a collection with a shard key; its docstring has the rules
-    routes          BIND and ROUTED, and the check that a command on such a collection is in the right shard
+    binding_handlers  BIND, REVOKE_IDS and REBIND
+    routes          ROUTED, and the check that a command on such a collection is in the right shard
     handlers        ALIGN, SETTLE and REGISTER_KEY, and the wrappers for other handlers in a sharded database
 
 Where to find the logic for:

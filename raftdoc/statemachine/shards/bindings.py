@@ -1,21 +1,33 @@
 """Keeps `_id` unique, and lets an id alone find its document, in a collection that is placed by a shard key.
 
 A document is stored in the shard of its value's *place* (`document.shard_hash`). An id's *home* is the shard that would
-have it without a key. The home stores a *binding* from the id to a place. BIND writes it, and the first writer wins.
+have it without a key. The home stores a *binding* from the id to a place.
 
     INDEX key                                   value
-    collection id | BINDINGS_ID | id key        place (4 B)
+    collection id | BINDINGS_ID | id key        place (4 B) | ballot (8 B) | msgpack of the other fields, if any is set
 
-1. A binding never changes while its shard serves, even if the document is deleted. So all versions of an id are in one
-   shard's log, and whatever a home has reported stays true. Only a split removes the bindings of deleted documents.
-2. A shard creates a document only at the place of its binding (`documents.shard_keys`).
-3. A shard treats an id as absent only if the id is bound to one of its places, or it is the home of the unbound id, or
-   the request has a filter on one of its values. Otherwise it returns `moved`.
-4. Each command carries a `Route`: the shard key that its proposer has assumed, and the bindings that it knows. If the
-   shard needs one more, it returns UNBOUND, and the router obtains it. Bindings hold for one collection id. They also
-   hold for one layout only, so a proposer sends them only to the shards of the layout that it got them from.
-5. All attempts of a request meet one idempotency record. A home records "not found" for an unbound id, so a proposer
-   that finds the id bound also asks whether the home knows its key (`database.writes.locator`).
+A command carries what the home has reported as a *permit*. A binding has a *ballot*, which rises whenever the home
+grants it, and each shard has a *floor* for each home. A permit is void once its ballot is below that floor. As in
+Paxos, one number thus revokes a permit that may still be in flight, without a clock and without a record for the id.
+Other permits that it voids are only requested again.
+
+1. A shard creates a document, or records that an id has none, only with a valid permit. A home needs none for an
+   unbound id, nor does a request with a filter on one value. A command that lacks one returns UNBOUND, and the router
+   obtains it.
+2. A binding is replaced only after its shard has voided its ballot and has confirmed that the document is absent
+   (REVOKE_IDS), and only if it has not been granted since (REBIND). `routing.bindings` runs these steps.
+3. Before a document moves, its binding gets a `target`. Such a binding grants no permit, except to the move, and a read
+   tries its place and then its target. The move voids its own ballot. Afterwards, step 2 settles the binding.
+4. Before a shard gets an id from another one, it *follows* that shard: its revisions become higher, and it logs a
+   marker at which feeds wait. So the ETags of an id never repeat, a split knows the newest version, and events are in
+   order.
+5. All attempts of a request meet one idempotency record. A binding lists its `formers`, and a request by id looks its
+   key up in them and in the home (`database.writes.locator`). An attempt that was routed by an earlier binding is
+   rejected even if the document has returned, because `Permit.seen` is below the floor.
+6. Permits hold for one collection id and one layout.
+
+`database.shards.sweeper` removes the bindings that have no document. Below cluster version 7, a binding is only a
+place, and never changes.
 """
 
 from __future__ import annotations
@@ -23,11 +35,14 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
+import msgpack
+
 from raftdoc.document.member_search import decode_named_fields
 from raftdoc.document.shard_hash import place_of
-from raftdoc.document.shard_keys import encode_shard_value
+from raftdoc.document.shard_keys import encode_shard_value, find_shard_value
+from raftdoc.levels import Feature
 from raftdoc.statemachine.collection import BINDINGS_ID, BindingTotals, Collection
-from raftdoc.statemachine.commands.bindings import Route
+from raftdoc.statemachine.commands.bindings import Binding, Permit, Route, parse_permit
 from raftdoc.statemachine.documents.update_steps import StepKind, WriteStep, creates_document
 from raftdoc.statemachine.shards.service import DEFAULT_DISTRIBUTION, ShardRole, distribution_of
 from raftdoc.statemachine.staging import DIGEST_MASK, StagedWrites, digest_of
@@ -36,7 +51,13 @@ from raftdoc.storage.keyspace import GroupKeys
 
 UNBOUND: Final = "unbound"
 """The outcome code for a command that lacks bindings. It is not recorded. Its data is the fields of a BIND."""
+MOVING: Final = "moving"
+"""The outcome code for a command that would move documents, although their bindings do not announce that. It
+is not recorded. Its data is a place of this shard, and [[collection, shard key, id key, new place]].
+"""
 PLACE_BYTES: Final = 4
+BALLOT_END: Final = PLACE_BYTES + 8
+FLOORS_META_NAME: Final = "floors"
 
 
 class IdUse(NamedTuple):
@@ -61,25 +82,64 @@ def list_id_uses(shard_key: str, steps: Iterable[WriteStep], checked: Iterable[b
 
 def _find_created_place(step: WriteStep, shard_key: str) -> int | None:
     body = step[2 if step[0] == StepKind.INSERT else 3 if step[0] == StepKind.REPLACE else 4]
-    fields = decode_named_fields(body, {shard_key})
+    fields = decode_named_fields(body, {name := shard_key.partition(".")[0]})
     # The base of an upsert must name the value, because the result of its update is not known yet.
-    if step[0] == StepKind.UPDATE and shard_key not in fields:
+    if step[0] == StepKind.UPDATE and name not in fields:
         return None
-    value = encode_shard_value(fields.get(shard_key))
+    value = encode_shard_value(find_shard_value(fields, shard_key))
     return None if value is None else place_of(value)
 
 
-def read_binding(reads: EngineReads | StagedWrites, keys: GroupKeys, collection_id: int, id_key: bytes) -> int | None:
-    """Return the place to which this shard has bound an id, or None."""
+def read_binding(
+    reads: EngineReads | StagedWrites, keys: GroupKeys, collection_id: int, id_key: bytes
+) -> Binding | None:
+    """Return the binding that this shard stores for an id, or None."""
     stored = reads.get(keys.index_prefix(collection_id, BINDINGS_ID) + id_key)
-    return None if stored is None else int.from_bytes(stored)
+    return None if stored is None else decode_binding(stored)
 
 
-def store_binding(staged: StagedWrites, collection: Collection, id_key: bytes, place: int | None) -> None:
-    """Store or remove a binding. Only a shard that a split is filling may change an existing one."""
+def decode_binding(stored: bytes) -> Binding:
+    rest = msgpack.unpackb(stored[BALLOT_END:], use_list=False) if len(stored) > BALLOT_END else ()
+    return Binding(int.from_bytes(stored[:PLACE_BYTES]), int.from_bytes(stored[PLACE_BYTES:BALLOT_END]), *rest)
+
+
+def _encode_binding(binding: Binding) -> bytes:
+    place, ballot, target, formers, vacant_ms, *_ = binding
+    rest = msgpack.packb((target, formers, vacant_ms)) if target is not None or formers or vacant_ms else b""
+    return place.to_bytes(PLACE_BYTES) + (ballot.to_bytes(BALLOT_END - PLACE_BYTES) + rest if ballot or rest else b"")
+
+
+def report_binding(binding: Binding | None, home: int, seen: int, level: int) -> Binding | int | None:
+    """Return a binding as its home reports it at a cluster version."""
+    if binding is None or level < Feature.FREE_IDS:
+        return None if binding is None else binding.place
+    return Binding(*binding[:-2], home, seen)
+
+
+def read_floors(staged: StagedWrites) -> dict[int, int]:
+    """Return the lowest valid ballot of each home."""
+    stored = staged.get(staged.keys.meta_key(FLOORS_META_NAME))
+    return {} if stored is None else dict(msgpack.unpackb(stored))
+
+
+def raise_floors(staged: StagedWrites, floors: Iterable[Sequence[int]]) -> None:
+    known = read_floors(staged)
+    for home, floor in floors:
+        known[home] = max(known.get(home, 0), floor)
+    if known:
+        staged.put_meta(staged.keys.meta_key(FLOORS_META_NAME), msgpack.packb(sorted(known.items())))
+
+
+def is_void(permit: Permit, floors: Mapping[int, int]) -> bool:
+    # A permit of cluster version 6 does not name its home.
+    return permit.ballot < floors.get(permit.home, 0) if permit.home else bool(floors)
+
+
+def store_binding(staged: StagedWrites, collection: Collection, id_key: bytes, binding: Binding | None) -> None:
+    """Store or remove a binding."""
     assert collection.bindings is not None, collection.name
     key = staged.keys.index_prefix(collection.id, BINDINGS_ID) + id_key
-    old, new = staged.get(key), None if place is None else place.to_bytes(PLACE_BYTES)
+    old, new = staged.get(key), binding and _encode_binding(binding)
     if old != new:
         staged.changes[key] = new
         count, digest = collection.bindings
@@ -97,12 +157,14 @@ def is_route_current(route: Route, service: ShardRole, collection: Collection | 
     )
 
 
-def is_surely_absent(service: ShardRole, id_key: bytes, stored: int | None, route: Route | None) -> bool:
+def is_surely_absent(service: ShardRole, id_key: bytes, stored: Binding | None, route: Route | None) -> bool:
     """Return whether a request may treat an id that this shard lacks as absent. `stored` is this shard's binding."""
     if route is not None and route.place is not None:
         return True
-    bound = stored if stored is not None or route is None else route.bindings.get(id_key)
-    return service.serves_document(id_key, DEFAULT_DISTRIBUTION) if bound is None else service.serves_place(bound)
+    bound = stored if stored is not None or route is None else parse_permit(route.bindings.get(id_key))
+    if bound is None:
+        return service.serves_document(id_key, DEFAULT_DISTRIBUTION)
+    return service.serves_place(bound.place) and bound.target is None
 
 
 def merge_routes(known: Mapping[str, Route], routes: Iterable[Sequence[Any]]) -> dict[str, Route]:
@@ -110,8 +172,12 @@ def merge_routes(known: Mapping[str, Route], routes: Iterable[Sequence[Any]]) ->
     merged = dict(known)
     for route in map(Route._make, routes):
         if (other := merged.get(route.collection)) is not None:
-            # An id that one of them has found unbound may have been bound since.
-            bound = {key: place for key, place in other.bindings.items() if place is not None}
+            # The later route is newer. But a binding of cluster version 6 is never removed.
+            bound = {
+                key: place
+                for key, place in other.bindings.items()
+                if type(place) is int and route.bindings.get(key) is None
+            }
             place = other.place if route.place is None else route.place
             merged[route.collection] = route._replace(
                 bindings={**other.bindings, **route.bindings, **bound}, place=place

@@ -20,7 +20,7 @@ from raftdoc.statemachine.claims.guard import run_with_claim_ledger
 from raftdoc.statemachine.collection import Collection
 from raftdoc.statemachine.commands import ChangesAction, CollectionDescription, Op
 from raftdoc.statemachine.commands.inspection import only_records_answer
-from raftdoc.statemachine.commands.ops import TRANSACTION_OPS, Command, DocumentRefs
+from raftdoc.statemachine.commands.ops import BULK_OPS, TRANSACTION_OPS, Command, DocumentRefs
 from raftdoc.statemachine.database_slice import DatabaseSlice, dropped_documents_name
 from raftdoc.statemachine.dispatch import Handler
 from raftdoc.statemachine.indexes.definitions import create_indexes, redefine_index, set_index
@@ -105,9 +105,19 @@ def _require_own_documents(
             require_key_search(target.staged, redistributed_ms)
         if indexed and target.needs_permits and any(each.has_claims for each in indexed.values()):
             return run_with_claim_ledger(handler, target, command, indexed.values())
-        return handler(target, command)
+        return _run_or_undo(handler, target, command) if keyed and command.op in BULK_OPS else handler(target, command)
 
     return handle
+
+
+def _run_or_undo(handler: Handler[DatabaseSlice], target: DatabaseSlice, command: Command) -> Outcome:
+    """Run a bulk, and undo its earlier steps if a later one turns out to move its document."""
+    savepoint = target.savepoint()
+    try:
+        return handler(target, command)
+    except RetryableConflict:
+        target.roll_back(savepoint)
+        raise
 
 
 def _require_same_distribution(handler: Handler[DatabaseSlice]) -> Handler[DatabaseSlice]:

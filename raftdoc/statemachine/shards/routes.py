@@ -1,51 +1,33 @@
-"""Applies BIND and ROUTED, and checks that a command has reached the shard of its ids. See `bindings` for the rules."""
+"""Applies ROUTED, and checks that a command has the permits for its ids. See `bindings` for the rules."""
 
 from __future__ import annotations
 
 from collections.abc import Collection as Many
+from collections.abc import Sequence
 
+from raftdoc.levels import Feature
 from raftdoc.statemachine.collection import Collection
-from raftdoc.statemachine.commands.bindings import Route
+from raftdoc.statemachine.commands.bindings import Permit, Route, parse_permit
 from raftdoc.statemachine.commands.inspection import list_named_steps
 from raftdoc.statemachine.commands.ops import TRANSACTION_OPS, Command, decode
 from raftdoc.statemachine.database_slice import DatabaseSlice
-from raftdoc.statemachine.documents.update_steps import creates_document
-from raftdoc.statemachine.effort import DOCUMENT_EFFORT, INDEX_ENTRY_EFFORT, PARSED_BYTES_PER_US
-from raftdoc.statemachine.outcome import OK, Outcome
-from raftdoc.statemachine.refusal import LOCKED, RetryableConflict
+from raftdoc.statemachine.documents.update_steps import WriteStep, creates_document
+from raftdoc.statemachine.effort import DOCUMENT_EFFORT, PARSED_BYTES_PER_US
+from raftdoc.statemachine.outcome import Outcome
+from raftdoc.statemachine.refusal import RetryableConflict
 from raftdoc.statemachine.shards.bindings import (
     UNBOUND,
     IdUse,
     is_route_current,
     is_surely_absent,
+    is_void,
     list_id_uses,
     merge_routes,
     read_binding,
-    store_binding,
+    read_floors,
 )
 from raftdoc.statemachine.shards.service import DEFAULT_DISTRIBUTION, MOVED, distribution_of
 from raftdoc.statemachine.transactions.checks import CheckKind
-from raftdoc.statemachine.transactions.locks import lock_of
-
-
-def bind(target: DatabaseSlice, command: Command) -> Outcome:
-    staged, service, collection = target.staged, target.service, target.collection(command.collection)
-    if (
-        service is None
-        or collection is None
-        or not is_route_current(Route(collection.name, command.shard_key, {}), service, collection)
-        or not all(service.serves_document(id_key, DEFAULT_DISTRIBUTION) for id_key in command.places)
-    ):
-        raise _build_moved_error(target, collection)
-    staged.charge_effort(INDEX_ENTRY_EFFORT * len(command.places))
-    bound = {id_key: read_binding(staged, staged.keys, collection.id, id_key) for id_key in command.places}
-    new = {id_key: place for id_key, place in command.places.items() if place is not None and bound[id_key] is None}
-    # Safety: a prepared transaction may rely on the absence of an unbound id, and has locked it only here.
-    if staged.progress.prepared_count and any(lock_of(staged, (collection.name, id_key)) for id_key in new):
-        raise RetryableConflict(Outcome(LOCKED, time_ms=staged.time_ms))
-    for id_key, place in new.items():
-        store_binding(staged, collection, id_key, place)
-    return Outcome(OK, data=(collection.id, tuple((bound | new).values())), time_ms=staged.time_ms)
 
 
 def apply_routed(target: DatabaseSlice, command: Command) -> Outcome:
@@ -53,18 +35,27 @@ def apply_routed(target: DatabaseSlice, command: Command) -> Outcome:
     for route in map(Route._make, command.routes):
         collection = target.peek_collection(route.collection)
         if service is None or collection is None or not is_route_current(route, service, collection):
-            raise _build_moved_error(target, collection)
-        # The command may record that nothing matched without naming the id, so check here that it is still unbound.
-        for id_key, place in route.bindings.items():
-            bound = read_binding(staged, staged.keys, collection.id, id_key) if place is None else None
-            if bound is not None and not service.serves_place(bound):
-                raise _build_moved_error(target, collection)
+            raise build_moved_error(target, collection)
+        for id_key, permit in route.bindings.items():
+            if permit is None:
+                # The command may record that nothing matched without naming the id, so check here that it is unbound.
+                bound = read_binding(staged, staged.keys, collection.id, id_key)
+                is_outdated = bound is not None and (bool(bound.formers) or not service.serves_place(bound.place))
+            else:
+                # Safety: another attempt may have run in another shard, before the document came back.
+                is_outdated = type(permit) is not int and _predates_floor(target, Permit(*permit))
+            if is_outdated:
+                raise build_moved_error(target, collection)
     inner = decode(command.inner)._replace(level=command.level)
     target.routes = merge_routes(outer, command.routes)
     try:
         return target.handlers[inner.op](target, inner)
     finally:
         target.routes = outer
+
+
+def _predates_floor(target: DatabaseSlice, permit: Permit) -> bool:
+    return bool(permit.seen) and permit.seen < read_floors(target.staged).get(permit.home, 0)
 
 
 def check_bindings(target: DatabaseSlice, command: Command, collections: Many[Collection]) -> None:
@@ -92,16 +83,10 @@ def check_bindings(target: DatabaseSlice, command: Command, collections: Many[Co
             continue
         require_route(target, collection)
         route = target.routes[name]
-        for step in steps if route.place is not None else ():
-            # The base of a replacement has only the id, so take the value from the filter.
-            if uses[step[1]].place is None and creates_document(step):
-                uses[step[1]] = IdUse(route.place)
-        lacking: dict[bytes, int | None] = {}
-        for id_key, use in uses.items():
-            # A command with several steps may delete a document and create it again.
-            is_stored = (use.place is None or len(steps) == 1) and staged.get(collection.prefix + id_key) is not None
-            if not is_stored:
-                lacking |= _find_lacking_binding(target, collection, route, id_key, use)
+        if staged.progress.feature_level >= Feature.FREE_IDS:
+            lacking = _list_lacking_permits(target, collection, route, uses, steps)
+        else:
+            lacking = _list_lacking_bindings(target, collection, route, uses, steps)
         if lacking:
             raise RetryableConflict(Outcome(UNBOUND, data=(name, shard_key, lacking), time_ms=staged.time_ms))
 
@@ -112,7 +97,60 @@ def require_route(target: DatabaseSlice, collection: Collection) -> None:
     Safety: a proposer that knows would look for the request's record in other groups.
     """
     if collection.name not in target.routes and distribution_of(collection.options).shard_key is not None:
-        raise _build_moved_error(target, collection)
+        raise build_moved_error(target, collection)
+
+
+def _list_lacking_permits(
+    target: DatabaseSlice, collection: Collection, route: Route, uses: dict[bytes, IdUse], steps: Sequence[WriteStep]
+) -> dict[bytes, int | None]:
+    """Return what the proposer has to BIND before this shard can run the steps."""
+    staged, service, lacking = target.staged, target.service, dict[bytes, int | None]()
+    assert service is not None, collection.name
+    floors, created = None, {step[1] for step in steps if creates_document(step)}
+    for id_key, use in uses.items():
+        permit, creates = parse_permit(route.bindings.get(id_key)), id_key in created
+        is_elsewhere = permit is not None and not service.serves_place(permit.place)
+        if staged.get(collection.prefix + id_key) is not None:
+            if is_elsewhere and creates and not use.is_insert_only:
+                raise build_moved_error(target, collection)
+            continue
+        if (use.is_insert_only and use.place is None) or (route.place is not None and not creates):
+            # The value is invalid, or the filter allows only documents of this shard.
+            continue
+        stored = None if permit else read_binding(staged, staged.keys, collection.id, id_key)
+        if stored is not None and stored.target is None and service.serves_place(stored.place):
+            permit = Permit(stored.place, stored.ballot, staged.keys.group)
+        if permit is not None and not is_elsewhere:
+            floors = read_floors(staged) if floors is None else floors
+            if is_void(permit, floors):
+                lacking[id_key] = permit.place if creates else None
+        elif creates and not (permit and permit.home):
+            is_own = use.place is not None and service.serves_place(use.place)
+            lacking[id_key] = use.place if is_own else service.first_place
+        elif creates and (use.is_insert_only or route.place is not None):
+            # The proposer has found the document in the other shard, so `check_shard_key` reports a duplicate.
+            continue
+        elif creates or not is_surely_absent(service, id_key, stored, route):
+            if id_key in route.bindings or stored is not None:
+                raise build_moved_error(target, collection)
+            lacking[id_key] = None
+    return lacking
+
+
+def _list_lacking_bindings(
+    target: DatabaseSlice, collection: Collection, route: Route, uses: dict[bytes, IdUse], steps: Sequence[WriteStep]
+) -> dict[bytes, int | None]:
+    """Like `_list_lacking_permits`, below cluster version 7."""
+    for step in steps if route.place is not None else ():
+        # The base of a replacement has only the id, so take the value from the filter.
+        if uses[step[1]].place is None and creates_document(step):
+            uses[step[1]] = IdUse(route.place)
+    lacking: dict[bytes, int | None] = {}
+    for id_key, use in uses.items():
+        # A command with several steps may delete a document and create it again.
+        if (use.place is not None and len(steps) > 1) or target.staged.get(collection.prefix + id_key) is None:
+            lacking |= _find_lacking_binding(target, collection, route, id_key, use)
+    return lacking
 
 
 def _find_lacking_binding(
@@ -130,7 +168,7 @@ def _find_lacking_binding(
         return {}
     elif not is_bound and id_key not in route.bindings:
         return {id_key: None}
-    raise _build_moved_error(target, collection)
+    raise build_moved_error(target, collection)
 
 
 def _check_draft(target: DatabaseSlice, collection: Collection, uses: dict[bytes, IdUse]) -> None:
@@ -143,11 +181,11 @@ def _check_draft(target: DatabaseSlice, collection: Collection, uses: dict[bytes
     for id_key, use in uses.items():
         if service.serves_document(id_key, DEFAULT_DISTRIBUTION):
             bound = read_binding(staged, staged.keys, collection.id, id_key)
-            place = use.place if bound is None else bound
+            place = use.place if bound is None else bound.place
             if place is not None and not service.serves_place(place):
-                raise _build_moved_error(target, collection)
+                raise build_moved_error(target, collection)
 
 
-def _build_moved_error(target: DatabaseSlice, collection: Collection | None) -> RetryableConflict:
+def build_moved_error(target: DatabaseSlice, collection: Collection | None) -> RetryableConflict:
     distribution = DEFAULT_DISTRIBUTION if collection is None else distribution_of(collection.options)
     return RetryableConflict(Outcome(MOVED, data=distribution.encode(), time_ms=target.staged.time_ms))

@@ -38,7 +38,7 @@ from typing import Any, Final, NamedTuple
 import msgpack
 import orjson
 
-from raftdoc.document.shard_hash import HashRange, hash_of, hash_of_place, place_of, shard_of
+from raftdoc.document.shard_hash import HashRange, hash_of, hash_of_place, place_of, place_of_hash, shard_of
 from raftdoc.document.shard_keys import read_shard_value
 from raftdoc.errors import Moved
 from raftdoc.ids import Index
@@ -171,6 +171,12 @@ class ShardRole(NamedTuple):
             return distribution.is_whole and self.span is None
         return self.span.lo <= hash_of(id_key, distribution.near) < self.span.hi
 
+    @property
+    def first_place(self) -> int:
+        """The lowest place that this shard serves."""
+        assert self.span is not None, self
+        return place_of_hash(self.span.lo)
+
     def serves_place(self, place: int) -> bool:
         return self.span is not None and self.span.lo <= hash_of_place(place) < self.span.hi
 
@@ -193,13 +199,15 @@ def distribution_of(options: bytes) -> Distribution:
 
 
 def distribution_from_dict(options: Mapping[str, Any]) -> Distribution:
-    shard_key = None if "awaits_split" in options else options.get("shard_key")
-    return Distribution(options.get("near"), options.get("whole", False), shard_key)
+    placed = options.get("placed_as", {}) if "awaits_split" in options else options
+    return Distribution(placed.get("near"), placed.get("whole", False), placed.get("shard_key"))
 
 
 def distribution_in_layout(options: Mapping[str, Any], layout: int) -> Distribution:
     """Return the distribution that a collection with these options had in an earlier layout."""
-    return DEFAULT_DISTRIBUTION if layout < options.get("placed_by_split", 0) else distribution_from_dict(options)
+    return distribution_from_dict(
+        options.get("placed_before", {}) if layout < options.get("placed_by_split", 0) else options
+    )
 
 
 def load_shard_role(engine: Engine, keys: GroupKeys) -> ShardRole | None:

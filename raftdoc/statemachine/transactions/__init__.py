@@ -6,7 +6,8 @@ and locks its share (PREPARE). The primary shard records the decision (DECIDE). 
 
     checks               the kinds of checks
     handlers             TRANSACTION
-    prepare              PREPARE and FINISH, in a participant
+    prepare              PREPARE, MOVE and FINISH, in a participant
+    moves                the documents that a transaction moves to other shards
     decide               DECIDE and RESOLVE, in the primary shard
     group_commits        DECIDE_GROUP, which only release 0.5.0 proposes
     locks                the stored locks, and how other commands respect them

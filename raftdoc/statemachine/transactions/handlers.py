@@ -42,6 +42,8 @@ from raftdoc.statemachine.transactions.transaction_limits import limits_for_vers
 T = TypeVar("T")
 
 CONFLICT: Final = "transaction_conflict"
+RESUME_PREFIX: Final = b"\xc1"
+"""Begins an answer that is the resume state of an update's chunk, from cluster version 7 on. No JSON has this byte."""
 
 
 def apply_transaction(target: DatabaseSlice, command: Command) -> Outcome:
@@ -60,6 +62,8 @@ def apply_transaction(target: DatabaseSlice, command: Command) -> Outcome:
         target.staged.session = b""
     if command.answer is None or not outcome.is_ok:
         return outcome
+    if command.answer.startswith(RESUME_PREFIX):
+        return outcome._replace(data={**outcome.data, "resume": command.answer[1:]})
     return outcome._replace(data={**outcome.data, "answer": command.answer})
 
 

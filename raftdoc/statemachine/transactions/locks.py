@@ -19,7 +19,7 @@ transactions never runs this code, because it uses other handlers (`statemachine
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Any, Final, NamedTuple
@@ -34,14 +34,13 @@ from raftdoc.levels import Feature
 from raftdoc.query.filters.filter import Filter, parse_filter
 from raftdoc.query.spec_size import SHORT_QUERY_LIMITS
 from raftdoc.statemachine.changes.filter_index import FilterIndex
-from raftdoc.statemachine.changes.log import REPLACE, Operation
+from raftdoc.statemachine.changes.log import REPLACE, DocumentWrite, MoveRole, Operation
 from raftdoc.statemachine.changes.since import may_match_any, parse_documents
 from raftdoc.statemachine.collection import DOCUMENT_HEADER
 from raftdoc.statemachine.commands.ops import Command, DocumentRefs, Op
 from raftdoc.statemachine.commands.transactions import Verdict
 from raftdoc.statemachine.database_slice import DatabaseSlice
 from raftdoc.statemachine.dispatch import Handler
-from raftdoc.statemachine.documents.updates import DocumentWrite
 from raftdoc.statemachine.documents.validation import check_document
 from raftdoc.statemachine.effort import (
     DOCUMENT_EFFORT,
@@ -77,6 +76,9 @@ CONDITION_TESTS_MAX: Final = 1_000_000
 """The maximum number of tests of documents against conditions per command. From cluster version 3 on, a command that
 needs more waits as if it had run into a lock.
 """
+
+DEPART: Final = -1
+"""The operation of the lock on a document that is moving to another shard."""
 
 DocumentRef = tuple[str, bytes]
 """The collection and the id key."""
@@ -117,10 +119,23 @@ class PreparedTransaction(NamedTuple):
     """See `LoggedChange.session`. Stored only if it or `members` is not empty."""
     members: tuple[int, ...] = ()
     """In a group commit, the member of each write that changes a document. Stored only if it is not empty."""
+    moves: tuple[tuple[str, bytes, int, bytes | None], ...] = ()
+    """The collection, id key and `MoveRole` of each moving document, and for an arriving one its old version. This
+    field and the next are stored only if there are moves.
+    """
+    request: tuple[Any, ...] | None = None
+    """The idempotency key of a MOVE. If it commits, the outcome in its vote is recorded under that."""
 
     @property
     def held_locks(self) -> TransactionLocks:
-        return TransactionLocks(self.since_ms, self.byte_count, self.documents, self.conditions)
+        key = self.request[0] if self.request else ""
+        departing = frozenset([each[:2] for each in self.moves if each[2] == MoveRole.LEAVES])
+        return TransactionLocks(self.since_ms, self.byte_count, self.documents, self.conditions, key, departing)
+
+    def encode(self) -> bytes:
+        unused = 0 if self.moves else 2 if self.members else 3 if self.session else 4
+        record: bytes = msgpack.packb(self[: len(self) - unused])
+        return record
 
 
 class CommitDecision(NamedTuple):
@@ -155,6 +170,10 @@ def load_prepared(engine: Engine, keys: GroupKeys) -> dict[bytes, TransactionLoc
     head = len(keys.prefix(KeyKind.PREPARED))
     records = engine.scan(*keys.kind_range(KeyKind.PREPARED))
     return {key[head:]: decode_prepared(record).held_locks for key, record in records}
+
+
+def list_departing(prepared: Mapping[bytes, TransactionLocks]) -> set[DocumentRef]:
+    return {document for locked in prepared.values() for document in locked.departing}
 
 
 def deadline_ms(id: bytes) -> int:
@@ -301,6 +320,15 @@ def is_delete_blocked(target: DatabaseSlice, document: DocumentRef, old: bytes) 
     )
 
 
+def check_can_arrive(target: DatabaseSlice, id: bytes, document: DocumentRef, body: bytes | None) -> None:
+    """Raise RetryableConflict if a lock or a condition keeps the transaction `id` from adding a document."""
+    if (lock := lock_of(target.staged, document)) is not None:
+        raise _build_locked_error(target, lock.holders[0])
+    conditions = conditions_in(target, document[0])
+    if holder := _ConditionTester(target.staged).find_matching_transaction(conditions, None, body, id):
+        raise _build_locked_error(target, holder)
+
+
 def wrap_write_with_lock_check(
     handler: Handler[DatabaseSlice], documents_of: Callable[[Command], DocumentRefs]
 ) -> Handler[DatabaseSlice]:
@@ -398,9 +426,9 @@ class _ConditionTester:
         )
 
     def find_matching_transaction(
-        self, conditions: ConditionIndex, old: bytes | None, new: bytes | None
+        self, conditions: ConditionIndex, old: bytes | None, new: bytes | None, own: bytes | None = None
     ) -> bytes | None:
-        """Return the transaction whose condition matches the old stored value or the new document, or None."""
+        """Return another transaction whose condition matches the old stored value or the new document, or None."""
         if not conditions.values:
             return None
         effort = DOCUMENT_EFFORT + (len(old or b"") + len(new or b"")) // UPDATE_BYTES_PER_US
@@ -409,7 +437,7 @@ class _ConditionTester:
         for holder, filter in conditions.find_candidates(documents):
             self._staged.charge_effort(effort)
             self._left -= 1
-            if self._left < 0 or may_match_any(filter, documents):
+            if holder != own and (self._left < 0 or may_match_any(filter, documents)):
                 return holder
         return None
 

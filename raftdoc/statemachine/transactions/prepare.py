@@ -10,29 +10,35 @@ does for TRANSACTION, because an application may insert a message and delete it 
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import contextmanager
 from functools import partial
+from operator import attrgetter
 from typing import Any, Final
 
 import msgpack
 
-from raftdoc.statemachine.changes.log import encode_transaction_tag, tag_for_member
+from raftdoc.statemachine.changes.log import DELETE, DocumentWrite, MoveRole, encode_transaction_tag, tag_for_member
 from raftdoc.statemachine.changes.undo import TRANSACTIONS
 from raftdoc.statemachine.collection import DOCUMENT_HEADER, Collection
-from raftdoc.statemachine.commands.ops import Command
+from raftdoc.statemachine.commands.bindings import ShardPosition
+from raftdoc.statemachine.commands.inspection import list_named_steps, unwrap_fence, unwrap_guard
+from raftdoc.statemachine.commands.ops import TRANSACTION_OPS, Command, decode
 from raftdoc.statemachine.commands.transactions import Verdict
-from raftdoc.statemachine.database_slice import DatabaseSlice
+from raftdoc.statemachine.database_slice import DatabaseSlice, Savepoint
 from raftdoc.statemachine.documents.update_steps import creates_document, decode_results
-from raftdoc.statemachine.documents.updates import DocumentWrite
 from raftdoc.statemachine.documents.writes import delete_document, write_document
+from raftdoc.statemachine.effort import DOCUMENT_EFFORT
 from raftdoc.statemachine.growth import measure_if_limited, reject_growth
 from raftdoc.statemachine.operation_time import operation_time_to_ms
 from raftdoc.statemachine.outcome import OK, Outcome
-from raftdoc.statemachine.refusal import RetryableConflict
-from raftdoc.statemachine.shards.service import MOVED
+from raftdoc.statemachine.refusal import LOCKED, RetryableConflict
+from raftdoc.statemachine.shards.binding_handlers import follow_shard
+from raftdoc.statemachine.shards.service import MOVED, distribution_of
 from raftdoc.statemachine.transactions.checks import CheckKind
 from raftdoc.statemachine.transactions.handlers import CONFLICT, apply_writes, create_step_appliers, validate_checks
 from raftdoc.statemachine.transactions.locks import (
+    DEPART,
     DocumentLock,
     DocumentRef,
     PreparedTransaction,
@@ -43,6 +49,14 @@ from raftdoc.statemachine.transactions.locks import (
     read_stored_document,
     validate_against_locks,
     write_unless_locked,
+)
+from raftdoc.statemachine.transactions.moves import (
+    DEPARTING,
+    DEPARTURES,
+    Departure,
+    check_arrival,
+    find_departures,
+    list_leaving,
 )
 from raftdoc.storage.keyspace import KeyKind
 
@@ -59,6 +73,8 @@ RequestPositions = tuple[Sequence[int], ...]
 def prepare(target: DatabaseSlice, command: Command) -> Outcome:
     staged, id, numbers = target.staged, command.transaction, command.numbers
     known = staged.get(staged.keys.transaction_key(KeyKind.PREPARED, id))
+    if command.answer is not None:
+        return _prepare_arrivals(target, command, known)
     if known is not None:
         return Outcome(OK, data=decode_prepared(known).vote, time_ms=staged.time_ms)
     if is_ended_or_expired(target, id):
@@ -70,36 +86,105 @@ def prepare(target: DatabaseSlice, command: Command) -> Outcome:
     if refusal is not None:
         return renumber_error(refusal, numbers)
     named = dict.fromkeys([(command.collections[collection], step[1]) for collection, step in command.writes])
-    # Collect the writes even while the change log is disabled, because a feed may start before FINISH.
-    written: list[DocumentWrite] = []
-    for run in runs:
-        run.written = written
     savepoint, work_before = target.savepoint(), staged.work_bytes + staged.index_bytes
     write = partial(apply_writes, target, command, runs)
     size = measure_if_limited(target)
-    outcome = write_unless_locked(target, named, write) if staged.progress.prepared_count else write()
+    with _collect_writes(target) as (written, strays):
+        outcome = write_unless_locked(target, named, write) if staged.progress.prepared_count else write()
     if not outcome.is_ok:
         return _with_key_changes(target, renumber_error(outcome, numbers))
     if (rejection := reject_growth(target, size)) is not None:
         target.roll_back(savepoint)
         return _with_key_changes(target, rejection)
-    # Roll back only the writes. The allocated revisions stay allocated.
-    ordinal = staged.ordinal
-    target.roll_back(savepoint)
-    staged.ordinal = ordinal
+    leaving = list_leaving(target, strays)
+    _undo_writes(target, savepoint)
     if target.ledger is not None:
         target.ledger.check_permits()
-    locks = _build_shared_locks(command, id) | dict.fromkeys(named, DocumentLock((id,)))
-    for revision, operation, name, id_key, document in written:
-        locks[name, id_key] = DocumentLock((id,), revision, operation, document)
-    earlier = tuple([one for one in written if one.revision != locks[one.collection, one.id_key].revision])
+    departures = find_departures(target, leaving, written)
     collections = {
         name: None if (found := target.collection(name)) is None else found.id for name in command.collections
     }
     vote = _with_key_changes(target, outcome._replace(data={**outcome.data, "collections": collections}))
+    record = _build_record(target, vote.data, command.session, departures, work_before)
+    if command.numbers[2:]:
+        results = zip(decode_results(vote.data["results"]), command.numbers[2], strict=True)
+        record = record._replace(members=tuple([member for result, member in results if result.flags]))
+    _store_prepared(target, id, record, _list_checks(command), named, written)
+    return vote._replace(data=record.vote)
+
+
+def prepare_if_moving(target: DatabaseSlice, command: Command) -> Outcome:
+    """Apply MOVE: run the inner command, but only prepare it if it moves documents to other shards."""
+    staged, id, inner = target.staged, command.transaction, decode(command.inner)._replace(level=command.level)
+    if is_ended_or_expired(target, id) or id in staged.prepared:
+        raise RetryableConflict(Outcome(LOCKED, time_ms=staged.time_ms))
+    savepoint, work_before = target.savepoint(), staged.work_bytes + staged.index_bytes
+    with _collect_writes(target) as (written, strays):
+        outcome = target.handlers[inner.op](target, inner)
+    if not outcome.is_ok or not (leaving := list_leaving(target, strays)):
+        return outcome
+    outcome = outcome._replace(violations=staged.violations)
+    _undo_writes(target, savepoint)
+    departures, fields = find_departures(target, leaving, written), decode(unwrap_guard(unwrap_fence(command.inner)))
+    vote: dict[str, Any] = {"results": (), "collections": {}, "outcome": tuple(outcome)}
+    record = _build_record(target, vote, getattr(fields, "session", b""), departures, work_before)
+    named = [(name, step[1]) for name, step in list_named_steps(fields)]
+    _store_prepared(target, id, record._replace(request=command.request), _list_checks(fields), named, written)
+    # The state has changed, but the outcome must not be recorded yet.
+    raise RetryableConflict(Outcome(DEPARTING, data=record.vote, time_ms=staged.time_ms))
+
+
+def _prepare_arrivals(target: DatabaseSlice, command: Command, known: bytes | None) -> Outcome:
+    """Add documents from other shards to a transaction, which may already be prepared here."""
+    staged, id, (positions, fields) = target.staged, command.transaction, command.answer
+    arrivals, done = [*map(Departure._make, fields)], Outcome(OK, data={}, time_ms=staged.time_ms)
+    if known is None and is_ended_or_expired(target, id):
+        return Outcome(ABORTED, time_ms=staged.time_ms)
+    record = PreparedTransaction(staged.time_ms, 0, (), (), {}, ()) if known is None else decode_prepared(known)
+    if any(role == MoveRole.ARRIVES for _, _, role, _ in record.moves):
+        return done
+    staged.charge_effort(DOCUMENT_EFFORT * len(arrivals))
+    for arrival in arrivals:
+        check_arrival(target, id, arrival)
+    for position in positions:
+        follow_shard(target, ShardPosition(*position))
+    written = [DocumentWrite(*write) for arrival in arrivals for write in arrival.writes]
+    record = record._replace(
+        byte_count=record.byte_count + sum([len(write.document or b"") for write in written]),
+        session=command.session,
+        moves=(*record.moves, *[(each.collection, each.id_key, int(MoveRole.ARRIVES), each.old) for each in arrivals]),
+    )
+    _store_prepared(target, id, record, (), (), written)
+    return done
+
+
+@contextmanager
+def _collect_writes(target: DatabaseSlice) -> Iterator[tuple[list[DocumentWrite], dict[DocumentRef, None]]]:
+    """Collect the writes and the strays, even while the change log is disabled: a feed may start before FINISH."""
+    target.written, target.strays = [], {}
+    try:
+        yield target.written, target.strays
+    finally:
+        target.written = target.strays = None
+
+
+def _undo_writes(target: DatabaseSlice, savepoint: Savepoint) -> None:
+    """Roll back only the writes. The allocated revisions stay allocated."""
+    ordinal = target.staged.ordinal
+    target.roll_back(savepoint)
+    target.staged.ordinal = ordinal
+
+
+def _build_record(
+    target: DatabaseSlice, vote: dict[str, Any], session: bytes, departures: Sequence[Departure], work_before: int
+) -> PreparedTransaction:
+    """Return the record of a transaction without its locks, for `_store_prepared`."""
+    staged = target.staged
+    if departures:
+        vote = {**vote, DEPARTURES: (staged.index, session, departures)}
+    moves = tuple([(each.collection, each.id_key, int(MoveRole.LEAVES), None) for each in departures])
     byte_count = staged.work_bytes + staged.index_bytes - work_before
-    _store_prepared(target, id, locks, earlier, command, vote.data, byte_count=byte_count)
-    return vote
+    return PreparedTransaction(staged.time_ms, byte_count, (), (), vote, (), session, (), moves)
 
 
 def _with_key_changes(target: DatabaseSlice, vote: Outcome) -> Outcome:
@@ -127,47 +212,50 @@ def _reject_unenforceable_writes(target: DatabaseSlice, command: Command) -> Out
     return None
 
 
-def _build_shared_locks(command: Command, id: bytes) -> dict[DocumentRef, DocumentLock]:
-    """Return the shared locks for the documents that the transaction checks."""
-    checks = [
-        (command.collections[number], id_key) for number, kind, id_key, *_ in command.checks if kind != SINCE_CHECK
-    ]
-    return dict.fromkeys(checks, DocumentLock((id,)))
+def _list_checks(command: Command) -> list[tuple[str, int, Any]]:
+    """Return the collection, the kind and the id key or filter of everything that a write command depends on."""
+    if command.op in TRANSACTION_OPS:
+        return [(command.collections[number], kind, subject) for number, kind, subject, *_ in command.checks]
+    search = getattr(command, "search", None)
+    return [] if search is None else [(command.collection, SINCE_CHECK, search[0])]
 
 
 def _store_prepared(
     target: DatabaseSlice,
     id: bytes,
-    locks: dict[DocumentRef, DocumentLock],
-    earlier: tuple[DocumentWrite, ...],
-    command: Command,
-    vote: Any,
-    *,
-    byte_count: int,
+    record: PreparedTransaction,
+    checks: Sequence[tuple[str, int, Any]],
+    named: Iterable[DocumentRef],
+    written: Sequence[DocumentWrite],
 ) -> None:
-    """Store a transaction's locks, conditions, overwritten writes and vote."""
-    staged = target.staged
-    for document, lock in locks.items():
-        others = None if lock.revision else lock_of(staged, document)
+    """Lock what a transaction checks, names and writes, add that to its record, and store the record."""
+    staged, checked = target.staged, [(name, id_key) for name, kind, id_key in checks if kind != SINCE_CHECK]
+    locks = dict.fromkeys([*checked, *named], DocumentLock((id,)))
+    for revision, operation, name, id_key, document in written:
+        locks[name, id_key] = DocumentLock((id,), revision, operation, document)
+    departing = record.held_locks.departing.intersection(locks)
+    for ref in departing:
+        locks[ref] = DocumentLock((id,), locks[ref].revision, DEPART)
+    earlier = [one for one in written if one.revision != locks[one[2:4]].revision or one[2:4] in departing]
+    for ref, lock in locks.items():
+        others = None if lock.revision else lock_of(staged, ref)
         shared = lock if others is None else DocumentLock((*others.holders, id))
-        staged.put_meta(lock_key(staged.keys, document), msgpack.packb(shared))
+        staged.put_meta(lock_key(staged.keys, ref), msgpack.packb(shared))
     conditions: dict[str, list[bytes | None]] = {}
-    for number, kind, filter, *_ in command.checks:
+    for name, kind, filter in checks:
         if kind == SINCE_CHECK:
-            conditions.setdefault(command.collections[number], []).append(filter)
+            conditions.setdefault(name, []).append(filter)
     for name, filters in conditions.items():
         staged.put_meta(staged.keys.lock_prefix(KeyKind.CONDITION, name) + id, msgpack.packb(filters))
-    members: tuple[int, ...] = ()
-    if command.numbers[2:]:
-        results = zip(decode_results(vote["results"]), command.numbers[2], strict=True)
-        members = tuple([member for result, member in results if result.flags])
-    record = PreparedTransaction(
-        staged.time_ms, byte_count, tuple(locks), tuple(conditions), vote, earlier, command.session, members
+    record = record._replace(
+        documents=(*record.documents, *locks),
+        conditions=(*record.conditions, *conditions),
+        earlier=(*record.earlier, *earlier),
     )
-    fields = record if members else record[:-1] if record.session else record[:-2]
-    staged.put_meta(staged.keys.transaction_key(KeyKind.PREPARED, id), msgpack.packb(fields))
-    staged.progress.prepared_count += 1
-    target.record_undo(TRANSACTIONS, id, None)
+    staged.put_meta(staged.keys.transaction_key(KeyKind.PREPARED, id), record.encode())
+    if id not in staged.prepared:
+        staged.progress.prepared_count += 1
+        target.record_undo(TRANSACTIONS, id, None)
     staged.prepared = {**staged.prepared, id: record.held_locks}
     staged.progress.condition_count += len(conditions)
     target.conditions.clear()
@@ -182,12 +270,16 @@ def finish(target: DatabaseSlice, command: Command) -> Outcome:
     decision, prepared = keys.transaction_key(KeyKind.DECISION, id), keys.transaction_key(KeyKind.PREPARED, id)
     waiting = staged.get(prepared)
     if waiting is not None:
-        _release_locks(target, id, decode_prepared(waiting), command.verdict)
+        record = decode_prepared(waiting)
+        _release_locks(target, id, record, command.verdict)
         staged.put_meta(prepared, None)
         staged.prepared = {other: locked for other, locked in staged.prepared.items() if other != id}
-        progress.prepared_count -= 1
         target.record_undo(TRANSACTIONS, id, b"")
+        progress.prepared_count -= 1
         record_ended(target, id, is_committed=is_committed)
+        if is_committed and record.request is not None and target.requests is not None:
+            outcome = Outcome(*record.vote["outcome"])._replace(time_ms=staged.time_ms)
+            target.requests.run_once(staged, record.request, lambda *_: outcome, target, command, is_admitted=True)
     elif staged.get(decision) is not None:
         # This is the primary shard, and all participants have finished the transaction.
         staged.put_meta(decision, None)
@@ -249,18 +341,19 @@ def _commit(target: DatabaseSlice, record: PreparedTransaction, last: Sequence[D
     if writer is None:
         return
     tag = target.staged.transaction
-    for position, (revision, operation, name, id_key, document) in enumerate(sorted([*record.earlier, *last])):
+    roles = {(name, id_key): role for name, id_key, role, _ in record.moves}
+    old |= {(name, id_key): bytes(DOCUMENT_HEADER.size) + body for name, id_key, _, body in record.moves if body}
+    writes = sorted([*record.earlier, *last], key=attrgetter("revision"))
+    for position, (revision, operation, name, id_key, document) in enumerate(writes):
+        collection = _get_locked_collection(target, name)
+        if (role := int(MoveRole.REMOVED) if operation == DEPART else roles.get((name, id_key))) is not None:
+            assert target.service is not None, name
+            target.staged.move = role, distribution_of(collection.options).shard_key or "", target.service.first_place
         if tag is not None and record.members:
             target.staged.transaction = tag_for_member(tag, record.members[position])
-        writer.add(
-            target.staged,
-            operation,
-            _get_locked_collection(target, name),
-            id_key,
-            revision,
-            document,
-            old[name, id_key],
-        )
+        logged = DELETE if operation == DEPART else operation
+        writer.add(target.staged, logged, collection, id_key, revision, document, old[name, id_key])
+        target.staged.move = None
         # The change log uses only the body of a stored value, so a zeroed header is enough.
         old[name, id_key] = None if document is None else bytes(DOCUMENT_HEADER.size) + document
 

@@ -12,7 +12,7 @@ from raftdoc.database.changes import batches
 from raftdoc.database.resharding.copying import SplitCopier
 from raftdoc.database.statements.plan import UpdateSpec
 from raftdoc.database.transactions.cross_shard import CrossShardTransactions
-from raftdoc.errors import Compacted, DuplicateKey
+from raftdoc.errors import Compacted
 from raftdoc.statemachine.documents.update_steps import BulkMode
 from tests.database.resharding.shop import NAME, ShopFixture, encode_document, increment_item
 from tests.database.resharding.test_feeds import SplitFeedReader
@@ -48,9 +48,8 @@ async def test_split_places_by_the_key_and_frees_deleted_ids(shop: ShopFixture, 
     assert [len(await shop.find(filter={"of": tenant})) for tenant in range(17)] == [1, *[2] * 16]
     assert [await shop.get(id) is not None for id in ids] == [False, *[True] * 33]
     await shop.put(ids[0], of=5)
-    await delete(shop, ids[1])
-    with pytest.raises(DuplicateKey):
-        await shop.put(ids[1], of=5)
+    await shop.put(ids[1], of=5)
+    assert len(await shop.find(filter={"of": 5})) == 4
 
 
 @pytest.mark.parametrize("parts", [1, 3])
@@ -69,6 +68,26 @@ async def test_id_that_gets_another_value_during_the_copy_leaves_no_copy_behind(
 
     monkeypatch.setattr(SplitCopier, "catch_up", copy_then_reinsert)
     await shop.split(4)
+    assert await shop.find() == [{"_id": id, "of": id} for id in ids]
+    assert all([await shop.get(id) for id in ids])
+
+
+async def test_documents_that_move_between_old_shards_during_the_copy_are_copied_once(
+    shop: ShopFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    ids, catch_up = await create(shop, 3, 24, is_new=False), SplitCopier.catch_up
+
+    async def copy_then_move(*arguments: Any) -> bool:
+        monkeypatch.setattr(SplitCopier, "catch_up", catch_up)
+        is_complete = await catch_up(*arguments)
+        for number, id in enumerate(ids):
+            if number % 2:
+                await delete(shop, id)
+            await shop.put(id, of=id)
+        return is_complete
+
+    monkeypatch.setattr(SplitCopier, "catch_up", copy_then_move)
+    await shop.split(2)
     assert await shop.find() == [{"_id": id, "of": id} for id in ids]
     assert all([await shop.get(id) for id in ids])
 

@@ -161,9 +161,6 @@ class SerialModel:
             reasons.append("access_denied")
         if not matches(document, features.merge("requires")):
             reasons.append("schema_violation")
-        shard_key = self.shard_key_of(name)
-        if shard_key and self.documents.get(key, document)[shard_key] != document[shard_key]:
-            reasons.append("update_refused")
         for index in features.indexes.values():
             if index.get("unique") and any(index_keys(document, index) & index_keys(each, index) for each in others):
                 reasons.append("duplicate_key")
@@ -182,9 +179,6 @@ class SerialModel:
     def delete(self, key: DocumentKey) -> None:
         del self.documents[key]
         self.writes.append(Write(key, None))
-
-    def shard_key_of(self, name: str) -> str | None:
-        return (self.features[name].merge("options") | self.features[name].merge("added_options")).get("shard_key")
 
     def _cap_of(self, name: str) -> int | None:
         return self.features[name].merge("options").get("cap_documents")

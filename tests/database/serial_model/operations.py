@@ -33,8 +33,6 @@ HOT = "shows", "hot"
 SHARD_OF_ID = {id: shard_of(hash_of(id_key(id)), 4) for id in map(str, range(99))}
 IDS = [id for shard in range(4) for id in [id for id in SHARD_OF_ID if SHARD_OF_ID[id] == shard][:2]]
 """Two in each of four shards."""
-TENANT_OF_ID = {id: "abc"[number % 3] for number, id in enumerate(IDS)}
-"""Each id is only inserted with one value of the shard key, because the model does not know which ids are reserved."""
 INTERFACES = "http", "client", "driver"
 FIELD_VALUES: dict[str, list[Any]] = {
     "seat": [*range(9)],
@@ -164,12 +162,12 @@ class OperationGenerator:
             takes_values = kind in ("insert", "put", "update") and self._random.random() < 0.8
             id = id if takes_values else known["_id"]
             document = {**(known if takes_values else fresh), "_id": id, "version": version}
-        document["tenant"] = TENANT_OF_ID[id]
+        document["tenant"] = choice("abc")
         field = choice(list(FIELD_VALUES))
         update = choice(({"$inc": {"qty": choice((-2, 1))}, "$set": {}}, *[{"$set": {field: document[field]}}] * 3))
         update["$set"]["version"] = version
-        if goal == "rejected" and self._random.random() < 0.3:
-            update["$set"]["tenant"] = "other"
+        if self._random.random() < 0.2:
+            update["$set"]["tenant"] = document["tenant"]
         by_value = {"seat": choice([fresh, *stored])["seat"]}
         filter = choice((*self._filters, *self._filters, by_value))
         match kind:
@@ -184,7 +182,7 @@ class OperationGenerator:
             case "find" | "delete_one":
                 return Step(kind, name, filter=filter)
             case "upsert":
-                by_value |= {"tenant": document["tenant"]} if self._models[0].shard_key_of(name) else {}
+                by_value |= choice(({}, {"tenant": document["tenant"]}))
                 rest = {field: value for field, value in document.items() if field not in (*by_value, "version")}
                 return Step(kind, name, filter=by_value, body={"$set": {"version": version}, "$setOnInsert": rest})
             case _:

@@ -3,21 +3,30 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
+from dataclasses import replace
 from itertools import count
 from typing import Any
 
 import orjson
 
+from raftdoc.database.changes.scope import FeedScope, FeedScopeParameters
+from raftdoc.database.changes.token import encode_token
 from raftdoc.database.statements.commits import TransactionCheck, TransactionWrite
-from raftdoc.database.statements.items import BulkItem
+from raftdoc.database.statements.items import BulkItem, encode_items
 from raftdoc.database.statements.plan import UpdateSpec
 from raftdoc.database.statements.results import FilterUpdateResult
-from raftdoc.database.store import find_first_page, get_document_or_none
+from raftdoc.database.store import get_document_or_none
 from raftdoc.document import id_key
 from raftdoc.errors import Moved
 from raftdoc.ids import CATALOG_GROUP
 from raftdoc.limits import DOCUMENT_BYTES_MAX
+from raftdoc.query.reads.answers import make_find_work
+from raftdoc.query.reads.prepared import PreparedRead
+from raftdoc.query.reads.requests import parse_find
+from raftdoc.routing.directory import database_machine
 from raftdoc.routing.requests import Request
+from raftdoc.statemachine import commands
+from raftdoc.statemachine.digest import recompute_digest
 from raftdoc.statemachine.documents.update_steps import (
     BulkMode,
     ChangeKind,
@@ -61,7 +70,7 @@ def find_values(shard_count: int, shard: int) -> Iterator[str]:
 
 def with_fresh_key(world: InProcessCluster) -> Callable[[], Request]:
     """Return a function that builds each attempt of one request with a generated idempotency key."""
-    key = world.router(next(iter(world.processes))).new_idempotency_key(CATALOG_GROUP)
+    key = world.database(next(iter(world.processes))).components.router.new_idempotency_key(CATALOG_GROUP)
     return lambda: world.request(timeout_ms=30_000)._replace(idempotency=key, is_key_fresh=True)
 
 
@@ -113,7 +122,23 @@ class Desk:
         return None if stored is None else dict(orjson.loads(stored.body))
 
     async def find(self, filter: Any, **body: Any) -> list[dict[str, Any]]:
-        return (await find_first_page(self.store, *self.target, {"filter": filter, "limit": 1000, **body}))[0]
+        work = PreparedRead.from_request(parse_find({"filter": filter, "limit": 1000, **body}), make_find_work)
+        return [*map(orjson.loads, (await self.store.run_query(*self.target, work, max_time_ms=None)).documents)]
+
+    async def find_with_pending(self, writes: Sequence[BulkItem], filter: Any) -> list[dict[str, Any]]:
+        """Return what a transaction finds after these writes."""
+        steps, changes = encode_items(writes)
+        pending = commands.transaction([], [("tickets", step) for step in steps], changes)
+        # A transaction has tried its writes before it reads. The first query does that, in all shards.
+        for each in ({}, filter):
+            work = PreparedRead.from_request(parse_find({"filter": each, "sort": {"_id": 1}}), make_find_work)
+            work = replace(work, value=work.value._replace(pending=pending))
+            page = await self.store.run_query(*self.target, work, max_time_ms=None)
+        return [*map(orjson.loads, page.documents)]
+
+    def count_bindings(self) -> int:
+        machines = [database_machine(each) for each in self.world.node("n1").replicas.values() if each.group]
+        return sum([each.probe_ids(route, ())[2] for each in machines for route in each.list_bound_collections()])
 
     def forget_key(self) -> None:
         """Make the node assume that the collection is placed by id, as it does after a restart."""
@@ -121,3 +146,36 @@ class Desk:
 
     async def options(self) -> dict[str, Any]:
         return (await self.store.collection_info(*self.target)).options
+
+
+class FeedMirror:
+    """A reader of the feed of `tickets`, which begins now."""
+
+    def __init__(self, desk: Desk, filter: Any, collection: str | None) -> None:
+        self._desk, self._scope = desk, FeedScope(FeedScopeParameters(collection, filter, with_old=True))
+        self._since: Any = "now"
+
+    @classmethod
+    async def open(cls, desk: Desk, filter: Any = None, collection: str | None = "tickets") -> FeedMirror:
+        await desk.store.components.change_settings.enable(desk.target[0], "desk", old=True, keep_ms=None)
+        await (mirror := cls(desk, filter, collection)).read_events()
+        return mirror
+
+    async def read_events(self) -> dict[bytes, list[tuple[Any, ...]]]:
+        """Return the operation, the document and the old document of each new event, by id."""
+        events: dict[bytes, list[tuple[Any, ...]]] = {}
+        while True:
+            found = await self._desk.store.follow_feed(
+                self._desk.target[0], "desk", self._scope, self._since, wait_ms=200
+            )
+            self._since = encode_token(found.epoch, self._scope.name, found.batch.reached)
+            for each in found.batch.events:
+                events.setdefault(each.id, []).append((each.operation, each.document, each.old))
+            if not found.batch.events and not found.is_before(found.ends):
+                return events
+
+
+def check_digests(world: InProcessCluster) -> None:
+    for replica in world.node("n1").replicas.values():
+        if replica.group and (machine := database_machine(replica)).is_serving:
+            assert machine.digest() == recompute_digest(world.members["n1"].engine, machine.transactions.keys)

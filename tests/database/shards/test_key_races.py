@@ -35,7 +35,11 @@ async def split(desk: Desk) -> None:
     await desk.world.wait_until("the split ends", lambda: getattr(desk.store.record_of("desk"), "layout", 0))
 
 
-@pytest.mark.parametrize("free_ids", [recreate, split])
+async def do_nothing(_: Desk) -> None:
+    """An id without a document is free anyway."""
+
+
+@pytest.mark.parametrize("free_ids", [recreate, split, do_nothing])
 async def test_delayed_insert_does_not_use_its_binding(
     desk: Desk, monkeypatch: pytest.MonkeyPatch, free_ids: Callable[[Desk], Awaitable[None]]
 ) -> None:

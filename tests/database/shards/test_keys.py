@@ -17,9 +17,7 @@ from raftdoc.access.caller import Caller, Identity
 from raftdoc.access.grants import Grant, Verb
 from raftdoc.access.rights import Rights
 from raftdoc.database.statements.commits import TransactionCheck
-from raftdoc.errors import DuplicateKey, InvalidRequest, KeyExpired, NotFound, TransactionConflict, UpdateRefused
-from raftdoc.routing.directory import database_machine
-from raftdoc.statemachine.digest import recompute_digest
+from raftdoc.errors import DuplicateKey, InvalidRequest, KeyExpired, NotFound, TransactionConflict
 from raftdoc.statemachine.documents.update_steps import BulkMode
 from raftdoc.statemachine.transactions.checks import unchanged_check
 from tests.database.shards.keyed import (
@@ -27,6 +25,7 @@ from tests.database.shards.keyed import (
     KEYED,
     Desk,
     absence_check,
+    check_digests,
     delete_item,
     find_values,
     increment_item,
@@ -46,10 +45,7 @@ X, Y = next(find_values(4, 2)), next(find_values(4, 3))
 async def desk() -> AsyncIterator[Desk]:
     async with InProcessCluster(1) as world:
         yield await Desk(world).create(4)
-        for replica in world.node("n1").replicas.values():
-            if replica.group:
-                machine = database_machine(replica)
-                assert machine.digest() == recompute_digest(world.members["n1"].engine, machine.transactions.keys)
+        check_digests(world)
 
 
 def retrying(desk: Desk) -> Callable[[], Desk]:
@@ -139,24 +135,22 @@ async def test_query_by_value_finds_what_a_scan_finds(desk: Desk) -> None:
     assert await desk.find({"tenant": "A"}, collation=collation) == await desk.find({"tenant": "a"})
 
 
-async def test_id_stays_reserved_for_its_first_value(desk: Desk) -> None:
-    await desk.insert(X, A)
-    for is_deleted in (False, True):
+async def test_id_is_taken_exactly_while_a_document_has_it(desk: Desk) -> None:
+    writes: list[Callable[[], Awaitable[object]]] = [
+        lambda: desk.insert(X, B),
+        lambda: desk.change({"_id": X, "tenant": B}, {"$set": {"tenant": B}}, upsert=True),
+        lambda: desk.change({"tenant": B}, {"$set": {"tenant": B}}, upsert=True, new_id=X),
+        lambda: desk.commit(insert_item(X, B)),
+    ]
+    for write in writes:
+        await desk.insert(X, A)
         with pytest.raises(DuplicateKey):
-            await desk.insert(X, B)
-        with pytest.raises(DuplicateKey):
-            await desk.change({"_id": X, "tenant": B}, INCREMENT, upsert=True)
-        with pytest.raises(DuplicateKey):
-            await desk.change({"tenant": B}, INCREMENT, upsert=True, new_id=X)
-        with pytest.raises(DuplicateKey):
-            await desk.commit(insert_item(X, B))
-        with pytest.raises(DuplicateKey if is_deleted else UpdateRefused):
-            await desk.put(X, B)
+            await write()
         assert await desk.insert_many({X: B}) == ["duplicate_key"]
-        if not is_deleted:
-            await desk.delete(X)
-    await desk.insert(X, A)
-    assert await desk.find({}) == [{"_id": X, "tenant": A}]
+        await desk.delete(X)
+        await write()
+        assert await desk.find({}) == [await desk.get(X)] == [{"_id": X, "tenant": B}]
+        await desk.delete(X)
 
 
 async def test_one_of_two_concurrent_inserts_gets_the_id(desk: Desk) -> None:
@@ -165,17 +159,13 @@ async def test_one_of_two_concurrent_inserts_gets_the_id(desk: Desk) -> None:
     assert await desk.find({}) == [await desk.get(X)]
 
 
-async def test_upsert_has_to_name_the_value_that_it_stores(desk: Desk) -> None:
-    for filter in ({"n": 1}, {"_id": X}, {"tenant": {"$in": [A, B]}}):
-        for multi in (False, True):
-            with pytest.raises(InvalidRequest) as error:
-                await desk.change(filter, {"$set": {"tenant": A}}, upsert=True, multi=multi, new_id=X)
-            assert (error.value.code, error.value.mongo_code) == ("invalid_request", 61)
-    for other in ({"$set": {"tenant": B}}, {"tenant": B}):
-        with pytest.raises(UpdateRefused):
-            await desk.change({"tenant": A}, other, upsert=True, new_id=X)
-    await desk.change({"_id": Y}, {"tenant": B}, upsert=True)
-    assert await desk.find({}) == [{"_id": Y, "tenant": B}]
+@pytest.mark.parametrize("multi", [False, True])
+@pytest.mark.parametrize("filter", [{"n": None}, {"_id": X}, {"tenant": {"$in": [A, B]}}, {"tenant": A}])
+async def test_upsert_may_name_its_value_anywhere(desk: Desk, filter: Any, multi: bool) -> None:
+    for update in ({"$set": {"tenant": B}}, [{"$set": {"tenant": {"$concat": [B]}}}]):
+        await desk.change(filter, update, upsert=True, multi=multi, new_id=X)
+        assert [(each["_id"], each["tenant"]) for each in await desk.find({"tenant": B})] == [(X, B)]
+        await desk.delete(X)
 
 
 async def test_row_filter_holds_on_every_route(desk: Desk) -> None:

@@ -27,8 +27,6 @@ class Run:
     def __init__(self, world: InProcessCluster, seed: int) -> None:
         self.world, self.random = world, Random(seed)
         self.documents: dict[int, dict[str, Any]] = {}
-        self.tried: set[tuple[int, str]] = set()
-        """The (id, tenant) of each attempt to create a document, any of which may have reserved the id."""
         self.sent: list[tuple[Act, Callable[[], Request], object]] = []
 
     async def send(self, act: Act, build_request: Callable[[], Request]) -> object:
@@ -61,17 +59,14 @@ class Run:
         return one
 
     def expect_insert(self, document: dict[str, Any], is_created: bool) -> None:
-        id, tenant = document["_id"], document["tenant"]
+        id = document["_id"]
         is_taken = id in self.documents or any(each["u"] == document["u"] for each in self.documents.values())
-        may_be_reserved = any(other == id and value != tenant for other, value in self.tried)
-        assert is_created != is_taken or (may_be_reserved and not is_created), document
-        self.tried.add((id, tenant))
+        assert is_created != is_taken, document
         if is_created:
             self.documents[id] = document
 
     def new_document(self, id: int) -> dict[str, Any]:
-        # Most ids keep their tenant, so that they can be inserted again.
-        tenant = TENANTS[id % 4] if self.random.random() < 0.8 else self.random.choice(TENANTS)
+        tenant = self.random.choice(TENANTS)
         return {"_id": id, "tenant": tenant, "u": self.random.choice(UNIQUE_VALUES), "n": 0}
 
     async def insert(self, id: int, _: int) -> None:
@@ -106,14 +101,17 @@ class Run:
         filter, multi = self.random.choice(filters), self.random.random() < 0.3
         sort = None if multi or "_id" in filter or "u" in filter else {"u": 1}
 
+        moved = self.random.choice(({}, {"tenant": self.random.choice(TENANTS)}))
+        update = {**INCREMENT, "$set": moved} if moved else INCREMENT
+
         async def change(desk: Desk) -> int:
-            return (await desk.change(filter, INCREMENT, multi=multi, sort=sort)).modified
+            return (await desk.change(filter, update, multi=multi, sort=sort)).modified
 
         matches = sorted([each for each in self.documents.values() if filter.items() <= each.items()], key=by_u)
         changed = matches if multi else matches[:1]
         assert await self.write(change) == len(changed)
         for each in changed:
-            each["n"] += 1
+            each.update(moved, n=each["n"] + 1)
 
     async def commit(self, id: int, other: int) -> None:
         result = await self.write(lambda desk: desk.commit(increment_item(id), delete_item(other)))

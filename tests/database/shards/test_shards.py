@@ -676,7 +676,7 @@ async def test_collections_and_indexes_are_identical_in_every_shard(world: InPro
     assert (status.info.entry_count, status.documents_total) == (len(IDS), len(IDS))
     assert (await database.get_operation(request(), made.operation)).state == "done"
     with pytest.raises(InvalidRequest, match="when the collection is created"):
-        await database.set_collection_options(request(), "shop", "orders", {"near": "/"})
+        await database.set_collection_options(request(), "shop", "orders", {"insertion_order": True})
     await database.drop_index(request(), "shop", "orders", "n_1")
     assert await database.list_indexes(request(), "shop", "orders") == []
     await database.drop_collection(request(), "shop", "orders")
@@ -1183,7 +1183,7 @@ async def test_a_bulk_retry_is_replayed_if_the_first_attempt_creates_the_collect
 
     Afterwards the shards do know the key, although no collection was dropped.
     """
-    items, remembered, first = [(id, orjson.dumps({"_id": id})) for id in IDS], PrimaryShard._get_key_status, []
+    items, remembered, first = [(id, orjson.dumps({"_id": id})) for id in IDS], PrimaryShard.get_key_status, []
     requests = [request_with_fresh_key(world, "k") for _ in range(2)]
 
     async def let_first_attempt_finish(home: PrimaryShard, *arguments: Any) -> Any:
@@ -1192,7 +1192,7 @@ async def test_a_bulk_retry_is_replayed_if_the_first_attempt_creates_the_collect
         first.extend(await world.database("n1").create_documents(requests[0], "shop", "orders", items, atomic=False))
         return request_status
 
-    monkeypatch.setattr(PrimaryShard, "_get_key_status", let_first_attempt_finish)
+    monkeypatch.setattr(PrimaryShard, "get_key_status", let_first_attempt_finish)
     second = await world.database("n2").create_documents(requests[1], "shop", "orders", items, atomic=False)
     assert [(each.revision, each.replayed) for each in second] == [(each.revision, True) for each in first]
 

@@ -14,7 +14,7 @@ from tests.database.shards.costs import SHARD_COUNTS, Cost, MeteredDatabase, met
 
 KEYED = {"shard_key": "tenant"}
 TENANTS = [f"t{n}" for n in range(8)]
-DUPLICATE_KEY, IMMUTABLE_FIELD = 11000, 66
+DUPLICATE_KEY = 11000
 
 
 class Driver:
@@ -109,14 +109,6 @@ async def test_old_duplicate_in_another_shard_is_no_conflict(holder: str) -> Non
         await driver.read("t0", by_id=False)
         response = await driver.send(insert="tickets", documents=[{"tenant": "t0", "number": 2, "code": "taken"}])
         assert response["writeErrors"][0]["code"] == DUPLICATE_KEY
-
-
-async def test_change_of_a_shard_key_in_a_transaction_is_rejected_at_its_statement() -> None:
-    async with help_desk(4) as shop:
-        driver = Driver(shop, "n1")
-        driver.begin()
-        statement = {"q": {"tenant": "t0", "_id": "t0"}, "u": {"$set": {"tenant": "t1"}}}
-        assert (await driver.send(update="accounts", updates=[statement]))["writeErrors"][0]["code"] == IMMUTABLE_FIELD
 
 
 async def test_write_to_a_keyed_document_that_was_deleted_since_the_snapshot_is_a_conflict() -> None:

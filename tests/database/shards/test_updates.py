@@ -14,7 +14,7 @@ from raftdoc.database.descriptions import UNFINISHED_OUTCOME_CODE
 from raftdoc.database.statements.plan import UpdateSpec
 from raftdoc.database.updates.cross_shard import CrossShardUpdate
 from raftdoc.database.updates.many_documents import MultiUpdate
-from raftdoc.errors import KeyReused, NoLeader, NotFound, OnePartOnly, RaftdocError, UpdateRefused
+from raftdoc.errors import KeyReused, NoLeader, NotFound, RaftdocError, UpdateRefused
 from raftdoc.query.reads.answers import make_find_work
 from raftdoc.query.reads.prepared import PreparedRead
 from raftdoc.query.reads.requests import parse_find
@@ -148,7 +148,10 @@ async def test_the_status_of_a_multi_upsert_includes_its_insert(
     assert await status("first") == ("first", "ok", 1)
 
 
-async def test_an_atomic_update_by_filter_across_shards_is_rejected(world: InProcessCluster) -> None:
-    with pytest.raises(OnePartOnly, match="leave out atomic,"):
-        await change(world, "n1", filter={"n": {"$gte": 0}}, update={"$inc": {"n": 1}}, atomic=True)
+async def test_an_atomic_update_by_filter_changes_all_shards_or_none(world: InProcessCluster) -> None:
+    await change(world, "n1", filter={"n": 59}, update={"$set": {"other": "text"}})
+    with pytest.raises(UpdateRefused):
+        await change(world, "n1", filter={}, update={"$inc": {"n": 1, "other": 1}}, atomic=True)
     assert await stored_numbers(world) == [*range(60)]
+    assert (await change(world, "n1", filter={}, update={"$inc": {"n": 1}}, atomic=True)).modified == 60
+    assert await stored_numbers(world) == [*range(1, 61)]

@@ -1,0 +1,120 @@
+"""Applies BIND and REBIND in an id's home, and REVOKE_IDS in its place. See `bindings` for the rules."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from raftdoc.ids import REVISION_ORDINAL_BITS
+from raftdoc.levels import Feature
+from raftdoc.limits import IDEMPOTENCY_KEY_AGE_MS_MIN
+from raftdoc.statemachine.collection import Collection
+from raftdoc.statemachine.commands.bindings import Binding, RevocationResult, Route, ShardPosition
+from raftdoc.statemachine.commands.ops import Command
+from raftdoc.statemachine.database_slice import REVISIONS_BEGIN_META_NAME, DatabaseSlice
+from raftdoc.statemachine.effort import INDEX_ENTRY_EFFORT
+from raftdoc.statemachine.outcome import OK, Outcome
+from raftdoc.statemachine.refusal import LOCKED, RetryableConflict
+from raftdoc.statemachine.shards.bindings import (
+    is_route_current,
+    raise_floors,
+    read_binding,
+    report_binding,
+    store_binding,
+)
+from raftdoc.statemachine.shards.routes import build_moved_error
+from raftdoc.statemachine.shards.service import DEFAULT_DISTRIBUTION
+from raftdoc.statemachine.transactions.locks import lock_of
+
+
+def bind(target: DatabaseSlice, command: Command) -> Outcome:
+    staged, places = target.staged, command.places
+    collection = _find_collection(target, Route(command.collection, command.shard_key, {}), places)
+    bound = {id_key: read_binding(staged, staged.keys, collection.id, id_key) for id_key in places}
+    new = [id_key for id_key, place in places.items() if place is not None and bound[id_key] is None]
+    # Safety: a prepared transaction may rely on the absence of an unbound id, and has locked it only here.
+    if staged.progress.prepared_count and any(lock_of(staged, (collection.name, id_key)) for id_key in new):
+        raise RetryableConflict(Outcome(LOCKED, time_ms=staged.time_ms))
+    ballot = staged.allocate_revisions() if staged.progress.feature_level >= Feature.FREE_IDS else 0
+    granted = {id_key: Binding(places[id_key], ballot) for id_key in new}
+    for id_key, old in bound.items() if ballot else ():
+        # A writer that wants another place must not renew the ballot, or competing takeovers could all fail.
+        if old is not None and old.target is None and places[id_key] in (None, old.place):
+            granted[id_key] = old._replace(ballot=ballot, vacant_ms=0)
+    for id_key, binding in granted.items():
+        store_binding(staged, collection, id_key, binding)
+    return _report_bindings(target, collection, (bound | granted).values(), ballot)
+
+
+def rebind(target: DatabaseSlice, command: Command) -> Outcome:
+    staged, results = target.staged, list[Binding | None]()
+    collection = _find_collection(target, Route(*command.route), [id_key for id_key, *_ in command.changes])
+    ballot = staged.allocate_revisions()
+    for id_key, expected, fields in command.changes:
+        old, new = read_binding(staged, staged.keys, collection.id, id_key), None
+        if old is not None and old.ballot == expected:
+            if fields is not None:
+                new = Binding(*fields)
+                # A vacant binding keeps its void ballot, because it must not serve as a permit.
+                new = new._replace(ballot=expected if new.vacant_ms else ballot)
+            store_binding(staged, collection, id_key, new)
+        results.append(new)
+    # A retry whose binding is gone comes here. Like the shard that has evicted its record, this one must reject it.
+    horizon_ms = min(command.horizon_ms, staged.time_ms - IDEMPOTENCY_KEY_AGE_MS_MIN)
+    staged.progress.request_horizon_ms = max(staged.progress.request_horizon_ms, horizon_ms)
+    return _report_bindings(target, collection, results, ballot)
+
+
+def revoke_ids(target: DatabaseSlice, command: Command) -> Outcome:
+    staged, are_stored = target.staged, list[bool]()
+    collection = _find_collection(target, Route(*command.route), ())
+    staged.charge_effort(INDEX_ENTRY_EFFORT * len(command.id_keys))
+    for id_key in command.id_keys:
+        is_stored = staged.get(collection.prefix + id_key) is not None
+        lock = lock_of(staged, (collection.name, id_key)) if staged.progress.prepared_count else None
+        # A prepared transaction may create the document, rely on its absence, or remove it.
+        if lock is not None and (not is_stored or (lock.revision and lock.document is None)):
+            raise RetryableConflict(Outcome(LOCKED, time_ms=staged.time_ms))
+        are_stored.append(is_stored)
+    raise_floors(staged, command.floors)
+    for position in command.follows:
+        follow_shard(target, ShardPosition(*position))
+    progress, revision = staged.progress, staged.allocate_revisions(0)
+    result = RevocationResult(
+        tuple(are_stored), staged.index, revision, progress.request_count > 0, progress.request_horizon_ms
+    )
+    return Outcome(OK, data=tuple(result), time_ms=staged.time_ms)
+
+
+def follow_shard(target: DatabaseSlice, position: ShardPosition) -> None:
+    """Order the later writes of this shard after a position of another one. A savepoint cannot undo this."""
+    staged = target.staged
+    if (
+        lag := (position.revision >> REVISION_ORDINAL_BITS) - (staged.allocate_revisions(0) >> REVISION_ORDINAL_BITS)
+    ) >= 0:
+        staged.revisions_begin += lag + 1
+        staged.put_meta(staged.keys.meta_key(REVISIONS_BEGIN_META_NAME), b"%d" % staged.revisions_begin)
+    if target.writer is not None:
+        target.writer.add_predecessor(staged, position.number, position.log_index)
+
+
+def _find_collection(target: DatabaseSlice, route: Route, homed: Iterable[bytes]) -> Collection:
+    """Return the collection of a route. Raise RetryableConflict unless this shard is the home of these ids."""
+    service, collection, id_keys = target.service, target.collection(route.collection), [*homed]
+    if (
+        service is None
+        or collection is None
+        or not is_route_current(route, service, collection)
+        or not all(service.serves_document(id_key, DEFAULT_DISTRIBUTION) for id_key in id_keys)
+    ):
+        raise build_moved_error(target, collection)
+    target.staged.charge_effort(INDEX_ENTRY_EFFORT * len(id_keys))
+    return collection
+
+
+def _report_bindings(
+    target: DatabaseSlice, collection: Collection, bindings: Iterable[Binding | None], ballot: int
+) -> Outcome:
+    staged = target.staged
+    home, level = staged.keys.group, staged.progress.feature_level
+    reported = tuple([report_binding(each, home, ballot + 1, level) for each in bindings])
+    return Outcome(OK, data=(collection.id, reported), time_ms=staged.time_ms)

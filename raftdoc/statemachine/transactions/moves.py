@@ -1,0 +1,117 @@
+"""Moves documents whose shard key gets a value of another shard, as part of a two-phase commit.
+
+A command always runs in the shard that has its documents, and so has the same result as without shards. If it leaves a
+document with a value of another shard, it is prepared instead of applied, and its vote lists that *departure*. The
+coordinator then has the new shard lock the document's writes (an *arrival*), and the primary shard decides. The new
+shard evaluates nothing again: the old one has checked the rules, the rights and the unique indexes.
+
+Any write command can be prepared in this way, by wrapping it in a MOVE. Its shard records the outcome under its
+idempotency key when it commits. So the command's sender needs to know nothing of the move, and neither does a retry.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any, Final, NamedTuple
+
+from raftdoc.document.shard_hash import place_of
+from raftdoc.document.shard_keys import read_shard_value
+from raftdoc.statemachine.changes.log import DocumentWrite
+from raftdoc.statemachine.claims.keys import compute_claims
+from raftdoc.statemachine.collection import DOCUMENT_HEADER, Collection
+from raftdoc.statemachine.commands.bindings import parse_permit
+from raftdoc.statemachine.database_slice import DatabaseSlice
+from raftdoc.statemachine.documents.shard_keys import build_moving_error
+from raftdoc.statemachine.outcome import Outcome
+from raftdoc.statemachine.refusal import LOCKED, RetryableConflict
+from raftdoc.statemachine.shards.bindings import is_void, raise_floors, read_floors
+from raftdoc.statemachine.transactions.locks import BUSY, DocumentRef, check_can_arrive, read_stored_document
+
+DEPARTING: Final = "departing"
+"""The outcome code for a MOVE that was prepared. It is not recorded. Its data is a vote, with the field `outcome`."""
+DEPARTURES: Final = "departures"
+"""The field of a vote that has its log index, its `LoggedChange.session` and [`Departure`], if documents move."""
+
+
+class Departure(NamedTuple):
+    collection: str
+    collection_id: int
+    shard_key: str
+    id_key: bytes
+    place: int
+    old: bytes | None
+    writes: Sequence[Sequence[Any]]
+    """The fields of each `DocumentWrite` to the document. The last one stores it."""
+    claims: Sequence[Sequence[Any]]
+    """The fields of a `ClaimTableRef`, and a claim key, for each unique value of the document."""
+
+
+def list_leaving(target: DatabaseSlice, strays: Iterable[DocumentRef]) -> dict[DocumentRef, int]:
+    """Return the place of each stray that the command's last write has left with a value of another shard."""
+    leaving = {}
+    for name, id_key in strays:
+        collection, stored = target.collection(name), read_stored_document(target, (name, id_key))
+        if collection and collection.shard_key and stored and target.service:
+            place = place_of(read_shard_value(stored[DOCUMENT_HEADER.size :], collection.shard_key) or b"")
+            if not target.service.serves_place(place):
+                leaving[name, id_key] = place
+    return leaving
+
+
+def find_departures(
+    target: DatabaseSlice, leaving: Mapping[DocumentRef, int], written: Sequence[DocumentWrite]
+) -> list[Departure]:
+    """Describe the leaving documents, and void the permits of their ids. Call this once their writes are rolled back.
+
+    Raises:
+        RetryableConflict: a binding does not announce its move, or a unique index is being built. Nothing was changed.
+    """
+    if not leaving:
+        return []
+    writes: dict[DocumentRef, list[DocumentWrite]] = {document: [] for document in leaving}
+    for write in written:
+        writes.get((write.collection, write.id_key), []).append(write)
+    departures, unannounced, voided, floors = [], [], [], read_floors(target.staged)
+    for (name, id_key), place in leaving.items():
+        collection, own = target.collection(name), writes[name, id_key]
+        assert collection is not None, name
+        assert collection.shard_key is not None, name
+        body = own[-1].document or b""
+        if any(each.claims and each.definition.state == "building" for each in collection.indexes):
+            # Safety: the document could escape the build, by arriving where that has already passed.
+            raise RetryableConflict(Outcome(LOCKED, time_ms=target.staged.time_ms))
+        route = target.routes.get(name)
+        permit = parse_permit(route and route.bindings.get(id_key))
+        if permit is None or permit.target != place or is_void(permit, floors):
+            unannounced.append((name, collection.shard_key, id_key, place))
+            continue
+        voided.append((permit.home, permit.ballot + 1))
+        stored, claims = read_stored_document(target, (name, id_key)), _list_claims(collection, id_key, body)
+        old = stored and stored[DOCUMENT_HEADER.size :]
+        departures.append(Departure(name, collection.id, collection.shard_key, id_key, place, old, own, claims))
+    if unannounced:
+        raise build_moving_error(target, unannounced)
+    # Safety: once the document has left, an earlier permit would let this shard create a second one.
+    raise_floors(target.staged, voided)
+    return departures
+
+
+def check_arrival(target: DatabaseSlice, id: bytes, arrival: Departure) -> None:
+    """Raise RetryableConflict unless this shard can lock an arriving document for the transaction `id`."""
+    name, id_key, service = arrival.collection, arrival.id_key, target.service
+    collection, body = target.collection(name), DocumentWrite(*arrival.writes[-1]).document or b""
+    assert service is not None, name
+    check_can_arrive(target, id, (name, id_key), body)
+    if (
+        collection is None
+        or collection.id != arrival.collection_id
+        or service.is_closed(name)
+        or read_stored_document(target, (name, id_key)) is not None
+        or any((key, id_key) not in target.permits.granted for _, key in _list_claims(collection, id_key, body))
+    ):
+        raise RetryableConflict(Outcome(BUSY, time_ms=target.staged.time_ms))
+
+
+def _list_claims(collection: Collection, id_key: bytes, body: bytes) -> list[tuple[Any, bytes]]:
+    claims = compute_claims(collection, [(id_key, body)])
+    return [(table, key) for table, holdings in claims.items() for key, _ in holdings]

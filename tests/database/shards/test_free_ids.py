@@ -1,0 +1,274 @@
+"""Ids that are reused, and documents that move between shards: retries, races, feeds and the sweep."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import suppress
+from typing import Any, TypeAlias
+
+import pytest
+import pytest_asyncio
+
+from raftdoc.database.changes import batches
+from raftdoc.database.shards import sweeper
+from raftdoc.database.transactions.moves import DocumentMover
+from raftdoc.database.writes.locator import DocumentLocator
+from raftdoc.errors import DuplicateKey, NotFound, RaftdocError
+from raftdoc.levels import CLUSTER_VERSION_MAX
+from raftdoc.routing.bindings import IdBinder
+from tests.benchmarks.measure_free_ids import measure_state
+from tests.database.shards.keyed import (
+    INCREMENT,
+    KEYED,
+    Desk,
+    FeedMirror,
+    check_digests,
+    find_values,
+    increment_item,
+    with_fresh_key,
+)
+from tests.database.virtual_time import let_pass
+from tests.database.world import InProcessCluster
+
+A, B, X, Y = [next(find_values(4, shard)) for shard in range(4)]
+"""Two tenants and two ids, each of which leads to another shard."""
+Act: TypeAlias = Callable[[Desk], Awaitable[object]]
+
+
+@pytest_asyncio.fixture
+async def desk() -> AsyncIterator[Desk]:
+    async with InProcessCluster(1) as world:
+        desk = await Desk(world).create(4)
+        await desk.get(X)
+        yield desk
+        await let_pass(1)
+        check_digests(world)
+
+
+def move(desk: Desk, tenant: str, id: str = X) -> Awaitable[object]:
+    return desk.change({"_id": id}, {"$set": {"tenant": tenant}})
+
+
+async def reinsert(desk: Desk, tenant: str) -> None:
+    document = await desk.get(X) or {"n": 0}
+    with suppress(NotFound):
+        await desk.delete(X)
+    await desk.insert(X, tenant, n=document["n"])
+
+
+def pause_after(monkeypatch: pytest.MonkeyPatch, owner: type, name: str, act: Callable[[], Awaitable[object]]) -> None:
+    """Run `act` once, when the next call of a method has finished."""
+    method = getattr(owner, name)
+
+    async def call_then_act(*arguments: Any) -> Any:
+        monkeypatch.setattr(owner, name, method)
+        result = await method(*arguments)
+        await act()
+        return result
+
+    monkeypatch.setattr(owner, name, call_then_act)
+
+
+WRITES_BY_ID: list[Act] = [
+    lambda desk: desk.change({"_id": X}, INCREMENT),
+    lambda desk: desk.change({"_id": X}, {**INCREMENT, "$set": {"tenant": Y}}),
+    lambda desk: desk.commit(increment_item(X)),
+]
+
+
+@pytest.mark.parametrize("relocate", [move, reinsert])
+@pytest.mark.parametrize("write", WRITES_BY_ID)
+async def test_retry_by_id_finds_its_record_in_a_former_shard(desk: Desk, write: Act, relocate: Any) -> None:
+    await desk.insert(X, A, n=0)
+    attempt = with_fresh_key(desk.world)
+    await write(Desk(desk.world, request=attempt()))
+    await relocate(desk, B)
+    await write(Desk(desk.world, request=attempt()))
+    assert await desk.find({}) == [{"_id": X, "tenant": B, "n": 1}]
+
+
+@pytest.mark.parametrize("relocate", [move, reinsert])
+@pytest.mark.parametrize("write", WRITES_BY_ID[::2])
+async def test_delayed_attempt_is_not_applied_after_its_document_has_returned(
+    desk: Desk, monkeypatch: pytest.MonkeyPatch, write: Act, relocate: Any
+) -> None:
+    await desk.insert(X, A, n=0)
+    attempt = with_fresh_key(desk.world)
+
+    async def retry_elsewhere() -> None:
+        await relocate(desk, B)
+        await write(Desk(desk.world, request=attempt()))
+        await relocate(desk, A)
+
+    pause_after(monkeypatch, DocumentLocator, "locate_writes", retry_elsewhere)
+    await write(Desk(desk.world, request=attempt()))
+    assert await desk.find({}) == [{"_id": X, "tenant": A, "n": 1}]
+
+
+async def test_retry_waits_for_an_attempt_that_is_moving_another_document(
+    desk: Desk, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await desk.insert(X, A, n=1)
+    attempt, retries = with_fresh_key(desk.world), list[Any]()
+
+    def move_first() -> Awaitable[object]:
+        return Desk(desk.world, request=attempt()).change({"tenant": A}, {"$set": {"tenant": X}}, sort={"n": 1})
+
+    async def retry_with_another_match() -> None:
+        await desk.insert(Y, A, n=0)
+        retries.append(asyncio.ensure_future(move_first()))
+        await let_pass(0.3)
+
+    pause_after(monkeypatch, DocumentMover, "deliver", retry_with_another_match)
+    await move_first()
+    await retries[0]
+    assert len(await desk.find({"tenant": X})) == 1
+
+
+async def test_delayed_insert_does_not_duplicate_a_document_that_has_left(
+    desk: Desk, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def insert_and_move() -> None:
+        await desk.insert(X, A)
+        monkeypatch.setattr(DocumentMover, "settle", lambda *_: let_pass(0))
+        await move(desk, B)
+
+    pause_after(monkeypatch, DocumentLocator, "locate_writes", insert_and_move)
+    with pytest.raises(DuplicateKey):
+        await desk.insert(X, A)
+    assert await desk.find({}) == [{"_id": X, "tenant": B}]
+
+
+async def test_takeover_fails_if_the_binding_was_granted_again(desk: Desk, monkeypatch: pytest.MonkeyPatch) -> None:
+    await desk.insert(X, A)
+    await desk.delete(X)
+    pause_after(monkeypatch, IdBinder, "_revoke", lambda: desk.insert(X, A))
+    with pytest.raises(DuplicateKey):
+        await desk.insert(X, B)
+
+
+async def test_read_by_id_follows_a_document_that_moves_meanwhile(desk: Desk, monkeypatch: pytest.MonkeyPatch) -> None:
+    await desk.insert(X, A)
+    pause_after(monkeypatch, DocumentLocator, "locate_reads", lambda: move(desk, B))
+    assert await desk.get(X) == {"_id": X, "tenant": B}
+
+
+async def test_concurrent_moves_and_increments_all_succeed(desk: Desk) -> None:
+    await desk.insert_many({X: A, Y: B}, n=0)
+    updates: list[Any] = [{**INCREMENT, "$set": {"tenant": tenant}} for tenant in (A, B, X, Y)] + [INCREMENT] * 2
+    await asyncio.gather(*[desk.change({"_id": id}, update) for id in (X, Y) for update in updates * 2])
+    assert [each["n"] for each in await desk.find({})] == [12, 12]
+
+
+async def test_update_of_many_changes_a_document_once_that_another_client_moves(desk: Desk) -> None:
+    await desk.insert_many({id: (A, B)[id % 2] for id in range(300)}, n=0)
+
+    async def move_some() -> None:
+        for id in range(0, 300, 37):
+            await desk.change({"_id": id}, {"$set": {"tenant": (B, A)[id % 2]}})
+
+    await asyncio.gather(desk.change({}, INCREMENT, multi=True), move_some())
+    assert {each["n"] for each in await desk.find({})} == {1}
+
+
+@pytest.mark.parametrize("relocate", [move, reinsert])
+async def test_revisions_of_an_id_rise_across_shards(desk: Desk, relocate: Any) -> None:
+    for id in range(50):
+        await desk.insert(id, A)
+    await desk.insert(X, A, n=0)
+    revisions = [(await desk.change({"_id": X}, INCREMENT)).revision]
+    await relocate(desk, B)
+    assert (await desk.change({"_id": X}, INCREMENT)).revision > revisions[0]
+
+
+async def test_moved_document_keeps_its_unique_value(desk: Desk) -> None:
+    await desk.store.create_index(*desk.target, {"name": "u", "fields": {"u": 1}, "unique": True})
+    await let_pass(1)
+    await desk.insert(X, A, u=1)
+    await move(desk, B)
+    with pytest.raises(DuplicateKey):
+        await desk.insert(Y, Y, u=1)
+    assert await desk.find({"u": 1}) == [{"_id": X, "tenant": B, "u": 1}]
+
+
+@pytest.mark.parametrize(("relocate", "last"), [(move, ["update"]), (reinsert, ["delete", "insert"])])
+async def test_feed_reports_the_old_shard_first_although_it_lags(
+    desk: Desk, monkeypatch: pytest.MonkeyPatch, relocate: Any, last: list[str]
+) -> None:
+    monkeypatch.setattr(batches, "BATCH_BYTES", 1)
+    whole, own = await FeedMirror.open(desk), await FeedMirror.open(desk, {"tenant": A})
+    for id in range(5):
+        await desk.insert(id, A)
+    await desk.insert(X, A, n=0)
+    await relocate(desk, B)
+    await let_pass(1)
+    name = f'"{X}"'.encode()
+    assert [each[0] for each in (await whole.read_events())[name]] == ["insert", *last]
+    assert [each[0] for each in (await own.read_events())[name]] == [
+        "insert",
+        "leave" if relocate is move else "delete",
+    ]
+
+
+async def test_drop_of_another_collection_does_not_block_a_feed_at_a_move(desk: Desk) -> None:
+    await desk.store.create_collection(desk.target[0], "desk", "other", {})
+    feed = await FeedMirror.open(desk, collection=None)
+    await desk.insert(X, A)
+    await desk.store.drop_collection(desk.target[0], "desk", "other")
+    await move(desk, B)
+    await let_pass(1)
+    assert [each[0] for each in (await feed.read_events())[f'"{X}"'.encode()]] == ["insert", "update"]
+
+
+@pytest.fixture
+def short_intervals(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(sweeper, "ROUND_INTERVAL_S", 0.5)
+    monkeypatch.setattr(sweeper, "IDEMPOTENCY_KEY_AHEAD_MS_MAX", 1000)
+    for name in ("INTERVAL_NS_MIN", "INTERVAL_NS_MAX", "PASS_INTERVAL_NS_MAX"):
+        monkeypatch.setattr(sweeper, name, 1_000_000_000)
+
+
+@pytest.mark.usefixtures("short_intervals")
+@pytest.mark.parametrize("is_upgraded", [False, True])
+async def test_bindings_without_documents_leave_the_disk(is_upgraded: bool) -> None:
+    async with InProcessCluster(1, old=["n1"] * is_upgraded) as world:
+        desk = await Desk(world).create(4)
+        await desk.insert_many({id: id % 7 for id in range(350)})
+        for tenant in range(1, 7):
+            await desk.change({"tenant": tenant}, multi=True)
+        if is_upgraded:
+            with pytest.raises(DuplicateKey, match="reserved"):
+                await desk.insert(1, "other")
+            await world.stop(node := world.ids[0])
+            world.members[node].is_old = False
+            await world.start(node)
+            desk = Desk(world)
+            await world.wait_until(
+                "it is ready", lambda: desk.store.cluster_status().upgrade == (CLUSTER_VERSION_MAX, ())
+            )
+            await desk.store.finish_upgrade(desk.target[0])
+        await let_pass(10)
+        assert desk.count_bindings() == len(await desk.find({})) == 50
+        await desk.insert(1, "other")
+        check_digests(world)
+
+
+@pytest.mark.usefixtures("short_intervals")
+async def test_binding_stays_while_a_retry_may_need_it() -> None:
+    async with InProcessCluster(1) as world:
+        desk = await Desk(world).create(4)
+        await desk.insert(X, A)
+        attempt = with_fresh_key(world)
+        await Desk(world, request=attempt()).delete(X)
+        await let_pass(10)
+        await desk.insert(X, B)
+        with suppress(RaftdocError):
+            await Desk(world, request=attempt()).delete(X)
+        assert await desk.get(X) == {"_id": X, "tenant": B}
+
+
+@pytest.mark.long
+async def test_deleted_documents_leave_only_the_floors_and_totals_of_their_key() -> None:
+    (plain, _), (keyed, _) = await measure_state({}, 4000), await measure_state(KEYED, 4000)
+    assert keyed <= plain + 512
