@@ -22,7 +22,7 @@ from raftdoc.client.errors import RaftdocError
 from raftdoc.errors import InvalidDocument, format_for_message
 from raftdoc.platform.current import system
 from raftdoc.tools.batches import BATCH_TIMEOUT_S
-from raftdoc.tools.console import EXIT_READER_GONE, CannotRun, CommandFailed, format_count, format_table
+from raftdoc.tools.console import EXIT_READER_GONE, CannotRun, CommandFailed, format_count, format_table, print_error
 from raftdoc.tools.progress import Progress
 from raftdoc.tools.transfer.files.bad_file import BadFile
 from raftdoc.tools.transfer.files.names import SEPARATORS, STDIO_NAME, format_of, is_device, normalize_output_name
@@ -38,6 +38,7 @@ Writes NDJSON, a JSON array, CSV, TSV or Parquet, as the name of the file says. 
   raftdoc export shop orders orders.csv --fields _id,customer,address.city
   raftdoc export shop orders orders/
   raftdoc export shop acme/ --filter '{"tenant": "acme"}' --files acme/     from all collections, in one snapshot
+  raftdoc export shop orders changes.ndjson --since=TOKEN                   only what has changed
 
 With --filter, the documents are read from one snapshot. That turns the change log on, and fails if writers get too far
 ahead. A whole collection is read page by page, in the order of its ids: each page shows the moment at which it was
@@ -47,6 +48,10 @@ own. Lists are written as JSON, and so are dates and decimals: {"$date": "2024-0
 text for other programs: 2024-03-05T10:00:00Z. `raftdoc import` can read these files: NDJSON and JSON give the same
 documents; a table needs --infer or --type, and an empty cell may have been null or missing. A column with several types
 needs --type NAME:auto.
+
+With --since, the file has a row {"_id": ..., "document": ...} for each document that has changed since an earlier
+export, and `document` is null if it was deleted or no longer matches --filter. The standard output gets only the token
+for the next export. The first export takes --since=empty, and has all documents.
 
 In a table, a text that begins like a formula (= + - @) gets an apostrophe in front, so that no spreadsheet runs it.
 `raftdoc import` takes it away again. For other programs, --verbatim writes texts as they are.
@@ -82,6 +87,7 @@ def add_parser(commands: Subparsers) -> None:
         "--collection", dest="chosen", metavar="NAME", action="append", help="limit a selection to this collection"
     )
     parser.add_argument("--files", metavar="PREFIX", help="add the files whose names begin like this to a selection")
+    parser.add_argument("--since", metavar="TOKEN", help="only the changes after an earlier export, with deletes")
     parser.add_argument("--fields", metavar="NAME,NAME", help="only these fields (default: all)")
     parser.add_argument("--plain", action="store_true", help="dates, decimals and ObjectIds in a table are plain text")
     parser.add_argument("--verbatim", action="store_true", help="write no apostrophe before texts like =1+1 in a table")
@@ -102,6 +108,8 @@ def run(arguments: argparse.Namespace) -> int:
     assert kind is not None
     try:
         with warn_if_reads_filtered(arguments, arguments.collection, "documents", "the export has no others"):
+            if arguments.since is not None:
+                return _export_changes(arguments, kind)
             at = None if arguments.filter is None else _take_snapshot(arguments)
             if is_folder:
                 count = _export_to_folder(arguments, fields, at)
@@ -128,6 +136,8 @@ def _export_selection(arguments: argparse.Namespace) -> int:
     name = normalize_output_name(arguments.collection)
     if not name.endswith("/") or (arguments.filter is None and (arguments.files is None or arguments.chosen)):
         raise CannotRun("name a collection and a file, or a folder such as acme/ with --filter or --files")
+    if arguments.since is not None:
+        raise CannotRun("--since is for one collection: name it, and a file")
     if arguments.format not in (None, "ndjson") or arguments.fields or arguments.plain or arguments.verbatim:
         raise CannotRun("a selection is written as whole documents in NDJSON: export one collection for other forms")
 
@@ -149,6 +159,24 @@ def _export_selection(arguments: argparse.Namespace) -> int:
     print(format_table(("COLLECTION", "WRITTEN"), list(counts.items())))
     for collection in counts:
         warn_if_row_filtered(arguments, collection, "documents", "the export has no others")
+    return 0
+
+
+def _export_changes(arguments: argparse.Namespace, kind: str) -> int:
+    from raftdoc.client.options import CallOptions
+    from raftdoc.tools.transfer.export_changes import RESTART_ADVICE, ChangeExport
+
+    with create_client(arguments, CallOptions(timeout_s=BATCH_TIMEOUT_S, exact=True)) as client:
+        database = client.database(arguments.database)
+        export = ChangeExport(database, arguments.collection, arguments.filter, arguments.since)
+        try:
+            count = export.write(arguments.file, kind)
+        except RaftdocError as error:
+            if error.code not in ("compacted", "database_replaced"):
+                raise
+            raise CommandFailed(f"the changes since that token are no longer kept: {RESTART_ADVICE}") from None
+    print_error(f"{format_count(count, 'changed document')} written to {arguments.file}")
+    print(export.token)
     return 0
 
 
@@ -198,6 +226,8 @@ def _find_argument_error(
         return f"the format cannot be seen from the name {arguments.file}: use --format"
     if kind not in FORMATS:
         return f"{arguments.file} cannot be written as {kind}: use --format {', '.join(FORMATS[:-1])} or {FORMATS[-1]}"
+    if arguments.since is not None and (kind not in ("ndjson", "json") or fields or arguments.file == STDIO_NAME):
+        return "--since writes whole documents to a file of NDJSON or JSON, and the next token to the standard output"
     if (arguments.plain or arguments.verbatim) and kind not in SEPARATORS:
         return f"{'--plain' if arguments.plain else '--verbatim'} is for tables of text (CSV, TSV), not for {kind}"
     if fields is not None and not all(fields):

@@ -401,7 +401,7 @@ def _iter_pages(
 
 
 class Watch(Generic[DocumentT]):
-    """A change feed, which can be iterated indefinitely with `for`; see `AsyncWatch`."""
+    """A change feed, to iterate with `for`; see `AsyncWatch`."""
 
     def __init__(self, portal: Portal, create: Callable[[], AsyncWatch[DocumentT]]) -> None:
         async def start() -> AsyncWatch[DocumentT]:
@@ -420,18 +420,18 @@ class Watch(Generic[DocumentT]):
 
     @stays_failed
     def __iter__(self) -> Iterator[Change[DocumentT]]:
-        with closing(_iter_endless(self._portal, self._inner._changes_and_errors())) as changes:
+        with closing(_iter_stream(self._portal, self._inner._changes_and_errors())) as changes:
             for change in changes:
                 self._change_count += 1
                 yield change
 
 
-def _iter_endless(portal: Portal, items: AsyncGenerator[T, None]) -> Generator[T, None, None]:
+def _iter_stream(portal: Portal, items: AsyncGenerator[T, None]) -> Generator[T, None, None]:
     try:
-        while True:
-            yield portal.run(anext(items))
+        while (item := portal.run(_next_or_none(items))) is not None:
+            yield item
     finally:
-        # The stream never ends by itself, so leaving the loop must end it.
+        # The stream may never end by itself, so leaving the loop must end it.
         portal.leave(_close_async_generator(items))
 
 
@@ -496,12 +496,11 @@ class Collection(PymongoHintsMixin, Generic[DocumentT]):
         snapshot: bool = False,
         resume_after: str | None = None,
         previous: bool = False,
+        until: str | None = None,
     ) -> Watch[DocumentT]:
         """Return a change feed for the collection; see `AsyncCollection.watch`."""
-        return Watch(
-            self._portal,
-            partial(self._inner.watch, filter, snapshot=snapshot, resume_after=resume_after, previous=previous),
-        )
+        watch = partial(self._inner.watch, filter, snapshot=snapshot, resume_after=resume_after, previous=previous)
+        return Watch(self._portal, partial(watch, until=until))
 
     def rename(self, name: str, *, drop_target: bool = False) -> Collection[DocumentT]:
         """Rename the collection, and return a handle with the new name; see `AsyncCollection.rename`."""
@@ -667,16 +666,15 @@ class Database(PymongoHintsMixin):
         snapshot: bool = False,
         resume_after: str | None = None,
         previous: bool = False,
+        until: str | None = None,
     ) -> Watch[Document]:
         """Return a change feed for all collections; see `AsyncCollection.watch`."""
-        return Watch(
-            self._portal,
-            partial(self._inner.watch, filter, snapshot=snapshot, resume_after=resume_after, previous=previous),
-        )
+        watch = partial(self._inner.watch, filter, snapshot=snapshot, resume_after=resume_after, previous=previous)
+        return Watch(self._portal, partial(watch, until=until))
 
     def live(self, queries: Mapping[str, Mapping[str, Any]]) -> Generator[LiveState, None, None]:
         """Yield the states of several queries, indefinitely; see `AsyncDatabase.live`."""
-        return stays_failed(_iter_endless)(self._portal, aiter(self._inner.live(queries)))
+        return stays_failed(_iter_stream)(self._portal, aiter(self._inner.live(queries)))
 
     def download(self, name: str, *, start: int = 0, revision: str | None = None) -> Download:
         """Download a file, starting at byte offset `start`. Iterate over the result, or call its `read` method.

@@ -965,13 +965,15 @@ class AsyncCollection(PymongoHintsMixin, Generic[DocumentT]):
         snapshot: bool = False,
         resume_after: str | None = None,
         previous: bool = False,
+        until: str | None = None,
     ) -> AsyncWatch[DocumentT]:
         """Return a change feed for the collection, to iterate with `async for`. It starts now: see `AsyncWatch`.
 
         After a failure the watch resumes on any node, without gaps or duplicates. With a filter, it reports only
         matching documents, and also when a document starts or stops matching. With `snapshot`, the existing documents
         come first as inserts, followed by `ready`. `resume_after` takes the `token` of a change; with it, `snapshot`
-        has no effect. With `previous`, a change also has the document as it was before.
+        has no effect. With `previous`, a change also has the document as it was before. `until` takes the result of
+        the database's `snapshot`: the watch ends after the last change up to that state, and its `token` resumes there.
         """
         return AsyncWatch(
             self._caller,
@@ -982,6 +984,7 @@ class AsyncCollection(PymongoHintsMixin, Generic[DocumentT]):
             snapshot=snapshot,
             resume_after=resume_after,
             previous=previous,
+            until=until,
             kind=self._kind,
         )
 

@@ -93,6 +93,7 @@ class AsyncDatabase(PymongoHintsMixin):
         snapshot: bool = False,
         resume_after: str | None = None,
         previous: bool = False,
+        until: str | None = None,
     ) -> AsyncWatch[Document]:
         """Return a change feed for all collections; see `AsyncCollection.watch`."""
         return AsyncWatch(
@@ -104,6 +105,7 @@ class AsyncDatabase(PymongoHintsMixin):
             snapshot=snapshot,
             resume_after=resume_after,
             previous=previous,
+            until=until,
         )
 
     def live(self, queries: Mapping[str, Mapping[str, Any]]) -> AsyncLiveQueries:

@@ -63,7 +63,7 @@ class Change(Generic[DocumentT]):
 
 
 class AsyncWatch(Generic[DocumentT]):
-    """A change feed. Read it once, with `async for`. It never ends: leave the loop when you are done.
+    """A change feed. Read it once, with `async for`. Without `until` it never ends: leave the loop yourself.
 
     It reports the writes that its client makes after `watch`. Await it to be sure of those of other clients too.
 
@@ -81,12 +81,15 @@ class AsyncWatch(Generic[DocumentT]):
         snapshot: bool,
         resume_after: str | None,
         previous: bool,
+        until: str | None,
         kind: type | None = None,
     ) -> None:
         if not isinstance(snapshot, bool):
             raise InvalidUse(f"snapshot must be True or False, not {snapshot!r:.60}")
         if resume_after is not None and not isinstance(resume_after, str):
             raise InvalidUse(f"resume_after must be the token of a change, not {resume_after!r:.60}")
+        if until is not None and not (isinstance(until, str) and until):
+            raise InvalidUse(f"until must be the result of the database's snapshot(), not {until!r:.60}")
         self._caller = caller
         self._database = database
         self._collection_path, self._path = path, f"{path}/changes"
@@ -98,6 +101,7 @@ class AsyncWatch(Generic[DocumentT]):
             ).decode()
         self._snapshot = snapshot
         self._previous = previous
+        self._until = until
         self._kind = kind
         self._is_started = False
         self.token = resume_after
@@ -155,7 +159,7 @@ class AsyncWatch(Generic[DocumentT]):
         self._is_started = True
         async with aclosing(self._changes):
             change = await (self._first or anext(self._changes))
-            while True:
+            while change.operation != "end":
                 if change.operation == "token":
                     self.token = change.token
                 else:
@@ -168,6 +172,7 @@ class AsyncWatch(Generic[DocumentT]):
                     self.token = change.token
                     yield item
                 change = await anext(self._changes)
+            self.token = change.token
 
     async def _follow(self) -> AsyncGenerator[Change[DocumentT], None]:
         """Yield the changes and the heartbeats. A new stream starts at `token`, which the caller advances."""
@@ -186,6 +191,7 @@ class AsyncWatch(Generic[DocumentT]):
         """Yield the lines of one stream, until it ends or reports an error."""
         await reject_unordered(self._caller, self._database, self._collection_path, self._options, self._request)
         parameters = {"snapshot": self._snapshot or None, "filter": self._filter, "previous": self._previous or None}
+        parameters["until"] = self._until
         target, fields = self._path + build_query_string({"since": self.token, **parameters}), []
         if self.token and len(target) > TARGET_BYTES_MAX:
             target, fields = self._path + build_query_string(parameters), [("Last-Event-ID", self.token)]

@@ -732,3 +732,40 @@ def test_export_of_field_with_numeric_name_excludes_other_fields(
     assert list(client[DATABASE][f"{name}-back"].find()) == [
         {"_id": 1, "sales": {"2024": {"net": 2}}, "shops": [{"sales": {"2023": {"net": 1}}}], "at": [4, 5]}
     ]
+
+
+@pytest.mark.parametrize("parts", [1, 2])
+def test_export_since_has_the_last_state_of_each_changed_document(
+    raftdoc_cluster: LocalCluster, client: Client, tmp_path: Path, capsys: pytest.CaptureFixture[str], parts: int
+) -> None:
+    name, path = f"since{parts}", tmp_path / "changes.ndjson"
+    orders = client.create_database(name, {"parts": parts})["orders"]
+
+    def export(since: str, *options: str) -> int:
+        return main(
+            ["export", "--url", raftdoc_cluster.urls[0], name, "orders", str(path), f"--since={since}", *options]
+        )
+
+    def catch_up(since: str) -> tuple[str, list[tuple[str, int | None]]]:
+        assert export(since, "--filter", '{"n": {"$lt": 9}}') == 0
+        rows = map(json.loads, path.read_text().splitlines())
+        return capsys.readouterr().out.strip(), sorted(
+            (row["_id"], row["document"] and row["document"]["n"]) for row in rows
+        )
+
+    assert export("empty") == 1
+    orders.insert_many([{"_id": id, "n": 0} for id in "abcd"])
+    token, rows = catch_up("empty")
+    assert rows == [(id, 0) for id in "abcd"]
+    for id, n in (("a", 1), ("a", 2), ("b", 9), ("c", 1), ("e", 3)):
+        orders.put(id, {"n": n})
+    orders.delete("c")
+    token, rows = catch_up(token)
+    assert rows == [("a", 2), ("b", None), ("c", None), ("e", 3)]
+    token, rows = catch_up(token)
+    assert rows == []
+    assert (export(token, "--format", "csv"), export("made-up")) == (2, 1)
+    client[name].drop_collection("orders")
+    assert export(token) == 1
+    assert "--since=empty" in capsys.readouterr().err.splitlines()[-1]
+    client.drop_database(name)

@@ -379,3 +379,20 @@ async def test_watch_that_cannot_open_delays_no_write_to_another_database() -> N
         assert await client["other"]["c"].delete("a")
         is_written.set()
         assert asyncio.get_running_loop().time() - started_s < 1
+
+
+@pytest.mark.one_node
+def test_watch_with_until_ends_there_and_its_token_continues(raftdoc_database: Database) -> None:
+    jobs = raftdoc_database["jobs"]
+    token = jobs.watch().token
+    for ids in (["a", "b"], [], ["c"]):
+        for id in ids:
+            jobs.put(id, {})
+        until = raftdoc_database.snapshot()
+        raftdoc_database["other"].put("later", {})
+        changes = jobs.watch(resume_after=token, until=until)
+        assert [change.id for change in changes] == ids
+        token = changes.token
+    assert list(raftdoc_database.watch(until=until)) == []
+    with pytest.raises(errors.InvalidUse, match="until must be"):
+        jobs.watch(until="")

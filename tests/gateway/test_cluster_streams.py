@@ -11,6 +11,7 @@ from pymongo.errors import OperationFailure
 
 from raftdoc.access.grants import parse_grants
 from raftdoc.gateway.change_streams import cluster, fragments, streams
+from raftdoc.gateway.change_streams.tokens import parse_resume_token
 from tests.database.world import InProcessCluster
 
 from .test_change_streams import read_events
@@ -191,3 +192,39 @@ async def test_right_to_write_does_not_add_a_database_to_the_stream_or_remove_it
         await add_user(world, "bob", password=None, grants=grants)
         await ada.news.posts.insert_one({"_id": 1})
         assert summarize(await read_events(stream, 1)) == {"news": [("insert", 1)]}
+
+
+async def test_token_has_its_time_and_moves_between_scopes(client: Any) -> None:
+    scopes = client.shop.log, client.shop, client
+    for name in ("shop", "other"):
+        await client[name].log.insert_one({"_id": "first"})
+    opened = [await scope.watch() for scope in scopes]
+    for id in range(3):
+        await client.shop.log.insert_one({"_id": id})
+    await client.other.log.insert_one({"_id": "later"})
+    for stream in opened:
+        async with stream:
+            event, _ = await read_events(stream, 2)
+        time = event["clusterTime"]
+        assert event["_id"]["_data"].startswith(f"82{time.time:08X}{time.inc:08X}")
+        for scope in scopes:
+            async with await scope.watch(resume_after=event["_id"]) as resumed:
+                found: dict[str, list[Any]] = {"shop": [], "other": []}
+                while len(found["shop"]) < 2 or (scope is client and "later" not in found["other"]):
+                    (each,) = await read_events(resumed, 1)
+                    found[each["ns"]["db"]].append(each["documentKey"]["_id"])
+            assert found["shop"] == [1, 2]
+
+
+async def test_token_of_cluster_version_6_resumes_and_a_damaged_one_is_rejected(client: Any) -> None:
+    async with await client.shop.watch() as stream:
+        await client.shop.log.insert_many([{"_id": 1}, {"_id": 2}])
+        first, second = await read_events(stream, 2)
+    old = parse_resume_token(first["_id"])._replace(database="").encode()
+    async with await client.shop.watch(resume_after=old) as stream:
+        assert await read_events(stream, 1) == [second]
+    data = first["_id"]["_data"]
+    for source, damaged in ((client.shop, data[:-2]), (client.shop, data[:18] + "01"), (client.other, data)):
+        with pytest.raises(OperationFailure) as rejected:
+            await source.watch(resume_after={"_data": damaged})
+        assert rejected.value.code == 260

@@ -34,7 +34,8 @@ from raftdoc.errors import Compacted, DatabaseReplaced, NotFound
 from raftdoc.errors.mongo_codes import INVALID_OPTIONS
 from raftdoc.gateway.change_streams.event_times import EventClusterTimes
 from raftdoc.gateway.change_streams.sources import LogEnds, SourceBatch, StreamEvent, StreamStart, build_source_batch
-from raftdoc.gateway.protocol.failures import CHANGE_STREAM_FATAL_ERROR, CommandRefused
+from raftdoc.gateway.change_streams.tokens import ANY_DATABASE
+from raftdoc.gateway.protocol.failures import CHANGE_STREAM_FATAL_ERROR, CHANGE_STREAM_HISTORY_LOST, CommandRefused
 from raftdoc.gateway.protocol.framing import Body
 from raftdoc.gateway.request.command import ADMIN_DATABASE, MongoCommand
 from raftdoc.ids import GroupId, Index
@@ -59,8 +60,6 @@ INTERNAL_DATABASES: Final = frozenset({ADMIN_DATABASE, "config", "local"})
 """The databases that MongoDB's stream omits."""
 BEFORE_ALL_CHANGES: Final = first_operation_time_at(365 * 24 * 3600 * 1000)
 """A time in 1971. A change log reaches back to it only if it has every change of its database."""
-_ANY_DATABASE: Final = "*"
-"""Not a valid name, so only a grant for all databases matches it."""
 
 
 def is_cluster_stream(body: Body) -> bool:
@@ -69,6 +68,23 @@ def is_cluster_stream(body: Body) -> bool:
         case {"pipeline": [{"$changeStream": {"allChangesForCluster": True}}, *_]}:
             return True
     return False
+
+
+def find_cluster_holder(command: MongoCommand) -> TokenHolder:
+    """Return the `EventSource.find_holder` of a stream of the whole cluster."""
+    caller = command.request.caller
+    if caller is None or isinstance(caller.rights.get_permit(Verb.READ, ANY_DATABASE), AllDocuments):
+        return TokenHolder.for_reader(ANY_DATABASE, None)
+    grants = [_list_read_grants(rights) for rights in (caller.rights, caller.rights.within) if rights is not None]
+    if not all(grants):
+        raise caller.rights.missing_right_error(Verb.READ)
+    # A row filter can refer to the user's name, and to lookups.
+    return TokenHolder.for_reader(ANY_DATABASE, repr((caller.name, grants, *caller.rights.bindings.items())))
+
+
+def extract_database_position(position: bytes, database: str) -> bytes | None:
+    """Return the part of a position that belongs to one database, or None if the database was created later."""
+    return dict(_decode_position(position).values()).get(database)
 
 
 class ClusterSource:
@@ -83,20 +99,24 @@ class ClusterSource:
         self._parser = parser
 
     def find_holder(self, command: MongoCommand) -> TokenHolder:
-        caller = command.request.caller
-        if caller is None or isinstance(caller.rights.get_permit(Verb.READ, _ANY_DATABASE), AllDocuments):
-            return TokenHolder.for_reader(_ANY_DATABASE, None)
-        grants = [_list_read_grants(rights) for rights in (caller.rights, caller.rights.within) if rights is not None]
-        if not all(grants):
-            raise caller.rights.missing_right_error(Verb.READ)
-        # A row filter can refer to the user's name, and to lookups.
-        return TokenHolder.for_reader(_ANY_DATABASE, repr((caller.name, grants, *caller.rights.bindings.items())))
+        return find_cluster_holder(command)
 
     async def find_start(self, command: MongoCommand, time: int) -> tuple[bytes, int]:
         records, _ = await self._list_databases(command)
         starts = await self._run_in_each(command, records, partial(self._find_token_at, time))
         position = {record.group: (record.name, token) for record, (token, _) in starts}
         return _encode_position(position), min([ms for _, (_, ms) in starts], default=operation_time_to_ms(time))
+
+    async def widen_position(self, command: MongoCommand, database: str, reached: bytes, time: int) -> bytes:
+        """Return the position that continues the stream of one database, and starts the other databases at a time."""
+        records, _ = await self._list_databases(command)
+        position = {record.group: (database, reached) for record in records if record.name == database}
+        if not position:
+            detail = f"the resume token is from the database {database}, which was dropped or renamed"
+            raise CommandRefused(detail, CHANGE_STREAM_HISTORY_LOST)
+        others = [record for record in records if record.name != database]
+        starts = await self._run_in_each(command, others, partial(self._find_token_at, time))
+        return _encode_position(position | {record.group: (record.name, token) for record, (token, _) in starts})
 
     async def read(self, command: MongoCommand, since: StreamStart, wait_ms: int, ends: LogEnds) -> SourceBatch:
         records, index = await self._list_databases(command)

@@ -67,7 +67,7 @@ class DatabaseSource:
         self._database = database
         self._name = command.database
         self._collection = collection
-        row_filter = self._find_row_filter(command)
+        row_filter = _find_row_filter(command, self._name, collection)
         check_size_with_grants(row_filter)
         self._scope = FeedScope(FeedScopeParameters(collection, row_filter, with_old=True))
         self._times: EventClusterTimes | None = None
@@ -77,7 +77,7 @@ class DatabaseSource:
         self._scope = FeedScope(self._scope.subject._replace(required=required))
 
     def find_holder(self, command: MongoCommand) -> TokenHolder:
-        return TokenHolder.for_reader(self._name, self._find_row_filter(command))
+        return find_database_holder(command, self._name, self._collection)
 
     async def find_start(self, command: MongoCommand, time: int) -> tuple[bytes, int]:
         find = partial(self._database.history.feed_token_at, command.request, self._name, time)
@@ -92,12 +92,18 @@ class DatabaseSource:
             self._times = EventClusterTimes(record, changes.epoch)
         return build_source_batch(self._name, changes, self._times, ends)
 
-    def _find_row_filter(self, command: MongoCommand) -> JsonValue:
-        """Return the reader's row filter, or None if the reader may see all documents."""
-        caller = command.request.caller
-        if caller is not None and self._collection is None:
-            require_whole_database(caller, Verb.READ, self._name, "follow")
-        return grant_filter_of(command.request, Verb.READ, self._name, self._collection or "")
+
+def find_database_holder(command: MongoCommand, database: str, collection: str | None) -> TokenHolder:
+    """Return the `EventSource.find_holder` of a stream of a collection or a database."""
+    return TokenHolder.for_reader(database, _find_row_filter(command, database, collection))
+
+
+def _find_row_filter(command: MongoCommand, database: str, collection: str | None) -> JsonValue:
+    """Return the reader's row filter, or None if the reader may see all documents."""
+    caller = command.request.caller
+    if caller is not None and collection is None:
+        require_whole_database(caller, Verb.READ, database, "follow")
+    return grant_filter_of(command.request, Verb.READ, database, collection or "")
 
 
 def build_source_batch(database: str, changes: FeedBatch, times: EventClusterTimes, ends: LogEnds) -> SourceBatch:

@@ -1,6 +1,6 @@
 """MongoDB change streams, implemented on the database's change feeds (`database.changes`).
 
-A stream is just a position in its source, which is its resume token. So a stream can be resumed on any node, and
+A stream is just a position in its source, which its resume token contains. So a stream can be resumed on any node, and
 accepts every token that was ever issued.
 """
 
@@ -20,13 +20,21 @@ from bson.raw_bson import RawBSONDocument
 from bson.timestamp import Timestamp
 
 from raftdoc.database.changes.batches import EVENT_OVERHEAD_BYTES, ChangeFeedEvent, split_events_by_size
+from raftdoc.database.changes.token import TokenHolder
 from raftdoc.database.database import Database
 from raftdoc.document.pieces import decode_json
 from raftdoc.document.shard_keys import find_shard_value
 from raftdoc.document.tagged import timestamp_value
 from raftdoc.errors import AccessDenied, Compacted, DatabaseReplaced, InvalidCursor
 from raftdoc.errors.mongo_codes import BAD_VALUE, TYPE_MISMATCH
-from raftdoc.gateway.change_streams.cluster import CLUSTER_OPTION, DATABASE_RENAME, ClusterSource, is_cluster_stream
+from raftdoc.gateway.change_streams.cluster import (
+    CLUSTER_OPTION,
+    DATABASE_RENAME,
+    ClusterSource,
+    extract_database_position,
+    find_cluster_holder,
+    is_cluster_stream,
+)
 from raftdoc.gateway.change_streams.differences import describe_update
 from raftdoc.gateway.change_streams.fragments import FRAGMENT_BYTES_MAX, remove_split_stage, split_event
 from raftdoc.gateway.change_streams.matching import find_required_keys
@@ -37,7 +45,9 @@ from raftdoc.gateway.change_streams.sources import (
     SourceBatch,
     StreamEvent,
     StreamStart,
+    find_database_holder,
 )
+from raftdoc.gateway.change_streams.tokens import ANY_DATABASE, TOKEN_DATA_FIELD, ResumeToken, parse_resume_token
 from raftdoc.gateway.codec.pieces import encode_in_pieces
 from raftdoc.gateway.codec.values import ESCAPED_NUL, json_to_bson
 from raftdoc.gateway.options.field_types import check_allowed_value, check_known_fields, wrong_value_error
@@ -51,7 +61,8 @@ from raftdoc.gateway.reads.cursors import BATCH_BYTES, CursorBatch
 from raftdoc.gateway.request.command import MongoCommand
 from raftdoc.gateway.request.operation_times import time_to_timestamp, timestamp_to_time
 from raftdoc.gateway.request.retries import format_session
-from raftdoc.limits import NS_PER_MS, PARSED_AT_ONCE_BYTES_MAX
+from raftdoc.levels import Feature
+from raftdoc.limits import NS_PER_MS, PARSED_AT_ONCE_BYTES_MAX, REQUEST_TIMEOUT_MS
 from raftdoc.node.parser import InputParser
 from raftdoc.query.aggregate import Pipeline, parse_pipeline
 from raftdoc.query.context import EvaluationContext
@@ -60,11 +71,10 @@ from raftdoc.query.plans.inline_cost import can_run_inline
 from raftdoc.query.reads.requests import parse_body_collation
 from raftdoc.query.spec_size import SHORT_QUERY_LIMITS, check_spec_size
 from raftdoc.routing.rpc.attempts import FAILOVER_ERRORS
-from raftdoc.statemachine.operation_time import matches_entry_time, operation_time_to_ms
+from raftdoc.statemachine.operation_time import first_operation_time_at, matches_entry_time, operation_time_to_ms
 
 CHANGE_STREAM_STAGE: Final = "$changeStream"
 START_TIME_OPTION: Final = "startAtOperationTime"
-TOKEN_DATA_FIELD: Final = "_data"
 DEFAULT_AWAIT_MS: Final = 1000
 """How long a getMore waits for the next change by default."""
 CATCH_UP_MS_MAX: Final = 20_000
@@ -123,7 +133,7 @@ class _QueuedEvent(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class StreamOptions:
-    since: StreamStart
+    resume_token: ResumeToken | None
     with_late: bool
     """Whether an update event includes the whole document."""
     with_early: bool
@@ -163,18 +173,20 @@ class ChangeStream:
         )
         self._holder = self._source.find_holder(command)
         self._delivered_fragments = ""
-        """The suffix of the resume token, if the stream resumes within a split event. See `_encode_fragments`."""
+        """The `ResumeToken.fragment` after which the stream resumes, if that is within a split event."""
         self._collation = parse_body_collation(command.with_collation({}))
         self._options = self._parse_options(pipeline)
         if isinstance(self._source, DatabaseSource) and self._collation is None:
             self._source.require_keys(find_required_keys(pipeline[1:]))
-        self._since = self._options.since
         self._shard_keys: dict[tuple[str, str], str | None] = {}
         """The shard key of each database and collection in the current batch."""
+        self._since: StreamStart = "now"
         self._start = _parse_start_time(command)
         self._earliest_ms = 0
         """If the stream has a start time, events before this millisecond are skipped."""
-        self.is_resumed = self._since != "now"
+        self._time = first_operation_time_at(database.wall_ms())
+        """The `ResumeToken.time` of the position `_since`."""
+        self.is_resumed = self._options.resume_token is not None or self._start is not None
         self._left: deque[_QueuedEvent] = deque()
         self._token: dict[str, str] = {}
         """The resume token for the stream's current position."""
@@ -188,20 +200,37 @@ class ChangeStream:
         getMore.
         """
 
-    async def seek_to_start_time(self, command: MongoCommand) -> None:
-        """Position the stream at its start time, if it has one.
+    async def seek_to_start(self, command: MongoCommand) -> None:
+        """Position the stream after its resume token or at its start time, if it has one.
 
         Raises:
-            CommandRefused: the change log does not reach back to that time.
+            CommandRefused: the token is not valid, or the change log does not reach back that far.
         """
-        if self._start is None:
-            return
         try:
-            self._since, self._earliest_ms = await self._source.find_start(command, self._start)
+            if (token := self._options.resume_token) is not None:
+                self._since, self._delivered_fragments = await self._find_position(command, token), token.fragment
+                self._time = token.time
+            elif self._start is not None:
+                self._since, self._earliest_ms = await self._source.find_start(command, self._start)
+                self._time = self._start
         except Compacted as error:
             detail = f"{error.detail}. It is on from now on: start at a later time, or keep it on with keep_changes"
             raise CommandRefused(detail, CHANGE_STREAM_HISTORY_LOST) from None
-        self.is_resumed = True
+
+    async def _find_position(self, command: MongoCommand, token: ResumeToken) -> bytes:
+        """Return the position after a token, which may be from a stream with a wider or a narrower scope.
+
+        The databases that both streams cover continue exactly. The others start at the token's time.
+        """
+        source = self._source
+        if token.database == ANY_DATABASE and not isinstance(source, ClusterSource):
+            whole = self._decrypt_position(find_cluster_holder(command), token)
+            position = extract_database_position(whole, command.database)
+            return position or (await source.find_start(command, token.time))[0]
+        if token.database not in ("", ANY_DATABASE) and isinstance(source, ClusterSource):
+            position = self._decrypt_position(find_database_holder(command, token.database, token.collection), token)
+            return await source.widen_position(command, token.database, position, token.time)
+        return self._decrypt_position(self._holder, token)
 
     async def fetch(self, command: MongoCommand, size: int | None) -> CursorBatch:
         """Return the next events. If there are none, wait for them.
@@ -272,7 +301,9 @@ class ChangeStream:
         # Safety: the last entry is a bare token or an `invalidate`, which cannot be read again from a token. Keep it if
         # it is the only entry.
         if len(self._left) > 1:
-            self._since = self._decode_resume_token(self._token)
+            token = parse_resume_token(self._token)
+            self._since, self._delivered_fragments = self._decrypt_position(self._holder, token), token.fragment
+            self._time = token.time
             self._left.clear()
             self._is_over = False
 
@@ -299,6 +330,8 @@ class ChangeStream:
 
     async def _enqueue_events(self, command: MongoCommand, wait_ms: int, ends: LogEnds) -> bool:
         """Read the next events into the queue, and return whether the stream is still before `ends`."""
+        # A write gets its time before it commits, and may be in flight for up to a full timeout.
+        settled = first_operation_time_at(max(0, self._database.wall_ms() - REQUEST_TIMEOUT_MS))
         changes = await self._read_source(command, wait_ms, ends)
         events = self._select_reportable_events(changes.events)
         # Safety: advance the stream only after the last `await`. After an error, the driver may request the same batch
@@ -309,11 +342,16 @@ class ChangeStream:
             return False
         is_whole = len(events) == len(changes.events)
         self._since = changes.reached if is_whole else events[-1].encode_position()
+        if events:
+            self._time = events[-1].time
+        elif not changes.has_backlog:
+            self._time = max(self._time, settled)
+        token = self._build_resume_token(self._since, self._time).encode()
         if self._left:
             # The changes after the last event were scanned as well.
-            self._left.append(_QueuedEvent(None, self._encode_resume_token(self._since)))
+            self._left.append(_QueuedEvent(None, token))
         else:
-            self._token = self._encode_resume_token(self._since)
+            self._token = token
         return changes.has_backlog or not is_whole
 
     def _select_reportable_events(self, found: list[StreamEvent]) -> list[StreamEvent]:
@@ -366,12 +404,13 @@ class ChangeStream:
         self._shard_keys = {name: await self._database.fetch_shard_key(*name) for name in sorted(names)}
         is_quick = self._options.is_brief and sum(map(_estimate_event_bytes, changes)) <= PARSED_AT_ONCE_BYTES_MAX
         shown: list[_QueuedEvent] = []
-        previous = self._encode_resume_token(self._since) if events and isinstance(self._since, bytes) else None
+        since = self._since
+        previous = self._build_resume_token(since, self._time) if events and isinstance(since, bytes) else None
         remaining = iter(events)
         # Convert in slices, so that other clients can use the thread in between.
         for piece in split_events_by_size(changes, PARSED_AT_ONCE_BYTES_MAX, event_bytes=EVENT_OVERHEAD_BYTES):
             sliced = [*islice(remaining, len(piece))]
-            tokens = [self._encode_resume_token(event.encode_position()) for event in sliced]
+            tokens = [self._build_resume_token(event.encode_position(), event.time) for event in sliced]
             work = partial(self._convert_and_encode, sliced, tokens, previous)
             shown += (
                 work()
@@ -382,37 +421,39 @@ class ChangeStream:
         return shown
 
     def _convert_and_encode(
-        self, events: Sequence[StreamEvent], tokens: list[dict[str, str]], previous: dict[str, str] | None
+        self, events: Sequence[StreamEvent], tokens: list[ResumeToken], previous: ResumeToken | None
     ) -> list[_QueuedEvent]:
         """Convert events and encode them as BSON. `previous` is the token before them. This may run in a thread."""
         shown = []
-        for event, token in zip(events, tokens, strict=True):
+        for event, reached in zip(events, tokens, strict=True):
+            token = reached.encode()
             if event.change.operation in REPORTED_OPERATIONS:
                 built = self._build_client_event(event, token)
                 encoded = _pre_encode_event(built)
                 is_large = isinstance(encoded, RawBSONDocument) and len(encoded.raw) > FRAGMENT_BYTES_MAX
                 if is_large and self._options.splits and previous is not None:
-                    shown += self._encode_fragments(split_event(built), event.change.revision, previous, token)
+                    before = previous._replace(time=event.time)
+                    shown += self._encode_fragments(split_event(built), event.change.revision, before, token)
                 else:
                     shown.append(_QueuedEvent(encoded, token, event.change.byte_count + len(token[TOKEN_DATA_FIELD])))
             if self._is_invalidating(event):
                 shown.append(
                     _QueuedEvent(self._run_pipeline(self._build_common_fields(event, token, "invalidate")), token)
                 )
-            previous = token
+            previous = reached
         return shown
 
     def _encode_fragments(
-        self, fragments: list[dict[str, Any]], revision: int, previous: dict[str, str], last: dict[str, str]
+        self, fragments: list[dict[str, Any]], revision: int, previous: ResumeToken, last: dict[str, str]
     ) -> list[_QueuedEvent]:
         """Number and encode the fragments of an event, except those that were delivered before the stream resumed.
 
-        Only the last fragment has the event's token. The others have the previous one, plus `.revision.number`.
+        Only the last fragment has the event's token. The others have the previous position, and `revision.number`.
         """
         shown: list[_QueuedEvent] = []
         for number, fields in enumerate(fragments, 1):
             suffix = f"{revision}.{number}"
-            token = last if number == len(fragments) else {TOKEN_DATA_FIELD: f"{previous[TOKEN_DATA_FIELD]}.{suffix}"}
+            token = last if number == len(fragments) else previous._replace(fragment=suffix).encode()
             encoded = encode_in_pieces(
                 {"_id": token, "splitEvent": {"fragment": number, "of": len(fragments)}, **fields}
             )
@@ -506,7 +547,7 @@ class ChangeStream:
         token = next((asked[name] for name in ("resumeAfter", "startAfter") if asked.get(name) is not None), None)
         check_spec_size(stages, "/pipeline", SHORT_QUERY_LIMITS)
         return StreamOptions(
-            since="now" if token is None else self._decode_resume_token(token),
+            resume_token=None if token is None else parse_resume_token(token),
             with_late=asked.get("fullDocument") in POST_IMAGE_MODES,
             with_early=asked.get("fullDocumentBeforeChange") in PRE_IMAGE_MODES,
             needs_old=OPERATIONS_WITH_PRE_IMAGE
@@ -517,18 +558,17 @@ class ChangeStream:
             splits=splits,
         )
 
-    def _decode_resume_token(self, token: object) -> bytes:
-        data = token.get(TOKEN_DATA_FIELD) if isinstance(token, dict) else None
-        if not isinstance(data, str) or not data.isascii():
-            raise CommandRefused("the resume token is not one of this cluster", INVALID_RESUME_TOKEN)
-        data, _, self._delivered_fragments = data.partition(".")
+    def _decrypt_position(self, holder: TokenHolder, token: ResumeToken) -> bytes:
         try:
-            return self._holder.decrypt_token(self._database.cursor_key(), data)
+            return holder.decrypt_token(self._database.cursor_key(), token.position)
         except InvalidCursor as error:
             raise CommandRefused(error.detail, INVALID_RESUME_TOKEN) from None
 
-    def _encode_resume_token(self, token: bytes) -> dict[str, str]:
-        return {TOKEN_DATA_FIELD: self._holder.encrypt_token(self._database.cursor_key(), token)}
+    def _build_resume_token(self, position: bytes, time: int) -> ResumeToken:
+        # A node of release 0.6.0 must be able to resume the stream.
+        database = self._holder.database if self._database.level >= Feature.TIMED_TOKENS else ""
+        encrypted = self._holder.encrypt_token(self._database.cursor_key(), position)
+        return ResumeToken(time, database, self._collection, encrypted)
 
 
 def _estimate_event_bytes(event: ChangeFeedEvent) -> int:

@@ -586,7 +586,7 @@ class ReadCommands:
         namespace = command.namespace(collection or "$cmd.aggregate")
         size = _parse_batch_size(command.cursor_options()) or None
         open_stream = partial(self._cursors.open, command, namespace, stream.fetch, size)
-        await stream.seek_to_start_time(command)
+        await stream.seek_to_start(command)
         if not stream.is_resumed:
             return await write_creating_database(self._database, command, open_stream)
         try:

@@ -7,6 +7,7 @@
     import_ids             detects documents that already exist under ids of another type
     import_upload          parses a file that was uploaded to a node, in a child process of that node
     export_file            exports to one file
+    export_changes         exports the changes since an earlier export
     export_folder          exports to a folder of Parquet files, with several processes
     export_selection       exports the matching documents of all collections, and files, from one snapshot
     stored_files           uploads, downloads and deletes the files that a database stores

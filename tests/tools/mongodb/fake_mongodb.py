@@ -76,7 +76,7 @@ class FakeMongoDB:
         self.hello: Document = {"isWritablePrimary": True, "setName": "one"}
         self.is_shard = False
         self.is_gateway = False
-        """Whether this is raftdoc's gateway, whose tokens have no time, and which withholds no event."""
+        """Whether this is raftdoc's gateway, which withholds no event."""
         self.has_majority = True
         self.search_indexes: dict[str, list[Document]] | None = None
         """The search indexes by collection, or None if the server does not support search."""
@@ -249,7 +249,7 @@ class _Stream(_Closable):
         self._server.counts["open streams"] -= 1
 
     def _token(self, time: int) -> Document:
-        return {"_data": f"{'00' if self._server.is_gateway else '82'}{NOW_S:08X}{time:08X}2B"}
+        return {"_data": f"82{NOW_S:08X}{time:08X}{'94' if self._server.is_gateway else '2B'}"}
 
     async def try_next(self) -> RawBSONDocument | None:
         server = self._server

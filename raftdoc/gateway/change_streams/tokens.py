@@ -1,0 +1,62 @@
+"""The resume tokens of change streams. No I/O.
+
+    _data = hexadecimal( 0x82 | operation time (8 B) | msgpack [database, collection, position, fragment] )
+
+The first nine bytes are as in MongoDB, because connectors read the time from them. Only `position` is encrypted. The
+other fields say which stream has issued the token, so that a stream of another scope can decrypt it, and they give a
+reader no access that it does not have.
+
+Up to cluster version 6, `_data` is the position as the HTTP API encodes it, followed by `.fragment` if there is one.
+"""
+
+from __future__ import annotations
+
+import re
+from typing import Final, NamedTuple
+
+import msgpack
+
+from raftdoc.gateway.protocol.failures import INVALID_RESUME_TOKEN, CommandRefused
+
+TOKEN_DATA_FIELD: Final = "_data"
+ANY_DATABASE: Final = "*"
+"""The database of a stream of the whole cluster. It is not a valid name, so only a grant for all databases matches."""
+_TIMED_TOKEN_PATTERN: Final = re.compile(r"82([0-9A-F]{16})((?:[0-9A-F]{2})+)")
+
+
+class ResumeToken(NamedTuple):
+    time: int
+    """The `clusterTime` of the event. Between events, a time up to which the stream has probably read. 0 if unknown."""
+    database: str
+    """Empty if the token is from cluster version 6."""
+    collection: str | None
+    position: str
+    """The position in the stream's source, encrypted by its `TokenHolder`."""
+    fragment: str = ""
+    """The last delivered fragment of the event after `position`, if the token is within a split event."""
+
+    def encode(self) -> dict[str, str]:
+        if not self.database:
+            return {TOKEN_DATA_FIELD: f"{self.position}.{self.fragment}" if self.fragment else self.position}
+        return {TOKEN_DATA_FIELD: f"82{self.time:016X}{msgpack.packb(self[1:]).hex().upper()}"}
+
+
+def parse_resume_token(token: object) -> ResumeToken:
+    """Parse a token that a driver has sent.
+
+    Raises:
+        CommandRefused: the value is not a token.
+    """
+    data = token.get(TOKEN_DATA_FIELD) if isinstance(token, dict) else None
+    if isinstance(data, str) and data.isascii():
+        if (timed := _TIMED_TOKEN_PATTERN.fullmatch(data)) is None:
+            position, _, fragment = data.partition(".")
+            return ResumeToken(0, "", None, position, fragment)
+        try:
+            fields = msgpack.unpackb(bytes.fromhex(timed[2]))
+        except ValueError:
+            fields = None
+        match fields:
+            case [str(database), str() | None as collection, str(position), str(fragment)] if database:
+                return ResumeToken(int(timed[1], 16), database, collection, position, fragment)
+    raise CommandRefused("the resume token is not one of this cluster", INVALID_RESUME_TOKEN)
