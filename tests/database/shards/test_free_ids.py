@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import suppress
 from typing import Any, TypeAlias
@@ -13,10 +14,12 @@ import pytest_asyncio
 from raftdoc.database.changes import batches
 from raftdoc.database.shards import sweeper
 from raftdoc.database.transactions.moves import DocumentMover
+from raftdoc.database.updates.rpcs import CHANGE_BY_FILTER
 from raftdoc.database.writes.locator import DocumentLocator
 from raftdoc.errors import DuplicateKey, NotFound, RaftdocError
 from raftdoc.levels import CLUSTER_VERSION_MAX
 from raftdoc.routing.bindings import IdBinder
+from raftdoc.routing.dispatcher import RpcDispatcher
 from tests.benchmarks.measure_free_ids import measure_state
 from tests.database.shards.keyed import (
     INCREMENT,
@@ -109,21 +112,22 @@ async def test_delayed_attempt_is_not_applied_after_its_document_has_returned(
 async def test_retry_waits_for_an_attempt_that_is_moving_another_document(
     desk: Desk, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    await desk.insert(X, A, n=1)
+    lower, higher = sorted([X, Y])
+    await desk.insert(higher, A)
     attempt, retries = with_fresh_key(desk.world), list[Any]()
 
     def move_first() -> Awaitable[object]:
-        return Desk(desk.world, request=attempt()).change({"tenant": A}, {"$set": {"tenant": X}}, sort={"n": 1})
+        return Desk(desk.world, request=attempt()).change({"tenant": A}, {"$set": {"tenant": X}})
 
     async def retry_with_another_match() -> None:
-        await desk.insert(Y, A, n=0)
+        await desk.insert(lower, A)
         retries.append(asyncio.ensure_future(move_first()))
         await let_pass(0.3)
 
     pause_after(monkeypatch, DocumentMover, "deliver", retry_with_another_match)
     await move_first()
     await retries[0]
-    assert len(await desk.find({"tenant": X})) == 1
+    assert await desk.find({"tenant": X}) == [{"_id": higher, "tenant": X}]
 
 
 async def test_delayed_insert_does_not_duplicate_a_document_that_has_left(
@@ -161,14 +165,24 @@ async def test_concurrent_moves_and_increments_all_succeed(desk: Desk) -> None:
     assert [each["n"] for each in await desk.find({})] == [12, 12]
 
 
-async def test_update_of_many_changes_a_document_once_that_another_client_moves(desk: Desk) -> None:
-    await desk.insert_many({id: (A, B)[id % 2] for id in range(300)}, n=0)
+async def test_update_of_many_changes_a_document_once_that_another_client_moves(
+    desk: Desk, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await desk.insert_many({id: (A, B)[id % 2] for id in range(40)}, n=0)
 
-    async def move_some() -> None:
-        for id in range(0, 300, 37):
-            await desk.change({"_id": id}, {"$set": {"tenant": (B, A)[id % 2]}})
+    dispatch, delays = RpcDispatcher.dispatch_to_group, itertools.count(0, 0.05)
 
-    await asyncio.gather(desk.change({}, INCREMENT, multi=True), move_some())
+    async def dispatch_in_turn(self: RpcDispatcher, group: Any, rpc: Any, *arguments: Any, **options: Any) -> Any:
+        if rpc is CHANGE_BY_FILTER and arguments[-1].is_share:
+            await let_pass(next(delays))
+        return await dispatch(self, group, rpc, *arguments, **options)
+
+    async def move_one(id: int) -> None:
+        await let_pass(id / 1000)
+        await desk.change({"_id": id}, {"$set": {"tenant": (B, A)[id % 2]}})
+
+    monkeypatch.setattr(RpcDispatcher, "dispatch_to_group", dispatch_in_turn)
+    await asyncio.gather(desk.change({}, INCREMENT, multi=True), *map(move_one, range(40)))
     assert {each["n"] for each in await desk.find({})} == {1}
 
 
