@@ -123,12 +123,14 @@ class SplitHarness:
     def _survey(self, reads: Any, has_shapes: bool, since: int) -> Any:
         return reads.survey_source(since).compute_survey(has_shapes)
 
-    def _export(self, reads: Any, layout: int, since: Any, shard_count: int, is_scoped: bool, scan_factor: int) -> Any:
+    def _export(
+        self, reads: Any, layout: int, since: Any, shard_count: int, is_scoped: bool, scan_factor: int, *placing: int
+    ) -> Any:
         assert is_scoped
         if (export := reads.open_export(since.position)) is None:
             return None
         with closing(export):
-            return export.read_step(since, shard_count, scan_factor)
+            return export.read_step(since, shard_count, scan_factor, placing)
 
     def _page(self, reads: Any, cursor: bytes) -> Any:
         return reads.read_idempotency_page(cursor)

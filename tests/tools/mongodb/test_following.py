@@ -267,10 +267,10 @@ async def test_the_copy_gets_each_shard_key_that_it_can_have(
         mongodb.insert(name, {"_id": 1, "of": 7, "tags": [1]})
     await scene.copy()
     await scene.assert_equal()
-    assert [each["options"].get("shard_key") for each in (await scene._read(""))["collections"]] == ["of", *[None] * 3]
+    keys = [each["options"].get("shard_key") for each in (await scene._read(""))["collections"]]
+    assert keys == ["of", None, "of.city", None]
     output, errors = capsys.readouterr()
     assert "a split places" in output
-    assert "c is placed by _id" in errors
     assert "d may lack the shard key tags" in errors
 
 
