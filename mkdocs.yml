@@ -36,6 +36,7 @@ nav:
       - guide/vectors.md
       - guide/geo.md
       - guide/changes.md
+      - guide/history.md
       - guide/files.md
       - guide/web.md
       - guide/rules.md

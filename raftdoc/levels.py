@@ -235,3 +235,5 @@ class Feature:
     """A binding can be replaced, so an id is free once no document has it, and the value of a shard key can change."""
     TIMED_TOKENS: Final = 7
     """The resume token of a change stream has its time and its scope."""
+    HISTORY: Final = 7
+    """A database can keep history: its change log names the author of each change, and is indexed by document."""

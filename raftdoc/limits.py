@@ -292,6 +292,8 @@ CHANGES_KEEP_MS_MIN: Final = 3600 * 1000
 CHANGES_KEEP_MS_MAX: Final = 90 * 24 * 3600 * 1000
 CHANGES_BYTES_MAX: Final = 1024 * MIB
 """Changes are deleted early once their size exceeds both this limit and a tenth of the documents' size."""
+LABEL_CHARACTERS_MAX: Final = 200
+"""The label of a write is stored with each change that it makes."""
 CHANGES_UNREAD_MS_MAX: Final = 7 * 24 * 3600 * 1000
 """A change log that nobody has read for this long is disabled."""
 VALIDATION_KEEP_MS: Final = 15 * 60 * 1000

@@ -425,6 +425,8 @@ class Dispatcher:
         if terms.timeout_ms is not None:
             deadline_ns = call.started_ns + terms.timeout_ms * NS_PER_MS
             call.request = call.request._replace(deadline_ns=deadline_ns, deadline_max_ns=deadline_ns)
+        if terms.label:
+            call.request = call.request._replace(label=terms.label)
         if terms.consistency != "linearizable" or terms.min_index:
             call.request = call.request._replace(
                 consistency=terms.consistency, max_staleness_ms=terms.max_staleness_ms, min_index=terms.min_index

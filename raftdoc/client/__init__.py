@@ -13,6 +13,7 @@ Public API:
     iterators        keeps a failed iterator from looking finished
     tables           query results for Arrow, pandas and Polars
     transaction      optimistic transactions: the commit, and the retries after a conflict
+    history          the versions of a document
     watch            change feeds
     live             live queries
     reconnection     when a stream that has ended is opened again

@@ -551,6 +551,7 @@ class Collection(PymongoHintsMixin, Generic[DocumentT]):
     set_options = _make_blocking(AsyncCollection[DocumentT].set_options)
     cap = _make_blocking(AsyncCollection[DocumentT].cap)
     tail = _make_blocking(AsyncCollection[DocumentT].tail)
+    history = _make_blocking(AsyncCollection[DocumentT].history)
     violations = _make_blocking(AsyncCollection[DocumentT].violations)
     find = cast("Find[Cursor[DocumentT], Cursor[Document]]", _delegate(AsyncCollection.find, Cursor))
     search = cast("Search[Cursor[DocumentT], Cursor[Document]]", _delegate(AsyncCollection.search, Cursor))

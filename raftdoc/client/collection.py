@@ -52,6 +52,7 @@ from raftdoc.client.exchange import (
 )
 from raftdoc.client.frames import DataFrameLike, frame_to_documents, is_frame, split_into_batches
 from raftdoc.client.generated_ids import DocumentIdGenerator, derive_uuid7
+from raftdoc.client.history import Version, parse_version
 from raftdoc.client.index_build import (
     POLL_INTERVAL_S_MAX,
     IndexChanges,
@@ -135,6 +136,7 @@ from raftdoc.client.values import (
     read_result,
 )
 from raftdoc.client.watch import AsyncWatch
+from raftdoc.limits import LIST_LIMIT_MAX
 
 VIOLATIONS_PAGE_SIZE: Final = 1000
 WRITING_STAGES: Final = frozenset({"$out", "$merge"})
@@ -206,6 +208,26 @@ class AsyncCollection(PymongoHintsMixin, Generic[DocumentT]):
             return Versioned(self._decode_document(response.json_object()), revision_of(response))
         stored_id = await self._find_other_form(id)
         return None if stored_id is None else await self.get_versioned(stored_id)
+
+    async def history(self, id: DocumentId, *, limit: int = 0) -> list[Version]:
+        """Return the retained versions of a document, newest first. A `limit` of 0 means no limit.
+
+        The database must keep history: see `AsyncDatabase.keep_changes`.
+        """
+        check_count("limit", limit)
+        id = resolve_id(self._kind, id)
+        found: list[Version] = []
+        path, cursor = self._document_path(id, "history"), None
+        while True:
+            size = min(limit - len(found), LIST_LIMIT_MAX) if limit else LIST_LIMIT_MAX
+            query = build_query_string({"limit": size, "cursor": cursor})
+            response = await self._call("GET", f"{path}&{query[1:]}" if "?" in path else path + query)
+            found += response.map_list_field("versions", lambda fields: parse_version(fields, self._options))
+            cursor = response.json_object().get("cursor")
+            if cursor is None or (limit and len(found) >= limit):
+                break
+        stored_id = None if found else await self._find_other_form(id)
+        return found if stored_id is None else await self.history(stored_id, limit=limit)
 
     async def exists(self, id: DocumentId) -> bool:
         """Return whether a document exists, without reading it."""
@@ -1138,13 +1160,13 @@ class AsyncCollection(PymongoHintsMixin, Generic[DocumentT]):
     def _index_path(self, name: str) -> str:
         return f"{self._path}/indexes/{encode_last_segment(name, 'name_type')}"
 
-    def _document_path(self, id: DocumentId) -> str:
+    def _document_path(self, id: DocumentId, resource: str = "docs") -> str:
         if isinstance(id, str):
-            return f"{self._path}/docs/{encode_last_segment(id, 'id_type')}"
+            return f"{self._path}/{resource}/{encode_last_segment(id, 'id_type')}"
         is_scalar = is_object_id(id) or (is_numpy(id) and getattr(id, "ndim", 1) == 0)
         if not is_scalar and not isinstance(id, int | float | dict | date | bytes | Decimal | UUID | None):
             raise InvalidUse(f"an id must be a string, a number, a boolean, None or a dict, not {id!r:.60}")
-        return f"{self._path}/docs/{encode_path_segment(self._encode(id).decode())}?id_type=json"
+        return f"{self._path}/{resource}/{encode_path_segment(self._encode(id).decode())}?id_type=json"
 
     def _with_id(self, document: object, ids: DocumentIdGenerator, position: int) -> dict[str, Any]:
         """Return the document with a generated `_id`, unless it already has one or the cluster will generate it."""

@@ -269,15 +269,20 @@ class AsyncDatabase(PymongoHintsMixin):
         assert response.node is not None, "the call was batched"
         return [response.node.url + each for each in response.member("paths", list)]
 
-    async def keep_changes(self, keep: str | bool = True, *, old: bool | None = None) -> None:
-        """Set how long the database retains its change history for `watch` and transactions, even without readers.
+    async def keep_changes(
+        self, keep: str | bool = True, *, old: bool | None = None, history: bool | None = None
+    ) -> None:
+        """Set how long the database retains its change log for `watch` and transactions, even without readers.
 
         `keep` is a duration such as `"7d"` or `"12h"`. True leaves the duration unchanged, and False deletes the
-        history. With `old`, the history also stores each document as it was before the change.
+        log. With `old`, the log also stores each document as it was before the change. With `history`, it stores that
+        and the author, for `AsyncCollection.history`.
         """
         settings: dict[str, Any] = {} if isinstance(keep, bool) else {"keep": keep}
         if old is not None:
             settings["old"] = old
+        if history is not None:
+            settings["history"] = history
         await self._change({"changes": False if keep is False else settings or True}, database=self.name)
 
     async def split(self, parts: int | Literal["auto"]) -> dict[str, Any]:

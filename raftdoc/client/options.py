@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Final, Literal
 
 from raftdoc.client.credentials import NO_CREDENTIALS, Credentials
 from raftdoc.client.errors import InvalidUse
-from raftdoc.limits import MIB, REQUEST_TIMEOUT_MS_MAX, REQUEST_TIMEOUT_MS_PER_MIB
+from raftdoc.limits import LABEL_CHARACTERS_MAX, MIB, REQUEST_TIMEOUT_MS_MAX, REQUEST_TIMEOUT_MS_PER_MIB
 
 if TYPE_CHECKING:
     import ssl
@@ -109,6 +109,9 @@ class CallOptions:
     If a restarted program sends the same write with the same key, the write is applied only once.
     """
 
+    label: str | None = None
+    """The text that the history of a document shows with the writes, such as the name of a script."""
+
     typed: bool = False
     """Whether to read dates, binary data, decimals and NaN as datetime, bytes, Decimal and float.
 
@@ -152,6 +155,9 @@ class CallOptions:
         key = self.idempotency_key
         if key is not None and not (isinstance(key, str) and key):
             raise InvalidUse(f"idempotency_key must be a string that is not empty, not {key!r:.60}")
+        label = self.label
+        if label is not None and not (isinstance(label, str) and 0 < len(label) <= LABEL_CHARACTERS_MAX):
+            raise InvalidUse(f"label must be a string of 1 to {LABEL_CHARACTERS_MAX} characters, not {label!r:.60}")
         if self.session is not None and not isinstance(self.session, Session):
             raise InvalidUse(f"session must be the result of client.session(), not {self.session!r:.60}")
 

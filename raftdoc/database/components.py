@@ -30,6 +30,7 @@ from raftdoc.database.changes.feeds import FeedService
 from raftdoc.database.changes.keyed import KeyedFeeds
 from raftdoc.database.changes.settings import ChangeLogSettings
 from raftdoc.database.changes.sharded import ShardedFeeds
+from raftdoc.database.changes.versions import DocumentHistory
 from raftdoc.database.default_collations import DefaultCollations
 from raftdoc.database.dependencies import NodeSettings, Platform
 from raftdoc.database.history import DatabaseHistory
@@ -230,6 +231,7 @@ class DatabaseComponents:
         self.split_aware_bulks = SplitAwareBulks(services, self.predecessors, primary, self.bulks, group_bulks, joined)
         self.snapshots = snapshots = SnapshotCoordinator(services)
         standstill = StandstillSnapshots(services, reads, snapshots, queries.earlier_states)
+        self.versions = DocumentHistory(services, reads, queries)
         self.history = DatabaseHistory(services, reads, self.feeds, standstill, queries.earlier_states)
         self.transaction_snapshots = TransactionSnapshots(
             directory, reads, queries, self.history, standstill, self.transactions

@@ -114,9 +114,9 @@ class Database(DocumentStore):
         return databases if caller is None else [info for info in databases if caller.rights.can_see(info.name)]
 
     async def enable_change_log(
-        self, request: Request, name: str, *, old: bool | None, keep_ms: int | None
+        self, request: Request, name: str, *, old: bool | None, keep_ms: int | None, history: bool | None = None
     ) -> tuple[Outcome, DatabaseInfo]:
-        keep = partial(self.components.change_settings.enable, old=old, keep_ms=keep_ms)
+        keep = partial(self.components.change_settings.enable, old=old, keep_ms=keep_ms, history=history)
         return await self._retries.run_bound(self._update_settings, request, name, keep)
 
     async def disable_change_log(self, request: Request, name: str) -> tuple[Outcome, DatabaseInfo]:

@@ -11,6 +11,7 @@ from typing import Any
 from raftdoc.cluster.diagnostics.nodes import DIAGNOSE
 from raftdoc.database import rpcs
 from raftdoc.database.changes.rpcs import DRAIN, FEED_BASELINE, FOLLOW, FOLLOW_ALIGNED
+from raftdoc.database.changes.versions import VERSIONS
 from raftdoc.database.components import DatabaseComponents
 from raftdoc.database.quotas.rpcs import GROUP_SIZE, REPORT_TRAFFIC
 from raftdoc.database.resharding.rpcs import EXPORT, INVENTORY, MOVING_COUNT, RECORDS_PAGE, STORED_BYTES, SURVEY
@@ -99,6 +100,7 @@ def build_rpc_handlers(the: DatabaseComponents) -> dict[RpcKind[Any], RpcHandler
         rpcs.RETIRED_FEED_START_AT_TIME: RpcHandlers(the.history.find_retired_feed_start_here),
         FOLLOW_ALIGNED: RpcHandlers(the.keyed_feeds.follow_aligned_here, lack_of=the.feeds.staleness_reason),
         FEED_BASELINE: RpcHandlers(the.keyed_feeds.read_baseline_here),
+        VERSIONS: RpcHandlers(the.versions.read_here),
         DRAIN: RpcHandlers(partial(the.feeds.follow, drains=True)),
         # On a node
         rpcs.RESULT_PAGE: RpcHandlers(the.results.read_page_here),

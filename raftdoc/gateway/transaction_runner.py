@@ -38,7 +38,7 @@ from raftdoc.gateway.request.command import (
 from raftdoc.gateway.request.databases import write_creating_database
 from raftdoc.gateway.settings import GatewaySettings
 from raftdoc.gateway.transactions.open_transactions import OpenTransaction, TransactionRegistry
-from raftdoc.limits import NS_PER_S
+from raftdoc.limits import LABEL_CHARACTERS_MAX, NS_PER_S
 from raftdoc.query.pipeline_specs import has_write_stage
 from raftdoc.routing.cancellation import CANCELLED_MESSAGE
 from raftdoc.routing.fast_path import maybe_await, start_eagerly
@@ -239,6 +239,8 @@ class TransactionRunner:
         """
         database, name = self._database, transaction.database
         transaction.caller = transaction.caller or command.request.caller
+        if command.request.label != command.session.application:
+            transaction.label = command.request.label[:LABEL_CHARACTERS_MAX]
         try:
             await take_turn(database, transaction, command.request)
         finally:

@@ -29,6 +29,7 @@ from raftdoc.node.replica import Replica
 from raftdoc.node.waiters import ProposalWaiter, TracedWaiter
 from raftdoc.primitives.shared_budget import SharedBudget
 from raftdoc.statemachine.commands import Op, bulk_size, is_supported, op_of, unwrap_guard
+from raftdoc.statemachine.commands.inspection import unwrap_author
 from raftdoc.statemachine.commands.ops import (
     BULK_OPS,
     CLAIMING_OPS,
@@ -171,6 +172,8 @@ def command_weight(command: bytes) -> int:
     size = len(command)
     if size >= ENTRY_BYTES_MAX:
         return size
+    if command[OP_OFFSET] == Op.AUTHORED:
+        command = unwrap_author(command)
     if command[OP_OFFSET] == Op.FOLLOWING:
         return ENTRY_BYTES_MAX
     command = unwrap_guard(command)

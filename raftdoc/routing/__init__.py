@@ -6,6 +6,7 @@
     placement      decides which shard has a document
     retries        starts an operation again after a routing error
     router         sends a command to the leader of its group; read barriers
+    authors        adds the author to a command, if its group keeps history
     claims         obtains the permits that a write needs for unique indexes across shards
     bindings       binds ids in their home shards, in a collection with a shard key
     key_search     looks an idempotency key up in all groups, after a collection was recreated with another distribution

@@ -138,6 +138,8 @@ class RpcDispatcher:
             caller=self._callers.node_caller(),
             bound_to=request.bound_to,
             span=request.span,
+            label=request.label,
+            on_behalf_of=request.on_behalf_of or ("" if request.caller is None else request.caller.identity.user),
         )
 
     def dispatch(

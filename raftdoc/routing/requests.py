@@ -21,7 +21,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import Any, Final, Literal, NamedTuple, Protocol
 
-from raftdoc.access.caller import Caller
+from raftdoc.access.caller import CLUSTER_USER, Caller
 from raftdoc.errors import NoLeader, NotFound
 from raftdoc.ids import CATALOG_GROUP, REVISION_ORDINAL_BITS, GroupId, Index, NodeId
 from raftdoc.limits import MIB, NS_PER_MS, REQUEST_TIMEOUT_MS_PER_MIB
@@ -319,6 +319,16 @@ class Request(NamedTuple):
     """True if other work of the client's request may precede this. It is then neither queued again nor dropped."""
     command_report: RequestReport | None = None
     """In a statement of a driver's write, the report of the whole command, which diagnostics read."""
+    label: str = ""
+    """The text with which history shows the request's writes."""
+    on_behalf_of: str = ""
+    """If the request has the node's own rights, the name of the user that it serves."""
+
+    @property
+    def author_name(self) -> str:
+        """The user to whom history attributes the request's writes, or empty if there is none."""
+        name = self.on_behalf_of or ("" if self.caller is None else self.caller.identity.user)
+        return "" if name == CLUSTER_USER else name
 
     @property
     def user(self) -> str:
@@ -394,6 +404,8 @@ class Request(NamedTuple):
             slot=self.slot,
             is_later_step=True,
             command_report=self.command_report,
+            label=self.label,
+            on_behalf_of=self.on_behalf_of,
         )
 
     def fork(self) -> Request:

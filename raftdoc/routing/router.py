@@ -44,6 +44,7 @@ from raftdoc.node.round_trips import window_factor
 from raftdoc.node.wait_table import WAITER_TICKET, is_held_error
 from raftdoc.node.waiters import ProposalWaiter, TracedWaiter
 from raftdoc.primitives.backoff import exponential_backoff
+from raftdoc.routing.authors import CommandAuthors
 from raftdoc.routing.bindings import IdBinder, attach_routes, find_upsert, with_permits
 from raftdoc.routing.callers import CallerResolver
 from raftdoc.routing.claims import ClaimRetryNeeded, ClaimShardAccess, UniqueKeyClaimer, WantedUniqueKey, unclaimed_keys
@@ -66,6 +67,7 @@ from raftdoc.statemachine.commands import (
     wrap_with_lease,
     writes_documents,
 )
+from raftdoc.statemachine.commands.authors import UNATTRIBUTED
 from raftdoc.statemachine.commands.bindings import Route, wrap_with_move, wrap_with_routes
 from raftdoc.statemachine.commands.inspection import op_of
 from raftdoc.statemachine.commands.ops import OP_OFFSET, Op, decode
@@ -178,7 +180,7 @@ class FirstAttemptWaiter:
         self._deliver(result)
 
     def _deliver(self, result: Outcome) -> None:
-        if result.code in (UNCLAIMED, UNSEARCHED, UNBOUND, MOVING):
+        if result.code in (UNCLAIMED, UNATTRIBUTED, UNSEARCHED, UNBOUND, MOVING):
             self.retry_on_slow_path(result)
             return
         if self._request is not None and self._request.written is not None:
@@ -259,6 +261,7 @@ class Router:
         self._directory = directory
         self._leaders = leaders
         self._callers = callers
+        self._authors = CommandAuthors(node)
         self._loop = asyncio.get_running_loop()
         self._reads_in_iteration = 0
         self._readers_in_iteration = set[object]()
@@ -378,7 +381,7 @@ class Router:
                         group, wrap_with_routes(sent, routes) if routes else sent, deadline_ns, waiter, sender
                     )
                     outcome = await waiter
-                if outcome.code in (UNSEARCHED, UNBOUND, MOVING) or (outcome.code == UNCLAIMED and waits):
+                if outcome.code in (UNATTRIBUTED, UNSEARCHED, UNBOUND, MOVING) or (outcome.code == UNCLAIMED and waits):
                     last, lack = None, outcome
                     continue
                 self._record_written(request, group, command, outcome)
@@ -431,11 +434,13 @@ class Router:
         lack: Outcome | list[WantedUniqueKey],
         deadline_ns: int,
     ) -> list[Route]:
-        """Provide what a command lacks: its permits, the search for its idempotency key, or the returned bindings."""
+        """Provide what a command lacks: permits, its author, the search for its key, or the returned bindings."""
         if isinstance(lack, list) or lack.code == UNCLAIMED:
             await _claim_unique_keys(claimer, group, lack)
         elif lack.code == MOVING:
             return await self._announce_moves(group, *lack.data, deadline_ns=deadline_ns)
+        elif lack.code == UNATTRIBUTED:
+            self._authors.require(group)
         elif lack.code == UNBOUND:
             # The unique values of an upsert are usually those in its filter. A wrong guess only leaves a stale claim.
             wants = self._keys_to_preclaim(group, command, upsert) if (upsert := find_upsert(command)) else []
@@ -721,6 +726,8 @@ class Router:
             if request.bound_to is not None or request.layout is not None:
                 self._directory.check_target(request, "" if request.bound_to is None else request.bound_to.name, group)
             command = _add_fences(request, group, command)
+        if group in self._authors.groups:
+            command = self._authors.attach(group, command, request)
         if group in self._directory.archived and (key := request_of(command)) is not None:
             primary, layout, end = self._directory.archived[group]
             command = look_up_archived_outcome(layout, group, *key[:2])

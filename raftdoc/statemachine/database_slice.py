@@ -17,12 +17,14 @@ from raftdoc.statemachine.changes.filter_index import FilterIndex
 from raftdoc.statemachine.changes.log import (
     CREATE_COLLECTION,
     DROP_COLLECTION,
+    HISTORY_WRITER,
     RENAME_COLLECTION,
     SET_COLLECTION,
     WRITER,
     WRITER_WITH_OLD,
     ChangeWriter,
     DocumentWrite,
+    delete_versions,
 )
 from raftdoc.statemachine.changes.retention import (
     CHANGES_META_NAME,
@@ -74,6 +76,8 @@ RECREATED_META_NAME: Final = "begun_anew"
 
 DROPPED_CHANGES_PREFIX: Final = DROPPED_PREFIX + "changes/"
 DROPPED_ARCHIVE_PREFIX: Final = DROPPED_PREFIX + "archive/"
+VERSIONS_MARK: Final = "+"
+"""Follows the name of trimmed changes that may have VERSION keys."""
 REPLACED_MARK: Final = ">"
 """Follows the name of dropped documents that feeds still need: see `changes.replacements`."""
 
@@ -384,6 +388,9 @@ class DatabaseSlice:
             discarded = last_change if log is None or log.first_old is None else log.first_old
             self.staged.put_meta(self.staged.keys.meta_key(DISCARDED_META_NAME), b"%d" % discarded)
         self.writer = None if log is None else WRITER if log.first_old is None else WRITER_WITH_OLD
+        self.staged.needs_author = log is not None and log.first_history > 0
+        if self.staged.needs_author:
+            self.writer = HISTORY_WRITER
 
     def set_change_log(self, log: ChangeLog | None) -> None:
         """Store the change log's settings and first position, or disable the log if `log` is None."""
@@ -392,9 +399,9 @@ class DatabaseSlice:
             first = entry_end_position(staged.index) if log is None else log.first
             if first > before.first:
                 start = staged.keys.change_key(before.first + 1)[HEAD_BYTES:]
-                self.set_dropped(dropped_changes_name(first), start)
+                self.set_dropped(dropped_changes_name(first) + VERSIONS_MARK * before.has_versions, start)
         if log is None:
-            self.writer = None
+            self.writer, staged.needs_author = None, False
             progress = staged.progress
             progress.change_position = progress.change_ms = progress.change_bytes = progress.change_digest = 0
         self.log = log
@@ -418,9 +425,11 @@ class DatabaseSlice:
                 continue
             start, stop = dropped_range(staged.keys, name)
             keys = staged.first_keys(start + self.dropped[name], stop, keys_max)
+            is_full = has_reached_long_key_limit(keys)
+            if name[-1] == VERSIONS_MARK and len(taken := delete_versions(staged, keys)) < len(keys):
+                keys, is_full = taken, True
             staged.changes.update(dict.fromkeys(keys))
             # Remember the position, because a scan over deleted keys is slow.
-            is_full = has_reached_long_key_limit(keys)
             done = len(keys) < keys_max and not is_full
             self.set_dropped(name, None if done else keys[-1][len(start) :] + b"\x00")
             keys_max = 0 if is_full else keys_max - len(keys)
@@ -500,7 +509,8 @@ def dropped_archive_name(layout: int) -> str:
 def dropped_range(keys: GroupKeys, name: str) -> tuple[bytes, bytes]:
     """Return the (start, stop) key range for the META name of some dropped data."""
     if name.startswith(DROPPED_CHANGES_PREFIX):
-        return keys.prefix(KeyKind.CHANGE), keys.change_key(int(name[len(DROPPED_CHANGES_PREFIX) :]) + 1)
+        last = int(name[len(DROPPED_CHANGES_PREFIX) :].removesuffix(VERSIONS_MARK))
+        return keys.prefix(KeyKind.CHANGE), keys.change_key(last + 1)
     if name.startswith(DROPPED_ARCHIVE_PREFIX):
         prefix = keys.archive_prefix(int(name[len(DROPPED_ARCHIVE_PREFIX) :]))
         return prefix, prefix_stop(prefix)

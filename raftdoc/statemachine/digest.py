@@ -236,7 +236,7 @@ class DigestBuilder:
             self._add_document(key, value)
         elif kind == KeyKind.INDEX:
             self._add_entry(key, value)
-        elif kind == KeyKind.CHANGE:
+        elif kind in (KeyKind.CHANGE, KeyKind.VERSION):
             if self._log is not None and parse_change_position(key) > self._log.first:
                 self._changes += digest_of(key, value)
         elif kind == KeyKind.META:

@@ -10,7 +10,8 @@ import msgpack
 from raftdoc.errors import FormatTooNew, StateCorrupt
 from raftdoc.levels import CLUSTER_VERSION_MAX
 from raftdoc.raft.messages import Entry, EntryKind
-from raftdoc.statemachine.commands.ops import OPS, Command, Op, command_from_array
+from raftdoc.statemachine.commands.authors import UNATTRIBUTED
+from raftdoc.statemachine.commands.ops import ATTRIBUTED_OPS, OPS, Command, Op, command_from_array, decode
 from raftdoc.statemachine.idempotency.records import IdempotencyRecords
 from raftdoc.statemachine.outcome import Outcome
 from raftdoc.statemachine.pieces import assemble_command
@@ -18,6 +19,7 @@ from raftdoc.statemachine.refusal import CommandRejected, RetryableConflict
 from raftdoc.statemachine.staging import StagedWrites
 
 _ASSEMBLE: Final = Op.ASSEMBLE.number
+_AUTHORED: Final = Op.AUTHORED.number
 
 _T = TypeVar("_T", bound="ApplyTarget")
 Handler: TypeAlias = Callable[[_T, Command], Outcome]
@@ -61,7 +63,7 @@ def may_have_op(entry: Entry, op: int) -> bool:
     return any(command.op in (op, _ASSEMBLE) for command in commands)
 
 
-def apply_commands(target: ApplyTarget, requests: IdempotencyRecords, entry: Entry) -> list[Outcome]:
+def apply_commands(target: ApplyTarget, requests: IdempotencyRecords, entry: Entry) -> list[Outcome]:  # noqa: PLR0912  # every write would pay for a call
     """Return the outcome of each command of an entry, in their order.
 
     Raises:
@@ -74,6 +76,10 @@ def apply_commands(target: ApplyTarget, requests: IdempotencyRecords, entry: Ent
     staged.is_alone = len(commands) == 1
     if staged.is_alone and commands[0].op == _ASSEMBLE and (array := assemble_command(staged, commands[0])):
         commands = _parse_commands([array], entry)
+    authors = {}
+    for number, command in enumerate(commands):
+        if command.op == _AUTHORED:
+            authors[number], commands[number] = command.author, decode(command.inner)._replace(level=command.level)
     target.prefetch(commands)
     for number, command in enumerate(commands):
         staged.command, staged.request = number, command.request
@@ -83,6 +89,11 @@ def apply_commands(target: ApplyTarget, requests: IdempotencyRecords, entry: Ent
         request, handler = command.request, target.handlers.get(command.op)
         if handler is None:
             raise _build_unknown_op_error(entry, command.op)
+        if number in authors:
+            staged.author = authors[number]
+        elif staged.needs_author and command.op in ATTRIBUTED_OPS:
+            outcomes.append(Outcome(UNATTRIBUTED, time_ms=staged.time_ms))
+            continue
         try:
             if request is None:
                 outcomes.append(handler(target, command))
@@ -90,6 +101,7 @@ def apply_commands(target: ApplyTarget, requests: IdempotencyRecords, entry: Ent
                 outcomes.append(requests.run_once(staged, request, handler, target, command))
         except (CommandRejected, RetryableConflict) as refusal:
             outcomes.append(refusal.outcome)
+        staged.author, staged.is_atomic = (), False
         if staged.violations is not None:
             if outcomes[-1].is_ok:
                 outcomes[-1] = outcomes[-1]._replace(violations=staged.violations)

@@ -110,6 +110,7 @@ DATABASE_HANDLERS: Final[Mapping[Op, OpHandlers]] = {
     Op.MODIFY: OpHandlers(limit_growth(updates.modify)),
     Op.WRITE_MANY: OpHandlers(limit_growth(updates.write_many)),
     Op.PUT_MANY: OpHandlers(shared_puts.put_many),
+    Op.AUTHORED: OpHandlers(changes.reject_inner_author),
     Op.GUARDED: OpHandlers(documents.apply_guarded),
     Op.FOLLOWING: OpHandlers(chained_chunks.apply_following),
     # Transactions

@@ -102,6 +102,7 @@ class ChangesInfo(NamedTuple):
     always: bool = False
     """Whether the log stays on without readers."""
     byte_count: int = 0
+    history: bool = False
 
 
 class IdempotencyUsage(NamedTuple):

@@ -237,6 +237,12 @@ class StagedWrites:
     """The `LoggedChange.session` of the writes that are currently being applied."""
     move: tuple[int, str, int] | None = None
     """The `LoggedChange.move` of the write that is currently being logged."""
+    needs_author: bool = False
+    """Whether the current entry is logged as history."""
+    is_atomic: bool = False
+    """Whether the current command applies all of its writes or none."""
+    author: Sequence[Any] = ()
+    """The `LoggedChange.author` of the writes that are currently being applied."""
     prepared: Mapping[bytes, TransactionLocks] = field(default_factory=dict)
     """The prepared cross-shard transactions that await their decision. The mapping is replaced, never mutated."""
     gathered: PieceBuffer = EMPTY_PIECE_BUFFER

@@ -9,6 +9,7 @@
     0x10  DOCUMENT       collection id (4 B) | id key            revision, time, normalised JSON
     0x20  INDEX          collection id (4 B) | index id (4 B) | value key | id key (omitted in a unique index)
     0x30  CHANGE         position (8 B)                          one change, for change feeds
+    0x31  VERSION        collection id (4 B) | id key | position  empty: indexes CHANGE by document, for history
     0x38  PREPARED       transaction (16 B)                      its locks in this group, and its writes' results
     0x39  LOCK           collection, UTF-8 | 0x00 | id key       the transactions that hold it, and the new document
     0x3a  CONDITION      collection, UTF-8 | 0x00 | transaction  filters whose matching documents must not change
@@ -44,6 +45,7 @@ class KeyKind(IntEnum):
     DOCUMENT = 0x10
     INDEX = 0x20
     CHANGE = 0x30
+    VERSION = 0x31
     PREPARED = 0x38
     LOCK = 0x39
     CONDITION = 0x3A
@@ -112,6 +114,7 @@ class GroupKeys:
         "_document",
         "_index",
         "_meta",
+        "_version",
         "group",
         "incarnation",
     )
@@ -125,6 +128,7 @@ class GroupKeys:
         self._document = self.prefix(KeyKind.DOCUMENT)
         self._index = self.prefix(KeyKind.INDEX)
         self._change = self.prefix(KeyKind.CHANGE)
+        self._version = self.prefix(KeyKind.VERSION)
         self._dedup = self.prefix(KeyKind.DEDUP)
 
     def prefix(self, kind: KeyKind) -> bytes:
@@ -178,6 +182,9 @@ class GroupKeys:
     def change_key(self, position: int) -> bytes:
         return self._change + _U64.pack(position)
 
+    def version_key(self, collection_id: int, id_key: bytes, position: int) -> bytes:
+        return self._version + _U32.pack(collection_id) + id_key + _U64.pack(position)
+
     def transaction_key(self, kind: KeyKind, id: bytes) -> bytes:
         """Return a key of the kind PREPARED, DECISION or ENDED."""
         return self.prefix(kind) + id
@@ -202,8 +209,8 @@ class GroupKeys:
 
 
 def parse_change_position(key: bytes) -> int:
-    """Return the position in a CHANGE key."""
-    (position,) = _U64.unpack_from(key, HEAD_BYTES)
+    """Return the position in a CHANGE key or a VERSION key."""
+    (position,) = _U64.unpack_from(key, -_U64.size)
     return int(position)
 
 

@@ -36,6 +36,7 @@ REACHED_BY: dict[str, list[object]] = {
     "list_documents": [AsyncCollection.find],
     "create_documents": [AsyncCollection.insert_one, AsyncCollection.insert_many],
     "get_document": [AsyncCollection.get, AsyncCollection.exists],
+    "list_versions": [AsyncCollection.history],
     "put_document": [AsyncCollection.put],
     "patch_document": [AsyncCollection.patch],
     "delete_document": [AsyncCollection.delete],

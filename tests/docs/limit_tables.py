@@ -104,6 +104,7 @@ LIMITS: dict[str, list[tuple[str, ...]]] = {
         ("Fields of a sort", format_count(SORT_FIELDS_MAX)),
         ("Ids of a `get-many`", format_count(limits.GET_MANY_IDS_MAX)),
         ("Result of a `distinct`", format_size(limits.DISTINCT_BYTES_MAX)),
+        ("Characters of a label", format_count(limits.LABEL_CHARACTERS_MAX)),
         ("Idempotency key", format_size(limits.IDEMPOTENCY_KEY_BYTES_MAX)),
     ],
     "live queries": [

@@ -21,6 +21,7 @@ from raftdoc.placement import NO_POLICY, PlacementPolicy
 from raftdoc.query.indexes.kinds import parse_index_definition
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.commands import AccessKind, Op, resharding
+from raftdoc.statemachine.commands.authors import wrap_with_author
 from raftdoc.statemachine.commands.bindings import Route, bind, wrap_with_routes
 from raftdoc.statemachine.commands.claims import ClaimTableRef, ClaimUpdate, RemoteDuplicate
 from raftdoc.statemachine.commands.ops import OPS, OpTrait, command_from_array, decode, reencode_transaction
@@ -227,6 +228,11 @@ EXAMPLES = [
         wrap_with_routes(commands.delete("c", "a"), [Route("c", "of", {A: 7}, 1)]),
         [25, 6, None, [["c", "of", {A: 7}, 1, None]], commands.delete("c", "a")],
     ),
+    (
+        wrap_with_author(commands.delete("c", "a"), "ada", "fix"),
+        [27, 7, None, ["ada", "fix"], commands.delete("c", "a")],
+    ),
+    (commands.set_changes(commands.ChangesAction.KEEP, history=True), [40, 7, None, 1, None, None, True]),
     (commands.drop_database("d", attempt="a"), [67, 6, None, "d", "a"]),
     (resharding.store_copied_documents(1, [2], [3], b"s"), [103, 6, None, 1, [2], [3], b"s"]),
     (resharding.begin_filling(HashRange(0, 8), [5]), [96, 6, None, 0, 7, [5]]),
@@ -373,7 +379,7 @@ def test_op_number_range_determines_its_kind() -> None:
 
 def test_a_write_names_its_documents_unless_the_handlers_of_other_ops_do_its_work() -> None:
     unnamed = {op for op in Op if OpTrait.WRITES in op.row.traits and op.row.documents is None}
-    assert unnamed == {Op.GUARDED, Op.PUT_MANY, Op.PERMITTED, Op.FOLLOWING, Op.ROUTED}
+    assert unnamed == {Op.AUTHORED, Op.GUARDED, Op.PUT_MANY, Op.PERMITTED, Op.FOLLOWING, Op.ROUTED}
 
 
 def test_op_spec_extracts_the_documents_and_collections_of_a_command() -> None:

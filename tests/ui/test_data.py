@@ -832,3 +832,15 @@ def test_long_collection_scrolls_by_cursor_with_few_dom_elements(look: BrowserTa
         page.get_by_role("button", name="square").click()
         expect(page.get_by_role("columnheader", name="square")).to_have_attribute("aria-sort", order)
     expect(page.locator(".endless").get_by_role("button", name="2999", exact=True)).to_be_visible()
+
+
+def test_history_of_a_document_shows_its_label_as_text(look: BrowserTab, raftdoc_database: Any, goods: Any) -> None:
+    raftdoc_database.keep_changes(history=True)
+    for stock in range(21):
+        goods.with_options(label="<b>fix</b>").patch("ink", {"stock": stock})
+    page = look.open_page(f"data/{raftdoc_database.name}/goods")
+    page.get_by_role("button", name="ink").click()
+    page.get_by_role("button", name="History").click()
+    expect(page.get_by_role("heading", name='labelled "<b>fix</b>"')).to_have_count(20)
+    page.get_by_role("button", name="Older versions").click()
+    expect(page.get_by_text("stock: 180 → 0")).to_be_visible()

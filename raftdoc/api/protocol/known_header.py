@@ -9,6 +9,7 @@ from raftdoc.api.protocol.request_fields import (
     check_transfer_coding,
     expects_continue,
     parse_duration_ms,
+    parse_label,
     parse_min_index,
     parse_timeout_ms,
     read_fields,
@@ -24,12 +25,13 @@ COMMON_HEADERS: Final = frozenset({b"accept", b"accept-encoding", b"authorizatio
 
 
 class RequestOptions(NamedTuple):
-    """The timeout and consistency options of a request."""
+    """The timeout, the consistency options and the label of a request."""
 
     timeout_ms: int | None
     consistency: Consistency
     max_staleness_ms: int | None
     min_index: tuple[tuple[GroupId, Index], ...]
+    label: str
 
 
 class CachedHeader:
@@ -84,9 +86,10 @@ def _parse_request_options(known: CachedHeader, *, is_write: bool) -> RequestOpt
     expects_continue(fields)
     indexes = parse_min_index(fields)
     max_staleness_ms = parse_duration_ms(fields, b"raftdoc-max-staleness")
+    label = parse_label(fields[b"raftdoc-label"]) if b"raftdoc-label" in fields else ""
     level = fields.get(b"raftdoc-consistency", b"linearizable")
     if level == b"stale" and not is_write:
-        return RequestOptions(asked_ms, "stale", max_staleness_ms, indexes)
+        return RequestOptions(asked_ms, "stale", max_staleness_ms, indexes, label)
     consistency: Consistency = "linearizable"
     if level == b"snapshot" and not is_write:
         consistency = "snapshot"
@@ -94,4 +97,4 @@ def _parse_request_options(known: CachedHeader, *, is_write: bool) -> RequestOpt
         raise InvalidRequest(f"this operation does not support Raftdoc-Consistency: {level[:60].decode('latin-1')}")
     if max_staleness_ms is not None:
         raise InvalidRequest("Raftdoc-Max-Staleness can only be used with Raftdoc-Consistency: stale")
-    return RequestOptions(asked_ms, consistency, None, indexes)
+    return RequestOptions(asked_ms, consistency, None, indexes, label)

@@ -8,6 +8,7 @@ from functools import lru_cache
 from typing import Final, NamedTuple
 
 from raftdoc.api.operation import HEADERS_BY_ACCESS
+from raftdoc.api.protocol.targets import percent_decode
 from raftdoc.errors import (
     HeadersTooLarge,
     InvalidRequest,
@@ -23,6 +24,7 @@ from raftdoc.ids import GroupId, Index
 from raftdoc.limits import (
     HTTP_HEADER_BYTES_MAX,
     IDEMPOTENCY_KEY_BYTES_MAX,
+    LABEL_CHARACTERS_MAX,
     REQUEST_TIMEOUT_MS_MAX,
 )
 from raftdoc.statemachine.catalog.records import NO_ATTEMPT
@@ -129,6 +131,15 @@ def parse_timeout_ms(fields: HeaderFields) -> int | None:
     if asked is not None and not 1 <= asked <= REQUEST_TIMEOUT_MS_MAX:
         raise InvalidRequest(f"Raftdoc-Timeout must be from 1ms to {REQUEST_TIMEOUT_MS_MAX}ms, not {asked}ms")
     return asked
+
+
+def parse_label(value: bytes) -> str:
+    """Return the text in Raftdoc-Label."""
+    if _VISIBLE_ASCII_PATTERN.fullmatch(value) is None:
+        raise InvalidRequest(f"Raftdoc-Label must be percent-encoded UTF-8, not {_format_header_value(value)}")
+    if len(label := percent_decode(value.decode())) > LABEL_CHARACTERS_MAX:
+        raise InvalidRequest(f"Raftdoc-Label can have at most {LABEL_CHARACTERS_MAX} characters, not {len(label)}")
+    return label
 
 
 def parse_min_index(fields: HeaderFields) -> tuple[tuple[GroupId, Index], ...]:

@@ -24,6 +24,7 @@ The resources:
     dry_runs          computes a write by filter for a transaction, without writing
     indexes           indexes and the progress of their builds
     feeds             change feeds
+    history           the versions of a document
     live              live queries
     files             uploads and downloads
     cluster           status, groups, leader transfer and upgrade

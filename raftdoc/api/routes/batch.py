@@ -171,6 +171,7 @@ class BatchRoutes(Resource):
                 caller=request.caller,
                 is_key_fresh=is_fresh,
                 span=span or request.span,
+                label=request.label,
             )
 
         def start_single_line(number: int) -> None:

@@ -63,6 +63,9 @@ _CHANGES_SETTINGS: Final[Schema] = {
     "keep": STRING_SCHEMA | {"description": "How long changes are kept: `90m`, `24h`, `7d`."},
     "old": {"type": "boolean", "description": "Whether the old documents are kept as well."},
 }
+_HISTORY_SETTING: Final[Schema] = {
+    "history": {"type": "boolean", "description": "Whether the log has the history of each document, with authors."}
+}
 
 _PLACEMENT_FIELDS: Final[Schema] = {
     "replicas": {
@@ -116,7 +119,10 @@ SCHEMAS: Final[dict[str, Schema]] = {
                 "description": "The change log; false: it is off. Only in the response for a single database.",
                 "anyOf": [
                     {"const": False},
-                    object_of({**_CHANGES_SETTINGS, "always": {"type": "boolean"}, "bytes": COUNT_SCHEMA}),
+                    optional_object_of(
+                        {**_CHANGES_SETTINGS, **_HISTORY_SETTING, "always": {"type": "boolean"}, "bytes": COUNT_SCHEMA},
+                        required=("keep", "old", "always", "bytes"),
+                    ),
                 ],
             },
         },
@@ -163,7 +169,7 @@ SCHEMAS: Final[dict[str, Schema]] = {
         {
             "changes": {
                 "description": "true or an object keeps the change log on; false switches it off and deletes it.",
-                "anyOf": [{"type": "boolean"}, optional_object_of(_CHANGES_SETTINGS)],
+                "anyOf": [{"type": "boolean"}, optional_object_of({**_CHANGES_SETTINGS, **_HISTORY_SETTING})],
             },
             "parts": {
                 "description": "Starts a split into this number of shards. `auto` splits the database as it grows.",
@@ -264,7 +270,9 @@ class DatabaseRoutes(Resource):
         elif wanted is None:
             return json_response(_describe_database(await self._database.database_info(call.request, name)))
         elif wanted.is_on:
-            change = self._database.enable_change_log(call.request, name, old=wanted.old, keep_ms=wanted.keep_ms)
+            change = self._database.enable_change_log(
+                call.request, name, old=wanted.old, keep_ms=wanted.keep_ms, history=wanted.history
+            )
         else:
             change = self._database.disable_change_log(call.request, name)
         outcome, info = await change
@@ -456,6 +464,7 @@ class ChangeLogOptions(NamedTuple):
     is_on: bool
     keep_ms: int | None = None
     old: bool | None = None
+    history: bool | None = None
 
 
 def parse_change_log_options(body: dict[str, Any], keep_ms_min: int) -> ChangeLogOptions | None:
@@ -475,20 +484,23 @@ def parse_change_log_options(body: dict[str, Any], keep_ms_min: int) -> ChangeLo
     if not isinstance(wanted, dict):
         raise InvalidRequest("changes must be true, false or an object", pointer="/changes")
     for name in wanted:
-        if name not in ("keep", "old"):
+        if name not in ("keep", "old", "history"):
             raise UnknownOption(
                 f"changes has no member {name[:100]!r}", pointer=f"/changes/{escape_pointer_token(name)}"
             )
-    old = wanted.get("old")
-    if "old" in wanted and not isinstance(old, bool):
-        raise InvalidRequest("old must be true or false", pointer="/changes/old")
+        if name != "keep" and not isinstance(wanted[name], bool):
+            raise InvalidRequest(f"{name} must be true or false", pointer=f"/changes/{name}")
+    old, history = wanted.get("old"), wanted.get("history")
+    if history and old is False:
+        raise InvalidRequest("history needs the old documents", pointer="/changes/old")
     keep_ms = None
     if "keep" in wanted:
         keep_ms = parse_duration(wanted["keep"], "/changes/keep", least_ms=keep_ms_min, most_ms=CHANGES_KEEP_MS_MAX)
-    return ChangeLogOptions(True, keep_ms, old)
+    return ChangeLogOptions(True, keep_ms, old, history)
 
 
 def describe_change_log(info: ChangesInfo) -> dict[str, Any] | bool:
     if not info.is_on:
         return False
-    return {"keep": format_duration(info.keep_ms), "old": info.old, "always": info.always, "bytes": info.byte_count}
+    shown = {"keep": format_duration(info.keep_ms), "old": info.old, "always": info.always, "bytes": info.byte_count}
+    return shown | {"history": True} if info.history else shown

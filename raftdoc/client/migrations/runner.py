@@ -30,6 +30,7 @@ from raftdoc.client.migrations.steps import MigrationDatabase, RepeatableKeys, S
 from raftdoc.client.options import CallOptions
 from raftdoc.client.transaction import AsyncTransaction
 from raftdoc.client.values import Document
+from raftdoc.limits import LABEL_CHARACTERS_MAX
 
 log = logging.getLogger("raftdoc.migrations")
 Folder: TypeAlias = str | PathLike[str]
@@ -144,6 +145,9 @@ async def _delete_steps(database: AsyncDatabase, migration: str) -> None:
 async def _run_file(file: MigrationFile, id: str, database: AsyncDatabase, lease: Lease, report: Report) -> None:
     """Run or resume a file. `id` names its record and its steps, and differs from its name if it was renamed."""
     report(f"{file.name}: running")
+    label = await _choose_label(database, file)
+    # Most writes of a migration are transactions of its lease, together with the record of their step.
+    lease.database = lease.database.with_options(label=label)
     stored = await lease.commit(lambda transaction: transaction[RECORDS_COLLECTION].get(id))
     record, journal = _prepare_record(stored, file), Journal(lease, id)
     await _store_record(lease, record)
@@ -151,7 +155,8 @@ async def _run_file(file: MigrationFile, id: str, database: AsyncDatabase, lease
     keys = RepeatableKeys(record["started_ms"], record["seed"])
     sender = StepSender(database._caller, journal, keys, lambda text: report(f"{file.name}: {text}"))
     # The options of the caller's handle would make a file mean different things to a program and to the command.
-    handle = MigrationDatabase(sender, database.name, CallOptions(timeout_s=TIMEOUT_S, missing_is_empty=True))
+    options = CallOptions(timeout_s=TIMEOUT_S, missing_is_empty=True, label=label)
+    handle = MigrationDatabase(sender, database.name, options)
     try:
         await _call_up(file.load(), handle)
         with sender.guard_step():
@@ -164,6 +169,12 @@ async def _run_file(file: MigrationFile, id: str, database: AsyncDatabase, lease
         raise failure from error
     await _store_record(lease, record | {"finished_ms": _now_ms()})
     report(f"{file.name}: done")
+
+
+async def _choose_label(database: AsyncDatabase, file: MigrationFile) -> str | None:
+    """Return the label of a migration's writes, or None without history: a node of release 0.6.0 rejects labels."""
+    changes = (await database.info()).get("changes")
+    return f"migration {file.name}"[:LABEL_CHARACTERS_MAX] if changes and changes.get("history") else None
 
 
 def _prepare_record(stored: Document | None, file: MigrationFile | None) -> Document:

@@ -11,6 +11,7 @@
     joining          merges those feeds into one
     keyed            reads only one shard for a feed that names a value of the shard key
     earlier_layouts  reads the feeds of the groups that a split has retired
+    versions         the history of one document
     settings         reads and sets the retention of the change log
     rpcs             the RPCs that read a batch from another node
 

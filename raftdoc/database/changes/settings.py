@@ -37,9 +37,13 @@ class ChangeLogSettings:
         request.report.merge_staleness(subrequest.report)
         return info
 
-    async def enable(self, request: Request, database: str, *, old: bool | None, keep_ms: int | None) -> Outcome:
+    async def enable(
+        self, request: Request, database: str, *, old: bool | None, keep_ms: int | None, history: bool | None = None
+    ) -> Outcome:
         """Keep the change log enabled, with these settings. A setting of None is left unchanged."""
-        return await self._write_settings(request, database, ChangesAction.KEEP, old=old, keep_ms=keep_ms)
+        return await self._write_settings(
+            request, database, ChangesAction.KEEP, old=old, keep_ms=keep_ms, history=history
+        )
 
     async def disable(self, request: Request, database: str) -> Outcome:
         """Disable the change log and delete it. The next reader enables it again."""
@@ -53,8 +57,11 @@ class ChangeLogSettings:
         *,
         old: bool | None = None,
         keep_ms: int | None = None,
+        history: bool | None = None,
     ) -> Outcome:
-        command = commands.set_changes(action, old=old, keep_ms=keep_ms, idempotency=request.idempotency)
+        command = commands.set_changes(
+            action, old=old, keep_ms=keep_ms, history=history, idempotency=request.idempotency
+        )
         if not await self._placements.has_shards(database, request.deadline_ns):
             return await self._writes.write(request, database, command)
         record = await self._placements.fetch_record(database, deadline_ns=request.deadline_ns)

@@ -94,6 +94,8 @@ class InteractiveTransaction:
 
     Safety: the commit must go to this database, because no other one has the idempotency key of an earlier attempt.
     """
+    label: str = ""
+    """The latest `comment` of a statement, which labels all writes of the transaction."""
     caller: Caller | None = None
     """The sender of the first command, with its rights at that time."""
     snapshot: TransactionSnapshot | None = None

@@ -139,7 +139,7 @@ class OutputProgress:
     def build_internal_request(self) -> Request:
         """Return the request for a step that runs with the node's own rights. It stays bound to the same database."""
         step = self.build_step_request()
-        return step._replace(caller=self._store.build_internal_request(step).caller)
+        return step._replace(caller=self._store.build_internal_request(step).caller, on_behalf_of=step.author_name)
 
     @contextmanager
     def unkeyed_write_request(self) -> Iterator[Request]:

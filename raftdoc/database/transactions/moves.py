@@ -64,9 +64,9 @@ class DocumentMover:
 
     async def deliver(self, id: bytes, votes: Mapping[GroupId, Outcome], deadline_ns: int) -> dict[GroupId, Outcome]:
         arrivals, positions = dict[GroupId, list[Departure]](), dict[GroupId, dict[GroupId, ShardPosition]]()
-        wants, session = list[WantedUniqueKey](), b""
+        wants, session, author = list[WantedUniqueKey](), b"", ()
         for source, destination, each in self._iter_departures(votes):
-            index, session, _ = votes[source].data[DEPARTURES]
+            index, session, author, _ = votes[source].data[DEPARTURES]
             number, revision = (
                 self._router.record_of_shard(source).parts.index(source),
                 DocumentWrite(*each.writes[-1])[0],
@@ -84,7 +84,9 @@ class DocumentMover:
         if wants:
             await claimer.acquire_permits(wants, (), _EveryHolding())
         prepares = {
-            group: claimer.attach_permits(group, prepare_arrivals(id, [*positions[group].values()], own, session))
+            group: claimer.attach_permits(
+                group, prepare_arrivals(id, [*positions[group].values()], own, session, author)
+            )
             for group, own in arrivals.items()
         }
         answers = await fan_out(self._ask(group, command, deadline_ns) for group, command in prepares.items())

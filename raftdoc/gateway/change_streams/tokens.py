@@ -1,6 +1,6 @@
 """The resume tokens of change streams. No I/O.
 
-    _data = hexadecimal( 0x82 | operation time (8 B) | msgpack [database, collection, position, fragment] )
+    0x82 | operation time (8 B) | msgpack [database, collection, position, fragment]        in hexadecimal
 
 The first nine bytes are as in MongoDB, because connectors read the time from them. Only `position` is encrypted. The
 other fields say which stream has issued the token, so that a stream of another scope can decrypt it, and they give a

@@ -179,6 +179,7 @@ class CommitCommands:
 
     async def _commit_local(self, command: MongoCommand, transaction: OpenTransaction) -> Body:
         """Commit a transaction that is open on this node."""
+        command.request = command.request._replace(label=transaction.label) if transaction.label else command.request
         # Safety: a retry keeps the rights of the first attempt, which may have been applied.
         if command.request.caller and not transaction.is_sealed and (bound := self._database.lookups.bind(command)):
             await bound

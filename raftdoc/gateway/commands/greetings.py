@@ -32,7 +32,7 @@ from raftdoc.gateway.request.command import WRITES_MAX, CommandSpec, MongoComman
 from raftdoc.gateway.settings import GatewaySettings
 from raftdoc.gateway.topology.monitors import TopologyMonitors
 from raftdoc.gateway.topology.replica_set import ROUTER_ROLE, STANDALONE_ROLE, EmulatedReplicaSet, ReportedRole
-from raftdoc.limits import MONGO_DOCUMENT_BYTES_MAX, MONGO_MESSAGE_BYTES_MAX
+from raftdoc.limits import LABEL_CHARACTERS_MAX, MONGO_DOCUMENT_BYTES_MAX, MONGO_MESSAGE_BYTES_MAX
 
 HELLO_MAJORITY_WAIT_MS: Final = 2000
 """How long `hello` waits for a majority in replica set mode. Drivers time out after 10 seconds or more."""
@@ -132,8 +132,9 @@ class HandshakeCommands:
             case {"client": {"driver": {"name": str(names), **rest}}}:
                 command.session.driver = detect_driver_quirks(names, rest.get("version"))
         match command.body:
-            case {"client": {"application": {"name": "mongotop"}}}:
-                command.session.driver = command.session.driver._replace(rejects_routers=True)
+            case {"client": {"application": {"name": str(application)}}}:
+                command.session.application = str(application[:LABEL_CHARACTERS_MAX])
+                command.session.driver = command.session.driver._replace(rejects_routers=application == "mongotop")
         session = command.session
         session.is_load_balanced |= command.body.get("loadBalanced") is True
         if self._shared_port and session.server.endswith(f":{self._shared_port}") and not session.is_load_balanced:

@@ -164,4 +164,9 @@ class CollectionMover:
             error.outcome = "unknown"
 
     def _build_cleanup_request(self, command: MongoCommand) -> Request:
-        return Request(self._database.now_ns() + UNDO_TIMEOUT_NS, RequestReport(), caller=command.request.caller)
+        return Request(
+            self._database.now_ns() + UNDO_TIMEOUT_NS,
+            RequestReport(),
+            caller=command.request.caller,
+            label=command.request.label,
+        )

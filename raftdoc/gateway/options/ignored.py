@@ -35,7 +35,9 @@ IGNORED_OPTIONS: Final[Mapping[str, IgnoredOption]] = MappingProxyType(
         "changeStreamPreAndPostImages": IgnoredOption(
             ("create", "collMod"), "a change stream has both if it asks for them"
         ),
-        "comment": IgnoredOption((), "only a [trace](../operate/tracing.md#applications) reads it"),
+        "comment": IgnoredOption(
+            (), "only a [trace](../operate/tracing.md#applications) and [history](../guide/history.md#labels) read it"
+        ),
         "commitQuorum": IgnoredOption(("createIndexes",), "an index is ready on all nodes at once"),
         "fields": IgnoredOption(("count",), "a count has no fields"),
         "freeStorage": IgnoredOption(("dbStats", "dbstats"), "no space is reserved"),

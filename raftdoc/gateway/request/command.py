@@ -98,6 +98,8 @@ class ConnectionSession:
     """Whether the client is on this machine."""
     certificate: str = ""
     """The user named in the connection's verified certificate, or empty if there is no certificate."""
+    application: str = ""
+    """The `appName` of the client. It labels the writes that have no `comment`."""
     driver: DriverQuirks = field(default_factory=DriverQuirks)
     caller: Caller | None = None
     """The authenticated caller, or None if the client has not logged in."""
@@ -206,6 +208,7 @@ class MongoCommand:
             caller=session.caller,
             needs_token=self.is_in_transaction,
             slot=Slot(),
+            label=body["comment"] if "comment" in body and type(body["comment"]) is str else session.application,
         )
 
     def _parse_transaction_fields(self) -> None:

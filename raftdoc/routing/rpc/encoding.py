@@ -123,9 +123,12 @@ def encode_call(
     at = _encode_recent_snapshot(request.at) if isinstance(request.at, RecentSnapshot) else request.at
     asks = request.joined_reads is not None, not request.validates, request.written is not None, at
     later = *asks, is_divided, parent, request.required_collection, is_queued
-    routes = (request.routes,) if request.routes and kind.has_routes else ()
+    optional: tuple[Any, ...] = (request.routes,) if request.routes and kind.has_routes else ()
+    if kind.is_write and (request.label or request.on_behalf_of):
+        # Release 0.6.0 ignores what follows the routes.
+        optional = optional[0] if optional else (), request.label, request.on_behalf_of
     arguments = kind.encode_arguments(arguments)
-    return _pack((kind.name, database, arguments, (*terms, request.attempt, request.now_ms, *later, *routes)))
+    return _pack((kind.name, database, arguments, (*terms, request.attempt, request.now_ms, *later, *optional)))
 
 
 def _encode_recent_snapshot(at: RecentSnapshot) -> MsgpackValue:
@@ -164,7 +167,8 @@ def decode_call(data: bytes, kinds: Mapping[str, RpcKind[Any]], deadline_ns: int
 def _decode_call(data: bytes, kinds: Mapping[str, RpcKind[Any]], deadline_ns: int) -> RpcCall:
     name, database, arguments, terms = msgpack.unpackb(data, strict_map_key=False)
     consistency, max_staleness_ms, min_index, idempotency, sender, pin, attempt, now_ms, *later = terms
-    notes_joins, is_unvalidated, notes_time, at, is_divided, parent, required_collection, is_queued, *routes = later
+    notes_joins, is_unvalidated, notes_time, at, is_divided, parent, required_collection, is_queued, *optional = later
+    label, on_behalf_of = optional[1:] or ("", "")
     kind = kinds[name]
     request = Request(
         deadline_ns,
@@ -176,7 +180,9 @@ def _decode_call(data: bytes, kinds: Mapping[str, RpcKind[Any]], deadline_ns: in
         is_forwarded=True,
         attempt=attempt,
         required_collection=required_collection,
-        routes=tuple(map(Route._make, routes[0])) if routes else (),
+        routes=tuple(map(Route._make, optional[0])) if optional else (),
+        label=label,
+        on_behalf_of=on_behalf_of,
         now_ms=now_ms,
         joined_reads=JoinedReads() if notes_joins else None,
         validates=not is_unvalidated,

@@ -20,6 +20,7 @@ from raftdoc.simulation.nodes.placement_monitor import PlacementMonitor
 from raftdoc.simulation.nodes.process import SimulatedProcess
 from raftdoc.statemachine.catalog.machine import CatalogMachine
 from raftdoc.statemachine.commands import Op
+from raftdoc.statemachine.commands.authors import UNATTRIBUTED
 from raftdoc.statemachine.commands.ops import Command, command_from_array, decode
 from raftdoc.statemachine.database_machine import DatabaseMachine
 from raftdoc.statemachine.digest import find_differing_names, recompute_digest
@@ -31,7 +32,9 @@ from raftdoc.statemachine.shards.service import MOVED, is_key_registration
 from raftdoc.statemachine.transactions.prepare import ABORTED
 from raftdoc.storage.keyspace import GroupKeys
 
-NON_FINAL_CODES = frozenset(("key_expired", "key_ahead", "key_reused", MOVED, LOCKED, ABORTED, UNSEARCHED, UNBOUND))
+NON_FINAL_CODES = frozenset(
+    (UNATTRIBUTED, "key_expired", "key_ahead", "key_reused", MOVED, LOCKED, ABORTED, UNSEARCHED, UNBOUND)
+)
 
 
 class MonitoredWorld(ActorWorld, Protocol):

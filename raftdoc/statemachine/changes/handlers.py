@@ -38,18 +38,37 @@ def register_validation(target: DatabaseSlice, uncovered: int | None) -> None:
         target.set_change_log(log._replace(validated_ms=staged.time_ms))
 
 
+def reject_inner_author(target: DatabaseSlice, command: Command) -> Outcome:
+    """Reject an AUTHORED inside another command. `apply_commands` unwraps the outermost one."""
+    return Outcome("conflict", data={"detail": "a command has one author"}, time_ms=target.staged.time_ms)
+
+
 def set_changes(target: DatabaseSlice, command: Command) -> Outcome:
+    with_history = command.with_history
+    if with_history is None and target.log is not None and target.log.first_history:
+        if command.action == ChangesAction.KEEP and command.with_old is False:
+            detail = "history needs the old documents: set history to false as well"
+            return Outcome("conflict", data={"detail": detail}, time_ms=target.staged.time_ms)
+        with_history = True
     is_alone = target.staged.is_alone or command.action == ChangesAction.FOLLOW_NEW
-    return configure_log(target, command.action, command.with_old, command.keep_ms, is_alone=is_alone)
+    with_history = with_history and command.action == ChangesAction.KEEP
+    return configure_log(target, command.action, command.with_old, command.keep_ms, with_history, is_alone=is_alone)
 
 
 def configure_log(
-    target: DatabaseSlice, action: int, with_old: bool | None, keep_ms: int | None, *, is_alone: bool = False
+    target: DatabaseSlice,
+    action: int,
+    with_old: bool | None,
+    keep_ms: int | None,
+    with_history: bool | None = False,
+    *,
+    is_alone: bool = False,
 ) -> Outcome:
     """Apply SET_CHANGES, on its own or as a step of another command.
 
-    `is_alone` means that the entry does nothing else.
+    KEEP turns history off unless `with_history` is true. `is_alone` means that the entry does nothing else.
     """
+    with_old = with_history or with_old
     staged, before = target.staged, target.log
     if action == ChangesAction.STOP:
         if before is not None:
@@ -67,6 +86,8 @@ def configure_log(
         first_old = begin
     if action == ChangesAction.KEEP:
         log = log._replace(keep_ms=keep_ms or log.keep_ms, is_kept=True)
+        first_history = (log.first_history or begin) if with_history else 0
+        log = log._replace(first_history=first_history, has_versions=log.has_versions or bool(with_history))
         if with_old is False:
             first_old = None
     else:

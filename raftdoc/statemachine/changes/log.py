@@ -8,7 +8,10 @@ Each change is one record, written in the same engine batch as the data that it 
 
     CHANGE | position -> msgpack [operation, collection id, collection, id key, revision, log time, command,
                                   document or nil, and where old documents are kept: old document or nil,
-                                  and there for an update with operators: its paths]
+                                  and there for an update with operators: its paths,
+                                  and with history: the paths or empty, the author, and whether the command is atomic]
+
+With history, each change of a document also has an empty record VERSION | collection id | id key | position.
 
 The command field is the command's number within the entry. In a cross-shard transaction it is [number, transaction],
 and with an insertion order it is [number, empty, insertion sequence number]. The session of a driver's
@@ -22,7 +25,7 @@ position is not a revision: a change gets its revision when it is decided, and i
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Generator, Iterator, Sequence
 from enum import IntEnum
 from types import TracebackType
 from typing import Any, Final, NamedTuple, Self, TypeAlias
@@ -150,6 +153,10 @@ class LoggedChange(NamedTuple):
     """The only kind of feed that reports the change, or 0 for both kinds. See `changes.replacements`."""
     paths: bytes = b""
     """The `Update.paths` of an update, if they are known and old documents are kept."""
+    author: Sequence[Any] | None = None
+    """The fields of an `Author`, or None without history. Empty for a transaction that was prepared before that."""
+    atomic_command: int | None = None
+    """With history, the number of the command within its entry, if it has applied all of its writes or none."""
 
     @property
     def byte_count(self) -> int:
@@ -177,9 +184,10 @@ class LoggedChange(NamedTuple):
 class ChangeWriter:
     """Adds changes to the log, for the commands of one entry."""
 
-    __slots__ = ("_keeps_old",)
+    __slots__ = ("_keeps_history", "_keeps_old")
 
-    def __init__(self, *, keeps_old: bool) -> None:
+    def __init__(self, *, keeps_old: bool, keeps_history: bool = False) -> None:
+        self._keeps_history = keeps_history
         self._keeps_old = keeps_old
 
     def add(
@@ -219,9 +227,17 @@ class ChangeWriter:
         )
         if self._keeps_old:
             fields += (None if old is None else old[DOCUMENT_HEADER.size :],)
-            if type(operation) is bytes:
+            if self._keeps_history:
+                fields += operation if type(operation) is bytes else b"", staged.author, staged.is_atomic
+            elif type(operation) is bytes:
                 fields += (operation,)
         self._append_record(staged, fields)
+        if self._keeps_history and id_key and not fields[0] & _FEED_FLAGS:
+            progress = staged.progress
+            key = staged.keys.version_key(collection.id, id_key, progress.change_position)
+            staged.changes[key] = b""
+            progress.change_bytes += len(key)
+            progress.change_digest = (progress.change_digest + digest_of(key, b"")) & DIGEST_MASK
 
     def add_schema_change(
         self, staged: StagedWrites, operation: int, collection: Collection, document: bytes | None = None
@@ -254,6 +270,7 @@ class ChangeWriter:
 
 WRITER: Final = ChangeWriter(keeps_old=False)
 WRITER_WITH_OLD: Final = ChangeWriter(keeps_old=True)
+HISTORY_WRITER: Final = ChangeWriter(keeps_old=True, keeps_history=True)
 
 
 class ChangeView:
@@ -288,6 +305,16 @@ class ChangeView:
         for key, value in self._snapshot.scan(self._keys.change_key(position + 1), stop):
             return decode_change(parse_change_position(key), value)[0]
         return None
+
+    def read_versions(self, collection_id: int, id_key: bytes, before: int) -> Generator[LoggedChange]:
+        """Yield the history of one document below a position, newest first. `transaction` is not filled in."""
+        keys, log = self._keys, self._log
+        first = max(log.first, log.first_history) + 1
+        if log.first_history and first < before:
+            start, stop = (keys.version_key(collection_id, id_key, position) for position in (first, before))
+            for key, _ in self._snapshot.scan(start, stop, reverse=True):
+                position = parse_change_position(key)
+                yield decode_change(position, self._snapshot.get(keys.change_key(position)) or b"")[0]
 
     def read(self, after: int, bytes_max: int) -> Iterator[LoggedChange]:
         """Yield the changes after a position, in order, until they total `bytes_max`.
@@ -408,7 +435,24 @@ def decode_change(position: int, value: bytes) -> tuple[LoggedChange, int]:
         )
     except (ValueError, TypeError, IndexError) as error:
         raise StateCorrupt(f"the change at position {position} cannot be read: {error}") from error
-    return change._replace(feeds=feeds, paths=b"".join(old[1:])) if feeds or old[1:] else change, number
+    if feeds or old[1:]:
+        paths, author, is_atomic = *old[1:], *(b"", None, False)[len(old[1:]) :]
+        change = change._replace(feeds=feeds, paths=paths, author=author, atomic_command=number if is_atomic else None)
+    return change, number
+
+
+def delete_versions(staged: StagedWrites, trimmed: list[bytes]) -> list[bytes]:
+    """Delete the VERSION keys of some trimmed CHANGE keys. Return the first of those keys, as far as it got."""
+    bytes_left = SCAN_SLICE_BYTES
+    for count, key in enumerate(trimmed):
+        if bytes_left <= 0:
+            return trimmed[:count]
+        record = staged.get(key) or b""
+        change, _ = decode_change(parse_change_position(key), record)
+        if change.author is not None and change.id_key:
+            staged.changes[staged.keys.version_key(change.collection_id, change.id_key, change.position)] = None
+        bytes_left -= len(record)
+    return trimmed
 
 
 def _with_transaction_size(together: list[LoggedChange], after: int) -> Iterator[LoggedChange]:

@@ -82,6 +82,10 @@ class ChangeLog(NamedTuple):
     """Whether a split enabled the log and has been its only reader."""
     validated_ms: int = 0
     """If only transactions need old documents: the log time at which a validation last registered. Otherwise 0."""
+    first_history: int = 0
+    """The position at which history was turned on, or 0 if it is off. Trimming does not advance it."""
+    has_versions: bool = False
+    """Whether history has ever been on, so that trimmed changes may have VERSION keys."""
 
     @property
     def is_for_validation(self) -> bool:
@@ -104,10 +108,10 @@ class ChangeLog(NamedTuple):
     def encode(self) -> bytes:
         segments = [(*segment[:3], segment.digest.to_bytes(DIGEST_BYTES, "big")) for segment in self.segments]
         # Omit the trailing fields that are unused, because older cluster versions do not have them.
-        later = [self.first_time, self.is_borrowed, self.validated_ms]
+        later = [self.first_time, self.is_borrowed, self.validated_ms, self.first_history, self.has_versions]
         while later and not later[-1]:
             later.pop()
-        record: bytes = msgpack.packb((*self[:-4], segments, *later))
+        record: bytes = msgpack.packb((*self[:-6], segments, *later))
         return record
 
 
@@ -141,6 +145,9 @@ def trim_expired(log: ChangeLog, time_ms: int, data_bytes: int, bounds: ChangeLo
         return None
     byte_count, bytes_max = log.closed_segment_bytes, max(bounds.bytes_max, data_bytes // DATA_SIZE_DIVISOR)
     bytes_max, age_ms_min = (VALIDATION_BYTES_MAX, 0) if log.is_for_validation else (bytes_max, CHANGES_KEEP_MS_MIN)
+    if log.first_history:
+        # History is a promise about time, so its size never shortens it.
+        age_ms_min = log.keep_ms
     first, count = log.first, 0
     for segment in log.segments:
         age_ms = time_ms - segment.time_ms

@@ -21,6 +21,7 @@ apply stops at an unknown op. So a node never proposes a command that needs a hi
     ops            the table of ops: number, fields and traits
     envelope       the header common to all commands, and the payload of an entry
     inspection     reads properties of an encoded command
+    authors        who has sent a command, for history
     documents      puts, deletes, updates and bulk writes
     transactions   transactions, and the steps of a two-phase commit
     collections    collections and indexes

@@ -6,7 +6,8 @@ from enum import IntEnum
 from typing import Final
 
 from raftdoc.ids import Index
-from raftdoc.statemachine.commands.envelope import encode
+from raftdoc.levels import SERVED_VERSION_MIN, Feature
+from raftdoc.statemachine.commands.envelope import encode, optional_field
 from raftdoc.statemachine.commands.ops import Op
 from raftdoc.statemachine.outcome import Idempotency
 
@@ -39,6 +40,7 @@ def set_changes(
     *,
     old: bool | None = None,
     keep_ms: int | None = None,
+    history: bool | None = None,
     idempotency: Idempotency | None = None,
 ) -> bytes:
     """Enable or disable the change log, or register a reader.
@@ -46,15 +48,17 @@ def set_changes(
     - FOLLOW registers a reader and enables the log, with old documents if the reader needs them. Readers repeat it
       daily.
     - KEEP keeps the log enabled with these settings, with or without readers. None leaves a setting unchanged.
+      `history` implies `old`.
     - STOP disables and deletes the log.
     - BORROW registers a split as a reader. If the log was disabled, it is disabled again when the
       split ends, unless another reader has registered.
     - FOLLOW_NEW is FOLLOW for a database that is not open yet, so no write can share its entry.
 
     Outcome: ok, created if the log was off, data = {"first", "first_old"} of `changes.log.ChangeView`, or nil if the
-    log is off.
+    log is off; conflict: history needs the old documents.
     """
-    return encode(Op.SET_CHANGES, idempotency, int(action), old, keep_ms)
+    needs = SERVED_VERSION_MIN if history is None else Feature.HISTORY
+    return encode(Op.SET_CHANGES, idempotency, int(action), old, keep_ms, *optional_field(history), needs=needs)
 
 
 def begin_restore(above: Index, *, idempotency: Idempotency | None = None) -> bytes:

@@ -61,6 +61,7 @@ def check_proposable(command: bytes, level: int) -> None:
 
 
 def _is_transaction_command(command: bytes) -> bool:
+    command = unwrap_author(command)
     if command[OP_OFFSET] in (Op.PERMITTED, Op.ROUTED, Op.MOVE):
         command = unwrap_fence(command)
     return unwrap_guard(command)[OP_OFFSET] in TRANSACTION_OPS
@@ -77,6 +78,12 @@ def op_of(command: bytes) -> int:
 def unwrap_guard(command: bytes) -> bytes:
     """Return the command inside a guarded one, without its idempotency key, or else the command itself."""
     return command[_FieldReader(command).seek("inner").tell() :] if command[OP_OFFSET] == Op.GUARDED else command
+
+
+def unwrap_author(command: bytes) -> bytes:
+    """Return the command inside an AUTHORED, or else the command itself."""
+    inner: bytes = decode(command).inner if command[OP_OFFSET] == Op.AUTHORED else command
+    return inner
 
 
 def unwrap_fence(command: bytes) -> bytes:
@@ -167,6 +174,8 @@ def unordered_bulk_key(command: bytes) -> tuple[str, str | None] | None:
     A chunk that was sent ahead counts too, even if its bulk is ordered, because it must not overtake earlier chunks.
     Return None if the command is not such a chunk. No documents are decoded.
     """
+    if command[OP_OFFSET] == Op.AUTHORED:
+        command = unwrap_author(command)
     inner = unwrap_guard(unwrap_fence(command))
     if inner[OP_OFFSET] not in BULK_OPS:
         return None

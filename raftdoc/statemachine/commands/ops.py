@@ -222,6 +222,8 @@ class Op(IntEnum):
     """`routes` is [`bindings.Route`], and `inner` is an encoded command: see `shards.bindings`."""
     MOVE = OpSpec(26, "transaction inner", OpTrait.WRITES)
     """`inner` is an encoded command, which is only prepared if it moves a document: see `transactions.moves`."""
+    AUTHORED = OpSpec(27, "author inner", OpTrait.WRITES)
+    """`author` is an `authors.Author`, and `inner` is an encoded command. No other op wraps this one."""
     FOLLOWING = OpSpec(23, "previous_key previous_count mode inner", OpTrait.WRITES)
     """`inner` is an encoded chunk of a bulk: see `documents.chained_chunks`."""
 
@@ -243,7 +245,7 @@ class Op(IntEnum):
     """`clock_ms` is the leader's wall clock."""
     SET_COLLECTION = OpSpec(39, "collection changes", _SCHEMA_CHANGE_TRAITS, collections=_single_collection)
     """`changes` is JSON with sorted keys."""
-    SET_CHANGES = OpSpec(40, "action with_old keep_ms")
+    SET_CHANGES = OpSpec(40, "action with_old keep_ms with_history", defaults=(None,))
     """A setting that is nil stays unchanged."""
     BEGIN_RESTORE = OpSpec(41, "above")
     SERVE = OpSpec(42, "first_hash last_hash")
@@ -416,9 +418,11 @@ TRANSACTION_ENDING_OPS: Final = _ops_with(OpTrait.ENDS_TRANSACTION)
 SCHEMA_CHANGE_OPS: Final = _ops_with(OpTrait.DEFINES)
 CLAIMING_OPS: Final = _ops_with(OpTrait.CLAIMS)
 WRAPPING_OPS: Final = frozenset(
-    [Op.FENCED.number, Op.PERMITTED.number, Op.FOLLOWING.number, Op.ROUTED.number, Op.MOVE.number]
+    [Op.AUTHORED.number, Op.FENCED.number, Op.PERMITTED.number, Op.FOLLOWING.number, Op.ROUTED.number, Op.MOVE.number]
 )
 """Ops that wrap an encoded command in their `inner` field, and repeat that command's `request` field."""
+ATTRIBUTED_OPS: Final = WRITING_OPS | SCHEMA_CHANGE_OPS | {Op.FENCED.number}
+"""The ops that a group with history accepts only inside AUTHORED."""
 OWN_ENTRY_OPS: Final = _ops_with(OpTrait.OWN_ENTRY)
 
 _COMMAND_CLASSES: Final[Mapping[int, Any]] = {

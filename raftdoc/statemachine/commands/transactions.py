@@ -101,9 +101,11 @@ def prepare(
     return encode(Op.PREPARE, None, *fields, id, tuple(map(tuple, share.numbers)))
 
 
-def prepare_arrivals(id: bytes, positions: Sequence[Any], departures: Sequence[Any], session: bytes) -> bytes:
+def prepare_arrivals(
+    id: bytes, positions: Sequence[Any], departures: Sequence[Any], session: bytes, author: Sequence[Any]
+) -> bytes:
     """Add the `Departure`s from other shards to a transaction. Outcome: ok; locked; busy; aborted."""
-    fields = _transaction_fields(ParticipantShare(session=session), 0, (positions, departures))
+    fields = _transaction_fields(ParticipantShare(session=session), 0, (positions, departures, author))
     return encode(Op.PREPARE, None, *fields, id, ((), ()), needs=Feature.FREE_IDS)
 
 

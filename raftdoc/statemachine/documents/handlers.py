@@ -76,6 +76,7 @@ def create_many(target: DatabaseSlice, command: Command) -> Outcome:
     if not items:
         return Outcome(OK, data=(), time_ms=time_ms)
     if command.is_atomic:
+        target.staged.is_atomic = True
         existing = _find_first_duplicate(target, command.collection, items[::2])
         if existing is not None:
             return Outcome("duplicate_key", data=existing, time_ms=time_ms)

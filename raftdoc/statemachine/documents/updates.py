@@ -434,6 +434,7 @@ def apply_all_or_none(
 
     `limits` are a transaction's limits, or None for the limits of an atomic bulk write.
     """
+    target.staged.is_atomic = True
     limit, key_count = ATOMIC_LIMIT, atomic_keys_max(level)
     if limits is not None:
         limit, key_count = WriteLimit(limits.work_bytes, build_bytes_limit_result(limits.work_bytes)), limits.key_count

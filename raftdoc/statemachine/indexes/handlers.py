@@ -34,6 +34,7 @@ from raftdoc.query.indexes.text import are_both_text_indexes
 from raftdoc.statemachine.changes.log import CREATE_INDEX, DROP_INDEX
 from raftdoc.statemachine.claims.keys import compute_value_keys
 from raftdoc.statemachine.collection import Collection, revision_of, strip_headers
+from raftdoc.statemachine.commands.authors import EXPIRY_AUTHOR
 from raftdoc.statemachine.commands.ops import UNCONDITIONAL, Command
 from raftdoc.statemachine.database_slice import DatabaseSlice
 from raftdoc.statemachine.documents.validation import build_view_write_error
@@ -304,6 +305,7 @@ def expire(
     index = _find_index(collection, command.collection_id, command.index_id)
     if collection is None or index is None or index.definition.state != "ready":
         return Outcome(OK, data=0, time_ms=staged.time_ms)
+    staged.author = EXPIRY_AUTHOR
     deleted = byte_count = 0
     start, stop = expired_range(index, staged.time_ms if clock_ms is None else min(staged.time_ms, clock_ms))
     start = max(start, index.prefix + command.first_entry)

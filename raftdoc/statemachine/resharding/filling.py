@@ -173,9 +173,9 @@ def open_shard(target: DatabaseSlice, command: Command) -> Outcome:
     return Outcome(OK, data=target.participation.opened, time_ms=staged.time_ms)
 
 
-def _continue_change_log(target: DatabaseSlice, logs: Sequence[tuple[bool, bool, int]]) -> None:
+def _continue_change_log(target: DatabaseSlice, logs: Sequence[Sequence[Any]]) -> None:
     """Enable the change log with settings that satisfy the readers of all the old groups' logs."""
     if logs:
-        are_kept, have_old, kept_ms = zip(*logs, strict=True)
+        are_kept, have_old, kept_ms = zip(*[log[:3] for log in logs], strict=True)
         action = ChangesAction.KEEP if any(are_kept) else ChangesAction.FOLLOW
-        configure_log(target, action, any(have_old), max(kept_ms))
+        configure_log(target, action, any(have_old), max(kept_ms), any(log[3:] for log in logs))

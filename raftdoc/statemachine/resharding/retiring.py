@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
-from typing import Final
+from typing import Any, Final
 
 import orjson
 
@@ -87,7 +87,13 @@ def retire(target: DatabaseSlice, command: Command) -> Outcome:
         if not is_gradual:
             _store_inventory(target, layout - 1)
         _release_change_log(target)
-        log = target.log and (target.log.is_kept, target.log.keeps_old_for_readers, target.log.keep_ms)
+        log: tuple[Any, ...] | None = target.log and (
+            target.log.is_kept,
+            target.log.keeps_old_for_readers,
+            target.log.keep_ms,
+        )
+        if log is not None and target.log is not None and target.log.first_history:
+            log = (*log, True)
         revisions = staged.index + staged.revisions_begin + staged.revisions_above
         own = own._replace(
             stage=SplitStage.RETIRED if is_shard else SplitStage.SERVING,

@@ -8,7 +8,7 @@ the primary shard   SERVING <-> FROZEN -> SERVING
 from __future__ import annotations
 
 from enum import IntEnum
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 import msgpack
 
@@ -69,8 +69,10 @@ class RetiredGroupState(NamedTuple):
     revisions: int
     """A revision base that makes new revisions higher than all of this group's revisions."""
     time_ms: int
-    log: tuple[bool, bool, int] | None
-    """The change log's settings: (kept without readers, has old documents, retention in ms). None if it is disabled."""
+    log: tuple[Any, ...] | None
+    """The change log's settings: (kept without readers, has old documents, retention in ms), and True if it is history.
+    None if it is disabled.
+    """
 
 
 class SplitParticipation(NamedTuple):

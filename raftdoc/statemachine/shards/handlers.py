@@ -436,6 +436,7 @@ def describe_change_log(log: ChangeLog | None, service: ShardRole) -> Collection
     fields = [int(ChangesAction.STOP), None, None]
     if log is not None and log.is_kept:
         fields = [int(ChangesAction.KEEP), log.keeps_old_for_readers, log.keep_ms]
+        fields += [True] if log.first_history else []
     return service.unsettled[LOG_SETTINGS], 0, encode_json(fields), (), False
 
 

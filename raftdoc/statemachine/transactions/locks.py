@@ -125,6 +125,8 @@ class PreparedTransaction(NamedTuple):
     """
     request: tuple[Any, ...] | None = None
     """The idempotency key of a MOVE. If it commits, the outcome in its vote is recorded under that."""
+    author: Sequence[Any] = ()
+    """See `LoggedChange.author`. If it is not empty, all fields are stored."""
 
     @property
     def held_locks(self) -> TransactionLocks:
@@ -133,7 +135,7 @@ class PreparedTransaction(NamedTuple):
         return TransactionLocks(self.since_ms, self.byte_count, self.documents, self.conditions, key, departing)
 
     def encode(self) -> bytes:
-        unused = 0 if self.moves else 2 if self.members else 3 if self.session else 4
+        unused = 0 if self.author else 1 if self.moves else 3 if self.members else 4 if self.session else 5
         record: bytes = msgpack.packb(self[: len(self) - unused])
         return record
 

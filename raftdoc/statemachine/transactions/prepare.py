@@ -136,7 +136,7 @@ def prepare_if_moving(target: DatabaseSlice, command: Command) -> Outcome:
 
 def _prepare_arrivals(target: DatabaseSlice, command: Command, known: bytes | None) -> Outcome:
     """Add documents from other shards to a transaction, which may already be prepared here."""
-    staged, id, (positions, fields) = target.staged, command.transaction, command.answer
+    staged, id, (positions, fields, author) = target.staged, command.transaction, command.answer
     arrivals, done = [*map(Departure._make, fields)], Outcome(OK, data={}, time_ms=staged.time_ms)
     if known is None and is_ended_or_expired(target, id):
         return Outcome(ABORTED, time_ms=staged.time_ms)
@@ -152,6 +152,7 @@ def _prepare_arrivals(target: DatabaseSlice, command: Command, known: bytes | No
     record = record._replace(
         byte_count=record.byte_count + sum([len(write.document or b"") for write in written]),
         session=command.session,
+        author=author,
         moves=(*record.moves, *[(each.collection, each.id_key, int(MoveRole.ARRIVES), each.old) for each in arrivals]),
     )
     _store_prepared(target, id, record, (), (), written)
@@ -181,10 +182,10 @@ def _build_record(
     """Return the record of a transaction without its locks, for `_store_prepared`."""
     staged = target.staged
     if departures:
-        vote = {**vote, DEPARTURES: (staged.index, session, departures)}
+        vote = {**vote, DEPARTURES: (staged.index, session, staged.author, departures)}
     moves = tuple([(each.collection, each.id_key, int(MoveRole.LEAVES), None) for each in departures])
     byte_count = staged.work_bytes + staged.index_bytes - work_before
-    return PreparedTransaction(staged.time_ms, byte_count, (), (), vote, (), session, (), moves)
+    return PreparedTransaction(staged.time_ms, byte_count, (), (), vote, (), session, (), moves, None, staged.author)
 
 
 def _with_key_changes(target: DatabaseSlice, vote: Outcome) -> Outcome:
@@ -298,7 +299,7 @@ def _release_locks(target: DatabaseSlice, id: bytes, record: PreparedTransaction
     # changes out of order.
     has_time = not isinstance(verdict, bool) and record.since_ms <= operation_time_to_ms(verdict) <= staged.time_ms
     staged.transaction = encode_transaction_tag(id, verdict) if has_time else id
-    staged.session = record.session
+    staged.session, staged.author = record.session, record.author
     last = []
     for document in record.documents:
         lock = lock_of(staged, document)

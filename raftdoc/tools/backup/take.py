@@ -679,7 +679,8 @@ class BackupReader:
         self._origin = f"{info['group']}:{self._created_ms}" + (f":{info['layout']}" if "layout" in info else "")
         self.quota, changes = info.get("quota"), info.get("changes")
         # Without `always`, the change log was enabled on demand by readers, who will enable it again.
-        self._changes = {name: changes[name] for name in ("keep", "old")} if changes and changes["always"] else None
+        kept = changes if changes and changes["always"] else {}
+        self._changes = {name: kept[name] for name in ("keep", "old", "history") if name in kept} or None
         self._shards = _shards_of([info["group"], *parts])
 
     async def _fetch_complete_info(self) -> dict[str, Any]:

@@ -240,6 +240,8 @@ def _decode_commands(entry: Entry) -> list[list[Any]]:
 def _describe_command(command: list[Any]) -> str:
     # The log may contain ops from a later release, whose field names are unknown here.
     op, _, request, *fields = command
+    if op == Op.AUTHORED:
+        return _describe_command(msgpack.unpackb(command_from_array(command).inner))
     if op == Op.FENCED and (fenced := command_from_array(command)).token is True:
         # Every change to a collection is wrapped with this token. Show the inner command, which is what operators look
         # for.

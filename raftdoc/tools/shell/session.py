@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from dataclasses import dataclass
+from datetime import UTC, datetime
 from functools import cache, partial
 from typing import Any, Final, NamedTuple
 
@@ -13,11 +14,12 @@ import orjson
 from raftdoc.client.blocking import Client, Collection, Database
 from raftdoc.client.control import AdminClient, NodeUnreachable, can_reach_majority
 from raftdoc.client.errors import NotFound, RaftdocError
+from raftdoc.client.history import Version
 from raftdoc.document import parse_json
 from raftdoc.errors import MalformedJson
 from raftdoc.errors.suggestions import did_you_mean
 from raftdoc.primitives.type_tags import TAGS
-from raftdoc.tools.console import format_table
+from raftdoc.tools.console import format_table, json_line
 from raftdoc.tools.diagnostics import rules_of
 from raftdoc.tools.shell.conditions import read_condition, usual_type
 from raftdoc.tools.shell.foreign_commands import OF_SQL
@@ -144,6 +146,26 @@ def collections(session: ShellSession) -> str:
 def get(session: ShellSession, collection: str, id: object) -> str:
     found = session.collection(collection).get_versioned(_parse_id(id))
     return "no such document" if found is None else f"{format_indented(found.document)}\nrevision {found.revision}"
+
+
+def history(session: ShellSession, collection: str, id: object, limit: object = SHOWN_MAX) -> str:
+    if type(limit) is not int or limit < 1:
+        raise BadLine("a limit must be a whole number of at least 1")
+    versions = session.collection(collection).history(_parse_id(id), limit=limit)
+    return "\n".join(map(_format_version, versions)) or "no changes within the history"
+
+
+def _format_version(version: Version) -> str:
+    """Format a version. Its texts are shown as JSON, so that a label cannot forge a line or control the terminal."""
+    time = datetime.fromtimestamp(version.time_ms / 1000, UTC).isoformat(timespec="milliseconds")
+    author = [f"{name} {json_line(text)}" for name, text in (("user", version.user), ("label", version.label)) if text]
+    lines = [" ".join([time, "expiry" if version.expired else version.operation, *author])]
+    if version.operation not in ("update", "replace"):
+        lines.append(json_line(version.document or version.previous))
+    for field in version.difference:
+        old, new = (json_line(field[side]) if side in field else "(missing)" for side in ("old", "new"))
+        lines.append(f"{json_line('.'.join(field['path']))}: {old} -> {new}")
+    return "\n  ".join(lines)
 
 
 def put(session: ShellSession, collection: str, id: object, document: object) -> str:
@@ -350,6 +372,7 @@ COMMANDS: Final[dict[str, Command]] = {
     ),
     "collections": Command("collections", "list the collections of the database", collections),
     "get": Command("get COLLECTION ID", 'show a document; 7 is the id "7", =7 the number', get),
+    "history": Command("history COLLECTION ID [LIMIT]", "show who has changed a document, and how", history),
     "put": Command("put COLLECTION ID DOCUMENT", "create or replace a document", put),
     "insert": Command("insert COLLECTION DOCUMENT", "create a document, or the documents of a JSON array", insert),
     "delete": Command("delete COLLECTION ID-OR-FILTER", "delete a document, or all that match", delete),

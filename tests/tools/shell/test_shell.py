@@ -527,3 +527,12 @@ def test_the_replicas_of_a_database_include_those_of_its_shards() -> None:
     with ForkedCluster(nodes=3, settings={"replicas": "1"}) as cluster, Client(cluster.urls) as client:
         client.create_database("wide", {"parts": 3})
         assert set(dbs(ShellSession(client)).replace(",", "").split()[-3:]) == {"n1", "n2", "n3"}
+
+
+def test_history_shows_a_label_as_one_line_of_text(raftdoc_cluster: LocalCluster, raftdoc_database: Any) -> None:
+    raftdoc_database.keep_changes(history=True)
+    raftdoc_database["c"].put("a", {"n": 1})
+    raftdoc_database["c"].with_options(label="x\n\x1b[2J").put("a", {"m": 2})
+    lines = run_shell(raftdoc_cluster, f"use {raftdoc_database.name}", "history c a 1").stdout.splitlines()
+    assert lines[-3].endswith(r' replace label "x\n\u001b[2J"')
+    assert lines[-2:] == ['  "n": 1 -> (missing)', '  "m": (missing) -> 2']

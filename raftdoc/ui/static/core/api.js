@@ -276,10 +276,11 @@ export function collectionPath(database, collection, ...rest) {
  * @param {string} database
  * @param {string} collection
  * @param {any} id any `_id`: most strings are used directly as the segment, and other values are written as JSON
+ * @param {"docs" | "history"} [resource]
  */
-export function documentPath(database, collection, id) {
-  if (isSegment(id)) return collectionPath(database, collection, "docs", id);
-  return `${collectionPath(database, collection, "docs", write(id))}?id_type=json`;
+export function documentPath(database, collection, id, resource = "docs") {
+  if (isSegment(id)) return collectionPath(database, collection, resource, id);
+  return `${collectionPath(database, collection, resource, write(id))}?id_type=json`;
 }
 
 /**

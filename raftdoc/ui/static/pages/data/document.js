@@ -9,6 +9,7 @@ import { confirm, notify, problemBox } from "../../widgets/dialog.js";
 import { icon } from "../../core/icons.js";
 import { JsonField } from "../../widgets/json-text.js";
 import { openConflictDialog } from "./conflict.js";
+import { openHistory } from "./history.js";
 import { checkCollectionExists } from "./presence.js";
 import { rememberDeleted, undoDelete } from "./undo.js";
 
@@ -56,13 +57,14 @@ export class DocumentPanel {
     this.saveButton = h("button", { type: "button", class: "main", title: "Ctrl+S", onclick: () => this.save() }, "Save");
     this.revertButton = h("button", { type: "button", onclick: () => this.revert() }, "Revert");
     this.deleteButton = h("button", { type: "button", class: "danger", onclick: () => this.delete() }, "Delete");
+    this.historyButton = h("button", { type: "button", onclick: () => openHistory(namespace, this.id, signal) }, "History");
     this.element = h(
       "section",
       { class: "panel", "aria-label": "Document" },
       h("header", { class: "panel-head" }, h("div", null, this.title, this.subtitle), h("button", { type: "button", class: "quiet", "aria-label": "Close the document", onclick: () => this.close() }, icon("close"))),
       this.field.element,
       this.errorBox,
-      h("footer", { class: "buttons" }, this.saveButton, this.revertButton, this.deleteButton, this.status),
+      h("footer", { class: "buttons" }, this.saveButton, this.revertButton, this.deleteButton, this.historyButton, this.status),
     );
     this.element.onkeydown = (event) => {
       if (event.key === "Escape") this.close();
@@ -174,7 +176,7 @@ export class DocumentPanel {
     this.saveButton.disabled = !this.isChanged || this.isBusy;
     this.revertButton.hidden = isNew;
     this.revertButton.disabled = !this.isChanged;
-    this.deleteButton.hidden = isNew;
+    this.deleteButton.hidden = this.historyButton.hidden = isNew;
     this.deleteButton.disabled = !this.etag || this.isBusy;
   }
 

@@ -1,0 +1,209 @@
+"""The history of one document: its changes with their authors, newest first.
+
+The change log is indexed by document, so a page examines no change of another document. The versions can be in any
+group that has held the document, also one that a split has retired. Finding none there takes one seek, so all groups
+are asked. Their pages are merged by revision, which grows across groups without the help of a clock.
+"""
+
+from __future__ import annotations
+
+import heapq
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import closing
+from typing import Any, Final, NamedTuple
+
+from raftdoc.cluster.services import NodeServices
+from raftdoc.database.changes.batches import EXAMINED_BYTES_MAX, EXAMINED_COUNT_MAX, UNBOUNDED
+from raftdoc.database.changes.scope import FeedScope, FeedScopeParameters
+from raftdoc.database.reads.documents import DocumentReads
+from raftdoc.database.reads.queries import QueryRunner
+from raftdoc.document import JsonValue, encode_json
+from raftdoc.document.path import is_object
+from raftdoc.document.pieces import decode_json
+from raftdoc.errors import Conflict, IsView, Resharded
+from raftdoc.ids import GroupId
+from raftdoc.limits import MIB
+from raftdoc.node.replica import Replica
+from raftdoc.query.context import QueryBudget
+from raftdoc.routing.directory import database_machine
+from raftdoc.routing.fan_out import fan_out
+from raftdoc.routing.requests import Request
+from raftdoc.routing.rpc.encoding import RpcKind, passthrough
+from raftdoc.statemachine.changes.log import LoggedChange
+from raftdoc.statemachine.changes.retention import entry_end_position
+from raftdoc.statemachine.commands.authors import Author
+
+PAGE_BYTES: Final = MIB
+"""A page ends with the version that reaches this size."""
+
+
+class VersionQuery(NamedTuple):
+    collection: str
+    id_key: bytes
+    row_filter: bytes
+    """The JSON of the filter that a version must match, or of null."""
+    limit: int
+    collection_id: int = 0
+    """0 until the primary shard has looked up the name. History follows the id, so it survives a rename."""
+
+
+class Version(NamedTuple):
+    revision: int
+    position: int
+    text: bytes
+    """The JSON for the client. Empty for a change that the reader may not see, if a group's page ends there."""
+
+
+class GroupVersions(NamedTuple):
+    versions: Sequence[Version]
+    is_complete: bool
+    collection_id: int
+    first_history: int
+    """See `ChangeLog.first_history`."""
+    layout: int
+    """For the primary shard, the current layout."""
+
+
+class VersionPage(NamedTuple):
+    versions: list[bytes]
+    before: dict[GroupId, int] | None
+    """The position in each group below which the next page continues, or None after the last page."""
+
+
+VERSIONS: Final[RpcKind[GroupVersions]] = RpcKind(
+    "versions",
+    passthrough,
+    lambda value: GroupVersions([*map(Version._make, value[0])], *value[1:]),
+    decode_arguments=lambda arguments: (VersionQuery(*arguments[0]), *arguments[1:]),
+)
+
+
+class DocumentHistory:
+    def __init__(self, services: NodeServices, reads: DocumentReads, queries: QueryRunner) -> None:
+        self._placements = services.placements
+        self._dispatcher = services.dispatcher
+        self._retries = services.retries
+        self._router = services.router
+        self._reads = reads
+        self._queries = queries
+
+    async def read_page(
+        self, request: Request, database: str, query: VersionQuery, before: Mapping[GroupId, int]
+    ) -> VersionPage:
+        """Return the next versions of a document. `before` is from the previous page, or empty.
+
+        Raises:
+            Conflict: the database keeps no history.
+            NotFound: the database or the collection does not exist.
+            IsView: the collection is a view.
+        """
+        return await self._retries.run(self._read_page, request, database, query, before)
+
+    async def _read_page(
+        self, request: Request, database: str, query: VersionQuery, before: Mapping[GroupId, int]
+    ) -> VersionPage:
+        record = await self._placements.fetch_record(database, deadline_ns=request.deadline_ns)
+
+        async def read(group: GroupId) -> GroupVersions:
+            is_retired = group != record.group and group not in record.parts
+            # A session's token must not name a retired group.
+            sender = request.subrequest() if is_retired else request
+            arguments = query, before.get(group, UNBOUNDED), is_retired
+            return await self._dispatcher.dispatch_to_group(group, VERSIONS, sender, database, *arguments)
+
+        primary = await read(record.group)
+        if primary.layout > record.layout:
+            raise Resharded
+        if not primary.first_history:
+            raise Conflict(f"the database {database} keeps no history: set changes.history to true")
+        query, shards = query._replace(collection_id=primary.collection_id), [*record.parts]
+        for layout in record.resharding.layouts:
+            # A layout from before history was last turned on would leave a gap.
+            if not layout.is_forgotten and entry_end_position(layout.ends[0]) > primary.first_history:
+                shards += layout.parts
+        pages = dict(zip([record.group, *shards], [primary, *await fan_out(map(read, shards))], strict=True))
+        return _merge_pages(pages, before, query.limit)
+
+    async def read_here(
+        self, request: Request, database: str, query: VersionQuery, before: int, is_retired: bool
+    ) -> GroupVersions:
+        """Return one group's versions below a position."""
+        assert request.shard is not None, database
+        replica: Replica = await (
+            self._router.read_barrier(request.shard, request.deadline_ns)
+            if is_retired
+            else self._reads.read_barrier(request, database)
+        )
+        machine = database_machine(replica)
+        if not query.collection_id:
+            if machine.is_view(query.collection):
+                raise IsView.for_name(query.collection)
+            query = query._replace(collection_id=machine.collection(query.collection).id)
+        first_history = 0 if machine.change_log is None else machine.change_log.first_history
+        empty = GroupVersions((), True, query.collection_id, first_history, machine.split_participation.layout)
+        if (view := machine.changes.change_view()) is None:
+            return empty
+        changes = view.read_versions(query.collection_id, query.id_key, before)
+        with view, closing(changes):
+            steps = _describe_versions(changes, query, empty)
+            return await self._queries.run_steps(steps, QueryBudget(on_loop=False), request.deadline_ns)
+
+
+def _describe_versions(
+    changes: Iterator[LoggedChange], query: VersionQuery, empty: GroupVersions
+) -> Iterator[GroupVersions | None]:
+    """Yield None after each change, and then the page."""
+    scope = FeedScope(FeedScopeParameters(filter=decode_json(query.row_filter)))
+    versions, page_bytes, examined_bytes = list[Version](), 0, 0
+    for count, change in enumerate(changes):
+        # Both shards log a move, and the new one reports it.
+        operation = None if change.move and not change.is_arrival else scope.operation_of(change)
+        if operation is not None and (len(versions) == query.limit or page_bytes >= PAGE_BYTES):
+            yield empty._replace(versions=versions, is_complete=False)
+            return
+        text = b"" if operation is None else _describe_change(change, operation)
+        page_bytes, examined_bytes = page_bytes + len(text), examined_bytes + change.byte_count
+        is_spent = count >= EXAMINED_COUNT_MAX or examined_bytes >= EXAMINED_BYTES_MAX
+        if text or is_spent:
+            versions.append(Version(change.revision, change.position, text))
+        yield empty._replace(versions=versions, is_complete=False) if is_spent else None
+    yield empty._replace(versions=versions)
+
+
+def _describe_change(change: LoggedChange, operation: str) -> bytes:
+    # Safety: the document on the other side of an `enter` or a `leave` is outside the reader's row filter.
+    old = None if operation == "enter" else change.old
+    new = None if operation == "leave" else change.document
+    user, label, is_expiry = Author(*change.author or ())
+    fields = {"op": operation, "time_ms": change.time_ms, "user": user, "label": label, "expired": is_expiry}
+    if old is not None and new is not None:
+        fields["difference"] = [*_compare_fields(decode_json(old), decode_json(new), [])]
+    text = encode_json({name: value for name, value in fields.items() if value or name == "difference"})[:-1]
+    if new is None:
+        return b'%b,"previous":%b}' % (text, old or b"null")
+    return b'%b,"etag":"\\"%x\\"","document":%b}' % (text, change.revision, new)
+
+
+def _compare_fields(old: dict[str, Any], new: dict[str, Any], path: list[str]) -> Iterator[dict[str, JsonValue]]:
+    """Yield each field that differs, with its old and new value where it has one. An array is one value."""
+    for name in {**old, **new}:
+        values = {side: document[name] for side, document in (("old", old), ("new", new)) if name in document}
+        if is_object(values.get("old")) and is_object(values.get("new")):
+            yield from _compare_fields(old[name], new[name], [*path, name])
+        # Compare the encodings, because 1 == 1.0 == True in Python.
+        elif len(values) == 1 or encode_json(old[name]) != encode_json(new[name]):
+            yield {"path": [*path, name], **values}
+
+
+def _merge_pages(pages: Mapping[GroupId, GroupVersions], before: Mapping[GroupId, int], limit: int) -> VersionPage:
+    runs = [[(version, group) for version in page.versions] for group, page in pages.items()]
+    texts, reached, byte_count = list[bytes](), dict(before), 0
+    for version, group in heapq.merge(*runs, key=lambda pair: pair[0].revision, reverse=True):
+        if len(texts) == limit or byte_count >= PAGE_BYTES:
+            return VersionPage(texts, reached)
+        texts += [version.text] if version.text else []
+        reached[group], byte_count = version.position, byte_count + len(version.text)
+        if not pages[group].is_complete and version is pages[group].versions[-1]:
+            # The next version of this group may be newer than those that the other groups have left.
+            return VersionPage(texts, reached)
+    return VersionPage(texts, None)

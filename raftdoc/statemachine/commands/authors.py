@@ -1,0 +1,35 @@
+"""The author of a command, which a database with history stores with each change.
+
+Only such a database needs authors, and a node may not know yet that history was turned on. So apply rejects a command
+without one as UNATTRIBUTED, and the router sends it again: see `routing.authors`.
+"""
+
+from __future__ import annotations
+
+from typing import Final, NamedTuple
+
+import msgpack
+
+from raftdoc.levels import Feature
+from raftdoc.statemachine.commands.inspection import request_of
+from raftdoc.statemachine.commands.ops import LEVEL_OFFSET, Op
+
+UNATTRIBUTED: Final = "unattributed"
+
+
+class Author(NamedTuple):
+    user: str = ""
+    """Empty in a cluster without users, and for the work of the cluster itself."""
+    label: str = ""
+    """Any text that the caller has chosen."""
+    is_expiry: bool = False
+
+
+EXPIRY_AUTHOR: Final = Author(is_expiry=True)
+
+
+def wrap_with_author(command: bytes, user: str, label: str) -> bytes:
+    """Wrap a command with its author. Outcome: that of the inner command."""
+    level = max(command[LEVEL_OFFSET], Feature.HISTORY)
+    encoded: bytes = msgpack.packb((Op.AUTHORED.number, level, request_of(command), (user, label), command))
+    return encoded

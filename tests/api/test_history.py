@@ -1,0 +1,200 @@
+"""Every way to write names its author, and a reader gets the versions of a document that its rights allow."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Awaitable, Callable
+from pathlib import Path
+from random import Random
+from typing import Any
+
+import pytest
+import pytest_asyncio
+from pymongo import AsyncMongoClient
+
+from raftdoc import ReplaceOne, UpdateOne
+from raftdoc.access.grants import parse_grants
+from raftdoc.api.server import HttpServer
+from raftdoc.client import errors
+from raftdoc.client.client import AsyncClient
+from raftdoc.client.database import AsyncDatabase
+from raftdoc.client.migrations.runner import migrate_async
+from raftdoc.client.options import ClientOptions
+from raftdoc.gateway.server import GatewayServer
+from raftdoc.gateway.settings import GatewaySettings
+from raftdoc.limits import LABEL_CHARACTERS_MAX
+from raftdoc.routing import authors
+from raftdoc.telemetry.metrics import Registry
+from tests.database.world import InProcessCluster
+from tests.gateway.users import PASSWORD, add_user
+
+from .conftest import Api
+
+IDS = [f"d{number}" for number in range(6)]
+
+
+@pytest_asyncio.fixture
+async def world(request: pytest.FixtureRequest) -> AsyncIterator[InProcessCluster]:
+    async with InProcessCluster(getattr(request, "param", 1)) as world:
+        yield world
+
+
+def connect_as(server: HttpServer, user: str | None = None) -> AsyncClient:
+    login = {} if user is None else {"user": user, "password": PASSWORD}
+    return AsyncClient([f"http://127.0.0.1:{server.port}"], ClientOptions(discover=False), timeout_s=60, **login)
+
+
+async def list_authors(database: AsyncDatabase, ids: list[str], collection: str = "orders") -> set[tuple[Any, Any]]:
+    """Return the user and the label of the last change of each document."""
+    return {(each.user, each.label) for id in ids for each in await database[collection].history(id, limit=1) or [None]}
+
+
+@pytest.mark.parametrize(
+    ("world", "parts", "shard_key"),
+    [(1, 1, None), (3, 3, None), pytest.param(4, 3, "tenant", marks=pytest.mark.extended)],
+    indirect=["world"],
+)
+async def test_every_write_over_http_names_its_user_and_its_label(
+    world: InProcessCluster, server: HttpServer, parts: int, shard_key: str | None, tmp_path: Path
+) -> None:
+    async def transact(database: AsyncDatabase, number: int) -> None:
+        async def write(transaction: Any) -> None:
+            for id in IDS:
+                transaction["orders"].put(id, {"tenant": id, "n": number})
+
+        await database.transaction(write)
+
+    async def each(write: Callable[[str], Awaitable[Any]]) -> None:
+        for id in IDS:
+            await write(id)
+
+    ways: dict[str, Callable[[Any, int], Awaitable[Any]]] = {
+        "insert": lambda db, n: db["orders"].insert_many([{"_id": id, "tenant": id, "n": n} for id in IDS]),
+        "put": lambda db, n: each(lambda id: db["orders"].put(id, {"tenant": id, "n": n})),
+        "batch": lambda db, n: asyncio.gather(*[db["orders"].put(id, {"tenant": id, "n": n}) for id in IDS]),
+        "patch": lambda db, n: each(lambda id: db["orders"].patch(id, {"n": n})),
+        "one": lambda db, n: each(lambda id: db["orders"].update_one({"tenant": id}, {"$set": {"n": n}})),
+        "many": lambda db, n: db["orders"].update_many({}, {"$set": {"n": n}}),
+        "atomic": lambda db, n: db["orders"].update_many({}, {"$set": {"n": n}}, atomic=True),
+        "pipeline": lambda db, n: db["orders"].update_many({}, [{"$set": {"n": n}}]),
+        "bulk": lambda db, n: db["orders"].bulk_write(
+            [ReplaceOne({"_id": IDS[0]}, {"tenant": IDS[0], "n": n})]
+            + [UpdateOne({"tenant": id}, {"$set": {"n": n}}) for id in IDS[1:]]
+        ),
+        "transaction": transact,
+        "merge": lambda db, n: db["orders"].aggregate([{"$set": {"n": n}}, {"$merge": "orders"}]),
+        "move": lambda db, n: each(lambda id: db["orders"].patch(id, {"tenant": f"new {id}"})),
+        "move many": lambda db, n: db["orders"].update_many({}, {"$set": {"tenant": "all"}}),
+        "delete \r\n<b>ü": lambda db, n: db["orders"].delete_many({}),
+    }
+    await add_user(world, "ada", "root")
+    async with connect_as(server, "ada") as client:
+        shop = await client.create_database("shop", {"parts": parts})
+        await shop.create_collection("orders", {"shard_key": shard_key} if shard_key else None)
+        await shop.keep_changes("7d", history=True)
+        for number, (label, write) in enumerate(ways.items()):
+            if label.startswith("delete"):
+                await shop["orders"].with_options(label="out").aggregate([{"$out": "copy"}])
+                assert await list_authors(shop, IDS, "copy") == {("ada", "out")}
+            await write(shop.with_options(label=label), number)
+            assert await list_authors(shop, IDS) == {("ada", label)}
+        for id in IDS:
+            assert [version.label for version in await shop["orders"].history(id)] == [*ways][::-1]
+        (tmp_path / "1_fix.py").write_text(
+            "async def up(db):\n    await db['copy'].update_many({}, {'$set': {'n': -1}})\n"
+        )
+        await migrate_async(shop, tmp_path)
+        assert await list_authors(shop, IDS, "copy") == {("ada", "migration 1_fix")}
+
+
+@pytest.mark.parametrize("parts", [1, 2])
+async def test_driver_labels_a_write_with_its_comment_or_else_its_application(
+    world: InProcessCluster, server: HttpServer, parts: int
+) -> None:
+    gateway = GatewayServer(
+        world.database("n1"), GatewaySettings(), Registry(), Random(1), world.members["n1"].fatal.append
+    )
+    await gateway.start("127.0.0.1", 0)
+    async with (
+        connect_as(server) as client,
+        AsyncMongoClient[Any]("127.0.0.1", gateway.port, appname="billing") as driver,
+    ):
+        shop, orders = await client.create_database("shop", {"parts": parts}), driver.shop.orders
+        await shop.keep_changes(history=True)
+        await orders.insert_many([{"_id": id} for id in IDS])
+        assert await list_authors(shop, IDS) == {(None, "billing")}
+        for comment, label in (("fix", "fix"), ({"a": 1}, "billing"), ("x" * 999, "x" * LABEL_CHARACTERS_MAX)):
+            await orders.update_many({}, {"$inc": {"n": 1}}, comment=comment)
+            assert await list_authors(shop, IDS) == {(None, label)}
+        async with driver.start_session() as session, await session.start_transaction():
+            await orders.delete_many({}, comment="purge", session=session)
+        assert await list_authors(shop, IDS) == {(None, "purge")}
+    await gateway.close(drain_s=5)
+
+
+async def test_pages_of_history_continue_across_splits_and_a_rename(
+    world: InProcessCluster, server: HttpServer, api: Api, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(authors, "RECHECK_NS", 0)
+    async with connect_as(server) as client:
+        shop = await client.create_database("shop")
+        await shop.keep_changes(history=True)
+        for parts in (2, 3, None):
+            for _ in range(3):
+                await shop["orders"].update_one({"_id": 7}, {"$inc": {"n": 1}}, upsert=True)
+            if parts is not None:
+                await shop.split(parts)
+                await world.wait_until("the split", lambda: len(world.database("n1").record_of("shop").parts) == parts)  # noqa: B023
+        await shop["orders"].rename("sales")
+        found, cursor = [], ""
+        while cursor is not None:
+            page = (await api("GET", f"/v1/dbs/shop/collections/sales/history/7?id_type=json&limit=2{cursor}")).json()
+            found += [version["document"]["n"] for version in page["versions"]]
+            cursor = page["cursor"] and f"&cursor={page['cursor']}"
+        assert found == [*range(9, 0, -1)]
+        await shop.keep_changes(history=False)
+        await shop["sales"].put(7, {})
+        with pytest.raises(errors.RaftdocError, match="keeps no history"):
+            await shop["sales"].history(7)
+        await shop.keep_changes(history=True)
+        assert await shop["sales"].history(7) == []
+
+
+async def test_row_filter_applies_to_each_version(world: InProcessCluster, server: HttpServer) -> None:
+    await add_user(world, "ada", "root")
+    grants = parse_grants(
+        [{"database": "shop", "collection": "orders", "verbs": {"read": {"filter": {"owner": "bob"}}}}]
+    )
+    await add_user(world, "bob", grants=grants)
+    async with connect_as(server, "ada") as ada, connect_as(server, "bob") as bob:
+        shop = await ada.create_database("shop")
+        await shop.keep_changes(history=True)
+        for number, owner in enumerate(["eve", "eve", "bob", "bob", "eve", "eve"]):
+            await shop["orders"].put("a", {"owner": owner, "in": {"n": number}})
+        await shop["secrets"].put("a", {})
+        await shop["orders"].delete("a")
+        seen = await bob["shop"]["orders"].history("a")
+        assert [(each.operation, each.document, each.previous, each.difference) for each in seen] == [
+            ("leave", None, {"_id": "a", "owner": "bob", "in": {"n": 3}}, []),
+            (
+                "replace",
+                {"_id": "a", "owner": "bob", "in": {"n": 3}},
+                None,
+                [{"path": ["in", "n"], "old": 2, "new": 3}],
+            ),
+            ("enter", {"_id": "a", "owner": "bob", "in": {"n": 2}}, None, []),
+        ]
+        assert len(await shop["orders"].history("a")) == 7
+        with pytest.raises(errors.AccessDenied):
+            await bob["shop"]["secrets"].history("a")
+
+
+async def test_invalid_labels_and_settings_are_rejected(api: Api) -> None:
+    await api("PUT", "/v1/dbs/shop")
+    for changes in ({"history": 1}, {"history": True, "old": False}):
+        assert (await api("PATCH", "/v1/dbs/shop", {"changes": changes})).status in (400, 422)
+    assert (await api("PATCH", "/v1/dbs/shop", {"changes": {"history": True}})).json()["changes"]["history"]
+    assert (await api("PATCH", "/v1/dbs/shop", {"changes": {"old": False}})).status == 409
+    for label in ("x" * (LABEL_CHARACTERS_MAX + 1), "%ff", "100%"):
+        assert (await api("PUT", "/v1/dbs/shop/collections/c/docs/a", {}, raftdoc_label=label)).status == 400
+    assert (await api("GET", "/v1/dbs/shop/collections/c/history/a")).status == 404

@@ -1,0 +1,139 @@
+"""With history, the change log names the author of each change, and is indexed by document."""
+
+from __future__ import annotations
+
+from random import Random
+from typing import Any
+
+import pytest
+
+from raftdoc.document import id_key
+from raftdoc.query.indexes.kinds import parse_index_definition
+from raftdoc.statemachine import commands
+from raftdoc.statemachine.changes import log
+from raftdoc.statemachine.changes.log import LoggedChange
+from raftdoc.statemachine.changes.retention import ChangeLogLimits, ChangeLogSegment, trim_expired
+from raftdoc.statemachine.commands import ChangesAction
+from raftdoc.statemachine.commands.authors import EXPIRY_AUTHOR, UNATTRIBUTED, Author, wrap_with_author
+from raftdoc.statemachine.database_machine import DatabaseMachine
+from raftdoc.statemachine.digest import recompute_digest
+from raftdoc.statemachine.outcome import Idempotency
+from raftdoc.storage.keyspace import KeyKind
+from raftdoc.storage.memory import MemoryEngine
+from tests.statemachine.histories import KEYS, MachineRunner, contents, document, entry
+
+HOUR_MS = 3600 * 1000
+ON = commands.set_changes(ChangesAction.KEEP, keep_ms=2 * HOUR_MS, history=True)
+OFF = commands.set_changes(ChangesAction.KEEP, history=False)
+STOP = commands.set_changes(ChangesAction.STOP)
+
+
+def put(id: str, number: int, **options: Any) -> bytes:
+    return wrap_with_author(commands.put("c", id, document(id, number), **options), "ada", f"step {number}")
+
+
+def read_versions(runner: MachineRunner, id: str) -> list[LoggedChange]:
+    if (view := runner.machine.changes.change_view()) is None:
+        return []
+    with view:
+        return [*view.read_versions(1, id_key(id), 1 << 62)]
+
+
+def count_keys(runner: MachineRunner, kind: KeyKind) -> int:
+    return len([*runner.engine.scan(*KEYS.kind_range(kind))])
+
+
+def test_write_without_an_author_is_rejected_from_the_next_entry_on_and_keeps_its_key_free() -> None:
+    runner, key = MachineRunner(), Idempotency("k", b"f" * 16)
+    plain = commands.put("c", "a", document("a", 1))
+    assert [each.code for each in runner.run(ON, plain)] == ["ok", "ok"]
+    assert runner.run_one(commands.put("c", "a", document("a", 2), idempotency=key)).code == UNATTRIBUTED
+    assert [each.replayed for each in runner.run(*[put("a", 2, idempotency=key)] * 2)] == [False, True]
+    assert [(each.author, each.old) for each in read_versions(runner, "a")] == [(["ada", "step 2"], document("a", 1))]
+    runner.run(OFF)
+    assert [each.code for each in runner.run(plain, put("a", 3))] == ["ok", "ok"]
+    assert read_versions(runner, "a") == []
+
+
+def test_readers_and_other_settings_leave_history_on() -> None:
+    runner = MachineRunner()
+    runner.run(ON)
+    runner.run(commands.set_changes(ChangesAction.FOLLOW, old=False), commands.set_changes(ChangesAction.BORROW))
+    runner.run(commands.set_changes(ChangesAction.KEEP, keep_ms=HOUR_MS))
+    assert runner.run_one(commands.set_changes(ChangesAction.KEEP, old=False)).code == "conflict"
+    info = runner.machine.changes.changes_info()
+    assert (info.history, info.old, info.keep_ms) == (True, True, HOUR_MS)
+
+
+def test_expiry_is_its_own_author() -> None:
+    runner = MachineRunner()
+    definition = parse_index_definition({"fields": {"at": 1}, "expire_after_s": 0})
+    runner.run(commands.create_index("c", definition), ON)
+    runner.run(
+        wrap_with_author(commands.put("c", "a", b'{"_id":"a","at":{"$date":"1970-01-01T00:00:00.000Z"}}'), "", "")
+    )
+    runner.run(commands.expire("c", 1, 1, 10, (b"", 1000)), put("b", 1))
+    assert [Author(*each.author or ()) for each in read_versions(runner, "a")] == [EXPIRY_AUTHOR, Author()]
+    assert [each.author for each in read_versions(runner, "b")] == [["ada", "step 1"]]
+
+
+def test_only_an_atomic_command_ties_its_changes_together() -> None:
+    runner = MachineRunner()
+    runner.run(ON)
+    bulks = [commands.create_many("c", [(id, document(id, 1))], atomic=id == "b") for id in "abc"]
+    runner.run(*[wrap_with_author(each, "", "") for each in bulks])
+    assert [each.atomic_command for id in "abc" for each in read_versions(runner, id)] == [None, 1, None]
+
+
+def test_size_never_trims_history() -> None:
+    runner = MachineRunner()
+    runner.run(ON)
+    assert runner.machine.change_log is not None
+    large = runner.machine.change_log._replace(segments=(ChangeLogSegment(5 << 20, 0, 1 << 40, 0),))
+    for settings, time_ms, count in (
+        (large, 2 * HOUR_MS - 1, 1),
+        (large, 2 * HOUR_MS, 0),
+        (large._replace(first_history=0), HOUR_MS, 0),
+    ):
+        trimmed = trim_expired(settings, time_ms, 0, ChangeLogLimits())
+        assert trimmed is not None
+        assert len(trimmed.segments) == count
+
+
+def test_versions_of_a_document_are_read_without_the_changes_of_others(monkeypatch: pytest.MonkeyPatch) -> None:
+    runner, decode_change, decoded = MachineRunner(), log.decode_change, []
+    runner.run(ON)
+    for number in range(3):
+        runner.run(*[put("a" * length, number) for length in range(1, 100)])
+    monkeypatch.setattr(log, "decode_change", lambda *record: decoded.append(record) or decode_change(*record))
+    assert [each.document for each in read_versions(runner, "aa")] == [document("aa", n) for n in (2, 1, 0)]
+    assert len(decoded) == 3
+
+
+@pytest.mark.parametrize("seed", range(8))
+def test_index_has_exactly_the_retained_history_however_entries_are_batched(
+    seed: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(log, "SCAN_SLICE_BYTES", 200)
+    random, runner, time_ms, entries = Random(seed), MachineRunner(), 1000, []
+    for number in range(120):
+        time_ms += random.choice([0, 0, 1000, HOUR_MS // 3])
+        other = random.choice([ON] * 8 + [OFF, STOP, wrap_with_author(commands.delete("c", "a"), "bob", "")])
+        batch = [put(random.choice("abc"), number), *random.choice([[], [other]]), put(random.choice("abc"), number)]
+        entries.append(entry(number + 1, batch, time_ms))
+        runner.machine.apply(entries[-1:])
+        assert runner.machine.digest() == recompute_digest(runner.engine, KEYS)
+        if (settings := runner.machine.change_log) is not None and settings.first_history:
+            view = runner.machine.changes.change_view()
+            assert view is not None
+            with view:
+                changes = [*view.read(max(settings.first, settings.first_history), 1 << 30)][::-1]
+            assert read_versions(runner, "a") == [each for each in changes if each.id_key == id_key("a")]
+    batched = DatabaseMachine(engine := MemoryEngine(), KEYS)
+    while batched.applied_index < len(entries):
+        batched.apply(entries[batched.applied_index :])
+    assert contents(engine) == contents(runner.engine)
+    runner.run(STOP)
+    for _ in range(300):
+        runner.run(commands.sweep(100))
+    assert (count_keys(runner, KeyKind.CHANGE), count_keys(runner, KeyKind.VERSION)) == (0, 0)
