@@ -20,15 +20,22 @@ DECODED_TOGETHER_MIN: Final = 4
 NAMES_MAX: Final = 32
 """The decoder compares each field with all names in turn, so with more names, skipping saves nothing."""
 DECODERS_MAX: Final = 512
+NAMES_CHARS_MAX: Final = 2048
+"""The total length of the names in one decoder. Decoders are cached, and a query may have a name of megabytes."""
 
 
 def decode_fields(documents: list[bytes], names: Set[str]) -> list[dict[str, Any]]:
     """Decode documents (canonical JSON). Each result has all fields in `names` that exist, and no other may be read."""
     if max(map(len, documents), default=0) > WIDE_DOCUMENT_BYTES:
         return [decode_named_fields(document, names) for document in documents]
-    if len(names) > NAMES_MAX:
+    if not can_build_decoder(names):
         return [*map(orjson.loads, documents)]
     return build_fields_decoder(frozenset(names))(b"\n".join(documents))
+
+
+def can_build_decoder(names: Set[str]) -> bool:
+    """Return whether the names are few and short enough for `build_fields_decoder`."""
+    return len(names) <= NAMES_MAX and sum(map(len, names)) <= NAMES_CHARS_MAX
 
 
 @lru_cache(DECODERS_MAX)

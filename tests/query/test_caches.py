@@ -372,3 +372,15 @@ def test_a_cached_projection_does_not_retain_a_document() -> None:
     assert projection.apply({"a": array}, None, EvaluationContext(now=NOW)) == {"a": [{"x": 1}]}
     gc.collect(1)
     assert sys.getrefcount(array) == reference_count
+
+
+@pytest.mark.parametrize("option", ["filter", "projection", "sort"])
+def test_no_cache_retains_a_long_field_name(option: str) -> None:
+    database, name = InProcessDatabase(), option * 10_000
+    database.insert("c", [{"_id": number} for number in range(40)])
+    reference_count = sys.getrefcount(name)
+    body = {option: {name: 1}, "limit": 5}
+    database.read("find", parse_find(body).query, body, "c", EvaluationContext())
+    del body
+    gc.collect()
+    assert sys.getrefcount(name) == reference_count

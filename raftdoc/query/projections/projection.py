@@ -18,7 +18,7 @@ import orjson
 from raftdoc.document.bulky_fields import WIDE_DOCUMENT_BYTES, decode_around_bulky_fields
 from raftdoc.document.json_writer import encode_each
 from raftdoc.document.member_search import decode_named_fields
-from raftdoc.document.members import DECODED_TOGETHER_MIN, NAMES_MAX, build_fields_decoder
+from raftdoc.document.members import DECODED_TOGETHER_MIN, build_fields_decoder, can_build_decoder
 from raftdoc.document.path import MISSING, Path, ValueOrMissing
 from raftdoc.document.tagged import tag_of
 from raftdoc.document.value import JsonValue
@@ -172,7 +172,7 @@ class Projection:
     def apply_to_each(self, bodies: list[bytes]) -> list[bytes]:
         """Project short stored documents, and return their JSON, which is no longer. `may_raise` must be false."""
         names = self._fields_read
-        if names is None or len(bodies) < DECODED_TOGETHER_MIN or len(names) > NAMES_MAX:
+        if names is None or len(bodies) < DECODED_TOGETHER_MIN or not can_build_decoder(names):
             selected: Iterable[Document] = map(self._select, map(orjson.loads, bodies))
         else:
             decoded = build_fields_decoder(names)(b"\n".join(bodies))
