@@ -34,8 +34,12 @@ def decode_fields(documents: list[bytes], names: Set[str]) -> list[dict[str, Any
 
 
 def can_build_decoder(names: Set[str]) -> bool:
-    """Return whether the names are few and short enough for `build_fields_decoder`."""
-    return len(names) <= NAMES_MAX and sum(map(len, names)) <= NAMES_CHARS_MAX
+    """Return whether `build_fields_decoder` may be called with these names."""
+    if len(names) > NAMES_MAX or sum(map(len, names)) > NAMES_CHARS_MAX:
+        return False
+    # Safety: for the keys of a TypedDict, msgspec 0.23 reads the UTF-8 that CPython has cached, even if there is none.
+    # It then takes a non-ASCII name for the empty name, depending on whether that string has ever been encoded.
+    return all(map(str.isascii, names))
 
 
 @lru_cache(DECODERS_MAX)

@@ -17,6 +17,7 @@ from raftdoc.query.plans import execute, fetch
 from raftdoc.query.reads import find
 from raftdoc.query.reads.prepared import READ_KINDS
 from raftdoc.query.reads.requests import resume_query_after
+from raftdoc.statemachine import commands
 from tests.conformance.database import InProcessDatabase
 from tests.statemachine.drawn import ArrayQueryGenerator, RandomQueryGenerator
 from tests.support.long import scale_example_count
@@ -84,6 +85,25 @@ def test_testing_batches_changes_no_result_and_no_count(monkeypatch: pytest.Monk
                 match_one_by_one(patch)
                 expected = database.read("find", query, body, "c", EvaluationContext())
             assert database.read("find", query, body, "c", EvaluationContext()) == expected, (seed, body)
+
+
+@pytest.mark.parametrize("use", ["filter", "projection", "sort", "index"])
+def test_field_with_a_non_ascii_name_is_found_in_a_batch(use: str) -> None:
+    # Each case has its own name, because the decoders are cached.
+    name, database = f"名前_{use}", InProcessDatabase()
+    path = f"{name}.n"
+    if use == "index":
+        database.add_index("c", {"fields": {path: 1}})
+    documents = [{"_id": number, "": {"n": 0}, name: {"n": -number}} for number in range(40)]
+    database.apply(commands.create_many("c", [*enumerate(map(orjson.dumps, documents))], atomic=False))
+    body, expected = {
+        "filter": ({"filter": {path: {"$ne": 0}}}, documents[1:]),
+        "projection": ({"projection": {path: 1, "_id": 0}}, [{name: each[name]} for each in documents]),
+        "sort": ({"sort": {path: 1}}, documents[::-1]),
+        "index": ({"filter": {path: -7}, "require_index": True}, [documents[7]]),
+    }[use]
+    page = database.read("find", READ_KINDS["find"][0](body).query, body, "c", EvaluationContext())
+    assert [*map(orjson.loads, page.documents)] == expected
 
 
 SCALARS = [None, True, False, 0, 1, 1.0, 2.5, 2**53 + 1, float(2**53), "", "1", "b"]
