@@ -24,7 +24,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
-from itertools import count
+from itertools import chain, count
 from typing import Any, Final, TypeVar
 
 from raftdoc.cluster.services import NodeServices
@@ -226,7 +226,7 @@ class ClockSnapshots:
             return await self._take(request, database, snapshot, [group])
         replica = await self._reads.read_barrier(request.subrequest().for_shard(group), database, lambda _: ())
         snapshot.time = self._clock.now()
-        # Under a lease the state is still current. See `_find_cut` for jumps.
+        # Under a lease the state is still current.
         is_current = replica.can_serve_lease_read(self._reads.now_ns())
         snapshot.is_time_final = is_current and self._time_until_steady_ns() <= 0
         _add_cut(snapshot, group, replica.machine.applied_index, database_machine(replica).prepared)
@@ -265,9 +265,16 @@ class ClockSnapshots:
         index_max: Index | None = None,
     ) -> dict[GroupId, Cut]:
         """Ask the leaders for their cuts, with one RPC for each node. The arguments are those of `find_cuts_here`."""
-        step, batches = _build_step(request), dict[NodeId | GroupId, list[GroupId]]()
+        known, batches = (
+            self._find_cuts_under_lease(database, groups, time, index_max),
+            dict[int | NodeId, list[GroupId]](),
+        )
+        if len(known) == len(groups):
+            return known
+        step = _build_step(request)
         for group in groups:
-            batches.setdefault(self._router.leader_and_applied_index(group)[0] or group, []).append(group)
+            if group not in known:
+                batches.setdefault(self._router.leader_and_applied_index(group)[0] or group, []).append(group)
 
         async def ask_leader(batch: list[GroupId]) -> list[tuple[GroupId, Cut]]:
             cuts = await self._dispatcher.dispatch_to_leader(
@@ -278,7 +285,7 @@ class ClockSnapshots:
                 for group, cut in zip(batch, cuts, strict=True)
             ]
 
-        return {group: cut for found in await fan_out(map(ask_leader, batches.values())) for group, cut in found}
+        return known | dict(chain.from_iterable(await fan_out(map(ask_leader, batches.values()))))
 
     async def _ask_replicas(self, request: Request, database: str, group: GroupId, *terms: Any) -> Cut:
         """Find the replica that led a group at the time of a cut."""
@@ -304,18 +311,39 @@ class ClockSnapshots:
 
         With `index_max`, go back in time until the cut has no later entry.
         """
-        # Safety: the next leader's clock must be past this time. Under a lease that holds, unless this clock has jumped
-        # since the followers last heard it.
         if (wait_ns := self._time_until_steady_ns()) > 0:
             await asyncio.sleep(wait_ns / NS_PER_S)
-        finding = (self._find_cut(request.for_shard(group), database, time, index_max) for group in groups)
-        replicas, now_ns = map(self._directory.group_replica, groups), self._reads.now_ns()
-        if all(each and each.core.is_lease_valid(now_ns) and not database_machine(each).has_locks for each in replicas):
-            return [await each for each in finding]
-        return await fan_out(finding)
+        cuts: dict[GroupId, Cut | None] = {**self._find_cuts_under_lease(database, groups, time, index_max)}
+        if others := [group for group in groups if group not in cuts]:
+            finding = (self._find_cut(request.for_shard(group), database, time, index_max) for group in others)
+            cuts.update(zip(others, await fan_out(finding), strict=True))
+        return [cuts[group] for group in groups]
 
     def _time_until_steady_ns(self) -> int:
+        """Return how long a leader has to wait before it serves a cut.
+
+        Safety: the next leader's clock must be past the time of the cut. Under a lease that holds, unless this clock
+        has jumped since the followers last heard it.
+        """
         return self._clock.jumped_to + self._node.election_timeout_ns - self._clock.now()
+
+    def _find_cuts_under_lease(
+        self, database: str, groups: Sequence[GroupId], time: int | None, index_max: Index | None
+    ) -> dict[GroupId, Cut]:
+        """Fast path of `_find_cut`, for those of the groups that need no read barrier."""
+        cuts: dict[GroupId, Cut] = {}
+        # Safety: the lease is checked after the time is chosen.
+        at, now_ns = time or self._clock.now(), self._reads.now_ns()
+        for group in groups if self._time_until_steady_ns() <= 0 else ():
+            replica = self._node.replicas.get(group)
+            if replica is None or not replica.can_serve_lease_read(now_ns):
+                continue
+            machine = database_machine(replica)
+            if machine.is_serving and not (time is None and machine.prepared):
+                self._directory.check_not_renamed(group, database)
+                if cut := self._compute_cut(replica, at, index_max):
+                    cuts[group] = cut
+        return cuts
 
     async def _find_cut(self, request: Request, database: str, time: int | None, index_max: Index | None) -> Cut | None:
         assert request.shard is not None, database
@@ -325,22 +353,25 @@ class ClockSnapshots:
             # This also finishes the transactions that the primary shard has acknowledged.
             await self._reads.read_barrier(request, database)
             time = self._clock.now()
-        replica = await self._reads.read_barrier(request, database, lambda _: ())
-        times = self.retention.track(replica)
+        return self._compute_cut(await self._reads.read_barrier(request, database, lambda _: ()), time, index_max)
+
+    def _compute_cut(self, replica: Replica, time: int, index_max: Index | None) -> Cut | None:
+        """Return the cut of a replica that has passed a read barrier since `time`, or None if it cannot tell."""
+        times, machine = replica.commit_times or self.retention.track(replica), database_machine(replica)
         if index_max is not None:
             time = times.find_time_before_next(index_max, time)
-        if (found := times.find(time, replica.core.term if replica.is_leader else None)) is None:
+        found = times.find(time, replica.core.term if replica.is_leader else None)
+        if found is None or machine.applied_index < found.last:
             return None
-        if replica.machine.applied_index < found.last:
-            await self._node.wait_applied(replica, found.last, request.deadline_ns)
-        machine = database_machine(replica)
-        with suppress(Compacted):
+        try:
             records = machine.list_undo_records(found.first)
-            if not records or records[0][0] > found.last:
-                is_primary = machine.shard_role is None or machine.shard_role.span is None
-                prepared = () if is_primary else sorted(find_open_transactions(records, machine.prepared))
-                return Cut(found.first, found.since, time, prepared)
-        return None
+        except Compacted:
+            return None
+        if records and records[0][0] <= found.last:
+            return None
+        is_primary = machine.shard_role is None or machine.shard_role.span is None
+        prepared = () if is_primary else sorted(find_open_transactions(records, machine.prepared))
+        return Cut(found.first, found.since, time, prepared)
 
     async def find_commits_here(self, request: Request, database: str, ids: Sequence[bytes]) -> list[bytes]:
         """Return those of the transactions that the primary shard had committed at `request.at`."""
