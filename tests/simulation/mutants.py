@@ -22,6 +22,7 @@ from .quiescence_faults import QUIESCENCE
 from .region_faults import REGION_FAULTS
 from .search_faults import SEARCH_FAULTS
 from .shard_key_faults import SHARD_KEY_FAULTS
+from .snapshot_faults import SNAPSHOT_FAULTS
 
 CORE = (
     "a lease without the clock check",
@@ -335,7 +336,17 @@ def all_mutations() -> tuple[InjectedBug, ...]:
     core = [*(known[name] for name in CORE), *EDGE_MUTANTS]
     of_core = [InjectedBug(one.name, f"raftdoc.raft.{one.module}", one.old, one.new) for one in core]
     nodes = [one._replace(level="nodes") for one in NODES]
-    return (*of_core, *ELSEWHERE, *nodes, *QUIESCENCE, *EDGES, *SEARCH_FAULTS, *REGION_FAULTS, *SHARD_KEY_FAULTS)
+    return (
+        *of_core,
+        *ELSEWHERE,
+        *nodes,
+        *QUIESCENCE,
+        *EDGES,
+        *SEARCH_FAULTS,
+        *REGION_FAULTS,
+        *SHARD_KEY_FAULTS,
+        *SNAPSHOT_FAULTS,
+    )
 
 
 def main(arguments: Sequence[str]) -> None:

@@ -1,4 +1,4 @@
-"""Default queries and drivers' transactions over shards under faults and splits, and a planted bug for each rule."""
+"""Default queries and drivers' transactions over shards under faults. `test_driver_transactions` adds splits."""
 
 from __future__ import annotations
 
@@ -26,7 +26,15 @@ QUERIES: Final = NodeRunPlan(
     has_index=False,
     faults=(),
 )
-TRANSACTIONS: Final = replace(QUERIES, shard_list_client_count=0, driver_client_count=8, has_driver_shards=True)
+TRANSACTIONS: Final = NodeRunPlan(
+    duration_ns=1_500 * MS,
+    client_count=1,
+    driver_client_count=4,
+    has_driver_shards=True,
+    delay_tail_ns=0,
+    persist_ns=MS // 4,
+    faults=(),
+)
 FAULTS: Final = {
     "duration_ns": 4_000 * MS,
     "faults": ("crash", "isolate_leader", "transfer", "pause", "silence"),
@@ -53,27 +61,6 @@ BUGS: Final = (
         plant("later writes are not undone", "raftdoc.database.reads.queries", "source.list_undo_records(index)", "()"),
     ),
     (
-        QUERIES,
-        plant("a prepared commit is invisible", BY_CLOCK, "return [id for id in ids if id in committed]", "return []"),
-    ),
-    (QUERIES, plant("a later decision counts", BY_CLOCK, "machine.list_undo_records(index), filter", "(), filter")),
-    (QUERIES, plant("each shard keeps its own time", BY_CLOCK, "if cut.until < time]", "if False]")),
-    (
-        QUERIES,
-        plant(
-            "a frame does not advance the clock",
-            "raftdoc.node.peer_messages",
-            "node.cluster_clock.observe(message.time)",
-            "pass",
-        ),
-    ),
-    (
-        TRANSACTIONS,
-        plant(
-            "the time is after the first shard's next entry", BY_CLOCK, "if not snapshot.is_time_final:", "if False:"
-        ),
-    ),
-    (
         TRANSACTIONS,
         plant(
             "a late shard is read at the present",
@@ -82,11 +69,8 @@ BUGS: Final = (
             "database, missing, None)",
         ),
     ),
-    (
-        TRANSACTIONS,
-        plant("a read by id passes over a prepared commit", BY_CLOCK, "and snapshot.undecided", "and False"),
-    ),
 )
+"""`snapshot_faults` has the bugs that need a rare race."""
 
 
 @pytest.mark.parametrize("seed", [0, *map(long_case, range(1, 6))])
@@ -101,7 +85,7 @@ def test_snapshots_are_consistent_under_faults(plan: NodeRunPlan, counter: str, 
 
 @pytest.mark.long
 @pytest.mark.parametrize(("plan", "bug"), BUGS, ids=[bug.name for _, bug in BUGS])
-def test_removing_any_rule_is_detected(plan: NodeRunPlan, bug: InjectedBug) -> None:
+def test_checker_detects_an_injected_bug(plan: NodeRunPlan, bug: InjectedBug) -> None:
     caught = find_first_failing_seed(bug, range(6), plan=plan)
     assert caught is not None
     assert f"{'queries' if plan is QUERIES else 'list-append'}: illegal" in caught.verdict

@@ -36,7 +36,7 @@ BUGS = (
     ),
     (
         "snapshot",
-        "G-single",
+        "illegal internal",
         InjectedBug(
             "a read by id that sees the present",
             "raftdoc.database.reads.pinned_snapshots",
@@ -77,6 +77,7 @@ def test_transactions_keep_their_level_under_crashes_and_splits(level: str) -> N
     result = run_seed(1, plan=plan)
     assert result.is_ok, result.verdict
     assert result.counters["ok_txn"] > 20
+    assert result.counters["default_queries"]
     assert result.counters["crashes"]
     assert result.counters["splits_done"]
 

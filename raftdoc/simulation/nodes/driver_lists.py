@@ -10,11 +10,11 @@ from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from random import Random
-from typing import Final
+from typing import Any, Final
 
 import bson
 
-from raftdoc.errors import Fatal, RaftdocError
+from raftdoc.errors import Fatal, RaftdocError, suppress_missing
 from raftdoc.gateway.dispatcher import CommandDispatcher
 from raftdoc.gateway.protocol.failures import TRANSIENT_TRANSACTION_LABEL, build_error_response
 from raftdoc.gateway.protocol.framing import HEADER, Body, WireMessage, encode_response
@@ -24,7 +24,9 @@ from raftdoc.ids import NodeId
 from raftdoc.limits import NS_PER_MS, NS_PER_S
 from raftdoc.node.parser import InputParser
 from raftdoc.routing.fast_path import maybe_await
+from raftdoc.simulation.checkers.list_append import QUERY
 from raftdoc.simulation.nodes.actors import ActorWorld
+from raftdoc.simulation.nodes.clients import aggregate
 from raftdoc.simulation.nodes.gateway import CALL_ERRORS
 from raftdoc.simulation.nodes.lists import LISTS_COLLECTION, STEPS_MAX, ListClient
 from raftdoc.simulation.nodes.process import SimulatedProcess
@@ -32,6 +34,8 @@ from raftdoc.simulation.nodes.shards import ShardedClientBase
 from raftdoc.simulation.nodes.swaps import SHARED_NAME
 
 THINK_NS: Final = 20 * NS_PER_MS
+QUERY_PROBABILITY: Final = 0.15
+"""The fraction of the operations that read all lists outside a transaction."""
 
 
 class DriverListClient(ListClient):
@@ -47,6 +51,10 @@ class DriverListClient(ListClient):
             self.database = SHARED_NAME
 
     async def _run_operation(self) -> None:
+        # Until an upgrade is finished, a default query takes each shard as it is.
+        if not self._plan.old_count and self._random.random() < QUERY_PROBABILITY:
+            await self._query_all_lists()
+            return
         self._transaction_number += 1
         steps = [self._random_step() for _ in range(self._random.randint(2, STEPS_MAX + 1))]
         invoked, node = self._record_invocation("txn", LISTS_COLLECTION, steps), self._choose_node()
@@ -75,6 +83,19 @@ class DriverListClient(ListClient):
             return
         # After an error with this label, a driver reruns the transaction. So it must certainly have had no effect.
         self._record_completion(invoked, *(("ok", results) if response["ok"] else ("fail", None)))
+
+    async def _query_all_lists(self) -> None:
+        async def query(process: SimulatedProcess) -> list[list[Any]]:
+            request, documents = self._build_request(process, None), []
+            with suppress_missing("collection"):
+                documents = await aggregate(self.database, LISTS_COLLECTION, [], process.database, request)
+            lists = {document["_id"]: document["values"] for document in documents}
+            return [["r", key, lists.get(key, [])] for key in self.lists]
+
+        invoked = self._record_invocation(QUERY, LISTS_COLLECTION, [["r", key, None] for key in self.lists])
+        if (results := await self._read_or_fail(invoked, query)) is not None:
+            self._world.increment_counter("default_queries")
+            self._record_completion(invoked, "ok", results)
 
     def _build_command(self, key: str, value: int | None) -> Body:
         if value is None:

@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 from bson import Int64
 
+from raftdoc.database.updates.shard_search import ShardedSearch
 from tests.database.shards.costs import SHARD_COUNTS, Cost, MeteredDatabase, metered_database
 
 KEYED = {"shard_key": "tenant"}
@@ -153,3 +154,30 @@ async def test_read_of_all_shards_costs_no_run_although_an_earlier_result_has_ch
             assert await driver.run(find="accounts", filter={"_id": node, "version": -1}) == []
             await driver.run("admin", commitTransaction=1)
             assert len(await shop.run(find="tickets", filter={"code": node, "n": 1})) == 1
+
+
+async def test_query_by_a_unique_value_finds_it_while_a_transaction_moves_it_to_another_shard(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    async with help_desk(4, 2) as shop:
+        await shop.run(insert="tickets", documents=[{"_id": each, "tenant": each, "code": each} for each in TENANTS])
+        locate, driver, holders = ShardedSearch.locate_claim, Driver(shop, "n2"), [*TENANTS]
+
+        async def locate_then_move(*arguments: Any) -> Any:
+            found = await locate(*arguments)
+            if arguments[0] is not shop.world.database("n1").components.sharded_search:
+                return found
+            driver.begin()
+            for tenant, code in ((holders.pop(0), f"old{len(holders)}"), (holders[0], "t0")):
+                statement = {"q": {"tenant": tenant, "_id": tenant}, "u": {"$set": {"code": code}}}
+                await driver.run(update="tickets", updates=[statement])
+            await driver.run("admin", commitTransaction=1)
+            return found
+
+        monkeypatch.setattr(ShardedSearch, "locate_claim", locate_then_move)
+        while len(holders) > 4:
+            moved_count = len(holders)
+            assert await shop.run(
+                aggregate="tickets", pipeline=[{"$match": {"code": "t0"}}, {"$count": "n"}], cursor={}
+            )
+            assert len(holders) < moved_count

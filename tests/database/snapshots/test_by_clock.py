@@ -14,6 +14,7 @@ import pytest_asyncio
 
 from raftdoc.database.shards.queries import ShardedQueries
 from raftdoc.database.snapshots import retention
+from raftdoc.database.snapshots.by_clock import ClockSnapshots
 from raftdoc.database.statements.commits import TransactionWrite
 from raftdoc.database.statements.items import BulkItem
 from raftdoc.database.transactions.coordinator import TwoPhaseCoordinator
@@ -54,6 +55,11 @@ async def world() -> AsyncIterator[InProcessCluster]:
 async def insert(world: InProcessCluster, ids: list[str], node: str = "n1") -> None:
     items = [(id, orjson.dumps({"_id": id, "sum": START})) for id in ids]
     await world.database(node).create_documents(world.request(), "bank", "accounts", items, atomic=False)
+
+
+async def delete_together(world: InProcessCluster, ids: list[str]) -> None:
+    writes = [TransactionWrite("accounts", BulkItem(id, update_steps.delete_step(id_key(id)), None, 0)) for id in ids]
+    await world.database("n1").commit_transaction(world.request(), "bank", [], writes, bytes_max=MIB)
 
 
 async def read(world: InProcessCluster, node: str, at: Any = (), **body: Any) -> dict[str, int]:
@@ -112,18 +118,57 @@ async def test_default_query_sees_a_commit_that_no_shard_has_finished(
 async def test_snapshot_has_a_commit_that_was_only_prepared_at_its_time(
     world: InProcessCluster, monkeypatch: pytest.MonkeyPatch, is_finished_later: bool
 ) -> None:
-    writes = [
-        TransactionWrite("accounts", BulkItem(id, update_steps.delete_step(id_key(id)), None, 0)) for id in ACCOUNTS
-    ]
     with monkeypatch.context() as patch:
         patch.setattr(TwoPhaseCoordinator, "_broadcast_decision", lambda *_, **__: asyncio.sleep(0))
-        await world.database("n1").commit_transaction(world.request(), "bank", [], writes[1:], bytes_max=MIB)
+        await delete_together(world, ACCOUNTS[1:])
     snapshots = {id: await begin(world, id) for id in world.ids}
     if is_finished_later:
         await insert(world, ACCOUNTS[1:])
     for id, snapshot in snapshots.items():
         with closing(snapshot):
             assert await read(world, id, snapshot) == {ACCOUNTS[0]: START}
+
+
+async def test_snapshot_lacks_a_transaction_that_was_decided_after_its_time(
+    world: InProcessCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    decide, snapshots = TwoPhaseCoordinator._record_decision, {}
+
+    async def begin_then_decide(*arguments: Any, **options: Any) -> Any:
+        snapshots.update({id: await begin(world, id) for id in world.ids})
+        return await decide(*arguments, **options)
+
+    monkeypatch.setattr(TwoPhaseCoordinator, "_record_decision", begin_then_decide)
+    await delete_together(world, [id for id in ACCOUNTS if shard_with(world, id) != shard_with(world, ACCOUNTS[0])])
+    for id, snapshot in snapshots.items():
+        with closing(snapshot):
+            assert await read(world, id, snapshot) == dict.fromkeys(ACCOUNTS, START)
+    assert snapshots
+
+
+async def test_query_agrees_on_one_time_with_shards_that_respond_one_after_another(
+    world: InProcessCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    find_cuts = ClockSnapshots._find_cuts
+
+    async def delete_in_between(self: ClockSnapshots, request: Any, name: str, groups: Any, time: int | None) -> Any:
+        cuts = await find_cuts(self, request, name, groups[:1], time)
+        if time is None:
+            await delete_together(world, ACCOUNTS)
+        return cuts | await find_cuts(self, request, name, groups[1:], time)
+
+    monkeypatch.setattr(ClockSnapshots, "_find_cuts", delete_in_between)
+    assert await read(world, "n2") == {}
+
+
+async def test_time_of_a_snapshot_precedes_what_its_first_replica_had_not_applied(world: InProcessCluster) -> None:
+    group = shard_with(world, ACCOUNTS[0])
+    follower = next(id for id in world.ids if group in world.node(id).replicas and id != leader_of(world, group))
+    with closing(await begin(world, follower)) as snapshot:
+        await delete_together(world, ACCOUNTS)
+        # As if the response to its read barrier had taken this long.
+        snapshot.time = world.node(follower).cluster_clock.now()
+        assert await read(world, follower, snapshot) == dict.fromkeys(ACCOUNTS, START)
 
 
 async def test_snapshot_undoes_every_kind_of_write(world: InProcessCluster) -> None:
