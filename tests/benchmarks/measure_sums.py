@@ -58,9 +58,12 @@ async def measure(cluster: Raftdoc, arguments: argparse.Namespace) -> None:
             counts["sums"] += 1
             counts["wrong"] += (await (await accounts.aggregate(SUM)).next())["sum"] != BALANCE * arguments.accounts
 
-    await asyncio.sleep(1)
+    await asyncio.wait(writers, timeout=1)
     print(f"{'':14}{'transfers/s':>12}{'runs each':>11}{'sums/s':>8}{'wrong sums':>16}{'CPU ms/transfer':>17}")
-    for name, work in (("alone", lambda: asyncio.sleep(arguments.alone)), ("beside sums", sum_accounts)):
+    for name, work in (
+        ("alone", lambda: asyncio.wait(writers, timeout=arguments.alone)),
+        ("beside sums", sum_accounts),
+    ):
         counts.clear()
         started, cpu_s = time.monotonic(), processor_s(cluster.process_ids)
         await work()

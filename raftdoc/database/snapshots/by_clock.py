@@ -236,12 +236,18 @@ class ClockSnapshots:
     async def _extend(
         self, request: Request, database: str, snapshot: RecentSnapshot, groups: Sequence[GroupId]
     ) -> dict[GroupId, Cut]:
+        def find_cuts(missing: Sequence[GroupId]) -> Awaitable[dict[GroupId, Cut]]:
+            return self._find_cuts(request, database, missing, snapshot.time)
+
+        finding = [find_cuts([group for group in groups if group not in snapshot.indexes])]
         if not snapshot.is_time_final:
             ((first, index),) = snapshot
-            cuts = await self._find_cuts(request, database, [first], snapshot.time, index)
-            snapshot.time, snapshot.is_time_final = cuts[first].until, True
-        missing = [group for group in groups if group not in snapshot.indexes]
-        cuts = await self._find_cuts(request, database, missing, snapshot.time)
+            finding.append(self._find_cuts(request, database, [first], snapshot.time, index))
+        cuts, *settled = await fan_out(finding)
+        if settled:
+            snapshot.time, snapshot.is_time_final = settled[0][first].until, True
+            # The time has usually gone back by too little to change a cut.
+            cuts |= await find_cuts([group for group, cut in cuts.items() if cut.since > snapshot.time])
         if snapshot.time < self._clock.jumped_to:
             raise Compacted(0, 0, "the node's clock was behind those of its peers when it took the snapshot")
         return cuts

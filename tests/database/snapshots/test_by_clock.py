@@ -26,6 +26,7 @@ from raftdoc.limits import MIB
 from raftdoc.routing.directory import database_machine
 from raftdoc.statemachine.documents import update_steps
 from raftdoc.statemachine.documents.update_steps import BulkMode
+from tests.database.test_quotas import elapse
 from tests.database.world import InProcessCluster, SteadyClock
 
 from .test_snapshots import ACCOUNTS, START, query_accounts, transfer
@@ -217,7 +218,7 @@ async def test_lost_leader_costs_a_snapshot_only_if_it_has_committed_since(
     world: InProcessCluster, is_written: bool
 ) -> None:
     # The followers learn of the last commits with a heartbeat.
-    await asyncio.sleep(1)
+    await elapse(1)
     first = shard_with(world, ACCOUNTS[0])
     lost = next(leader_of(world, shard_with(world, id)) for id in ACCOUNTS if shard_with(world, id) != first)
     node = next(id for id in world.ids if id != lost)
@@ -254,9 +255,9 @@ async def test_long_join_keeps_its_states_while_the_undo_logs_are_trimmed(
     async def supply_late(*arguments: Any) -> None:
         nonlocal join_count
         join_count += 1
-        await asyncio.sleep(1)
+        await elapse(1)
         await make_transfers(world, "n2")
-        await asyncio.sleep(15)
+        await elapse(15)
         await supply(*arguments)
 
     monkeypatch.setattr(ShardedQueries, "_supply_join_documents", supply_late)
@@ -270,7 +271,7 @@ async def test_shards_forget_their_recent_past(world: InProcessCluster, monkeypa
     replicas = [each for id in world.ids for each in world.node(id).replicas.values() if each.commit_times]
     assert any(database_machine(each).undo_log.byte_count for each in replicas)
     monkeypatch.setattr(retention, "RETENTION_NS", 0)
-    await asyncio.sleep(1)
+    await elapse(1)
     assert {(len(each.commit_times), database_machine(each).undo_log.byte_count) for each in replicas} == {(1, 0)}
 
 

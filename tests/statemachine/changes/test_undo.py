@@ -93,7 +93,7 @@ def test_state_before_the_trimmed_records_is_reported_as_lost() -> None:
     machine, first = runner.machine, runner.machine.applied_index
     runner.run_one(commands.put("c", 1, b'{"_id":1}'))
     runner.run_one(commands.put("c", 2, b'{"_id":2}'))
-    machine.undo_log.trim(Index(0), machine.undo_log.byte_count - 1)
+    machine.undo_log.trim(Index(first + 1), machine.undo_log.byte_count)
     assert read_at(machine, Index(first + 1)) == [{"_id": 1}]
     with pytest.raises(Compacted, match="expired"):
         read_at(machine, first)
