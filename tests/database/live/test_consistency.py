@@ -183,7 +183,12 @@ async def test_the_model_catches_a_run_that_ignores_its_snapshot(monkeypatch: py
         request = request._replace(at=())
         return await evaluate(store, request, *rest)
 
+    async def check_scenarios() -> None:
+        # A write has to fall between a snapshot and its query, which depends on the timing of a seed.
+        for seed in (3, 2, 1, 0):
+            await check_scenario(seed)
+
     monkeypatch.setattr(runs, "evaluate", evaluate_now)
     with pytest.raises(ExceptionGroup) as caught:
-        await check_scenario(2)
+        await check_scenarios()
     assert caught.group_contains(AssertionError)
