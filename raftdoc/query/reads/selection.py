@@ -55,7 +55,8 @@ def apply_row_filter(query: Query, reader: DocumentReader) -> Query:
     """Return the selection of a request, restricted to the documents that it may see."""
     if reader.row_filter is None:
         return query
-    restricted: Query = field_replacer(type(query), "filter")(query, query.filter.restrict_to(reader.row_filter))
+    cls: type = type(query)
+    restricted: Query = field_replacer(cls, "filter")(query, query.filter.restrict_to(reader.row_filter))
     return restricted
 
 
