@@ -146,6 +146,7 @@ class UniqueKeyClaimer:
         refusals: Iterable[Outcome],
         changed: Container[KeyHolding] = frozenset(),
         unprepared: Container[GroupId] = (),
+        moving: Container[KeyHolding] = (),
     ) -> None:
         """Obtain a permit for each key, or find the document that already has it.
 
@@ -155,6 +156,9 @@ class UniqueKeyClaimer:
         The `unprepared` shards hold no locks, so one of their documents may have got a key after the vote from which
         `changed` was computed. Such a key has neither a permit nor a duplicate until the next call, which must follow
         new votes.
+
+        `moving` contains the keys of the documents that the transaction moves. Their shards report those as in doubt,
+        but waiting for them would be waiting for the transaction itself.
 
         Raises:
             ClaimRetryNeeded: the ticket has expired, a shard lacks the index, or another write is claiming a key.
@@ -174,7 +178,7 @@ class UniqueKeyClaimer:
         entries = [(want.table, want.key, entry) for want, in_the_way in blocked.items() for entry in in_the_way]
         tenures = await revoke_tickets(self._shards, entries)
         decided = {
-            want: self._decide_claim(want, in_the_way, tenures, changed, unprepared)
+            want: self._decide_claim(want, in_the_way, tenures, changed, unprepared, moving)
             for want, in_the_way in blocked.items()
         }
         self._found_held.update((want.key, *blocked[want]) for want, take in decided.items() if take is None)
@@ -188,6 +192,7 @@ class UniqueKeyClaimer:
         tenures: Mapping[tuple[bytes, ListedClaim], KeyPossession],
         changed: Container[KeyHolding],
         unprepared: Container[GroupId],
+        moving: Container[KeyHolding],
     ) -> ClaimUpdate | None:
         """Decide how to take a claim whose conflicting tickets have been revoked.
 
@@ -209,6 +214,9 @@ class UniqueKeyClaimer:
                 # The entry stays listed, because the transaction may abort, or give the key back.
                 self.handed_over.add(holding)
                 beside.append(entry)
+            elif holding in moving:
+                self.record_duplicate(want.group, want.key, RemoteDuplicate(listed.owner, want.step))
+                return None
             elif tenure == KeyPossession.IN_DOUBT:
                 raise ClaimRetryNeeded
             elif self._shards.locate(listed.owner_hash) == want.group and not want.is_shared:

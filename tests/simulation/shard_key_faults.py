@@ -91,6 +91,13 @@ SHARD_KEY_FAULTS = (
         test=FREE + "feed_reports_the_old_shard_first_although_it_lags",
     ),
     _fault(
+        "a new unique value of a moving document that counts as free",
+        "raftdoc.statemachine.claims.handlers",
+        "now | compute_claim_keys(writes[-1].document), set()",
+        "now, set()",
+        test=FREE + "unique_value_is_not_taken_from_a_moving_document[2]",
+    ),
+    _fault(
         "a moved document that loses its claims",
         "raftdoc.statemachine.transactions.moves",
         "    return [(table, key) for table, holdings",

@@ -23,6 +23,7 @@ from raftdoc.statemachine.claims.ledger import KEY_CHANGES, UNCLAIMED
 from raftdoc.statemachine.commands import ParticipantShare
 from raftdoc.statemachine.commands.claims import KeyChange, unpack_holdings
 from raftdoc.statemachine.outcome import Outcome
+from raftdoc.statemachine.transactions.moves import DEPARTURES, Departure
 
 
 def keys_to_claim_in_advance(
@@ -66,7 +67,14 @@ async def obtain_missing_permits(
         for want in unclaimed_keys(group, vote)
         if group not in duplicates or want.step < duplicates[group].taken.step
     ]
-    await claimer.acquire_permits(wants, lacking.values(), history, lacking)
+    moving = {
+        (key, each.id_key)
+        for vote in votes.values()
+        if vote.is_ok and DEPARTURES in vote.data
+        for each in map(Departure._make, vote.data[DEPARTURES][-1])
+        for _, key in each.claims
+    }
+    await claimer.acquire_permits(wants, lacking.values(), history, lacking, moving)
 
 
 async def find_vote_problem(

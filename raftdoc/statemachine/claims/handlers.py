@@ -19,8 +19,9 @@ from raftdoc.statemachine.outcome import OK, Outcome
 from raftdoc.statemachine.refusal import RetryableConflict
 from raftdoc.statemachine.shards.service import DEFAULT_DISTRIBUTION, MOVED, distribution_of
 from raftdoc.statemachine.staging import StagedWrites
-from raftdoc.statemachine.transactions.locks import DEADLINE_BYTES, list_departing, lock_of
+from raftdoc.statemachine.transactions.locks import DEADLINE_BYTES, DEPART, decode_prepared, lock_of
 from raftdoc.statemachine.transactions.prepare import is_ended_or_expired, record_ended
+from raftdoc.storage.keyspace import KeyKind
 
 DOCUMENTS_PER_KEY_MAX: Final = 1000
 """The maximum number of documents that may share a key in an index with `prepare_unique`. Limited because a claim is
@@ -100,7 +101,7 @@ def revoke_claims(target: DatabaseSlice, command: Command) -> Outcome:
     if service is None or not all(service.serves_document(owner, distribution) for owner in owners):
         raise _build_moved_error(staged)
     known: dict[bytes, tuple[set[bytes], set[bytes]]] = {}
-    tenures, departing = bytearray(), list_departing(staged.prepared)
+    tenures = bytearray()
     for key, owner, ticket in command.entries:
         if owner not in known:
             if staged.entry_work_bytes >= ENTRY_WORK_BYTES_MAX:
@@ -112,8 +113,6 @@ def revoke_claims(target: DatabaseSlice, command: Command) -> Outcome:
         if not is_ended_or_expired(target, ticket):
             record_ended(target, ticket, is_committed=False)
         has, will_have = [key in keys for keys in known[owner]]
-        # Safety: a moving document takes its keys along, but is listed for its new shard only later.
-        will_have = not has if (collection.name, owner) in departing else will_have
         tenures.append(
             KeyPossession.IN_DOUBT if has != will_have else KeyPossession.HAS if has else KeyPossession.LACKS
         )
@@ -136,6 +135,13 @@ def _document_claim_keys(
     stored = staged.get(collection.prefix + id_key)
     now = compute_claim_keys(stored and stored[DOCUMENT_HEADER.size :])
     lock = lock_of(staged, (collection.name, id_key)) if staged.progress.prepared_count else None
+    if lock is not None and lock.operation == DEPART:
+        # Safety: a moving document takes its keys along, but is listed for its new shard only later. So its new keys
+        # are in doubt too.
+        record = staged.get(staged.keys.transaction_key(KeyKind.PREPARED, lock.holders[0])) or b""
+        staged.work_bytes += len(record)
+        writes = [each for each in decode_prepared(record).earlier if each[2:4] == (collection.name, id_key)]
+        return now | compute_claim_keys(writes[-1].document), set()
     return now, now if lock is None or not lock.revision else compute_claim_keys(lock.document)
 
 

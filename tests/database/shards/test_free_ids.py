@@ -20,6 +20,7 @@ from raftdoc.errors import DuplicateKey, NotFound, RaftdocError
 from raftdoc.levels import CLUSTER_VERSION_MAX
 from raftdoc.routing.bindings import IdBinder
 from raftdoc.routing.dispatcher import RpcDispatcher
+from raftdoc.statemachine.documents.update_steps import ChangeKind, encode_change
 from tests.benchmarks.measure_free_ids import measure_state
 from tests.database.shards.keyed import (
     INCREMENT,
@@ -29,6 +30,7 @@ from tests.database.shards.keyed import (
     check_digests,
     find_values,
     increment_item,
+    insert_item,
     with_fresh_key,
 )
 from tests.database.virtual_time import let_pass
@@ -194,6 +196,38 @@ async def test_revisions_of_an_id_rise_across_shards(desk: Desk, relocate: Any) 
     revisions = [(await desk.change({"_id": X}, INCREMENT)).revision]
     await relocate(desk, B)
     assert (await desk.change({"_id": X}, INCREMENT)).revision > revisions[0]
+
+
+async def test_transaction_does_not_wait_for_the_unique_values_of_a_document_that_it_moves(desk: Desk) -> None:
+    await desk.store.create_index(*desk.target, {"name": "u", "fields": {"u": 1}, "unique": True})
+    await let_pass(1)
+    await desk.insert(X, A, u=1)
+    await desk.change({"_id": X}, {"$set": {"u": 2}})
+    leave = increment_item(X)._replace(change=encode_change(ChangeKind.UPDATE, {"$set": {"tenant": B}}))
+    with pytest.raises(DuplicateKey):
+        await desk.commit(leave, insert_item(Y, Y, u=2))
+    await desk.commit(leave, insert_item(Y, Y, u=1))
+    assert len(await desk.find({"tenant": {"$in": [B, Y]}})) == 2
+
+
+@pytest.mark.parametrize("value", [1, 2])
+async def test_unique_value_is_not_taken_from_a_moving_document(
+    desk: Desk, monkeypatch: pytest.MonkeyPatch, value: int
+) -> None:
+    await desk.store.create_index(*desk.target, {"name": "u", "fields": {"u": 1}, "unique": True})
+    await let_pass(1)
+    await desk.insert(X, A, u=1)
+    deliver, rivals = DocumentMover.deliver, list[Any]()
+
+    async def insert_then_deliver(*arguments: Any) -> Any:
+        rivals.append(asyncio.ensure_future(desk.insert(Y, Y, u=value)))
+        await let_pass(0.2)
+        return await deliver(*arguments)
+
+    monkeypatch.setattr(DocumentMover, "deliver", insert_then_deliver)
+    await desk.change({"_id": X}, {"$set": {"tenant": B, "u": value}})
+    with pytest.raises(DuplicateKey):
+        await rivals[0]
 
 
 async def test_moved_document_keeps_its_unique_value(desk: Desk) -> None:
