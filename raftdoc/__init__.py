@@ -38,6 +38,7 @@ if TYPE_CHECKING:
         TimedOut,
         TransactionConflict,
         Unavailable,
+        UndoConflicts,
         Unreachable,
         Untrusted,
         WrongCluster,
@@ -52,6 +53,7 @@ if TYPE_CHECKING:
     from raftdoc.client.typed import Long
     from raftdoc.client.watch import Change
     from raftdoc.platform.child_processes import freeze_support
+    from raftdoc.tools.undo.runner import undo as undo
 
 __version__ = "0.7.0"
 __all__ = [
@@ -97,6 +99,7 @@ __all__ = [
     "Transaction",
     "TransactionConflict",
     "Unavailable",
+    "UndoConflicts",
     "Unreachable",
     "Untrusted",
     "UpdateMany",
@@ -110,7 +113,9 @@ __all__ = [
     "migrate_async",
     "open_async",
 ]
-"""`open` is left out because `from raftdoc import *` would shadow Python's built-in function."""
+"""`open` is left out because `from raftdoc import *` would shadow Python's built-in function. So is `undo`, which
+needs the packages of the server.
+"""
 _OPERATIONS_MODULE: Final = "raftdoc.client.operations"
 
 _EXPORT_MODULES: Final = {
@@ -120,6 +125,7 @@ _EXPORT_MODULES: Final = {
     "AsyncTransaction": "raftdoc.client.transaction",
     "CallOptions": "raftdoc.client.options",
     "Change": "raftdoc.client.watch",
+    "undo": "raftdoc.tools.undo.runner",
     "LiveState": "raftdoc.client.live",
     "Client": "raftdoc.client.blocking",
     "ClientOptions": "raftdoc.client.options",

@@ -26,7 +26,7 @@ from buyers import CARTS, Tally, audit, buy, leave_carts, stock_up
 from model import DATABASE, Shop
 from page import make_app
 
-from raftdoc import AsyncClient, CallOptions
+from raftdoc import AsyncClient, CallOptions, Client, undo
 from raftdoc.testing import LocalCluster
 
 
@@ -71,13 +71,26 @@ def running_worker(cluster: LocalCluster, mail: Path) -> Iterator[None]:
             worker.kill()
 
 
+def ruin_and_restore_prices(urls: list[str]) -> None:
+    """Run a script that takes the prices for euros, and undo it. The stock that was sold meanwhile stays sold."""
+    with Client(urls, timeout_s=60) as client:
+        shop = client[DATABASE]
+        shop.keep_changes(history=True)
+        prices = {product["_id"]: product["price_cents"] for product in shop["products"].find()}
+        shop["products"].with_options(label="prices in cents").update_many({}, {"$mul": {"price_cents": 100}})
+        undone = undo(shop, label="prices in cents")
+        assert {product["_id"]: product["price_cents"] for product in shop["products"].find()} == prices
+    print(f"a script ruined {undone.counts.total()} prices, and undo restored them", flush=True)
+
+
 async def under_load(cluster: LocalCluster, client: AsyncClient, shop: Shop, arguments: argparse.Namespace) -> Tally:
-    """Run the buyers. Kill the leader after a third of the time, and restart it after two thirds."""
+    """Run the buyers and a bad script. Kill the leader after a third of the time, and restart it after two thirds."""
     tally, random = Tally(), Random(arguments.seed)
     until_s = time.monotonic() + arguments.seconds
     async with asyncio.TaskGroup() as tasks:
         for number in range(arguments.buyers):
             tasks.create_task(buy(shop, f"u{number}", until_s, Random(random.getrandbits(32)), tally))
+        tasks.create_task(asyncio.to_thread(ruin_and_restore_prices, cluster.urls))
         await asyncio.sleep(arguments.seconds / 3)
         leader, before = await leader_of(client), len(tally.confirmed)
         cluster.kill(leader)

@@ -9,6 +9,7 @@
     import_documents   `raftdoc import`
     from_mongodb       `copy` and `import` from a MongoDB server or dump
     export_documents   `raftdoc export`
+    undo               `raftdoc undo`
     migrate            `raftdoc migrate`
     stored_files       `raftdoc files`
     placement          `raftdoc cluster placement`, and the option `--placement`

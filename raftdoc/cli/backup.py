@@ -5,7 +5,6 @@ from __future__ import annotations
 import argparse
 import asyncio
 from collections.abc import Callable
-from datetime import UTC, datetime
 from typing import TYPE_CHECKING
 
 from raftdoc.cli.commands import (
@@ -17,6 +16,7 @@ from raftdoc.cli.commands import (
     parse_filter_argument,
     parse_non_empty,
     parse_path_argument,
+    parse_timestamp_ms,
 )
 from raftdoc.cli.connection import (
     add_connection_options,
@@ -107,7 +107,7 @@ def add_parser(commands: Subparsers) -> None:
         "place", type=parse_non_empty, help="where scheduled backups are: a folder, or s3://BUCKET/PREFIX"
     )
     users.add_argument(
-        "--at", metavar="TIME", type=_parse_timestamp_ms, help="as they were then (default: the last ones)"
+        "--at", metavar="TIME", type=parse_timestamp_ms, help="as they were then (default: the last ones)"
     )
     _add_restore_options(restore)
     _add_keep_options(keep)
@@ -149,7 +149,7 @@ def _add_restore_options(restore: argparse.ArgumentParser) -> None:
             f"--{choice}-expiry", dest="expiry", action="store_const", const=choice, default="fail", help=text
         )
     restore.add_argument(
-        "--at", metavar="TIME", type=_parse_timestamp_ms, help="as it was then (default: the end of the last backup)"
+        "--at", metavar="TIME", type=parse_timestamp_ms, help="as it was then (default: the end of the last backup)"
     )
     restore.add_argument(
         "--parts",
@@ -199,19 +199,6 @@ def _parse_retention_ms(text: str) -> int:
             f"{text} is ambiguous: write {count * 31}d for months, or {count * 60}s for minutes"
         )
     return keep_ms
-
-
-def _parse_timestamp_ms(text: str) -> int:
-    """Parse a timestamp into Unix time in ms. A timestamp without a time zone is in local time."""
-    try:
-        moment = datetime.fromisoformat(text)
-        # Use integers: float rounding could change the millisecond, which identifies a manual backup.
-        seconds = int(moment.replace(microsecond=0).timestamp())
-        # Check that the year is also in range in UTC, because messages display the time in UTC.
-        datetime.fromtimestamp(seconds, UTC)
-        return seconds * 1000 + moment.microsecond // 1000
-    except ValueError:
-        raise argparse.ArgumentTypeError(f"{text!r} is not a time such as 2026-12-19T22:15:00Z") from None
 
 
 def run(arguments: argparse.Namespace) -> int:

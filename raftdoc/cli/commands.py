@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 from collections.abc import Callable
+from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any, TypeAlias
 
@@ -110,3 +111,16 @@ def _has_no_condition(spec: object) -> bool:
         or (name in ("$and", "$or") and isinstance(value, list) and all(map(_has_no_condition, value)))
         for name, value in spec.items()
     )
+
+
+def parse_timestamp_ms(text: str) -> int:
+    """Parse a timestamp into Unix time in ms. A timestamp without a time zone is in local time."""
+    try:
+        moment = datetime.fromisoformat(text)
+        # Use integers: float rounding could change the millisecond, which identifies a manual backup.
+        seconds = int(moment.replace(microsecond=0).timestamp())
+        # Check that the year is also in range in UTC, because messages display the time in UTC.
+        datetime.fromtimestamp(seconds, UTC)
+        return seconds * 1000 + moment.microsecond // 1000
+    except ValueError:
+        raise argparse.ArgumentTypeError(f"{text!r} is not a time such as 2026-12-19T22:15:00Z") from None

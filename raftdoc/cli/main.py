@@ -54,6 +54,7 @@ COMMANDS: Final = {
     "import": "import_documents",
     "export": "export_documents",
     "migrate": "migrate",
+    "undo": "undo",
     "files": "stored_files",
     "backup": "backup",
     "copy": "copy_database",

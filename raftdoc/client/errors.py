@@ -12,6 +12,7 @@
     ├── OutcomeUnknown                  the write may or may not have happened: look up `idempotency_key`
     ├── DeadlineExceeded                the call's deadline passed; a write did not happen, unless `outcome` says so
     ├── BulkWriteError                  some operations of a bulk failed: `results` has one entry for each
+    ├── UndoConflicts                   an undo has `conflicts`, and neither side was said to win
     ├── MigrationFailed                 a migration has raised an exception, or its files are wrong: `file`, `line`
     ├── IndexNotReady                   an index was created, but is not usable: `index` says why
     └── Refused                         a node responded with an error
@@ -187,6 +188,14 @@ class MigrationFailed(RaftdocError):
     code = "migration_failed"
     file: Path
     line: int | None = None
+
+
+class UndoConflicts(RaftdocError):
+    """An undo has stopped, because later writes stand in its way and neither side was said to win."""
+
+    code = "undo_conflicts"
+    conflicts: Sequence[Any] = ()
+    """The first thousand, each with its `collection`, `id` and `reason`."""
 
 
 class Refused(RaftdocError):

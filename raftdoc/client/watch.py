@@ -60,6 +60,10 @@ class Change(Generic[DocumentT]):
     """The new name of a collection that was renamed."""
     previous: DocumentT | None = None
     """With `previous=True`: the document before an `update`, `replace`, `delete` or `leave`, if the log has it."""
+    user: str | None = None
+    label: str | None = None
+    write: Mapping[str, Any] | None = None
+    """With history: the `id` and `time_ms` of the write, which all changes share if it was `atomic`."""
 
 
 class AsyncWatch(Generic[DocumentT]):
@@ -227,6 +231,9 @@ class AsyncWatch(Generic[DocumentT]):
                 line.get("together", 1),
                 line.get("to", ""),
                 decode(line.get("previous"), self._options),
+                line.get("user"),
+                line.get("label"),
+                line.get("write"),
             )
         except KeyError as error:
             raise InvalidAnswer(f"a change has no {error}") from None

@@ -35,6 +35,7 @@ This package knows nothing about collections, storage or the query language.
     member_search finds such fields in a long document
     bulky_fields  skips embeddings and long strings without parsing them
     path          dotted paths, and how they traverse arrays
+    differences   the fields in which two versions differ
     patch         JSON Patch and JSON Merge Patch
     shard_hash    the hash of an id
     shard_keys    the value of a shard key

@@ -3,6 +3,7 @@
     backup             takes, verifies, compacts and restores backups; copies databases
     transfer           imports and exports documents; uploads and downloads files
     mongodb            migrates a database from a running MongoDB, or from its dump
+    undo               reverts selected changes
     recovery           reads and repairs the data directories of stopped nodes
     bench              the load generator
     splits             `raftdoc cluster split`

@@ -31,6 +31,7 @@ def test_no_order_is_lost_doubled_or_oversold_and_each_is_packed_once() -> None:
     assert (done.returncode, done.stderr) == (0, "")
     assert "killed n" in done.stdout
     assert "killed a worker" in done.stdout
+    assert "prices, and undo restored them" in done.stdout
     assert "the books agree: no order lost, none doubled, nothing oversold, all packed and mailed once" in done.stdout
     assert "50 carts that were left standing are forgotten" in done.stdout
     confirmed = re.search(r"^(\d+) orders confirmed", done.stdout, re.MULTILINE)

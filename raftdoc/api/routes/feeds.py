@@ -8,6 +8,8 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import suppress
+from datetime import datetime
 from random import Random
 from typing import Any, Final, NamedTuple
 
@@ -53,11 +55,14 @@ from raftdoc.database.changes.scope import DEFINITION_CHANGES, FeedScope, FeedSc
 from raftdoc.database.changes.token import FeedPosition, ShardedFeedPosition, TokenHolder, encode_token
 from raftdoc.document import JsonValue
 from raftdoc.errors import AccessDenied, Fatal, InvalidCursor, InvalidRequest, RaftdocError
+from raftdoc.ids import REVISION_ORDINAL_BITS
 from raftdoc.limits import MIB, NS_PER_MS, NS_PER_S
 from raftdoc.routing.cancellation import report_cancellation
 from raftdoc.routing.requests import Request, RequestReport
 from raftdoc.statemachine.changes.log import decode_transaction_tag
+from raftdoc.statemachine.commands.authors import Author
 from raftdoc.statemachine.documents.guards import check_size_with_grants
+from raftdoc.statemachine.operation_time import first_operation_time_at, operation_time_to_ms
 
 IDLE_TOKEN_INTERVAL_MS: Final = 4500
 """A stream without changes sends its position at this interval."""
@@ -119,7 +124,7 @@ _WAITS_FOR_SCHEMA: Final = array_of(COUNT_SCHEMA) | {
 
 PARAMETERS: Final[dict[str, Parameter]] = {
     "since": (
-        "The start of a feed: `now`, `start` (the oldest change that is kept), or a token to continue after.",
+        "The start of a feed: `now`, `start` (the oldest change that is kept), a time, or a token to continue after.",
         {"type": "string", "maxLength": limits.CURSOR_BYTES_MAX, "default": "now"},
     ),
     "snapshot": (
@@ -171,6 +176,10 @@ SCHEMAS: Final[dict[str, Schema]] = {
             | {"description": "The number of documents that the same write changed, if more than one."},
             "transaction": STRING_SCHEMA
             | {"description": "Of a transaction over several shards: the same for all of its changes."},
+            "user": STRING_SCHEMA,
+            "label": STRING_SCHEMA,
+            "write": object_of({"id": STRING_SCHEMA, "time_ms": COUNT_SCHEMA, "atomic": {"type": "boolean"}})
+            | {"description": "With history: the same for all changes of an atomic write, and otherwise unique."},
             "etag": STRING_SCHEMA,
             "order": {
                 "type": "integer",
@@ -277,7 +286,7 @@ class FeedRoutes(Resource):
         if read_flag(call.query, "definitions", default=False):
             subject = subject._replace(with_definitions=True)
         feed = FeedSubscription(database, FeedScope(subject), TokenHolder.for_reader(database, row_filter))
-        since = self._parse_start_position(call, feed)
+        since = await self._parse_start_position(call, feed)
         media = accepted_media(call.fields, FEED_MEDIA_TYPES)
         if media == JSON:
             return await self._poll(call, feed, since)
@@ -299,7 +308,7 @@ class FeedRoutes(Resource):
         events = self._stream(call, feed, result, _format_sse_events, format_sse_error)
         return StreamedResponse(200, EVENT_STREAM_HEADERS, events)
 
-    def _parse_start_position(self, call: Call, feed: FeedSubscription) -> FeedStart:
+    async def _parse_start_position(self, call: Call, feed: FeedSubscription) -> FeedStart:
         """Return where a feed begins.
 
         A reconnecting browser sends the same URL, and its last token in `Last-Event-ID`, which takes precedence.
@@ -316,12 +325,13 @@ class FeedRoutes(Resource):
             raise InvalidCursor("since is empty: give now, start, or a token", pointer="/since")
         if since == "now":
             return "documents" if has_snapshot else "now"
+        # No token has a colon.
+        if has_snapshot and (since == "start" or ":" in since):
+            raise InvalidRequest("a feed begins with the documents, or with the oldest change: snapshot or since=start")
         if since == "start":
-            if has_snapshot:
-                raise InvalidRequest(
-                    "a feed begins with the documents, or with the oldest change: snapshot or since=start"
-                )
             return "start"
+        if ":" in since:
+            return (await self._database.history.feed_token_at(call.request, feed.database, _parse_time(since)))[0]
         try:
             return feed.holder.decrypt_token(self._database.cursor_key(), since)
         except InvalidCursor:
@@ -510,6 +520,31 @@ class FeedRoutes(Resource):
         return feed.holder.encrypt_token(self._database.cursor_key(), token).encode()
 
 
+def _parse_time(text: str) -> int:
+    """Return the first operation time of a time such as `2026-12-19T22:15:00Z`."""
+    with suppress(ValueError):
+        if (time := datetime.fromisoformat(text)).tzinfo is not None and time.timestamp() >= 0:
+            return first_operation_time_at(round(time.timestamp() * 1000))
+    raise InvalidCursor("a time in since must be like 2026-12-19T22:15:00Z", pointer="/since")
+
+
+def _format_history(event: ChangeFeedEvent, shard: str) -> bytes:
+    """Return the fields that a change has with history."""
+    assert event.history is not None
+    (user, label, _), command = Author(*event.history[0]), event.history[1]
+    transaction, commit_time = decode_transaction_tag(event.over_groups)
+    position = event.reached.position
+    # The time tells apart the shards of different layouts.
+    place = position if command is None else f"{position >> REVISION_ORDINAL_BITS}.{command}"
+    write = {
+        "id": transaction.hex() or f"{shard}:{event.time_ms}:{place}",
+        "time_ms": operation_time_to_ms(commit_time) or event.time_ms,
+        "atomic": bool(transaction) or command is not None,
+    }
+    fields = {name: value for name, value in (("user", user), ("label", label), ("write", write)) if value}
+    return b"," + orjson.dumps(fields)[1:-1]
+
+
 def _format_waits_for(result: FeedBatch) -> bytes:
     """Return the `waits_for` field, which lists the groups whose changes are delayed, or b"" if there are none."""
     return b',"waits_for":%b' % orjson.dumps(result.missing) if result.missing else b""
@@ -532,6 +567,8 @@ def _build_event_line(event: ChangeFeedEvent, token: bytes, more: bytes = b"") -
         text += b',"together":%d' % event.transaction
     if event.over_groups:
         text += b',"transaction":"%b"' % decode_transaction_tag(event.over_groups)[0].hex().encode()
+    if event.history:
+        text += _format_history(event, at.partition(":")[0])
     if event.order:
         text += b',"order":%d' % event.order
     if event.document is not None and event.operation in DEFINITION_CHANGES:

@@ -9,7 +9,7 @@ in the package docstring.
 from __future__ import annotations
 
 from collections.abc import Container, Generator, Iterator, Sequence
-from typing import Final, NamedTuple, Protocol
+from typing import Any, Final, NamedTuple, Protocol
 
 from raftdoc.database.changes.head_start import SplitHeadStart, Watermark
 from raftdoc.database.changes.scope import DEFINITION_CHANGES, FeedScope
@@ -85,6 +85,8 @@ class ChangeFeedEvent(NamedTuple):
     """See `LoggedChange.session`."""
     paths: bytes = b""
     """See `LoggedChange.paths`."""
+    history: tuple[Sequence[Any], int | None] | None = None
+    """The `LoggedChange.author` and `atomic_command`, or None if the change was logged without history."""
 
     @property
     def byte_count(self) -> int:
@@ -411,6 +413,7 @@ def build_event(
         change.order if is_shown else 0,
         change.session,
         change.paths if scope.subject.with_old and operation == "update" else b"",
+        None if change.author is None else (change.author, change.atomic_command),
     )
 
 

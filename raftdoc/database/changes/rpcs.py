@@ -21,7 +21,9 @@ GroupBaseline: TypeAlias = tuple[Index, int, Index, dict[str, str] | None]
 
 
 def _encode_batch(found: FeedBatch) -> MsgpackValue:
-    return found.epoch, (found.batch.events, found.batch.reached), *found[2:]
+    # Release 0.6.0 does not know the last field.
+    events = [event if event.history else event[:-1] for event in found.batch.events]
+    return found.epoch, (events, found.batch.reached), *found[2:]
 
 
 def _decode_batch(value: MsgpackValue) -> FeedBatch:

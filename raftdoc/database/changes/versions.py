@@ -10,15 +10,15 @@ from __future__ import annotations
 import heapq
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import closing
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from raftdoc.cluster.services import NodeServices
 from raftdoc.database.changes.batches import EXAMINED_BYTES_MAX, EXAMINED_COUNT_MAX, UNBOUNDED
 from raftdoc.database.changes.scope import FeedScope, FeedScopeParameters
 from raftdoc.database.reads.documents import DocumentReads
 from raftdoc.database.reads.queries import QueryRunner
-from raftdoc.document import JsonValue, encode_json
-from raftdoc.document.path import is_object
+from raftdoc.document import encode_json
+from raftdoc.document.differences import compare_fields
 from raftdoc.document.pieces import decode_json
 from raftdoc.errors import Conflict, IsView, Resharded
 from raftdoc.ids import GroupId
@@ -177,22 +177,11 @@ def _describe_change(change: LoggedChange, operation: str) -> bytes:
     user, label, is_expiry = Author(*change.author or ())
     fields = {"op": operation, "time_ms": change.time_ms, "user": user, "label": label, "expired": is_expiry}
     if old is not None and new is not None:
-        fields["difference"] = [*_compare_fields(decode_json(old), decode_json(new), [])]
+        fields["difference"] = [*compare_fields(decode_json(old), decode_json(new))]
     text = encode_json({name: value for name, value in fields.items() if value or name == "difference"})[:-1]
     if new is None:
         return b'%b,"previous":%b}' % (text, old or b"null")
     return b'%b,"etag":"\\"%x\\"","document":%b}' % (text, change.revision, new)
-
-
-def _compare_fields(old: dict[str, Any], new: dict[str, Any], path: list[str]) -> Iterator[dict[str, JsonValue]]:
-    """Yield each field that differs, with its old and new value where it has one. An array is one value."""
-    for name in {**old, **new}:
-        values = {side: document[name] for side, document in (("old", old), ("new", new)) if name in document}
-        if is_object(values.get("old")) and is_object(values.get("new")):
-            yield from _compare_fields(old[name], new[name], [*path, name])
-        # Compare the encodings, because 1 == 1.0 == True in Python.
-        elif len(values) == 1 or encode_json(old[name]) != encode_json(new[name]):
-            yield {"path": [*path, name], **values}
 
 
 def _merge_pages(pages: Mapping[GroupId, GroupVersions], before: Mapping[GroupId, int], limit: int) -> VersionPage:

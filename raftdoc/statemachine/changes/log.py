@@ -436,7 +436,7 @@ def decode_change(position: int, value: bytes) -> tuple[LoggedChange, int]:
     except (ValueError, TypeError, IndexError) as error:
         raise StateCorrupt(f"the change at position {position} cannot be read: {error}") from error
     if feeds or old[1:]:
-        paths, author, is_atomic = *old[1:], *(b"", None, False)[len(old[1:]) :]
+        paths, author, is_atomic = old[1:] + [b"", None, False][len(old[1:]) :]
         change = change._replace(feeds=feeds, paths=paths, author=author, atomic_command=number if is_atomic else None)
     return change, number
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from bisect import bisect_left
+from datetime import UTC, datetime
 from typing import NamedTuple
 
 from raftdoc.errors import Compacted
@@ -50,8 +51,12 @@ class ChangeTimeline(NamedTuple):
 
     def _last_index_before(self, time: int) -> Index:
         first = self.view.first_position >> REVISION_ORDINAL_BITS
-        if time <= self._complete_after_time():
-            detail = "the change log began after that time, or does not keep its changes any more"
+        if time <= (complete := self._complete_after_time()):
+            earliest = datetime.fromtimestamp(operation_time_to_ms(complete) // 1000 + 1, UTC)
+            detail = (
+                "the change log began after that time, or does not keep its changes any more: "
+                f"the earliest time is {earliest:%Y-%m-%dT%H:%M:%SZ}"
+            )
             raise Compacted(0, first, detail)
         return self._search_by_time(time)
 

@@ -1,0 +1,12 @@
+"""Reverts selected changes of a database with history, and leaves all other writes in place.
+
+    selection   reads the change feed into a temporary table, and orders the selected writes, newest first
+    reverting   the inverse of one write, and its conflicts. No I/O
+    unique      finds the document that holds a unique value
+    runner      plans the undo, and applies it
+
+A *write* is one change, or all changes of a transaction or an atomic bulk. The undo is an ordinary client, with its
+caller's rights. Each of its transactions reverts some writes, and lists them in one document of `_undo`. The history of
+that document thus says which writes are undone, so a later run skips them, whenever this one stopped. If such a
+transaction is itself undone, its list no longer counts.
+"""

@@ -1,0 +1,233 @@
+"""Plans an undo without writing, and then applies it in transactions."""
+
+from __future__ import annotations
+
+import hashlib
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import closing
+from dataclasses import dataclass, field
+from datetime import datetime
+from http import HTTPStatus
+from typing import Any, Final, Literal, TypeAlias
+from uuid import uuid4
+
+import orjson
+
+from raftdoc.client.blocking import Database, Transaction
+from raftdoc.client.errors import DuplicateKey, InvalidUse, Refused, UndoConflicts
+from raftdoc.client.operations import DeleteOne
+from raftdoc.client.values import Document
+from raftdoc.limits import MIB
+from raftdoc.tools.undo.reverting import Inverse, SelectedWrite, UndoConflict, invert
+from raftdoc.tools.undo.selection import UNDO_COLLECTION, SelectedWrites, Selection, document_key, format_time
+from raftdoc.tools.undo.unique import UniqueValues
+
+Winner: TypeAlias = Literal["later", "undo"]
+Progress: TypeAlias = Callable[[int, int], None]
+"""Receives the number of writes that are done, and their total."""
+
+BATCH_CHANGES: Final = 100
+"""A transaction ends with the write that reaches this or BATCH_BYTES, so that other writers do not wait for long."""
+BATCH_BYTES: Final = MIB
+LISTED_CONFLICTS_MAX: Final = 1000
+TIMEOUT_S: Final = 60.0
+PROGRESS_ID: Final = "progress"
+UNFIT_STATUSES: Final = (HTTPStatus.REQUEST_ENTITY_TOO_LARGE, HTTPStatus.UNPROCESSABLE_ENTITY)
+
+
+@dataclass(slots=True)
+class UndoReport:
+    """What an undo will do, or has done."""
+
+    label: str
+    """The label of its writes, by which it can be undone in turn."""
+    counts: Counter[tuple[str, str]] = field(default_factory=Counter)
+    """The reverted changes, by collection and by `insert`, `update` or `delete`."""
+    conflict_count: int = 0
+    conflicts: list[UndoConflict] = field(default_factory=list)
+    """The first thousand."""
+
+    def add(self, inverse: Inverse) -> None:
+        for change, _, _ in inverse.steps:
+            operation = "insert" if change.old is None else "delete" if change.new is None else "update"
+            self.counts[change.collection, operation] += 1
+        self.conflict_count += len(inverse.conflicts)
+        self.conflicts += inverse.conflicts[: LISTED_CONFLICTS_MAX - len(self.conflicts)]
+
+
+def undo(
+    database: Database,
+    *,
+    label: str | None = None,
+    user: str | None = None,
+    since: datetime | None = None,
+    until: datetime | None = None,
+    collection: str | None = None,
+    filter: Mapping[str, Any] | None = None,
+    wins: Winner | None = None,
+    dry_run: bool = False,
+) -> UndoReport:
+    """Revert the changes that meet all given conditions. After any failure, the same call continues the undo.
+
+    `filter` selects a change if the document matches before or after it. `wins` decides the conflicts: `later` keeps
+    what was written later, and `undo` overwrites it.
+
+    Raises:
+        InvalidUse: there is no selection, or it reaches past the history or across a drop. Nothing was written.
+        UndoConflicts: there are conflicts, and `wins` is None.
+    """
+    since_ms, until_ms = (None if time is None else round(time.timestamp() * 1000) for time in (since, until))
+    with closing(Undo(database, Selection(label, user, since_ms, until_ms, collection, filter), wins)) as work:
+        report = work.plan()
+        return report if dry_run else work.apply()
+
+
+class Undo:
+    def __init__(self, database: Database, selection: Selection, wins: Winner | None) -> None:
+        if selection.label is None and selection.user is None and selection.since_ms is None:
+            raise InvalidUse("an undo needs a selection: a label, a user or the time since which to undo")
+        if wins not in (None, "later", "undo"):
+            raise InvalidUse(f"wins must be later or undo, not {wins!r:.60}")
+        # A resumed undo has the same label.
+        self._label = f"undo {hashlib.sha256(repr(selection).encode()).hexdigest()[:8]}"
+        self._database = database.with_options(
+            label=self._label,
+            timeout_s=TIMEOUT_S,
+            exact=True,
+            typed=False,
+            missing_is_empty=True,
+            consistency="linearizable",
+            max_staleness_ms=None,
+            idempotency_key=None,
+        )
+        self._selection, self._wins = selection, wins
+        self._writes = SelectedWrites(selection)
+        self._planned = UndoReport(self._label)
+        self._report = UndoReport(self._label)
+        """Has the conflicts of the writes that the plan has left out, and then what was applied."""
+        self._progress: Document | None = None
+
+    def close(self) -> None:
+        self._writes.close()
+
+    def plan(self, show: Progress = lambda *_: None) -> UndoReport:
+        """Return what `apply` would do now. Raises InvalidUse like `undo`."""
+        database, since_ms, writes = self._database, self._selection.since_ms, self._writes
+        if not (database.info().get("changes") or {}).get("history"):
+            raise InvalidUse(f"the database {database.name} keeps no history")
+        # Safety: read this first. If another undo commits later, the feed may lack it, and `_revert` must notice.
+        self._progress = database[UNDO_COLLECTION].get(PROGRESS_ID)
+        start = "start" if since_ms is None else format_time(since_ms)
+        writes.load(database.watch(resume_after=start, previous=True, until=database.snapshot()))
+        unique, done, total = UniqueValues(database), 0, writes.count()
+        for batch in _split_into_batches(writes):
+            stored = _read_documents(database, batch)
+            for write in batch:
+                present = {each.key: writes.get_planned(each.key, stored[each.key]) for each in write.changes}
+                inverse = self._check_unique_values(unique, invert(write, present, overwrites=self._wins == "undo"))
+                self._planned.add(inverse)
+                if inverse.conflicts and not inverse.steps:
+                    writes.deselect(write.id)
+                    self._report.add(inverse)
+            show(done := done + len(batch), total)
+        return self._planned
+
+    def _check_unique_values(self, unique: UniqueValues, inverse: Inverse) -> Inverse:
+        """Add the steps of a write to the plan, or none of them if a unique value is taken."""
+        writes = self._writes
+        for count, (change, before, after) in enumerate(inverse.steps):
+            if after is not None and (index := unique.find_taken(change.collection, before, after, writes.get_planned)):
+                for earlier, document, _ in reversed(inverse.steps[:count]):
+                    writes.set_planned(earlier.key, document)
+                reason = f"another document has its value in the unique index {index}"
+                return Inverse([], [*inverse.conflicts, UndoConflict(change.collection, change.id, reason)])
+            writes.set_planned(change.key, after)
+        return inverse
+
+    def apply(self, show: Progress = lambda *_: None) -> UndoReport:
+        """Revert the planned writes. Raises UndoConflicts like `undo`, also for one that is newer than the plan."""
+        self._check_decided(self._planned)
+        done, total = 0, self._writes.count()
+        for batch in _split_into_batches(self._writes):
+            self._commit(batch)
+            show(done := done + len(batch), total)
+        return self._report
+
+    def _check_decided(self, found: UndoReport) -> None:
+        if found.conflict_count and self._wins is None:
+            detail = f"the undo has {found.conflict_count} conflicts: choose which side wins"
+            raise UndoConflicts(
+                detail, conflicts=found.conflicts, outcome="unknown" if self._report.counts else "not_applied"
+            )
+
+    def _commit(self, batch: Sequence[SelectedWrite]) -> None:
+        progress = {"_id": PROGRESS_ID, "nonce": uuid4().hex}
+        inverses: list[Inverse] = []
+
+        def revert(transaction: Transaction) -> None:
+            inverses[:] = self._revert(transaction, batch, progress)
+
+        try:
+            self._database.transaction(revert)
+            self._progress = progress
+        except Refused as error:
+            is_unfit = isinstance(error, DuplicateKey) or error.status in UNFIT_STATUSES
+            if not is_unfit or error.outcome != "not_applied":
+                raise
+            if len(batch) > 1:
+                # Find out which write a schema, an index or a limit rejects.
+                self._commit(batch[: len(batch) // 2])
+                self._commit(batch[len(batch) // 2 :])
+                return
+            first = batch[0].changes[0]
+            inverses = [Inverse([], [UndoConflict(first.collection, first.id, error.detail)])]
+            self._check_decided(UndoReport(self._label, Counter(), 1, inverses[0].conflicts))
+        for inverse in inverses:
+            self._report.add(inverse)
+
+    def _revert(self, transaction: Transaction, batch: Sequence[SelectedWrite], progress: Document) -> list[Inverse]:
+        """Buffer the inverses of some writes, and their ids in the document `progress`."""
+        if transaction[UNDO_COLLECTION].get(PROGRESS_ID) != self._progress:
+            raise InvalidUse("another undo has written to this database meanwhile: run this one again")
+        present, inverses = _read_documents(transaction, batch), []
+        progress["writes"] = []
+        for write in batch:
+            inverses.append(inverse := invert(write, present, overwrites=self._wins == "undo"))
+            self._check_decided(UndoReport(self._label, Counter(), len(inverse.conflicts), inverse.conflicts))
+            if inverse.steps or not inverse.conflicts:
+                progress["writes"].append(write.id)
+            # Each step is written, so that the unique values pass through states that they have had before.
+            for change, _, after in inverse.steps:
+                present[change.key] = after
+                if after is None:
+                    transaction[change.collection].bulk_write([DeleteOne({"_id": change.id})])
+                else:
+                    transaction[change.collection].put(after)
+        transaction[UNDO_COLLECTION].put(progress)
+        return inverses
+
+
+def _split_into_batches(writes: Iterable[SelectedWrite]) -> Iterator[list[SelectedWrite]]:
+    batch, change_count, byte_count = list[SelectedWrite](), 0, 0
+    for write in writes:
+        batch.append(write)
+        change_count += len(write.changes)
+        byte_count += sum(len(orjson.dumps([change.old, change.new])) for change in write.changes)
+        if change_count >= BATCH_CHANGES or byte_count >= BATCH_BYTES:
+            yield batch
+            batch, change_count, byte_count = [], 0, 0
+    if batch:
+        yield batch
+
+
+def _read_documents(source: Database | Transaction, batch: Sequence[SelectedWrite]) -> dict[bytes, Document | None]:
+    """Return the present document of each change, by its key."""
+    changes = [change for write in batch for change in write.changes]
+    documents: dict[bytes, Document | None] = dict.fromkeys([change.key for change in changes])
+    for name in dict.fromkeys(change.collection for change in changes):
+        ids = [*{change.key: change.id for change in changes if change.collection == name}.values()]
+        for start in range(0, len(ids), BATCH_CHANGES):
+            found = source[name].get_many(ids[start : start + BATCH_CHANGES])
+            documents |= {document_key(name, document["_id"]): document for document in found}
+    return documents
