@@ -11,6 +11,7 @@ from typing import Any, Final
 
 from raftdoc.errors import NoLeader
 from raftdoc.ids import CATALOG_GROUP, GroupId, Index, NodeId
+from raftdoc.levels import Feature
 from raftdoc.limits import (
     NS_PER_MS,
 )
@@ -106,7 +107,8 @@ def _step_replica(node: Node, peer: NodeId, group: GroupId, message: Any, now_ns
             refusal = ReadIndexResponse(message.term, message.context, Index(0), message.boot_id)
             node.outbox.put(peer, group, refusal)
             return
-        answer = replica.core.try_fast_read_request(peer, message, now_ns)
+        commits_read_index = node.level >= Feature.COMMIT_BY_READ_INDEX
+        answer = replica.core.try_fast_read_request(peer, message, now_ns, commits_read_index=commits_read_index)
         if answer is not None:
             node.outbox.put(peer, group, answer)
             return

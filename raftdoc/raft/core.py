@@ -148,10 +148,17 @@ class Raft:
         is_current = message.term == state.term and message.boot_id == state.settings.boot_id
         return is_current and leader is not None and leader.try_defer_ack(sender, message, now_ns)
 
-    def try_fast_read_request(self, sender: NodeId, message: ReadIndexRequest, now_ns: int) -> ReadIndexResponse | None:
-        """Fast path: return the response to a follower's ReadIndex request, or None if the request needs `step`."""
+    def try_fast_read_request(
+        self, sender: NodeId, message: ReadIndexRequest, now_ns: int, *, commits_read_index: bool = False
+    ) -> ReadIndexResponse | None:
+        """Fast path: return the response to a follower's ReadIndex request, or None if the request needs `step`.
+
+        `commits_read_index` says that the follower takes the response for a commit index, and so needs no heartbeat.
+        """
         leader, state = self._leader, self._state
-        if leader is None or message.term != state.term or not leader.can_serve_read_immediately(sender, now_ns):
+        if leader is None or message.term != state.term:
+            return None
+        if not leader.can_serve_read_immediately(sender, now_ns, commits_read_index=commits_read_index):
             return None
         if state.is_quiescing:
             # The follower has woken up for its read, so the leader must wake up and send heartbeats.
@@ -161,7 +168,8 @@ class Raft:
     def try_fast_read_response(self, message: ReadIndexResponse) -> Index | None:
         """Fast path: return the index that this node's read must wait for, or None if the response needs `step`."""
         state = self._state
-        if message.term != state.term or message.boot_id != state.settings.boot_id or not message.read_index:
+        is_current = message.term == state.term and message.boot_id == state.settings.boot_id
+        if not (is_current and 0 < message.read_index <= state.commit_index):
             return None
         return message.read_index if self._follower_reads.remove_pending(message.context) else None
 
@@ -593,6 +601,7 @@ class Raft:
                 self._election.on_response(sender, message, now_ns)
             case ReadIndexResponse():
                 if message.term == state.term:
+                    self._follower.on_read_index(sender, message.read_index)
                     self._follower_reads.on_response(message)
             case QuiesceAck():
                 if leader is not None and message.term == state.term:

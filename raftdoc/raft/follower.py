@@ -13,10 +13,12 @@ from raftdoc.raft.state import RaftState
 
 
 class Follower:
-    __slots__ = ("_state",)
+    __slots__ = ("_read_index", "_read_term", "_state")
 
     def __init__(self, state: RaftState) -> None:
         self._state = state
+        self._read_term, self._read_index = NO_TERM, NO_INDEX
+        """The last read index that has overtaken its entry, and the term in which it arrived."""
 
     def on_append(self, sender: NodeId, message: AppendEntries, now_ns: int) -> None:
         """Handle a heartbeat or entries from the leader of the current term."""
@@ -49,6 +51,20 @@ class Follower:
         state.reset_election_deadline(now_ns)
         return True
 
+    def on_read_index(self, sender: NodeId, index: Index) -> None:
+        """Commit up to a read index of the current term, which was the leader's commit index.
+
+        Safety: an entry of the current term comes from this leader, so the logs match up to it (3.5). If that entry is
+        still on its way, the append that brings it advances the commit index.
+        """
+        state = self._state
+        if state.leader != sender or index <= state.commit_index:
+            return
+        if state.log.matches(index, state.term):
+            state.advance_commit_index(index)
+        else:
+            self._read_term, self._read_index = state.term, index
+
     def _on_heartbeat(self, sender: NodeId, message: AppendEntries) -> None:
         """Acknowledge the heartbeat, and advance the commit index as far as the logs are known to match."""
         state = self._state
@@ -79,6 +95,8 @@ class Follower:
         self._append(entries)
         last = entries[-1].index if entries else prev_index
         state.advance_commit_index(min(message.commit_index, last))
+        if self._read_term == state.term and self._read_index > state.commit_index:
+            state.advance_commit_index(min(self._read_index, last))
         self._acknowledge(sender, message, last)
 
     def _check_committed(self, leader: NodeId, index: Index, term: Term) -> None:

@@ -235,19 +235,22 @@ class Leader:
         return True
 
     def on_read_request(self, sender: NodeId, message: ReadIndexRequest, now_ns: int) -> None:
-        """Handle a follower's ReadIndex request, and send it a heartbeat if its commit index is out of date."""
+        """Handle a follower's ReadIndex request, and send it the commit index if its own is out of date."""
         self.request_read_index(ReadIndexWaiter(sender, message.context, message.boot_id, now_ns), now_ns)
         progress = self._progress.get(sender)
         if progress is not None and progress.commit_index < self._state.commit_index:
             if progress.is_held:
                 self._replication.send_missing_entries(sender, progress, now_ns)
-            self._replication.send_heartbeat(sender, progress, now_ns)
+            if progress.commit_index < self._state.commit_index:
+                self._replication.send_heartbeat(sender, progress, now_ns)
 
-    def can_serve_read_immediately(self, sender: NodeId, now_ns: int) -> bool:
-        """Return whether the lease is valid and the follower has already been sent the current commit index."""
+    def can_serve_read_immediately(self, sender: NodeId, now_ns: int, *, commits_read_index: bool) -> bool:
+        """Return whether the lease is valid, and the follower needs no other message to reach the commit index."""
         progress = self._progress.get(sender)
-        is_told = progress is not None and progress.commit_index >= self._state.commit_index
-        return is_told and self.is_lease_valid(now_ns)
+        if progress is None:
+            return False
+        sent_index = progress.next_index - 1 if commits_read_index else progress.commit_index
+        return sent_index >= self._state.commit_index and self.is_lease_valid(now_ns)
 
     def push_commits_until(self, sender: NodeId, until_ns: int, now_ns: int) -> None:
         """Send the commit index to a peer now, and after each commit until `until_ns`."""

@@ -129,7 +129,7 @@ class ReadIndexRequest(NamedTuple):
 
 
 class ReadIndexResponse(NamedTuple):
-    """A `read_index` of 0 means that the receiver of the request is not the leader, and the read must be retried."""
+    """The leader's commit index, or 0 if the receiver of the request is not the leader and the read must be retried."""
 
     term: Term
     context: int

@@ -255,6 +255,13 @@ CORE_MUTANTS = (
         "test_replication:test_append_commits_only_up_to_its_last_entry",
     ),
     M(
+        "a read index that commits an entry of another term",
+        "follower",
+        "if state.log.matches(index, state.term):",
+        "if index <= state.log.last_index:",
+        "test_reads:test_read_index_does_not_commit_the_entry_of_an_earlier_leader",
+    ),
+    M(
         "a commit index in a vote that is not compared",
         "election",
         "and self._state.log.matches(index, term)",

@@ -213,7 +213,9 @@ def test_entries_are_no_longer_held_back_after_a_link_breaks(broken: NodeId) -> 
 def test_read_index_request_releases_the_entries_held_back_from_that_peer() -> None:
     node = leader(N2, N3)
     index = commit_lone(node, N2)
-    node.step(N3, ReadIndexRequest(node.core.term, 5, BootId(7)))
+    request = ReadIndexRequest(node.core.term, 5, BootId(7))
+    assert node.core.try_fast_read_request(N3, request, node.now_ns, commits_read_index=True) is None
+    node.step(N3, request)
     assert take_sent_indexes(node, N3) == [index]
 
 

@@ -11,7 +11,7 @@ from raftdoc.statemachine.catalog.machine import CatalogMachine
 from raftdoc.storage.keyspace import GroupKeys
 from raftdoc.storage.memory import MemoryEngine
 
-from .lone import HEARTBEAT_MS, N1, N2, N3, N4, N5, W_MS, SingleCore
+from .lone import HEARTBEAT_MS, N1, N2, N3, N4, N5, W_MS, SingleCore, entries
 
 
 def leader(**changes: object) -> SingleCore:
@@ -302,11 +302,43 @@ def test_read_index_fast_path_gives_the_same_response_as_step() -> None:
     node.now_ms += 2 * W_MS
     assert node.core.try_fast_read_request(N3, read_index_request(3), node.now_ns) is None, "there is no lease any more"
     asking = follower()
+    asking.append_from(N2, 1, entries(1, 1), commit=1)
     asking.read(7)
-    answers = [
-        ReadIndexResponse(Term(1), 7, Index(index), BootId(boot)) for boot, index in ((2, 5), (1, 0), (1, 5), (1, 5))
-    ]
-    assert [asking.core.try_fast_read_response(each) for each in answers] == [None, None, 5, None]
+    boots_and_indexes = (2, 1), (1, 0), (1, 2), (1, 1), (1, 1)
+    answers = [ReadIndexResponse(Term(1), 7, Index(index), BootId(boot)) for boot, index in boots_and_indexes]
+    assert [asking.core.try_fast_read_response(each) for each in answers] == [None, None, None, 1, None]
+
+
+def test_follower_that_commits_its_read_index_is_sent_no_heartbeat() -> None:
+    node = SingleCore().elect()
+    node.sent.clear()
+    answer = node.core.try_fast_read_request(N3, read_index_request(1), node.now_ns, commits_read_index=True)
+    node.take()
+    assert (answer, node.sent) == (ReadIndexResponse(Term(1), 1, Index(1), BootId(7)), [])
+
+
+def test_follower_commits_up_to_its_read_index() -> None:
+    node = follower()
+    node.append_from(N2, 1, entries(1, 1, 1, 1))
+    node.step(N2, ReadIndexResponse(Term(1), 7, Index(2), BootId(1)))
+    assert node.core.commit_index == 2
+
+
+def test_read_index_does_not_commit_the_entry_of_an_earlier_leader() -> None:
+    node = follower()
+    node.append_from(N2, 1, entries(1, 1, 1))
+    node.append_from(N3, 2)
+    node.step(N3, ReadIndexResponse(Term(2), 7, Index(2), BootId(1)))
+    assert node.core.commit_index == 0
+
+
+def test_read_index_that_overtakes_its_entries_commits_them_as_they_arrive() -> None:
+    node = follower()
+    node.step(N2, ReadIndexResponse(Term(1), 7, Index(2), BootId(1)))
+    node.append_from(N2, 1, entries(1, 1))
+    assert node.core.commit_index == 1
+    node.append_from(N2, 1, entries(2, 1, 1), prev=(1, 1))
+    assert node.core.commit_index == 2
 
 
 def test_follower_without_a_leader_fails_the_read_immediately() -> None:
