@@ -22,6 +22,8 @@ CATCH_ALL_MODULES = [
 READ_ONLY_IN_CONFIG = {"insecure", "secret_file"}
 """Settings that are read only in `config.py`, to validate other settings."""
 BLOCKING_SLEEP = "time.sleep"
+TIMED_BENCHMARKS = ("tests/benchmarks/compare_scale.py", "tests/benchmarks/compare_capacity.py")
+"""These assert nothing about time. They measure what nodes do in an interval."""
 
 
 def _handlers(source: Source, caught: str) -> Iterator[ast.ExceptHandler]:
@@ -125,6 +127,7 @@ def test_tests_do_not_call_time_sleep() -> None:
     asleep = [
         f"{source.name}:{line}"
         for source in sources("tests", containing=BLOCKING_SLEEP)
+        if source.name not in TIMED_BENCHMARKS
         for name, line in calls(source)
         if name == BLOCKING_SLEEP
     ]
@@ -136,8 +139,7 @@ def test_tests_call_asyncio_sleep_only_in_polling_loops() -> None:
     outside = [
         f"{source.name}:{node.lineno}"
         for source in sources("tests", containing="asyncio.sleep")
-        # This benchmark asserts nothing, and measures the CPU time that idle nodes use in an interval.
-        if source.name != "tests/benchmarks/compare_scale.py"
+        if source.name not in TIMED_BENCHMARKS
         for node in _walk_outside_loops(source.tree)
         if isinstance(node, ast.Call) and ast.unparse(node.func) == "asyncio.sleep" and ast.unparse(node.args[0]) != "0"
     ]

@@ -10,7 +10,7 @@ from jepsen_lite.exchange import DATABASE_PATH, Reply
 from jepsen_lite.workloads.application.drivers import TIMEOUT_S, failure_reply, is_transient, success_reply
 from jepsen_lite.workloads.transactions import STEPS_MAX, ListAppendWorkload
 from jepsen_lite.workloads.workload import RunEvidence
-from raftdoc.simulation.checkers.list_append import CLOCK_LAG_NS_MAX, backdate, check_snapshot_isolation
+from raftdoc.simulation.checkers.list_append import check_snapshot_isolation
 from raftdoc.simulation.checkers.verdict import CheckReport
 
 
@@ -80,5 +80,4 @@ class DriverSnapshotWorkload(DriverSerializableWorkload):
 
     @staticmethod
     def check(evidence: RunEvidence) -> list[CheckReport]:
-        operations = backdate(evidence.operations, evidence.events, CLOCK_LAG_NS_MAX)
-        return [check_snapshot_isolation([one._replace(f="txn") for one in operations])]
+        return [check_snapshot_isolation([one._replace(f="txn") for one in evidence.operations])]

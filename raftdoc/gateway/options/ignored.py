@@ -19,7 +19,7 @@ class IgnoredOption(NamedTuple):
 SHARD_COLLECTION_NAMES: Final = ("shardCollection", "shardcollection")
 IGNORED_OPTIONS: Final[Mapping[str, IgnoredOption]] = MappingProxyType(
     {
-        "$clusterTime": IgnoredOption((), "every read sees all writes that were acknowledged"),
+        "$clusterTime": IgnoredOption((), "the nodes order reads after writes themselves"),
         "$readPreference": IgnoredOption(
             (), "only a node with a region [uses it](mongodb-connections.md#read-preferences)"
         ),
