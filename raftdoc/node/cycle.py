@@ -82,8 +82,6 @@ class CycleRunner:
                 handle_frame(node, peer, items, now_ns)
         if node.durable:
             self._process_durable_frames(now_ns)
-        # A tick ends all lingering. Between regions, the wait would be long and the saving small.
-        may_linger = node.admission.saturated_ticks > 0 and not (node.is_tick_due or node.round_trips.remote)
         if node.is_tick_due:
             node.is_tick_due = False
             process_tick(node, self._persister.oldest_submitted_ns(), now_ns)
@@ -95,9 +93,7 @@ class CycleRunner:
         touched, node.touched = list(node.touched.values()), {}
         has_heavy = bool(node.fairness.backlogs)
         for replica in touched:
-            proposals = replica.proposals
-            is_due = (proposals.is_due or proposals.is_lingering) and not (has_heavy and self._heavy.is_heavy(replica))
-            if is_due and not (may_linger and proposals.try_linger(replica.core.commit_index)):
+            if replica.proposals.is_due and not (has_heavy and self._heavy.is_heavy(replica)):
                 self._propose_queued(replica, now_ns)
             if replica.reads.asking:
                 node.read_context += 1

@@ -9,8 +9,6 @@ Commands that take long to apply enter the log in order and only a few at a time
 wait behind many of them. Other commands overtake them in the queue. Only the chunks of one bulk keep their order,
 because clients expect that, of two documents with the same id or unique key, the first is the one created.
 
-On a saturated node, a few small commands *linger* until the last entry is committed, so that they share the next one.
-
 A large command stays queued until its pieces are in the log (`large_commands`). Only one such command is sent at a
 time, and other commands overtake it too.
 
@@ -34,7 +32,6 @@ from raftdoc.ids import REVISION_ORDINAL_BITS, GroupId, Index, NodeId, Term
 from raftdoc.limits import (
     ENTRY_BYTES_MAX,
     ENTRY_COMMANDS_MAX,
-    KIB,
     LARGE_WAITING_BYTES_MAX,
     LONG_IN_FLIGHT_US_MAX,
     NS_PER_US,
@@ -55,10 +52,6 @@ from raftdoc.statemachine.transactions.locks import BUSY
 _DEADLINE_OF: Final = attrgetter("deadline_ns")
 BLOCKED_MAX: Final = PROPOSALS_WAITING_MAX // 2
 """How many commands may wait for holds. The rest of the queue is left to the holders, and to other documents."""
-LINGERING_COMMANDS_MAX: Final = 8
-"""An entry costs about as much as two small commands. A larger batch saves too little to be worth a wait."""
-LINGERING_BYTES_MAX: Final = 16 * KIB
-"""If more is queued or in flight, the cost is in the bytes, and entries have to be pipelined."""
 
 
 class QueuedCommandInfo(NamedTuple):
@@ -127,8 +120,6 @@ class ProposalQueue:
     queued: list[Proposal] = field(default_factory=list)
     is_due: bool = False
     """True if the next cycle should propose the queued commands."""
-    is_lingering: bool = False
-    """True if the queued commands wait for the last entry to be committed: see `try_linger`."""
     in_flight: deque[ProposalBatch] = field(default_factory=deque)
     waiting_count: int = 0
     in_flight_bytes: int = 0
@@ -160,24 +151,6 @@ class ProposalQueue:
         self.added_count += 1
         if len(proposal.command) > UNSPLIT_PIECES_MAX * self.piece_bytes:
             self.has_large = True
-
-    def try_linger(self, commit_index: Index) -> bool:
-        """Leave a few small commands queued while the last entry is uncommitted. Return whether they linger.
-
-        More commands then join them, and share the cost of an entry. The caller must ask again whenever the commit
-        index may have advanced.
-        """
-        queued = self.queued
-        if not self.in_flight or self.in_flight[-1].index <= commit_index or len(queued) > LINGERING_COMMANDS_MAX:
-            return False
-        byte_count = self.in_flight_bytes
-        for proposal in queued:
-            byte_count += len(proposal.command)
-            # Other writes wait for the holder of a document, and for the end of a transaction.
-            if byte_count > LINGERING_BYTES_MAX or proposal.ticket or op_of(proposal.command) in TRANSACTION_ENDING_OPS:
-                return False
-        self.is_due, self.is_lingering = False, True
-        return True
 
     def choose_large_command(self, term: Term | None) -> LargeCommandTransfer | None:
         """Return the large command whose pieces to propose now. Reject large commands that exceed the queue's budget.
@@ -245,7 +218,7 @@ class ProposalQueue:
         of such effort is dequeued. If `bytes_max` is given, the entry that reaches this size is the last one.
         """
         queued, self.queued = self.queued, []
-        self.is_due = self.is_lingering = False
+        self.is_due = False
         held: list[Proposal] = []
         blocked = [proposal for proposal in queued if proposal.is_blocked] if self.blocked_count else ()
         if blocked:

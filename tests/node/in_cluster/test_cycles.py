@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable
 
 import pytest
 
@@ -11,7 +10,7 @@ from raftdoc.errors import NotHosted, NotLeader
 from raftdoc.ids import CATALOG_GROUP, Index, NodeId
 from raftdoc.limits import NS_PER_MS
 from raftdoc.node.node import Node
-from raftdoc.node.proposals import LINGERING_BYTES_MAX, LINGERING_COMMANDS_MAX, Proposal
+from raftdoc.node.proposals import Proposal
 from raftdoc.node.replica import Replica
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.outcome import Outcome
@@ -111,54 +110,6 @@ async def test_patient_command_is_proposed_in_a_cycle_started_by_another_group()
         await asyncio.sleep(0)
         assert (replica.core.log.last_index, replica.proposals.queued) == (last_index + 1, [])
         await asyncio.gather(patient, other)
-
-
-async def start_uncommitted_write(world: InProcessCluster, *, is_saturated: bool) -> tuple[Replica, Awaitable[Outcome]]:
-    """Return a replica whose last entry waits for a stuck disk, and its write. Only the test ticks the node."""
-    replica, node = await create_database(world, "a"), world.node("n1")
-    assert (await propose(world, replica, "first", 10)).is_ok
-    node.tick = node.admission.tick = lambda *_: None
-    node.admission.saturated_ticks = int(is_saturated)
-    world.processes[NodeId("n1")].persister.is_stuck = True
-    write = propose(world, replica, "ahead", 10)
-    await world.wait_until("it is proposed", lambda: replica.proposals.in_flight)
-    return replica, write
-
-
-@pytest.mark.parametrize(
-    ("is_saturated", "write_count", "byte_count", "entry_count"),
-    [(True, 3, 10, 1), (False, 3, 10, 3), (True, LINGERING_COMMANDS_MAX + 2, 10, 2), (True, 3, LINGERING_BYTES_MAX, 3)],
-)
-async def test_few_small_writes_to_a_saturated_node_share_the_entry_after_an_uncommitted_one(
-    write_count: int, byte_count: int, entry_count: int, *, is_saturated: bool
-) -> None:
-    async with InProcessCluster(count=1) as world:
-        replica, ahead = await start_uncommitted_write(world, is_saturated=is_saturated)
-        last_index, writes = replica.core.last_index, [ahead]
-        for number in range(write_count):
-            writes.append(propose(world, replica, f"d{number}", byte_count))
-            await asyncio.sleep(0)
-        world.processes[NodeId("n1")].persister.resume_writes()
-        assert all(outcome.is_ok for outcome in await asyncio.gather(*writes))
-        assert replica.core.last_index == last_index + entry_count
-
-
-@pytest.mark.parametrize("reason", ["tick", "holder"])
-async def test_lingering_write_starts_no_cycles_and_is_proposed_with_a_tick_or_a_holder(reason: str) -> None:
-    async with InProcessCluster(count=1) as world:
-        replica, ahead = await start_uncommitted_write(world, is_saturated=True)
-        node, writes = world.node("n1"), [ahead, propose(world, replica, "d", 10)]
-        await asyncio.sleep(0)
-        assert (len(replica.proposals.queued), node.touched) == (1, {})
-        if reason == "tick":
-            Node.tick(node)
-        else:
-            writes.append(propose(world, replica, "held", 10))
-            replica.proposals.queued[-1].ticket = "holder"
-        await asyncio.sleep(0)
-        assert replica.proposals.queued == []
-        world.processes[NodeId("n1")].persister.resume_writes()
-        await asyncio.gather(*writes)
 
 
 async def test_lone_patient_command_is_proposed_on_the_next_tick() -> None:
