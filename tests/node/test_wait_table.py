@@ -15,7 +15,8 @@ from raftdoc.node.proposals import Proposal, ProposalQueue
 from raftdoc.node.wait_table import Hold, WaitTable
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.commands import ParticipantShare
-from raftdoc.statemachine.commands.bindings import Route, wrap_with_routes
+from raftdoc.statemachine.commands.authors import wrap_with_author
+from raftdoc.statemachine.commands.bindings import Route, wrap_with_move, wrap_with_routes
 from raftdoc.statemachine.commands.documents import PreviousChunk
 from raftdoc.statemachine.commands.ops import OP_OFFSET, WRITING_OPS, Op
 from raftdoc.statemachine.documents.update_steps import BulkMode, delete_step
@@ -52,6 +53,8 @@ def list_write_commands(collection: str, id: str, body: bytes = b"{}") -> list[b
         commands.wrap_following(chunk, PreviousChunk("earlier", 1, BulkMode.UNORDERED)),
         commands.wrap_with_lease(put, collection, 1),
         wrap_with_routes(put, [Route(collection, "tenant", {})]),
+        wrap_with_move(put, TRANSACTION),
+        wrap_with_author(put, "ada", "script"),
     ]
 
 

@@ -22,7 +22,7 @@ from raftdoc.query.indexes.kinds import parse_index_definition
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.commands import AccessKind, Op, resharding
 from raftdoc.statemachine.commands.authors import wrap_with_author
-from raftdoc.statemachine.commands.bindings import Route, bind, wrap_with_routes
+from raftdoc.statemachine.commands.bindings import Route, bind, rebind, revoke_ids, wrap_with_move, wrap_with_routes
 from raftdoc.statemachine.commands.claims import ClaimTableRef, ClaimUpdate, RemoteDuplicate
 from raftdoc.statemachine.commands.ops import OPS, OpTrait, command_from_array, decode, reencode_transaction
 from raftdoc.statemachine.documents import update_steps
@@ -224,6 +224,9 @@ EXAMPLES = [
     (commands.fail_index(ClaimTableRef("c", 1, 2), "why"), [108, 6, None, "c", 1, 2, "why"]),
     (resharding.place_keys(GroupId(9), is_late=False), [110, 6, None, 9, False]),
     (bind("c", "of", {A: 7}), [109, 6, None, "c", "of", {A: 7}]),
+    (revoke_ids(Route("c", "of", {}), {1: 5}, [A]), [111, 7, None, ["c", "of", {}, 0, None], [[1, 5]], [A], []]),
+    (rebind(Route("c", "of", {}), [(A, 5, None)], 9), [114, 7, None, ["c", "of", {}, 0, None], [[A, 5, None]], 9]),
+    (wrap_with_move(commands.delete("c", "a"), b"t"), [26, 7, None, b"t", commands.delete("c", "a")]),
     (
         wrap_with_routes(commands.delete("c", "a"), [Route("c", "of", {A: 7}, 1)]),
         [25, 6, None, [["c", "of", {A: 7}, 1, None]], commands.delete("c", "a")],
@@ -379,7 +382,7 @@ def test_op_number_range_determines_its_kind() -> None:
 
 def test_a_write_names_its_documents_unless_the_handlers_of_other_ops_do_its_work() -> None:
     unnamed = {op for op in Op if OpTrait.WRITES in op.row.traits and op.row.documents is None}
-    assert unnamed == {Op.AUTHORED, Op.GUARDED, Op.PUT_MANY, Op.PERMITTED, Op.FOLLOWING, Op.ROUTED}
+    assert unnamed == {Op.AUTHORED, Op.GUARDED, Op.PUT_MANY, Op.PERMITTED, Op.FOLLOWING, Op.ROUTED, Op.MOVE}
 
 
 def test_op_spec_extracts_the_documents_and_collections_of_a_command() -> None:
