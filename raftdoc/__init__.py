@@ -127,7 +127,7 @@ _EXPORT_MODULES: Final = {
     "Change": "raftdoc.client.watch",
     "undo": "raftdoc.tools.undo.runner",
     "LiveState": "raftdoc.client.live",
-    "Client": "raftdoc.client.blocking",
+    "Client": "raftdoc.client.blocking_client",
     "ClientOptions": "raftdoc.client.options",
     "Collection": "raftdoc.client.blocking",
     "Database": "raftdoc.client.blocking",

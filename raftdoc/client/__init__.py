@@ -5,8 +5,11 @@ The caller must:
 1. Use an `AsyncClient` in a single event loop, and close it in that loop, with `async with` or `aclose`.
 2. Check the `outcome` of an exception before repeating a write. If it is `unknown`, call `request_outcome`.
 
+`from raftdoc import Client` loads `blocking_client` and whatever that imports at the top. So those modules import
+asyncio and other slow modules inside the functions that need them; `tests/client/test_imports.py` checks this.
+
 Public API:
-    client           `AsyncClient`: databases, members, users, backups
+    client           `AsyncClient`; `cluster_methods` has its methods for databases, members, users and backups
     database         `AsyncDatabase`
     collection       `AsyncCollection`
     cursor           the documents of a query, page by page
@@ -19,7 +22,9 @@ Public API:
     reconnection     when a stream that has ended is opened again
     files            uploads and downloads
     migrations       runs the files of a folder once for each database
-    blocking         blocking versions of these classes, for code without asyncio
+    blocking_client  `Client`, for code without asyncio; `blocking_handles` has its databases and collections
+    blocking         exports all blocking classes
+    portal           the thread that runs the calls of a `Client`; `facades` wraps async methods for it
     opening          `open` and `open_async`; `folders` has their clients; `lease` starts or joins a folder's node
     options          `ClientOptions`, `CallOptions`, `Session`
     operations       the operations of `bulk_write`

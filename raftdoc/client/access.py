@@ -7,7 +7,6 @@ from dataclasses import dataclass, field
 from typing import Any, Final, TypeAlias
 
 from raftdoc.client.call import Response
-from raftdoc.client.exchange import to_list_checked
 
 TOKEN_TTL_S: Final = 90 * 24 * 3600.0
 
@@ -53,6 +52,8 @@ def user_settings(
 
 
 def role_settings(grants: Grants, roles: RoleNames | None = None) -> dict[str, Any]:
+    from raftdoc.client.exchange import to_list_checked
+
     return _roles_field(roles) | {"grants": to_list_checked(grants, "grants must be a list of dicts")}
 
 
@@ -66,6 +67,8 @@ def issuer_settings(roles: RoleNames, **optional: object) -> dict[str, Any]:
 
 
 def _roles_field(roles: RoleNames | None) -> dict[str, Any]:
+    from raftdoc.client.exchange import to_list_checked
+
     return {} if roles is None else {"roles": to_list_checked(roles, "roles must be a list of names")}
 
 

@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-import asyncio
 import re
 import time
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
-from hashlib import blake2b
 from os import urandom
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol, TypeVar
 from urllib.parse import quote, unquote
@@ -288,6 +286,8 @@ def make_call(
 
 async def compress_call(call: Call) -> Call:
     """Return the call with a compressed copy of its body, if compression is worthwhile."""
+    import asyncio
+
     size = len(call.body)
     if size <= PACKED_BYTES_MIN:
         return call
@@ -323,6 +323,8 @@ def derive_request_key(key: str, number: int) -> str:
     """
     if not number:
         return key
+    from hashlib import blake2b
+
     return f"{blake2b(key.encode(errors='surrogatepass'), digest_size=16).hexdigest()}-{number}"
 
 

@@ -50,7 +50,7 @@ from raftdoc.client.exchange import (
     to_list_checked,
     violation_of,
 )
-from raftdoc.client.frames import DataFrameLike, frame_to_documents, is_frame, split_into_batches
+from raftdoc.client.frames import DataFrameLike, frame_to_documents, split_into_batches
 from raftdoc.client.generated_ids import DocumentIdGenerator, derive_uuid7
 from raftdoc.client.history import Version, parse_version
 from raftdoc.client.index_build import (
@@ -103,7 +103,7 @@ from raftdoc.client.projections import (
 )
 from raftdoc.client.pymongo_names import PymongoHintsMixin
 from raftdoc.client.searches import nearest_stages, search_arguments
-from raftdoc.client.typed import is_numpy, is_object_id
+from raftdoc.client.typed import is_frame, is_numpy, is_object_id
 from raftdoc.client.uuids import (
     StoredIds,
     has_uuid,

@@ -9,6 +9,7 @@ from typing import Any, Final, Protocol
 from raftdoc.arrow import rows
 from raftdoc.client.errors import InvalidUse
 from raftdoc.client.tables import import_optional
+from raftdoc.client.typed import is_pandas
 
 BATCH_ROWS_MAX: Final = 10_000
 BATCH_BYTES_MAX: Final = 8 * 1024 * 1024
@@ -19,18 +20,6 @@ class DataFrameLike(Protocol):
     """An Arrow, pandas, Polars or DuckDB table."""
 
     def __arrow_c_stream__(self, requested_schema: Any = None) -> object: ...
-
-
-def is_frame(value: object) -> bool:
-    """Return whether a value is a table. Cursors have the same interface, but are excluded: they yield documents."""
-    if type(value).__module__.startswith("raftdoc."):
-        return False
-    return hasattr(type(value), "__arrow_c_stream__") or _is_pandas(value)
-
-
-def _is_pandas(value: object) -> bool:
-    pandas = sys.modules.get("pandas")
-    return pandas is not None and isinstance(value, pandas.DataFrame)
 
 
 def frame_to_documents(frame: Any, id_name: str | None = None) -> Iterator[dict[str, Any]]:
@@ -44,7 +33,7 @@ def frame_to_documents(frame: Any, id_name: str | None = None) -> Iterator[dict[
     pyarrow = import_optional("pyarrow")
     try:
         for row in (
-            _pandas_to_documents(frame, pyarrow) if _is_pandas(frame) else _arrow_to_documents(pyarrow.table(frame))
+            _pandas_to_documents(frame, pyarrow) if is_pandas(frame) else _arrow_to_documents(pyarrow.table(frame))
         ):
             if id_name is not None and id_name in row and "_id" not in row:
                 row["_id"] = row.pop(id_name)

@@ -14,7 +14,6 @@ import re
 from collections.abc import Callable, Mapping, Sequence
 from copy import copy
 from decimal import Decimal
-from fractions import Fraction
 from functools import lru_cache, partial
 from types import NoneType
 from typing import Any, Final, TypeAlias
@@ -357,6 +356,8 @@ def _check_arithmetic(field: Field, operator: str, operand: Any) -> None:
     if field.serialized and field.store(operand) != operand:
         _reject_serialized(field, operator)
     if operator == "$inc" and isinstance(operand, int | float | Decimal) and Decimal(str(operand)).is_finite():
+        from fractions import Fraction
+
         places: list[Any] = [each.constraints.get("decimal_places") for each in field.types if each.kind is Decimal]
         if places and None not in places and Fraction(str(operand)) * 10 ** max(places) % 1:
             raise InvalidUse(f"{field} has at most {max(places)} decimal places, so {operand} cannot be added")

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from html import escape
 from itertools import chain
 from typing import Any, Final
 
@@ -49,5 +48,7 @@ def render_html_table(documents: Sequence[Any], count: int | None = None) -> str
 
 
 def _format_cell(value: object) -> str:
+    from html import escape
+
     text = str(value)
     return escape(text if len(text) <= CELL_CHARACTERS_MAX else text[: CELL_CHARACTERS_MAX - 1] + "…")

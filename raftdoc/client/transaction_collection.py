@@ -14,7 +14,7 @@ from raftdoc.client.copies import deep_copy
 from raftdoc.client.cursor import AsyncCursor, Collation, separate_reads
 from raftdoc.client.errors import InvalidUse, missing_is_answer
 from raftdoc.client.exchange import to_list_checked
-from raftdoc.client.frames import DataFrameLike, frame_to_documents, is_frame
+from raftdoc.client.frames import DataFrameLike, frame_to_documents
 from raftdoc.client.model_checks import validate_document
 from raftdoc.client.model_fields import to_generated_id
 from raftdoc.client.model_requests import (
@@ -51,6 +51,7 @@ from raftdoc.client.statements import run_statement
 from raftdoc.client.string_forms import iter_ordered_durations
 from raftdoc.client.transaction_reads import TransactionRead
 from raftdoc.client.transaction_run import TransactionRun
+from raftdoc.client.typed import is_frame
 from raftdoc.client.uuids import StoredIds, has_uuid, mark_uuids, widen_operation
 from raftdoc.client.values import (
     DeleteResult,

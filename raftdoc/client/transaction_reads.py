@@ -16,7 +16,6 @@ from raftdoc.client.transaction_run import JsonObject, TransactionRun, may_targe
 from raftdoc.client.transaction_snapshot import SNAPSHOT_HEADER, RunSnapshot
 from raftdoc.client.values import Json
 from raftdoc.read_sets.dependencies import NARROW_READ_SET_BYTES_MAX, ReadSetEntry, derive_read_set, uses_synonyms
-from raftdoc.read_sets.equalities import equality_key_of, required_keys
 
 SEND_ALL_WRITES_MAX: Final = 16
 """Up to this many buffered writes, every read is simply sent with all of them."""
@@ -129,6 +128,9 @@ class TransactionRead:
 
     async def _candidate_keys(self, collection: str, filter: Json, collation: Json) -> set[bytes] | None:
         """Return the written documents that may match a filter before or after their writes, or None for all."""
+        # Imported late, because it loads `raftdoc.document`, which only transactions need.
+        from raftdoc.read_sets.equalities import required_keys
+
         held = self._run.held[collection]
         if (named := required_keys(filter).get("_id")) is not None:
             return named
@@ -148,6 +150,8 @@ class TransactionRead:
         """Return the keys of the stored documents that match a filter, or None if there are too many or the probe
         fails.
         """
+        from raftdoc.read_sets.equalities import equality_key_of
+
         run = self._run
         path = build_path("dbs", run.database, "collections", collection, "query")
         # Pass on the read's collation, or the collection's default collation would apply.

@@ -8,7 +8,7 @@ import re
 from collections.abc import Coroutine, Iterator
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 import orjson
 
@@ -16,13 +16,15 @@ from raftdoc.client.call import Response, build_path
 from raftdoc.client.caller import RequestSender
 from raftdoc.client.checkout import IN_UPLOAD
 from raftdoc.client.errors import DeadlineExceeded, InvalidUse, RaftdocError
-from raftdoc.client.held_writes import BufferedWrites
 from raftdoc.client.operations import WireOperation
 from raftdoc.client.options import CallOptions
 from raftdoc.client.transaction_snapshot import RunSnapshot
 from raftdoc.client.uuids import reject_unordered
 from raftdoc.client.values import Json, encode
 from raftdoc.read_sets.id_lists import split_id_lists
+
+if TYPE_CHECKING:
+    from raftdoc.client.held_writes import BufferedWrites
 
 JsonObject = dict[str, Any]
 
@@ -283,6 +285,9 @@ class TransactionRun:
             if not self.writes:
                 self.read_snapshot.record_write()
             if collection not in self.held:
+                # Imported late, because it loads `raftdoc.document`, which only transactions need.
+                from raftdoc.client.held_writes import BufferedWrites
+
                 self.held[collection] = BufferedWrites()
             self.held[collection].add(len(self.writes), kind, line[kind])
             self.writes.append(line)

@@ -11,12 +11,12 @@ import datetime
 import decimal
 import math
 import re
+import sys
 import uuid
 from binascii import a2b_base64
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from enum import Enum
-from fractions import Fraction
 from typing import Any, Final, TypeGuard
 
 import orjson
@@ -79,6 +79,8 @@ def duration_to_seconds(duration: datetime.timedelta) -> Seconds:
 
 
 def seconds_to_duration(seconds: decimal.Decimal | float) -> datetime.timedelta:
+    from fractions import Fraction
+
     # A fraction is exact under any decimal context.
     return round(Fraction(seconds) * 1_000_000) * _MICROSECOND
 
@@ -137,6 +139,18 @@ def _encode_datetime(moment: datetime.datetime) -> dict[str, str] | None:
         with suppress(OverflowError):
             moment = moment.astimezone(datetime.UTC)
     return {DATE_TAG: moment.isoformat(timespec="milliseconds").replace("+00:00", "Z")}
+
+
+def is_frame(value: object) -> bool:
+    """Return whether a value is a table. Cursors have the same interface, but are excluded: they yield documents."""
+    if type(value).__module__.startswith("raftdoc."):
+        return False
+    return hasattr(type(value), "__arrow_c_stream__") or is_pandas(value)
+
+
+def is_pandas(value: object) -> bool:
+    pandas = sys.modules.get("pandas")
+    return pandas is not None and isinstance(value, pandas.DataFrame)
 
 
 def is_numpy(value: object) -> bool:

@@ -16,7 +16,6 @@ import socket
 import stat
 import subprocess
 import sys
-import tempfile
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from functools import partial
@@ -226,6 +225,8 @@ class Posix(OperatingSystem):
         return uvloop.new_event_loop()
 
     def create_socket_folder(self, prefix: str) -> Path:
+        import tempfile  # slow to import, and most clients never need it
+
         is_short = len(os.fsencode(tempfile.gettempdir())) <= SOCKET_PARENT_BYTES_MAX
         return Path(tempfile.mkdtemp(prefix=prefix, dir=None if is_short else "/tmp"))
 

@@ -11,7 +11,8 @@ from typing import Any, TypeVar
 import pytest
 
 from raftdoc.client import errors
-from raftdoc.client.blocking import Client, Database, Portal, _close_async_generator, _next_or_none
+from raftdoc.client.blocking import Client, Database, Portal
+from raftdoc.client.blocking_handles import _close_async_generator, _next_or_none
 from raftdoc.client.client import AsyncClient
 from raftdoc.client.options import ClientOptions
 from raftdoc.client.watch import HEARTBEAT_TIMEOUT_S, AsyncWatch, Change
