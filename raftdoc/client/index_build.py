@@ -37,6 +37,12 @@ def index_fields(fields: IndexFields) -> Mapping[str, int | str]:
     return sort_document(cast("Sort", fields))
 
 
+def definition_of(index: dict[str, Any]) -> dict[str, Any]:
+    """Extract an index's definition from the cluster's description, by removing the status fields."""
+    told = ("state", "multikey", "entry_count", "created_ms", "operation", "failure", "derived", "tables")
+    return {name: value for name, value in index.items() if name not in (*told, "positional")}
+
+
 def check_wait_timeout(timeout_s: object) -> None:
     """Validate `wait_timeout_s` up front. Otherwise a bad value would fail only after the index was created."""
     if not isinstance(timeout_s, int | float):

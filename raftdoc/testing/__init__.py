@@ -9,8 +9,9 @@
 
 `LocalIssuer(client, roles=["member"]).token("ada")` signs a token for a made-up user, to test a role (`issuer`).
 
-Installing raftdoc registers three pytest fixtures: `raftdoc_cluster` is a running cluster for the whole session,
+Installing raftdoc registers pytest fixtures (`plugin`): `raftdoc_cluster` is a running cluster for the whole session,
 `raftdoc_database` is a fresh database in it for each test, and `raftdoc_async_database` is that database for asyncio.
+`raftdoc_migrated_database` is a copy of what the program's migrations have created, on a single node (`template`).
 
 Use the cluster as a context manager, or call `close`, which terminates its processes. Starting three nodes takes about
 a second, so share a cluster between tests, and give each test its own database.

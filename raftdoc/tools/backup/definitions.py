@@ -12,6 +12,7 @@ from typing import Any, NamedTuple
 import orjson
 
 from raftdoc.access.staging import is_temporary_staging
+from raftdoc.client.index_build import definition_of
 from raftdoc.database.changes.scope import DEFINITION_CHANGES
 from raftdoc.document import is_same_json
 from raftdoc.query.collections.options import select_mutable_options
@@ -28,12 +29,6 @@ class Definitions(NamedTuple):
     """The collections, under the names that they had at the restore point."""
     doubts: dict[str, str]
     """By the name of a collection, a message that names the options and indexes that may have been different."""
-
-
-def definition_of(index: dict[str, Any]) -> dict[str, Any]:
-    """Extract an index's definition from the cluster's description, by removing the status fields."""
-    told = ("state", "multikey", "entry_count", "created_ms", "operation", "failure", "derived", "tables")
-    return {name: value for name, value in index.items() if name not in (*told, "positional")}
 
 
 def to_listed_form(specification: dict[str, Any]) -> dict[str, Any]:

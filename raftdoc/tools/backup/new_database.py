@@ -33,6 +33,7 @@ from raftdoc.client.errors import (
     error_of_problem,
 )
 from raftdoc.client.exchange import encode_last_segment
+from raftdoc.client.index_build import definition_of
 from raftdoc.client.options import CallOptions
 from raftdoc.client.values import build_placement_change
 from raftdoc.document import id_key, is_same_json
@@ -52,7 +53,6 @@ from raftdoc.statemachine.catalog.records import (
     restore_attempt_of,
 )
 from raftdoc.statemachine.checksum import Checksum
-from raftdoc.tools.backup.definitions import definition_of
 from raftdoc.tools.backup.expiry import expiry_filters
 from raftdoc.tools.backup.manifest import ArchiveError, StoredCollection
 from raftdoc.tools.backup.records import REMOVING, Record

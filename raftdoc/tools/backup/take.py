@@ -15,6 +15,7 @@ import raftdoc
 from raftdoc.client.call import NDJSON, Response, encode_path_segment
 from raftdoc.client.client import AsyncClient
 from raftdoc.client.errors import InvalidRequest, RaftdocError, TimedOut, error_of_problem, missing_is_answer
+from raftdoc.client.index_build import definition_of
 from raftdoc.client.options import CallOptions, indexes_of_documents
 from raftdoc.database.backups.options import SECOND_MS
 from raftdoc.database.changes.scope import DEFINITION_CHANGES
@@ -24,7 +25,7 @@ from raftdoc.ids import REVISION_ORDINAL_BITS
 from raftdoc.query.collections.options import select_creation_time_options
 from raftdoc.tools.backup.archive import BackupArchive, BackupListing
 from raftdoc.tools.backup.chains import choose_manual_end_ms, compute_base_rank_ms, digests_of, earliest_next_end_ms
-from raftdoc.tools.backup.definitions import definition_of, parse_definition_change
+from raftdoc.tools.backup.definitions import parse_definition_change
 from raftdoc.tools.backup.layouts import (
     PRIMARY_SHARD,
     UNSHARDED_SHARD,

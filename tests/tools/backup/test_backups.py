@@ -19,12 +19,12 @@ from raftdoc.cli.main import main
 from raftdoc.client.blocking import Client, Database
 from raftdoc.client.client import AsyncClient
 from raftdoc.client.errors import InvalidRequest, OutcomeUnknown
+from raftdoc.client.index_build import definition_of
 from raftdoc.client.operations import ReplaceOne
 from raftdoc.limits import DOCUMENT_BYTES_MAX, NAME_LENGTH_MAX
 from raftdoc.testing.cluster import LocalCluster
 from raftdoc.tools.backup.archive import BackupArchive
 from raftdoc.tools.backup.copy_database import copy_and_publish
-from raftdoc.tools.backup.definitions import definition_of
 from raftdoc.tools.backup.manifest import ArchiveError, StoredCollection, format_time
 from raftdoc.tools.backup.new_database import NewDatabase
 from raftdoc.tools.backup.records import Record

@@ -17,11 +17,12 @@ from raftdoc.cli.main import main
 from raftdoc.client.blocking import Client, Database
 from raftdoc.client.control import call
 from raftdoc.client.errors import Conflict, InvalidRequest, NotFound, RaftdocError
+from raftdoc.client.index_build import definition_of
 from raftdoc.testing import LocalCluster
 from raftdoc.tools.backup.archive import BackupArchive
 from raftdoc.tools.backup.chains import BackupChain, RestorePoint
 from raftdoc.tools.backup.compaction import merge_backups
-from raftdoc.tools.backup.definitions import definition_of, find_definitions
+from raftdoc.tools.backup.definitions import find_definitions
 from raftdoc.tools.backup.manifest import MANIFEST_FILE, Manifest, format_time, without_internal_index
 from raftdoc.tools.backup.target import Folder
 from tests.support.forked import ForkedCluster

@@ -1,0 +1,82 @@
+"""Copies a small database many times. Creating a copy takes far fewer requests than running its migrations again."""
+
+from __future__ import annotations
+
+from typing import Any, NamedTuple
+
+import orjson
+
+from raftdoc.client.blocking import Client, Database
+from raftdoc.client.frames import split_into_batches
+from raftdoc.client.index_build import definition_of
+from raftdoc.client.migrations.lease import STEPS_COLLECTION
+from raftdoc.client.values import CollectionInfo, Document
+from raftdoc.query.collections.options import select_creation_time_options, select_mutable_options
+from raftdoc.query.indexes.definition import EXPIRY_INDEX_NAME
+
+
+class CollectionTemplate(NamedTuple):
+    name: str
+    options: dict[str, Any]
+    batches: list[list[Document]]
+    """The documents in their natural order, with one list for each request."""
+    indexes: list[dict[str, Any]]
+
+
+class DatabaseTemplate:
+    """The settings, collections, documents and indexes of a database, held in memory."""
+
+    def __init__(self, database: Database) -> None:
+        # With `exact`, every value keeps its type on the way out and back in.
+        database = database.with_options(exact=True)
+        self._info = database.info()
+        # The runner needs its steps only while a migration is unfinished.
+        self._collections = [
+            _read_collection(database, info) for info in database.collections() if info.name != STEPS_COLLECTION
+        ]
+
+    def create_copy(self, client: Client, name: str) -> Database:
+        """Create a database with the template's contents, and return it when its indexes are ready."""
+        # A split that a migration has begun may still be running.
+        shard_count = self._info.get("split", {}).get("parts") or len(self._info.get("parts", ()))
+        database = client.create_database(name, {"parts": shard_count} if shard_count else None)
+        exact = database.with_options(exact=True)
+        for collection in self._collections:
+            _fill_collection(exact, collection)
+        # Indexes come after all collections, because a text index can read its synonyms from another one.
+        for collection in self._collections:
+            if collection.indexes:
+                exact[collection.name].create_indexes(collection.indexes)
+        # Without `always`, a transaction of the migrations has enabled the change log, and only for a while.
+        if (changes := self._info.get("changes")) and changes["always"]:
+            database.keep_changes(changes["keep"], old=changes["old"])
+        if quota := self._info.get("quota"):
+            database.set_quota(**quota)
+        return database
+
+
+def _read_collection(database: Database, info: CollectionInfo) -> CollectionTemplate:
+    if "view_on" in info.options:
+        return CollectionTemplate(info.name, dict(info.options), [], [])
+    collection = database[info.name]
+    batches = [[*map(orjson.loads, lines)] for lines in split_into_batches([*map(orjson.dumps, collection.find())])]
+    indexes = [
+        definition_of(index)
+        for index in collection.indexes()
+        # The option `expire_after_s` creates the expiry index.
+        if index["name"] != EXPIRY_INDEX_NAME and index["state"] != "failed"
+    ]
+    return CollectionTemplate(info.name, dict(info.options), batches, indexes)
+
+
+def _fill_collection(database: Database, template: CollectionTemplate) -> None:
+    """Store the options and documents of a collection. Its schema comes last, because old documents may violate it."""
+    first = select_creation_time_options(template.options) if template.batches else template.options
+    # Each request costs about the same, so let the first write create a collection that needs no options.
+    if first or not (template.batches or template.indexes):
+        database.create_collection(template.name, first)
+    collection = database[template.name]
+    for documents in template.batches:
+        collection.insert_many(documents)
+    if later := {name: value for name, value in select_mutable_options(template.options).items() if name not in first}:
+        collection.set_options(later)
