@@ -2,7 +2,11 @@
 
 import sys
 
-from raftdoc.cli.main import main
+from raftdoc.platform.distributions import SERVER_HINT, has_server
 
 if __name__ == "__main__":
+    if not has_server():
+        sys.exit(f"raftdoc: {SERVER_HINT}")
+    from raftdoc.cli.main import main
+
     sys.exit(main())

@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any, TypeAlias
 
 from raftdoc.client.errors import CannotOpen, InvalidUse
 from raftdoc.client.lease import OPEN_S_MAX, Lease
+from raftdoc.platform.distributions import SERVER_HINT, has_server
 from raftdoc.platform.new_folders import check_path
 
 if TYPE_CHECKING:
@@ -47,7 +48,8 @@ def open(  # noqa: A001  # as in `shelve` and `gzip`
     With `read_only`, or if the folder cannot be written, the folder is left unchanged and writes raise AccessDenied.
 
     Raises:
-        CannotOpen: `raftdoc serve` uses the folder, or it contains other files, or its node cannot start.
+        CannotOpen: `raftdoc serve` uses the folder, or it contains other files, or its node cannot start, or
+            only raftdoc-client is installed.
     """
     arguments = _prepare_client_arguments(folder, read_only, (user, password, token), open_timeout_s, options)
     from raftdoc.client.folders import FolderClient, LeasingClient
@@ -112,6 +114,8 @@ def _prepare_client_arguments(
     if changes or login != (None, None, None):
         # The defaults need no check, and the imports for the check would delay the start of the node.
         _build_options_and_credentials(login, changes)
+    if not has_server():
+        raise CannotOpen(f"open starts a node, but {SERVER_HINT}")
     path = None if folder is None else _resolve_folder(folder)
     lease = Lease(path, timeout_s, lambda: import_module("raftdoc.client.folders"), read_only=read_only)
     return lease, path, *_build_options_and_credentials(login, changes)

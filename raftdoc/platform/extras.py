@@ -13,6 +13,8 @@ from functools import cache
 from importlib.util import find_spec
 from pathlib import Path
 
+from raftdoc.platform.distributions import has_server
+
 
 @cache
 def format_extra_hint(extra: str) -> str:
@@ -29,7 +31,7 @@ def read_extra_requirements(extra: str) -> list[str]:
     from importlib import metadata  # slow to import, and needed only for error messages
 
     try:
-        lines = metadata.requires("raftdoc") or []
+        lines = metadata.requires("raftdoc" if has_server() else "raftdoc-client") or []
     except metadata.PackageNotFoundError:
         return []
     marker = re.compile(rf"""extra == ["']{extra}["']""")

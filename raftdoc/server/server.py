@@ -18,6 +18,7 @@ from typing import Any, Protocol
 from raftdoc.errors import Fatal, InvalidSettings
 from raftdoc.limits import DESCRIPTORS_MIN
 from raftdoc.platform.current import system
+from raftdoc.platform.distributions import reject_mixed_versions
 from raftdoc.server import systemd
 from raftdoc.server.crash import EXIT_INTERRUPTED, crash, reject_optimised_python, watch_threads
 from raftdoc.server.first_user import create_first_user, read_first_user
@@ -75,6 +76,7 @@ def run(settings: Settings, oversight: NodeLifecycle | None = None) -> int:
         Fatal: the node could not be started. The next start repairs anything that was changed.
     """
     reject_optimised_python()
+    reject_mixed_versions()
     raise_descriptor_limit()
     watch_threads()
     sys.setswitchinterval(GIL_SWITCH_INTERVAL_S)

@@ -45,7 +45,7 @@ def sources(*trees: str, named: str = "*.py", containing: str = "") -> tuple[Sou
     # Everything parsed here stays cached, so garbage collection frees nothing and would double the time.
     gc.disable()
     try:
-        return tuple(_read(path) for path in paths if re.search(containing, path.read_text(encoding="utf-8")))
+        return tuple(read_source(path) for path in paths if re.search(containing, path.read_text(encoding="utf-8")))
     finally:
         gc.enable()
 
@@ -56,7 +56,7 @@ def clear_caches() -> None:
     While the trees are in memory, a full garbage collection pauses the process for a second. Such a pause makes the
     nodes of later tests in the same process elect a new leader.
     """
-    for kept in (sources, _read, _imports):
+    for kept in (sources, read_source, _imports):
         kept.cache_clear()
 
 
@@ -65,7 +65,7 @@ def product_sources() -> tuple[Source, ...]:
 
 
 @cache
-def _read(path: Path) -> Source:
+def read_source(path: Path) -> Source:
     text = path.read_text(encoding="utf-8")
     tree = ast.parse(text, str(path))
     return Source(path, tree, tuple(ast.walk(tree)))
@@ -85,7 +85,7 @@ def imports(source: Source) -> tuple[tuple[str, int], ...]:
 
 @cache
 def _imports(path: Path) -> tuple[tuple[str, int], ...]:
-    return tuple(_read_imports(_read(path)))
+    return tuple(_read_imports(read_source(path)))
 
 
 def _read_imports(source: Source) -> Iterator[tuple[str, int]]:

@@ -61,7 +61,7 @@ def test_nothing_tells_users_to_pip_install_raftdoc_from_pypi() -> None:
     files = [REPOSITORY / "README.md", REPOSITORY / "CHANGELOG.md"]
     for folder, suffixes in (("docs", "md"), ("raftdoc", "py js"), ("examples", "md py mjs")):
         files += [path for suffix in suffixes.split() for path in (REPOSITORY / folder).rglob(f"*.{suffix}")]
-    by_name = re.compile(r"""pip install (?:--?[\w-]+ )*["']?raftdoc\b(?!(?:\[[\w,]+])? @ )""")
+    by_name = re.compile(r"""pip install (?:--?[\w-]+ )*["']?raftdoc\b(?!(?:-client)?(?:\[[\w,]+])? @ )""")
     assert [path.name for path in files if by_name.search(path.read_text(encoding="utf-8"))] == []
 
 

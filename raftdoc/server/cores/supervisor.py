@@ -23,6 +23,7 @@ from typing import Final
 from raftdoc.ids import NodeId
 from raftdoc.platform.child_processes import own_command
 from raftdoc.platform.current import system
+from raftdoc.platform.distributions import reject_mixed_versions
 from raftdoc.server import systemd
 from raftdoc.server.config import SettingsLayer
 from raftdoc.server.cores import link, processes
@@ -55,6 +56,7 @@ def supervise(settings: Settings, layers: Sequence[SettingsLayer]) -> int:
         Fatal: the node cannot start. No process was started.
     """
     reject_optimised_python()
+    reject_mixed_versions()
     memory_bytes = settings.memory_bytes_max or default_memory_limit()
     wanted_count = (
         auto_process_count(system.usable_cores(), memory_bytes) if settings.cores == "auto" else settings.cores
