@@ -17,7 +17,7 @@ from dataclasses import dataclass
 from operator import attrgetter
 from typing import Final
 
-from raftdoc.database.reads.pinned_snapshots import PinnedSnapshot, PinnedState
+from raftdoc.database.reads.pinned_snapshots import PINNED_UNDO_BYTES_MAX, PinnedSnapshot, PinnedState
 from raftdoc.ids import Index
 from raftdoc.limits import NS_PER_MS, NS_PER_S
 from raftdoc.node.node import Node
@@ -57,6 +57,7 @@ class RecentStateCache:
         self._now_ns = node.clock.now_ns
         self._states: dict[Replica, list[_CachedState]] = {}
         """The cached states of each replica, oldest first."""
+        self._undo_bytes = 0
         node.call_on_close(self.close)
 
     def cache_current_state(self, replica: Replica) -> None:
@@ -67,7 +68,11 @@ class RecentStateCache:
         """Cache the state after an entry, or renew its lifetime. Raise Compacted if it cannot be restored."""
         state = self._find(replica, index) or self._add_state(replica, index)
         state.kept_ns = state.used_ns = self._now_ns()
-        self._evict_excess(replica)
+        if self._undo_bytes > PINNED_UNDO_BYTES_MAX:
+            # Only a new state can have exceeded the limit. Once closed, it serves no read.
+            self._evict(replica, state)
+        else:
+            self._evict_excess(replica)
         return state.pinned
 
     def _find(self, replica: Replica, index: Index) -> _CachedState | None:
@@ -110,6 +115,7 @@ class RecentStateCache:
         state = _CachedState(PinnedState(replica, index), now_ns, now_ns)
         state.alarm = asyncio.get_running_loop().call_later(IDLE_TIMEOUT_S, self._evict_if_expired, replica, state)
         self._states.setdefault(replica, []).append(state)
+        self._undo_bytes += state.pinned.undo_bytes
         return state
 
     def _evict_if_expired(self, replica: Replica, state: _CachedState) -> None:
@@ -143,6 +149,7 @@ class RecentStateCache:
         state.alarm.cancel()
         state.alarm = None
         self._states[replica].remove(state)
+        self._undo_bytes -= state.pinned.undo_bytes
         if not self._states[replica]:
             del self._states[replica]
         state.pinned.close()

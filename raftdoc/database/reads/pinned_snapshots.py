@@ -13,12 +13,13 @@ from typing import Final
 
 from raftdoc.errors import Compacted, IsView
 from raftdoc.ids import CATALOG_GROUP, GroupId, Index
+from raftdoc.limits import MIB
 from raftdoc.node.node import Node
 from raftdoc.node.replica import Replica
 from raftdoc.routing.directory import database_machine
 from raftdoc.routing.requests import RecentSnapshot
 from raftdoc.statemachine.changes.rewind import select_old_documents
-from raftdoc.statemachine.changes.undo import UndoRecord, transaction_of
+from raftdoc.statemachine.changes.undo import UndoRecord, count_undo_bytes, transaction_of
 from raftdoc.statemachine.collection import decode_stored_document
 from raftdoc.statemachine.draft import Draft
 from raftdoc.statemachine.reader import DatabaseReader
@@ -30,6 +31,10 @@ STATES_MAX: Final = 8192
 """The states that a node pins for transactions. Each has an engine snapshot, and a copy of the table of collections."""
 COLLECTIONS_PER_STATE: Final = 256
 """A state counts once more towards STATES_MAX for each this many collections."""
+PINNED_UNDO_BYTES_MAX: Final = 256 * MIB
+"""The undo records of the states that a node pins for transactions, and likewise of those that it caches. A state keeps
+its records after the undo log has dropped them, and builds its own table of them. A read without a state uses that log.
+"""
 PINNED_BY_PREVIOUS_RELEASE: Final = CATALOG_GROUP, Index(1)
 """Marks the `Request.at` of a node of 0.6.0 if only that node can serve it."""
 
@@ -42,6 +47,7 @@ class PinnedState:
         self.replica, self.index = replica, index
         machine = self._machine = database_machine(replica)
         self._undo = machine.list_undo_records(index)
+        self.undo_bytes = count_undo_bytes(self._undo) if self._undo else 0
         self.prepared = machine.prepared
         self.source, self._snapshot = machine.draft_source()
         self._role, self._time_ms = machine.shard_role, machine.log_time_ms
@@ -137,13 +143,17 @@ class StatePinner:
     def __init__(self, node: Node) -> None:
         self.is_hosting = node.is_hosting
         self._weights: dict[PinnedState, int] = {}
-        self._weight = 0
+        self._weight = self._undo_bytes = 0
         node.call_on_close(lambda: self.release([*self._weights]))
 
     def try_pin(self, replica: Replica, index: Index) -> PinnedState | None:
         if self._weight >= STATES_MAX:
             return None
         state = PinnedState(replica, index)
+        if self._undo_bytes + state.undo_bytes > PINNED_UNDO_BYTES_MAX:
+            state.close()
+            return None
+        self._undo_bytes += state.undo_bytes
         self._weights[state] = weight = 1 + len(state.source.collections) // COLLECTIONS_PER_STATE
         self._weight += weight
         return state
@@ -152,6 +162,7 @@ class StatePinner:
         for state in states:
             if state in self._weights:
                 self._weight -= self._weights.pop(state)
+                self._undo_bytes -= state.undo_bytes
                 state.close()
 
 

@@ -351,7 +351,11 @@ class QueryRunner:
         except BaseException:
             draft.close()
             raise
-        return draft.reader() if pending is None else await self.apply_pending_writes(draft, pending, command, numbers)
+        if pending is not None:
+            return await self.apply_pending_writes(draft, pending, command, numbers)
+        # Safety: only a reader that is not provisional has its collection's epoch, by which a merge or a later page
+        # notices that the collection was replaced.
+        return draft.reader(is_provisional=old is None)
 
     async def apply_pending_writes(
         self, draft: Draft, pending: bytes, command: bytes, numbers: Sequence[int] | None = None

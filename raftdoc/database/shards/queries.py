@@ -346,10 +346,7 @@ class ShardedQueries:
             return await self._query_and_merge(subrequest, *plans.pop())
 
         if is_by_clock:
-            reads_again = bool(plan.joined)
-            return await self._clock_snapshots.run_with_snapshot(
-                request, database, run_and_merge, reads_again=reads_again
-            )
+            return await self._clock_snapshots.run_with_snapshot(request, database, run_and_merge)
         return await self._snapshots.run_with_snapshot(request, database, run_and_merge)
 
     def _explains_unique_lookup(self, reading: _ShardedRead) -> bool:

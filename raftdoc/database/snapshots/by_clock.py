@@ -72,41 +72,46 @@ class ClockSnapshots:
 
     # On the node that received the request --------------------------------------------------------
 
-    async def run_with_snapshot(
-        self, request: Request, database: str, act: Callable[[Request], Awaitable[T]], *, reads_again: bool
-    ) -> T:
+    async def run_with_snapshot(self, request: Request, database: str, act: Callable[[Request], Awaitable[T]]) -> T:
         """Run `act` with a new snapshot in its request, and again if that is lost.
 
-        If `act` `reads_again` after its first reads, as a join does, the shards keep their states while it runs.
+        If `act` takes long, the shards keep their states for it. It may read a shard late or again: a node scans its
+        shards one by one, a merge can ask for more rows, and a join reads in rounds.
         """
         report, attempt = request.report, 0
         before = report.indexes, report.oldest
+        keeping: list[asyncio.Handle | asyncio.Task[None]] = []
+
+        def start_keeping() -> None:
+            keeping.append(asyncio.create_task(self._keep_states(reading, database)))
+
         while True:
             reading = request._replace(at=RecentSnapshot())
-            keeping = asyncio.create_task(self._keep_states(reading, database)) if reads_again else None
+            # Most queries end before the timer, and so need no task.
+            keeping.append(asyncio.get_running_loop().call_later(TRIM_INTERVAL_S, start_keeping))
             try:
                 return await act(reading)
             except Compacted as lost:
                 report.indexes, report.oldest = before
                 await self._router.back_off(attempt, request.deadline_ns, Unavailable(lost.detail))
             finally:
-                if keeping is not None:
-                    keeping.cancel()
+                while keeping:
+                    keeping.pop().cancel()
             attempt += 1
 
     async def _keep_states(self, request: Request, database: str) -> None:
         """Keep the cuts readable for longer than the undo logs would, wherever the query may be sent."""
         step, dispatcher = _build_step(request), self._dispatcher
-        await asyncio.sleep(TRIM_INTERVAL_S)
         while True:
+            cuts = [*request.at]
             # If a state is lost, the query finds out when it needs it.
             with suppress(RaftdocError):
                 await fan_out_best_effort(
                     dispatch(group, rpcs.KEEP_STATE, step, database, index)
-                    for group, index in [*request.at]
+                    for group, index in cuts
                     for dispatch in (dispatcher.dispatch_to_group, dispatcher.dispatch_to_leader)
                 )
-            await asyncio.sleep(KEEP_INTERVAL_S)
+            await asyncio.sleep(KEEP_INTERVAL_S if cuts else TRIM_INTERVAL_S)
 
     async def begin(self, request: Request, database: str) -> PinnedSnapshot | None:
         """Begin the snapshot of a transaction. With shards, its first read takes it.

@@ -55,7 +55,7 @@ class UndoLog:
                 self.trim(applied_index, 0)
             self.first_index = applied_index
         elif records:
-            byte_count = sum([len(record[3] or b"") for record in records]) + RECORD_OVERHEAD_BYTES * len(records)
+            byte_count = count_undo_bytes(records)
             self._batches.append(_Batch(applied_index, records, byte_count))
             self.byte_count += byte_count
 
@@ -79,6 +79,10 @@ class UndoLog:
                 break
             batches.append(batch.records)
         return [record for records in reversed(batches) for record in records if record[0] > index]
+
+
+def count_undo_bytes(records: Sequence[UndoRecord]) -> int:
+    return sum([len(record[3] or b"") for record in records]) + RECORD_OVERHEAD_BYTES * len(records)
 
 
 def find_open_transactions(records: Sequence[UndoRecord], open_after: Iterable[bytes]) -> set[bytes]:
