@@ -91,7 +91,10 @@ class RecentStateCache:
             state = self.keep(replica, index)
         else:
             state = cached.pinned if (cached := self._find(replica, index)) else None
-        return state if state and state.can_serve(replica, collections) else database_machine(replica)
+        # A query that started again for a replaced collection would never end if `$out` refreshes that often enough.
+        if state and state.can_serve(replica, collections, allows_replaced=not snapshot.is_lasting):
+            return state
+        return database_machine(replica)
 
     def create_draft(self, replica: Replica, index: Index, collections: Iterable[str]) -> Draft:
         """Return a draft of the earliest usable state at or after `index`.

@@ -64,8 +64,10 @@ class PinnedState:
         assert index == self.index, (index, self.index)
         return self._undo
 
-    def can_serve(self, replica: Replica, collections: Collection[str]) -> bool:
+    def can_serve(self, replica: Replica, collections: Collection[str], *, allows_replaced: bool = False) -> bool:
         """Return whether the state is available for a read of these collections.
+
+        With `allows_replaced`, a collection may have been dropped or replaced, if reads are still routed alike.
 
         Raises:
             Compacted: one of them was dropped or renamed.
@@ -75,7 +77,9 @@ class PinnedState:
         for name in collections:
             then, id_now = self.source.collections.get(name), self._machine.collection_id(name)
             if then is not None and then.id != id_now:
-                raise Compacted(0, 0, f"the collection {name} was dropped or renamed since the snapshot")
+                is_routed_alike = self._machine.distribution(name) == distribution_of(then.options)
+                if not (allows_replaced and is_routed_alike):
+                    raise Compacted(0, 0, f"the collection {name} was dropped or renamed since the snapshot")
             if self._undo:
                 select_old_documents(self._undo_by_document.get((name, b""), ()), {name: ()}, ())
             # A new collection reaches the shards one by one, and others may already have had documents in it.

@@ -47,6 +47,7 @@ from raftdoc.database.writes.primary_shard import PrimaryShard
 from raftdoc.document.tagged import date_value
 from raftdoc.document.value import JsonValue
 from raftdoc.errors import (
+    Compacted,
     DefaultCollation,
     InvalidCursor,
     InvalidQuery,
@@ -87,7 +88,7 @@ from raftdoc.read_sets.dependencies import own_collection_filter
 from raftdoc.routing.directory import database_machine
 from raftdoc.routing.fan_out import fan_out
 from raftdoc.routing.placement import to_query_shards
-from raftdoc.routing.requests import ConsistentSnapshot, Request, RequestReport, ShardRoute
+from raftdoc.routing.requests import ConsistentSnapshot, RecentSnapshot, Request, RequestReport, ShardRoute
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.catalog.records import DatabaseRecord
 from raftdoc.statemachine.claims.view import ValueClaim
@@ -519,6 +520,8 @@ class ShardedQueries:
 
     async def _wait_for_rename(self, request: Request, reading: _ShardedRead, attempt: int) -> None:
         """Back off because some shards still have a collection that a rename has replaced."""
+        if isinstance(request.at, RecentSnapshot):
+            raise Compacted(0, 0, f"the collection {reading.collection} was being replaced at the time of the snapshot")
         if request.snapshot is not None:
             await self._snapshots.check_collections_agree(request, reading.database)
         await self._router.back_off(attempt, request.deadline_ns, Locked(f"{reading.collection} is being replaced"))

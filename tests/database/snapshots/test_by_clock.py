@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import closing, nullcontext, suppress
+from itertools import count
 from random import Random
 from typing import Any
 
@@ -12,6 +13,8 @@ import orjson
 import pytest
 import pytest_asyncio
 
+from raftdoc.database.reads import earlier_states, pinned_snapshots
+from raftdoc.database.reads.queries import QueryRunner
 from raftdoc.database.shards.queries import ShardedQueries
 from raftdoc.database.snapshots import retention
 from raftdoc.database.snapshots.by_clock import ClockSnapshots
@@ -24,6 +27,7 @@ from raftdoc.errors import Compacted, RaftdocError
 from raftdoc.ids import GroupId, NodeId
 from raftdoc.limits import MIB
 from raftdoc.routing.directory import database_machine
+from raftdoc.statemachine.changes.undo import RECORD_OVERHEAD_BYTES
 from raftdoc.statemachine.documents import update_steps
 from raftdoc.statemachine.documents.update_steps import BulkMode
 from tests.database.test_quotas import elapse
@@ -264,6 +268,85 @@ async def test_long_join_keeps_its_states_while_the_undo_logs_are_trimmed(
     page = await query_accounts(world, "n1", "aggregate", {"pipeline": JOIN}, world.request(timeout_ms=60_000))
     assert [each["again"][0]["sum"] for each in map(orjson.loads, page.documents)] == [START] * len(ACCOUNTS)
     assert join_count == 1
+
+
+async def test_long_join_reads_a_collection_that_was_replaced_meanwhile(
+    world: InProcessCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    supply, database, versions = ShardedQueries._supply_join_documents, world.database("n1"), count()
+
+    async def replace_rates() -> None:
+        version = next(versions)
+        items = [(id, orjson.dumps({"_id": id, "version": version})) for id in ACCOUNTS]
+        await database.create_documents(world.request(), "bank", "next", items, atomic=False)
+        await database.rename_collection(world.request(), "bank", "next", "rates", drop_target=True)
+
+    async def supply_late(*arguments: Any) -> None:
+        await elapse(1)
+        await replace_rates()
+        await supply(*arguments)
+
+    await replace_rates()
+    monkeypatch.setattr(ShardedQueries, "_supply_join_documents", supply_late)
+    pipeline = [{"$lookup": {"from": "rates", "localField": "sum", "foreignField": "sum", "as": "none"}}]
+    pipeline += [{"$lookup": {**JOIN[0]["$lookup"], "from": "rates"}}]
+    page = await query_accounts(world, "n1", "aggregate", {"pipeline": pipeline}, world.request())
+    assert [each["again"][0]["version"] for each in map(orjson.loads, page.documents)] == [0] * len(ACCOUNTS)
+
+
+async def test_long_scan_keeps_the_states_of_the_shards_that_it_has_not_reached(
+    world: InProcessCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    open_reader, last, opened = QueryRunner.open_snapshot_reader, shard_with(world, ACCOUNTS[0]), []
+    monkeypatch.setattr(retention, "UNDO_BYTES_MAX", 0)
+
+    async def open_late(self: QueryRunner, request: Any, *arguments: Any, **options: Any) -> Any:
+        if request.shard == last:
+            opened.append(request.at)
+            await elapse(1)
+            await insert(world, [f"new-{len(opened)}-{number}" for number in range(20)])
+            await elapse(1)
+        return await open_reader(self, request, *arguments, **options)
+
+    monkeypatch.setattr(QueryRunner, "open_snapshot_reader", open_late)
+    assert await read(world, "n1") == dict.fromkeys(ACCOUNTS, START)
+    assert len(opened) == 1
+
+
+async def test_cursor_of_a_rewound_page_identifies_its_collection(
+    world: InProcessCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    cover = ClockSnapshots.cover
+
+    async def cover_then_write(*arguments: Any) -> None:
+        await cover(*arguments)
+        await insert(world, [f"new-{number}" for number in range(20)])
+
+    with monkeypatch.context() as patch:
+        patch.setattr(ClockSnapshots, "cover", cover_then_write)
+        rewound = await query_accounts(world, "n1", "find", {"limit": 2}, world.request())
+    assert rewound.after == (await query_accounts(world, "n1", "find", {"limit": 2}, world.request())).after
+
+
+async def test_states_that_are_pinned_late_retain_a_bounded_amount_of_undo_records(
+    world: InProcessCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    bytes_max = 10_000
+    for module in (pinned_snapshots, earlier_states):
+        monkeypatch.setattr(module, "PINNED_UNDO_BYTES_MAX", bytes_max)
+    snapshots = []
+    for number, node in enumerate(world.ids * 3):
+        snapshots.append((node, await begin(world, node), len(ACCOUNTS) + 20 * number))
+        await insert(world, [f"new-{number}-{each}" for each in range(20)])
+    for node, snapshot, size in snapshots:
+        assert len(await read(world, node, snapshot)) == size
+    for node in world.ids:
+        pinned = [state for id, snapshot, _ in snapshots if id == node for state in snapshot.states.values()]
+        cache = world.database(node).components.queries.earlier_states
+        for states in (pinned, [each.pinned for own in cache._states.values() for each in own]):
+            assert sum(len(each.list_undo_records(each.index)) for each in states) * RECORD_OVERHEAD_BYTES <= bytes_max
+    for _, snapshot, _ in snapshots:
+        snapshot.close()
 
 
 async def test_shards_forget_their_recent_past(world: InProcessCluster, monkeypatch: pytest.MonkeyPatch) -> None:
