@@ -217,17 +217,25 @@ class AsyncCollection(PymongoHintsMixin, Generic[DocumentT]):
         check_count("limit", limit)
         id = resolve_id(self._kind, id)
         found: list[Version] = []
-        path, cursor = self._document_path(id, "history"), None
+        cursor = None
         while True:
-            size = min(limit - len(found), LIST_LIMIT_MAX) if limit else LIST_LIMIT_MAX
-            query = build_query_string({"limit": size, "cursor": cursor})
-            response = await self._call("GET", f"{path}&{query[1:]}" if "?" in path else path + query)
-            found += response.map_list_field("versions", lambda fields: parse_version(fields, self._options))
-            cursor = response.json_object().get("cursor")
+            versions, cursor = await self._read_history_page(
+                id, limit - len(found) if limit else LIST_LIMIT_MAX, cursor
+            )
+            found += versions
             if cursor is None or (limit and len(found) >= limit):
                 break
         stored_id = None if found else await self._find_other_form(id)
         return found if stored_id is None else await self.history(stored_id, limit=limit)
+
+    async def _read_history_page(
+        self, id: DocumentId, limit: int, cursor: str | None
+    ) -> tuple[list[Version], str | None]:
+        path = self._document_path(id, "history")
+        query = build_query_string({"limit": min(limit, LIST_LIMIT_MAX), "cursor": cursor})
+        response = await self._call("GET", f"{path}&{query[1:]}" if "?" in path else path + query)
+        versions = response.map_list_field("versions", lambda fields: parse_version(fields, self._options))
+        return versions, response.json_object().get("cursor")
 
     async def exists(self, id: DocumentId) -> bool:
         """Return whether a document exists, without reading it."""

@@ -31,6 +31,8 @@ class Version:
 
     A side on which the field does not exist is omitted.
     """
+    write: dict[str, Any]
+    """The same as the `write` of this change in a feed."""
 
 
 def parse_version(fields: dict[str, Any], options: CallOptions) -> Version:
@@ -44,4 +46,5 @@ def parse_version(fields: dict[str, Any], options: CallOptions) -> Version:
         decode(fields.get("document"), options),
         decode(fields.get("previous"), options),
         decode(fields.get("difference", []), options),
+        fields["write"],
     )

@@ -8,15 +8,16 @@ from contextlib import closing, suppress
 from copy import deepcopy
 from datetime import UTC, datetime, timedelta
 from itertools import count
+from pathlib import Path
 from random import Random
 from typing import Any
 
 import pytest
 
-from raftdoc import Database, UndoConflicts, undo
+from raftdoc import Database, UndoConflicts, migrate, undo
 from raftdoc.cli.main import main
 from raftdoc.client import errors
-from raftdoc.client.watch import Change
+from raftdoc.client.watch import AsyncWatch, Change
 from raftdoc.testing import LocalCluster
 from raftdoc.tools.undo import runner
 from raftdoc.tools.undo.selection import SelectedWrites, Selection
@@ -230,3 +231,150 @@ def test_transactions_are_undone_in_a_serial_order_however_the_feed_interleaves_
             selected.load(feed)
             order = [int(write.id) for write in selected]
         assert {id: [number for number in order if id in writes[number]][::-1] for id in shards} == shards, seed
+
+
+def test_writes_of_different_shards_are_undone_newest_first() -> None:
+    """A unique value can pass from one document to another, and the feed does not order the shards."""
+    feed = [build_change(id, time_ms) for id, time_ms in (("b", 2), ("d", 4), ("a", 1), ("c", 3))]
+    with closing(SelectedWrites(Selection(label="x"))) as selected:
+        selected.load(feed)
+        assert [write.id for write in selected] == [*"dcba"]
+
+
+def test_label_with_writes_beyond_the_retention_is_rejected() -> None:
+    """Each shard trims its own log, so only a part of such a transaction may be left."""
+    with closing(SelectedWrites(Selection(label="x"))) as selected, pytest.raises(errors.InvalidUse, match="earliest"):
+        selected.load([build_change("a", 1), build_change("b", 3)], complete_ms=2)
+
+
+def build_change(id: str, time_ms: int) -> Change[Any]:
+    write = {"id": id, "time_ms": time_ms, "atomic": False}
+    return Change("update", "", "c", id, {"n": 1}, None, time_ms, 1, previous={}, label="x", write=write)
+
+
+def test_two_deleted_documents_with_one_unique_value_conflict_before_any_write(shop: Database) -> None:
+    shop["c"].create_index({"mail": 1}, unique=True)
+    for id in "ab":
+        shop["c"].put(id, {"mail": "x"})
+        shop["c"].with_options(label="script").delete(id)
+    with pytest.raises(UndoConflicts):
+        undo(shop, label="script")
+    assert not read(shop)
+
+
+def test_undo_evicts_nothing_from_a_capped_collection(shop: Database) -> None:
+    shop.create_collection("c", {"cap_bytes": 10_000, "cap_documents": 2})
+    shop["c"].put("a", {})
+    shop["c"].with_options(label="script").delete("a")
+    for id in "bc":
+        shop["c"].put(id, {})
+    assert [each.id for each in undo(shop, label="script", wins="undo").conflicts] == ["a"]
+    assert [*read(shop)] == ["b", "c"]
+
+
+def test_replaced_file_stays_because_its_old_chunks_are_garbage(shop: Database) -> None:
+    shop.upload("f", b"old")
+    shop.with_options(label="script").upload("f", b"new")
+    assert undo(shop, label="script", wins="undo").conflicts
+    assert shop.download("f").read() == b"new"
+
+
+def test_records_of_a_migration_do_not_conflict_with_its_undo(shop: Database, tmp_path: Path) -> None:
+    commit(shop, {id: {"n": 1} for id in "ab"})
+    (tmp_path / "1_double.py").write_text("def up(db): db['c'].update_many({}, {'$mul': {'n': 2}})")
+    migrate(shop, tmp_path)
+    undo(shop, label="migration 1_double")
+    assert read(shop) == {id: {"n": 1} for id in "ab"}
+
+
+@pytest.mark.parametrize("options", [{}, {"collation": {"locale": "en", "strength": 1}}, {"shard_key": "k"}])
+def test_undo_restores_ids_and_values_exactly(shop: Database, options: dict[str, Any]) -> None:
+    values = [1, 1.0, True, -0.0, {"$numberLong": "1"}, {"$numberDecimal": "1.0"}, {"a": 1, "b": 2}, {"b": 2, "a": 1}]
+    ids = ["a", "B", 1, 2.0, {"$numberLong": "3"}, {"x": 1}, {"$date": "2026-01-01T00:00:00Z"}, None]
+    documents = shop.with_options(exact=True).create_collection("c", options)
+    if "shard_key" in options:
+        shop.split(2)
+        wait_until(lambda: len(shop.info().get("parts", ())) == 2, "the split")
+    documents.insert_many([{"_id": id, "k": n, "v": values[n], "w": values[n]} for n, id in enumerate(ids)])
+    before, script = documents.find().to_list(), documents.with_options(label="script")
+    for n, id in enumerate(ids):
+        script.put(id, {"k": n + 1, "v": values[n - 1], "w": values[n]})
+    script.delete("a")
+    script.delete(1)
+    script.put(1.0, {"k": 7})
+    documents.update_many({"k": {"$in": [4, 5, 6]}}, {"$set": {"later": 1}})
+    undo(shop, label="script")
+    assert sorted(map(repr, documents.find({}, {"later": 0}))) == sorted(map(repr, before))
+    assert documents.count_documents({"later": 1}) == 3
+
+
+def test_id_that_equals_a_deleted_one_under_the_collation_stays(shop: Database) -> None:
+    shop.create_collection("c", {"collation": {"locale": "en", "strength": 1}}).put("a", {"n": 0})
+    shop["c"].with_options(label="script").delete("a")
+    shop["c"].put("A", {"n": 1})
+    assert undo(shop, label="script", dry_run=True).conflict_count == 1
+    undo(shop, label="script", wins="later")
+    assert read(shop) == {"A": {"n": 1}}
+
+
+def test_undo_that_another_one_has_overtaken_writes_nothing(shop: Database) -> None:
+    for label, value in ((None, 0), ("script", 1)):
+        shop["c"].with_options(label=label).put("a", {"n": value})
+    with closing(runner.Undo(shop, Selection(label="script"), "undo")) as slow:
+        slow.plan()
+        undo(shop, label="script")
+        shop["c"].put("a", {"n": 1})
+        with pytest.raises(errors.InvalidUse, match="another undo"):
+            slow.apply()
+    assert read(shop) == {"a": {"n": 1}}
+
+
+def test_undo_of_a_time_range_reads_the_feed_only_to_its_end(shop: Database, monkeypatch: pytest.MonkeyPatch) -> None:
+    commit(shop, {id: {"n": 0} for id in "abc"})
+    for name, id in ("ca", "cb", "cc", "da"):
+        shop[name].with_options(label="script").put(id, {"n": 1})
+    until = datetime.fromtimestamp(shop["d"].history("a")[0].time_ms / 1000, UTC)
+    wait_until(lambda: time.time() > until.timestamp() + 0.01, "the next millisecond")
+    shop["unrelated"].insert_many([{} for _ in range(50)])
+    for value in (2, 1):
+        shop["c"].put("b", {"n": value})
+    for value in range(6):
+        shop["c"].patch("b", {"m": value})
+    shop["c"].with_options(label="undone").put("c", {"n": 2})
+    undo(shop, label="undone")
+    shop.drop_collection("d")
+    shop["d"].put("a", {"n": 1})
+
+    parse, parsed = AsyncWatch._parse_change, list[Any]()
+    monkeypatch.setattr(AsyncWatch, "_parse_change", lambda self, line: parsed.append(line) or parse(self, line))
+    with pytest.raises(errors.InvalidUse, match="drop or a rename of d"):
+        undo(shop, label="script", until=until)
+    assert len(parsed) < 20
+    for count_ in (2, 0):
+        report = undo(shop, label="script", until=until, collection="c", wins="later")
+        assert (report.counts.total(), report.conflicts) == (count_, [("c", "b", "n was changed again")])
+    assert read(shop) == {"a": {"n": 0}, "b": {"n": 1, "m": 5}, "c": {"n": 0}}
+
+
+def test_undo_continues_across_a_split_and_names_each_write_alike(
+    shop: Database, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(runner, "BATCH_CHANGES", 1)
+    commit(shop, {id: {"n": 0} for id in "abcd"})
+    shop["c"].with_options(label="script").update_many({}, {"$inc": {"n": 1}})
+
+    def split_and_die(done: int, _: int) -> None:
+        if done == 1:
+            shop.split(2)
+            wait_until(lambda: len(shop.info().get("parts", ())) == 2, "the split")
+        else:
+            raise Killed
+
+    with closing(runner.Undo(shop, Selection(label="script"), None)) as first, pytest.raises(Killed):  # noqa: PT012
+        first.plan()
+        first.apply(split_and_die)
+    assert undo(shop, label="script").counts.total() == 2
+    assert read(shop) == {id: {"n": 0} for id in "abcd"}
+    shop["c"].put("a", {})
+    feed = [each.write for each in shop["c"].watch(resume_after="start", until=shop.snapshot()) if each.id == "a"]
+    assert [each.write for each in shop["c"].history("a")] == feed[::-1]

@@ -53,16 +53,16 @@ from raftdoc.database.changes.batches import ChangeFeedEvent, EventBatch, FeedBa
 from raftdoc.database.changes.feeds import FeedStart
 from raftdoc.database.changes.scope import DEFINITION_CHANGES, FeedScope, FeedScopeParameters
 from raftdoc.database.changes.token import FeedPosition, ShardedFeedPosition, TokenHolder, encode_token
+from raftdoc.database.changes.versions import describe_write
 from raftdoc.document import JsonValue
 from raftdoc.errors import AccessDenied, Fatal, InvalidCursor, InvalidRequest, RaftdocError
-from raftdoc.ids import REVISION_ORDINAL_BITS
 from raftdoc.limits import MIB, NS_PER_MS, NS_PER_S
 from raftdoc.routing.cancellation import report_cancellation
 from raftdoc.routing.requests import Request, RequestReport
 from raftdoc.statemachine.changes.log import decode_transaction_tag
 from raftdoc.statemachine.commands.authors import Author
 from raftdoc.statemachine.documents.guards import check_size_with_grants
-from raftdoc.statemachine.operation_time import first_operation_time_at, operation_time_to_ms
+from raftdoc.statemachine.operation_time import first_operation_time_at
 
 IDLE_TOKEN_INTERVAL_MS: Final = 4500
 """A stream without changes sends its position at this interval."""
@@ -178,8 +178,7 @@ SCHEMAS: Final[dict[str, Schema]] = {
             | {"description": "Of a transaction over several shards: the same for all of its changes."},
             "user": STRING_SCHEMA,
             "label": STRING_SCHEMA,
-            "write": object_of({"id": STRING_SCHEMA, "time_ms": COUNT_SCHEMA, "atomic": {"type": "boolean"}})
-            | {"description": "With history: the same for all changes of an atomic write, and otherwise unique."},
+            "write": ref("WriteIdentity"),
             "etag": STRING_SCHEMA,
             "order": {
                 "type": "integer",
@@ -528,19 +527,12 @@ def _parse_time(text: str) -> int:
     raise InvalidCursor("a time in since must be like 2026-12-19T22:15:00Z", pointer="/since")
 
 
-def _format_history(event: ChangeFeedEvent, shard: str) -> bytes:
+def _format_history(event: ChangeFeedEvent) -> bytes:
     """Return the fields that a change has with history."""
     assert event.history is not None
     (user, label, _), command = Author(*event.history[0]), event.history[1]
-    transaction, commit_time = decode_transaction_tag(event.over_groups)
-    position = event.reached.position
-    # The time tells apart the shards of different layouts.
-    place = position if command is None else f"{position >> REVISION_ORDINAL_BITS}.{command}"
-    write = {
-        "id": transaction.hex() or f"{shard}:{event.time_ms}:{place}",
-        "time_ms": operation_time_to_ms(commit_time) or event.time_ms,
-        "atomic": bool(transaction) or command is not None,
-    }
+    first_hash = event.reached.first_hash if isinstance(event.reached, ShardedFeedPosition) else None
+    write = describe_write(first_hash, event.reached.position, event.time_ms, command, event.over_groups)
     fields = {name: value for name, value in (("user", user), ("label", label), ("write", write)) if value}
     return b"," + orjson.dumps(fields)[1:-1]
 
@@ -568,7 +560,7 @@ def _build_event_line(event: ChangeFeedEvent, token: bytes, more: bytes = b"") -
     if event.over_groups:
         text += b',"transaction":"%b"' % decode_transaction_tag(event.over_groups)[0].hex().encode()
     if event.history:
-        text += _format_history(event, at.partition(":")[0])
+        text += _format_history(event)
     if event.order:
         text += b',"order":%d' % event.order
     if event.document is not None and event.operation in DEFINITION_CHANGES:

@@ -43,6 +43,7 @@ SCHEMAS: Final[dict[str, Schema]] = {
             "user": STRING_SCHEMA,
             "label": STRING_SCHEMA,
             "expired": {"const": True, "description": "An index has deleted the document because it had expired."},
+            "write": ref("WriteIdentity"),
             "etag": ENTITY_TAG_SCHEMA,
             "document": {"type": "object", "description": "The document after the change."},
             "previous": {"type": "object", "description": "After `delete` or `leave`: the document before it."},
@@ -50,6 +51,8 @@ SCHEMAS: Final[dict[str, Schema]] = {
         },
         required=("op", "time_ms"),
     ),
+    "WriteIdentity": object_of({"id": STRING_SCHEMA, "time_ms": TIME_MS, "atomic": {"type": "boolean"}})
+    | {"description": "With history: the same for all changes of an atomic write, and otherwise unique."},
     "FieldDifference": optional_object_of({"path": array_of(STRING_SCHEMA), "old": {}, "new": {}}, required=("path",)),
 }
 

@@ -10,7 +10,7 @@ from __future__ import annotations
 import heapq
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import closing
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from raftdoc.cluster.services import NodeServices
 from raftdoc.database.changes.batches import EXAMINED_BYTES_MAX, EXAMINED_COUNT_MAX, UNBOUNDED
@@ -21,7 +21,7 @@ from raftdoc.document import encode_json
 from raftdoc.document.differences import compare_fields
 from raftdoc.document.pieces import decode_json
 from raftdoc.errors import Conflict, IsView, Resharded
-from raftdoc.ids import GroupId
+from raftdoc.ids import REVISION_ORDINAL_BITS, GroupId
 from raftdoc.limits import MIB
 from raftdoc.node.replica import Replica
 from raftdoc.query.context import QueryBudget
@@ -29,9 +29,10 @@ from raftdoc.routing.directory import database_machine
 from raftdoc.routing.fan_out import fan_out
 from raftdoc.routing.requests import Request
 from raftdoc.routing.rpc.encoding import RpcKind, passthrough
-from raftdoc.statemachine.changes.log import LoggedChange
+from raftdoc.statemachine.changes.log import LoggedChange, decode_transaction_tag
 from raftdoc.statemachine.changes.retention import entry_end_position
 from raftdoc.statemachine.commands.authors import Author
+from raftdoc.statemachine.operation_time import operation_time_to_ms
 
 PAGE_BYTES: Final = MIB
 """A page ends with the version that reaches this size."""
@@ -144,13 +145,14 @@ class DocumentHistory:
         if (view := machine.changes.change_view()) is None:
             return empty
         changes = view.read_versions(query.collection_id, query.id_key, before)
+        span = None if machine.shard_role is None else machine.shard_role.span
         with view, closing(changes):
-            steps = _describe_versions(changes, query, empty)
+            steps = _describe_versions(changes, query, empty, None if span is None else span.lo)
             return await self._queries.run_steps(steps, QueryBudget(on_loop=False), request.deadline_ns)
 
 
 def _describe_versions(
-    changes: Iterator[LoggedChange], query: VersionQuery, empty: GroupVersions
+    changes: Iterator[LoggedChange], query: VersionQuery, empty: GroupVersions, first_hash: int | None
 ) -> Iterator[GroupVersions | None]:
     """Yield None after each change, and then the page."""
     scope = FeedScope(FeedScopeParameters(filter=decode_json(query.row_filter)))
@@ -161,7 +163,7 @@ def _describe_versions(
         if operation is not None and (len(versions) == query.limit or page_bytes >= PAGE_BYTES):
             yield empty._replace(versions=versions, is_complete=False)
             return
-        text = b"" if operation is None else _describe_change(change, operation)
+        text = b"" if operation is None else _describe_change(change, operation, first_hash)
         page_bytes, examined_bytes = page_bytes + len(text), examined_bytes + change.byte_count
         is_spent = count >= EXAMINED_COUNT_MAX or examined_bytes >= EXAMINED_BYTES_MAX
         if text or is_spent:
@@ -170,12 +172,29 @@ def _describe_versions(
     yield empty._replace(versions=versions)
 
 
-def _describe_change(change: LoggedChange, operation: str) -> bytes:
+def describe_write(
+    first_hash: int | None, position: int, time_ms: int, atomic_command: int | None, over_groups: bytes
+) -> dict[str, Any]:
+    """Identify the write that a change belongs to. `first_hash` is None for the primary shard, also before a split."""
+    transaction, commit_time = decode_transaction_tag(over_groups)
+    place = position if atomic_command is None else f"{position >> REVISION_ORDINAL_BITS}.{atomic_command}"
+    return {
+        # The time tells apart the shards of different layouts.
+        "id": transaction.hex() or f"{'home' if first_hash is None else first_hash}:{time_ms}:{place}",
+        "time_ms": operation_time_to_ms(commit_time) or time_ms,
+        "atomic": bool(transaction) or atomic_command is not None,
+    }
+
+
+def _describe_change(change: LoggedChange, operation: str, first_hash: int | None) -> bytes:
     # Safety: the document on the other side of an `enter` or a `leave` is outside the reader's row filter.
     old = None if operation == "enter" else change.old
     new = None if operation == "leave" else change.document
     user, label, is_expiry = Author(*change.author or ())
     fields = {"op": operation, "time_ms": change.time_ms, "user": user, "label": label, "expired": is_expiry}
+    fields["write"] = describe_write(
+        first_hash, change.position, change.time_ms, change.atomic_command, change.over_groups
+    )
     if old is not None and new is not None:
         fields["difference"] = [*compare_fields(decode_json(old), decode_json(new))]
     text = encode_json({name: value for name, value in fields.items() if value or name == "difference"})[:-1]

@@ -2,7 +2,7 @@
 
     selection   reads the change feed into a temporary table, and orders the selected writes, newest first
     reverting   the inverse of one write, and its conflicts. No I/O
-    unique      finds the document that holds a unique value
+    obstacles   what prevents a step whichever side wins, such as a taken unique value
     runner      plans the undo, and applies it
 
 A *write* is one change, or all changes of a transaction or an atomic bulk. The undo is an ordinary client, with its

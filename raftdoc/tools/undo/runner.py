@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import hashlib
+import time
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import closing
 from dataclasses import dataclass, field
 from datetime import datetime
+from functools import partial
 from http import HTTPStatus
 from typing import Any, Final, Literal, TypeAlias
 from uuid import uuid4
@@ -15,13 +17,22 @@ from uuid import uuid4
 import orjson
 
 from raftdoc.client.blocking import Database, Transaction
-from raftdoc.client.errors import DuplicateKey, InvalidUse, Refused, UndoConflicts
+from raftdoc.client.errors import DuplicateKey, InvalidUse, Refused, UndoConflicts, missing_is_answer
+from raftdoc.client.history import Version
 from raftdoc.client.operations import DeleteOne
 from raftdoc.client.values import Document
-from raftdoc.limits import MIB
+from raftdoc.limits import LIST_LIMIT_MAX, MIB
+from raftdoc.primitives.durations import try_parse_duration
+from raftdoc.tools.undo.obstacles import Obstacles
 from raftdoc.tools.undo.reverting import Inverse, SelectedWrite, UndoConflict, invert
-from raftdoc.tools.undo.selection import UNDO_COLLECTION, SelectedWrites, Selection, document_key, format_time
-from raftdoc.tools.undo.unique import UniqueValues
+from raftdoc.tools.undo.selection import (
+    PROGRESS_ID,
+    UNDO_COLLECTION,
+    SelectedWrites,
+    Selection,
+    document_key,
+    format_time,
+)
 
 Winner: TypeAlias = Literal["later", "undo"]
 Progress: TypeAlias = Callable[[int, int], None]
@@ -32,7 +43,8 @@ BATCH_CHANGES: Final = 100
 BATCH_BYTES: Final = MIB
 LISTED_CONFLICTS_MAX: Final = 1000
 TIMEOUT_S: Final = 60.0
-PROGRESS_ID: Final = "progress"
+FIRST_PAGE_VERSIONS: Final = 4
+"""Most documents have few changes after the selection. Each further page of a history is twice as long."""
 UNFIT_STATUSES: Final = (HTTPStatus.REQUEST_ENTITY_TOO_LARGE, HTTPStatus.UNPROCESSABLE_ENTITY)
 
 
@@ -77,7 +89,7 @@ def undo(
         InvalidUse: there is no selection, or it reaches past the history or across a drop. Nothing was written.
         UndoConflicts: there are conflicts, and `wins` is None.
     """
-    since_ms, until_ms = (None if time is None else round(time.timestamp() * 1000) for time in (since, until))
+    since_ms, until_ms = (None if each is None else round(each.timestamp() * 1000) for each in (since, until))
     with closing(Undo(database, Selection(label, user, since_ms, until_ms, collection, filter), wins)) as work:
         report = work.plan()
         return report if dry_run else work.apply()
@@ -114,18 +126,24 @@ class Undo:
     def plan(self, show: Progress = lambda *_: None) -> UndoReport:
         """Return what `apply` would do now. Raises InvalidUse like `undo`."""
         database, since_ms, writes = self._database, self._selection.since_ms, self._writes
-        if not (database.info().get("changes") or {}).get("history"):
+        if not (settings := database.info().get("changes") or {}).get("history"):
             raise InvalidUse(f"the database {database.name} keeps no history")
         # Safety: read this first. If another undo commits later, the feed may lack it, and `_revert` must notice.
         self._progress = database[UNDO_COLLECTION].get(PROGRESS_ID)
-        start = "start" if since_ms is None else format_time(since_ms)
-        writes.load(database.watch(resume_after=start, previous=True, until=database.snapshot()))
-        unique, done, total = UniqueValues(database), 0, writes.count()
+        start, present_state = "start" if since_ms is None else format_time(since_ms), database.snapshot()
+        # A feed that starts at a time has everything since, or fails. Otherwise, the shards may have trimmed different
+        # parts of a transaction that is older than the retention.
+        expired_ms = round(time.time() * 1000) - (try_parse_duration(settings["keep"]) or 0)
+        # A shard can log its part of a transaction at any later time, so only an unsharded feed can end early.
+        read_versions = None if database.info().get("parts") else partial(_read_versions, database)
+        feed = database.watch(resume_after=start, previous=True, until=present_state)
+        writes.load(feed, complete_ms=expired_ms if since_ms is None else 0, read_versions=read_versions)
+        obstacles, done, total = Obstacles(database, writes), 0, writes.count()
         for batch in _split_into_batches(writes):
             stored = _read_documents(database, batch)
             for write in batch:
                 present = {each.key: writes.get_planned(each.key, stored[each.key]) for each in write.changes}
-                inverse = self._check_unique_values(unique, invert(write, present, overwrites=self._wins == "undo"))
+                inverse = self._check_obstacles(obstacles, invert(write, present, overwrites=self._wins == "undo"))
                 self._planned.add(inverse)
                 if inverse.conflicts and not inverse.steps:
                     writes.deselect(write.id)
@@ -133,14 +151,13 @@ class Undo:
             show(done := done + len(batch), total)
         return self._planned
 
-    def _check_unique_values(self, unique: UniqueValues, inverse: Inverse) -> Inverse:
-        """Add the steps of a write to the plan, or none of them if a unique value is taken."""
+    def _check_obstacles(self, obstacles: Obstacles, inverse: Inverse) -> Inverse:
+        """Add the steps of a write to the plan, or none of them if one is impossible."""
         writes = self._writes
         for count, (change, before, after) in enumerate(inverse.steps):
-            if after is not None and (index := unique.find_taken(change.collection, before, after, writes.get_planned)):
+            if reason := obstacles.find(change.collection, before, after):
                 for earlier, document, _ in reversed(inverse.steps[:count]):
                     writes.set_planned(earlier.key, document)
-                reason = f"another document has its value in the unique index {index}"
                 return Inverse([], [*inverse.conflicts, UndoConflict(change.collection, change.id, reason)])
             writes.set_planned(change.key, after)
         return inverse
@@ -219,6 +236,18 @@ def _split_into_batches(writes: Iterable[SelectedWrite]) -> Iterator[list[Select
             batch, change_count, byte_count = [], 0, 0
     if batch:
         yield batch
+
+
+def _read_versions(database: Database, collection: str, id: Any) -> Iterator[Version]:
+    documents, limit, cursor = database._inner[collection], FIRST_PAGE_VERSIONS, None
+    while True:
+        versions, page_cursor = list[Version](), None
+        with missing_is_answer("collection_not_found"):
+            versions, page_cursor = database._portal.run(documents._read_history_page(id, limit, cursor))
+        yield from versions
+        if page_cursor is None:
+            return
+        limit, cursor = min(2 * limit, LIST_LIMIT_MAX), page_cursor
 
 
 def _read_documents(source: Database | Transaction, batch: Sequence[SelectedWrite]) -> dict[bytes, Document | None]:

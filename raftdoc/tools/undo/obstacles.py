@@ -1,30 +1,46 @@
-"""Finds out, before anything is written, whether a restored document would break a unique index."""
+"""Finds out, before anything is written, whether a step would break a unique index or damage other data."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from functools import cache
 from typing import Any
 
+import orjson
+
 from raftdoc.client.blocking import Database
 from raftdoc.client.values import Document
+from raftdoc.document.names import FILE_COLLECTIONS
 from raftdoc.document.path import is_object
 from raftdoc.query.filters.filter import parse_filter
-from raftdoc.tools.undo.selection import document_key
+from raftdoc.tools.undo.selection import SelectedWrites, document_key
 
 
-class UniqueValues:
-    def __init__(self, database: Database) -> None:
-        self._database = database
-        self._list_indexes = cache(lambda name: database[name].indexes())
+class Obstacles:
+    def __init__(self, database: Database, writes: SelectedWrites) -> None:
+        self._database, self._writes = database, writes
+        self._options = {info.name: info.options for info in database.collections()}
+        self._list_indexes = cache(self._read_indexes)
 
-    def find_taken(
-        self,
-        collection: str,
-        before: Document | None,
-        after: Document,
-        get_planned: Callable[[bytes, Document], Document | None],
-    ) -> str | None:
+    def _read_indexes(self, collection: str) -> list[dict[str, Any]]:
+        indexes = self._database[collection].indexes()
+        if collation := self._options.get(collection, {}).get("collation"):
+            # Ids are unique under the collation too, by an index that is not listed.
+            indexes.append({"name": "_id_", "fields": {"_id": 1}, "unique": True, "collation": collation})
+        return indexes
+
+    def find(self, collection: str, before: Document | None, after: Document | None) -> str | None:
+        """Return why a document cannot take this step, whichever side wins."""
+        if collection in FILE_COLLECTIONS:
+            # The chunks of a replaced file are deleted by later writes, which the selection does not include.
+            return "it belongs to a file"
+        if before is None and "cap_bytes" in self._options.get(collection, {}):
+            return "its return would evict other documents from the capped collection"
+        if after is not None and (index := self._find_taken(collection, before, after)):
+            return f"another document has its value in the unique index {index}"
+        return None
+
+    def _find_taken(self, collection: str, before: Document | None, after: Document) -> str | None:
         """Return the name of an index in which another document will hold a key that this step needs."""
         own = document_key(collection, after["_id"])
         for index in self._list_indexes(collection):
@@ -32,12 +48,15 @@ class UniqueValues:
                 continue
             if (filter := _build_key_filter(index, after)) in (None, _build_key_filter(index, before)):
                 continue
+            claimants = self._writes.claim_value(orjson.dumps([collection, filter]), own)
+            if any(_build_key_filter(index, other) == filter for other in claimants):
+                return str(index["name"])
             for other in self._database[collection].find(
                 filter, collation=index.get("collation", {"locale": "simple"})
             ):
                 key = document_key(collection, other["_id"])
                 # The server has matched the stored document under the collation. A planned one is compared exactly.
-                planned = _build_key_filter(index, get_planned(key, other))
+                planned = _build_key_filter(index, self._writes.get_planned(key, other))
                 if key != own and planned in (filter, _build_key_filter(index, other)):
                     return str(index["name"])
         return None
