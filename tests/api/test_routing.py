@@ -90,6 +90,7 @@ async def test_options_lists_the_allowed_methods(shop: Api) -> None:
 
 
 async def test_every_get_route_also_supports_head(shop: Api) -> None:
+    await shop("PATCH", "/v1/dbs/shop", {"changes": {"history": True}})
     await shop("PUT", f"{DOCS}/1", {}, Idempotency_Key="k1")
     await shop("POST", "/v1/dbs/shop/collections/orders/indexes", {"fields": {"a": 1}})
     await shop("PUT", "/v1/dbs/shop/backup", {"to": "s3://bucket/backups"})

@@ -46,7 +46,7 @@ def test_json_output_is_valid_in_any_stdout_encoding(monkeypatch: pytest.MonkeyP
 @pytest.mark.usefixtures("latin_locale")
 def test_typed_json_may_have_the_letters_of_the_locale() -> None:
     assert _parse_id(Word('="é"')) == "é"
-    arguments = argparse.Namespace(plain=False, verbatim=False, filter='{"a": "é"}')
+    arguments = argparse.Namespace(plain=False, verbatim=False, since=None, filter='{"a": "é"}')
     assert _find_argument_error(arguments, "json", None, is_folder=False) is None
 
 

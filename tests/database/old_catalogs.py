@@ -35,6 +35,7 @@ from raftdoc.gateway.protocol.framing import WireMessage
 from raftdoc.gateway.request.command import ConnectionSession
 from raftdoc.gateway.settings import GatewaySettings
 from raftdoc.ids import CATALOG_GROUP, NodeId
+from raftdoc.levels import Feature
 from raftdoc.node.parser import InputParser
 from raftdoc.routing.fast_path import maybe_await
 from tests.database.broken_requests import Client, HttpCall
@@ -272,6 +273,8 @@ class Trial:
             if "orders" in collections and self.world.database("n1").level > 1:
                 await self.send_expecting_success(HttpCall("PUT", f"{path}/collections/orders/docs/z", {"of": mark}))
                 await self.send_expecting_success(HttpCall("PUT", f"{path}/files/note", {"of": mark}))
+            if "list_versions" in self.probes and self.world.database("n1").level >= Feature.HISTORY:
+                await self.send_expecting_success(HttpCall("PATCH", path, {"changes": {"history": True}}))
 
     async def _fill(self, database: str, collection: str, mark: str) -> None:
         path = f"{database}/collections/{collection}"
