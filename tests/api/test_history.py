@@ -24,6 +24,7 @@ from raftdoc.gateway.server import GatewayServer
 from raftdoc.gateway.settings import GatewaySettings
 from raftdoc.limits import LABEL_CHARACTERS_MAX
 from raftdoc.routing import authors
+from raftdoc.routing.directory import database_machine
 from raftdoc.telemetry.metrics import Registry
 from tests.database.world import InProcessCluster
 from tests.gateway.users import PASSWORD, add_user
@@ -158,6 +159,23 @@ async def test_pages_of_history_continue_across_splits_and_a_rename(
             await shop["sales"].history(7)
         await shop.keep_changes(history=True)
         assert await shop["sales"].history(7) == []
+
+
+async def test_retention_also_applies_to_the_shards_that_a_split_has_retired(
+    world: InProcessCluster, server: HttpServer
+) -> None:
+    async with connect_as(server) as client:
+        shop = await client.create_database("shop", {"parts": 2})
+        await shop.keep_changes("7d", history=True)
+        await shop["orders"].put(7, {"name": "to be erased"})
+        retired = [world.node("n1").replicas[group] for group in world.database("n1").record_of("shop").parts]
+        await shop.split(3)
+        await world.wait_until("the split", lambda: len(world.database("n1").record_of("shop").parts) == 3)
+        await shop.keep_changes("1h")
+        assert [database_machine(each).change_log.keep_ms for each in retired] == [3_600_000] * 2
+        assert len(await shop["orders"].history(7)) == 1
+        await shop.keep_changes(False)
+        assert [database_machine(each).change_log for each in retired] == [None] * 2
 
 
 async def test_row_filter_applies_to_each_version(world: InProcessCluster, server: HttpServer) -> None:

@@ -1,7 +1,7 @@
 """Reads and changes the settings of a database's change log.
 
 In a sharded database, each group has its own change log. A settings change is written to the primary shard, which
-stores its idempotency key, and is then propagated to the other shards.
+stores its idempotency key, and is then propagated to the other shards, including the retired ones.
 """
 
 from __future__ import annotations
@@ -12,8 +12,10 @@ from raftdoc.database.rpcs import CHANGE_LOG_INFO
 from raftdoc.database.writes.primary_shard import PrimaryShard
 from raftdoc.database.writes.writes import CommandWriter
 from raftdoc.errors import TRANSIENT_ERRORS, RaftdocError
+from raftdoc.routing.fan_out import fan_out
 from raftdoc.routing.requests import Request
 from raftdoc.statemachine import commands
+from raftdoc.statemachine.catalog.records import DatabaseRecord
 from raftdoc.statemachine.commands import ChangesAction
 from raftdoc.statemachine.outcome import ChangesInfo, Outcome
 
@@ -22,6 +24,7 @@ class ChangeLogSettings:
     def __init__(self, services: NodeServices, writes: CommandWriter, primary: PrimaryShard) -> None:
         self._placements = services.placements
         self._dispatcher = services.dispatcher
+        self._router = services.router
         self._now_ns = services.node.clock.now_ns
         self._writes = writes
         self._primary = primary
@@ -70,9 +73,23 @@ class ChangeLogSettings:
         request.report.merge(on_primary.report)
         try:
             await self._primary.propagate_to_shards(record, request.deadline_ns)
+            if outcome.is_ok:
+                await self._propagate_to_retired_shards(request, record)
         except RaftdocError as error:
             # Do not report `applied`: the caller would rely on changes that some shard is not retaining yet.
             error.outcome = "unknown"
             error.detail += "; some shards may not do so yet: send the same request again"
             raise
         return outcome
+
+    async def _propagate_to_retired_shards(self, request: Request, record: DatabaseRecord) -> None:
+        """Apply the retention to the changes from before a split, which would otherwise outlast an erasure."""
+        layouts = [each for each in record.resharding.layouts if each.keep_ms and not each.is_forgotten]
+        if not (shards := [shard for layout in layouts for shard in layout.parts]):
+            return
+        # Safety: use the present settings. The request may be the late retry of one that they have replaced.
+        own = self._dispatcher.internal_subrequest(request)
+        info = await self._dispatcher.dispatch_to_group(record.group, CHANGE_LOG_INFO, own, record.name)
+        action = ChangesAction.KEEP if info.always else ChangesAction.STOP
+        command = commands.set_changes(action, keep_ms=info.keep_ms)
+        await fan_out(self._router.write(shard, command, request.deadline_ns, has_key=True) for shard in shards)
