@@ -51,16 +51,24 @@ def check_shard_key(
         raise _build_rejection(target, InvalidDocument.code, f"in document {name}, {_describe_valid_values(field)}")
     if collection.bindings is None or service is None or target.is_draft:
         return
-    if old is None and (route := target.routes.get(collection.name)) is not None:
-        permit = parse_permit(route.bindings.get(id_key))
-        if permit is not None and not service.serves_place(permit.place):
-            # An upsert that searches only this shard must be told that another search is pointless.
-            data = None if route.place is None else {"detail": TAKEN_ID_DETAIL}
-            raise CommandRejected(Outcome(DuplicateKey.code, data=data, time_ms=staged.time_ms))
+    if old is None:
+        check_id_not_elsewhere(target, collection.name, id_key)
     if not service.serves_place(place := place_of(value)):
         if target.strays is None:
             raise build_moving_error(target, [(collection.name, field, id_key, place)])
         target.strays[collection.name, id_key] = None
+
+
+def check_id_not_elsewhere(target: DatabaseSlice, name: str, id_key: bytes) -> None:
+    """Raise CommandRejected if the proposer has found the id of a new document in another shard."""
+    route, staged, service = target.routes.get(name), target.staged, target.service
+    if route is None or service is None or staged.progress.feature_level < Feature.FREE_IDS:
+        return
+    permit = parse_permit(route.bindings.get(id_key))
+    if permit is not None and not service.serves_place(permit.place):
+        # An upsert that searches only this shard must be told that another search is pointless.
+        data = None if route.place is None else {"detail": TAKEN_ID_DETAIL}
+        raise CommandRejected(Outcome(DuplicateKey.code, data=data, time_ms=staged.time_ms))
 
 
 def build_moving_error(target: DatabaseSlice, strays: Iterable[tuple[str, str, bytes, int]]) -> RetryableConflict:

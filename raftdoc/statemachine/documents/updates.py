@@ -25,6 +25,7 @@ from raftdoc.statemachine.documents.atomic_limit import (
 )
 from raftdoc.statemachine.documents.batches import try_apply_batch
 from raftdoc.statemachine.documents.searches import is_search_valid
+from raftdoc.statemachine.documents.shard_keys import check_id_not_elsewhere
 from raftdoc.statemachine.documents.time_series import sort_meta_fields
 from raftdoc.statemachine.documents.update_changes import ParsedChange
 from raftdoc.statemachine.documents.update_steps import (
@@ -234,6 +235,9 @@ class StepApplier:
     def _insert(
         self, id_key: bytes, change: ParsedChange, base: bytes, answer: ReturnDocument
     ) -> tuple[StepResult, bytes | None]:
+        if self._target.routes:
+            # As without shards, a duplicate id takes precedence over an update that cannot be applied.
+            check_id_not_elsewhere(self._target, self._name, id_key)
         after = self._to_stored(change.apply_to(orjson.loads(base), is_insert=True) or base)
         shown = self._build_returned_document(answer, None, after)
         return self._write(id_key, after, None), shown
