@@ -244,6 +244,7 @@ class DatabaseComponents:
         )
         self.keyed_feeds = KeyedFeeds(services, reads, self.feeds)
         self.sharded_feeds = ShardedFeeds(services, primary, snapshots, self.keyed_feeds)
+        all_shards = AllShardUpdates(services, primary, cross_shard, self.updates, writes, reads, queries)
         self.single_updates = ShardedSingleUpdates(
             services,
             primary,
@@ -252,13 +253,11 @@ class DatabaseComponents:
             self.sharded_search,
             reads,
             queries,
-            ShardedUpdates(
-                services, primary, AllShardUpdates(services, primary, cross_shard, self.updates, writes, reads, queries)
-            ),
+            ShardedUpdates(services, primary, all_shards),
             self.sharded.get_request_status,
         )
         self.split_aware_updates = SplitAwareUpdates(
-            services, self.predecessors, primary, writes, self.updates, self.single_updates, queries
+            services, self.predecessors, primary, writes, self.updates, self.single_updates, all_shards, queries
         )
         self.metadata = MetadataReads(services, primary, snapshots, reads, queries)
         self.restores = RestoreService(services, self.catalog, writes)

@@ -1,16 +1,16 @@
 """Runs a multi-document update over all shards at once, in id order, as one group would.
 
-If each shard changed its own documents, one that moves meanwhile could be changed twice, or not at all. Here one query
-lists the ids, and each chunk is a transaction that the primary shard records like a chunk of its own. So `MultiUpdate`
-and `AtomicUpdate` need only another search, and another way to write.
+If each shard changed its own documents, one that moves meanwhile could be changed twice, or not at all. Here a query
+of one snapshot lists each range of ids, and each chunk is a transaction that the primary shard records like a chunk of
+its own. So `MultiUpdate` and `AtomicUpdate` need only another search, and another way to write.
 """
 
 from __future__ import annotations
 
 from bisect import bisect_right
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
-from typing import Any, Final
+from typing import Final
 
 from raftdoc.auth.permissions import redact_outcome
 from raftdoc.cluster.services import NodeServices
@@ -35,10 +35,12 @@ from raftdoc.document import DocumentId, JsonValue, check_id, decode_key, id_key
 from raftdoc.document.pieces import decode_json
 from raftdoc.errors import DeadlineExceeded, Moved, NotFound, PreconditionFailed, RaftdocError, TooLarge
 from raftdoc.ids import GroupId
-from raftdoc.limits import LIST_LIMIT_MAX, NS_PER_S
+from raftdoc.limits import KIB, LIST_LIMIT_MAX
+from raftdoc.query.plans.position_token import CursorPosition
 from raftdoc.query.reads.answers import make_find_work
+from raftdoc.query.reads.find import FindQuery
 from raftdoc.query.reads.prepared import PreparedRead
-from raftdoc.query.reads.requests import parse_find, resume_query_after
+from raftdoc.query.reads.requests import ReadRequest, parse_find, resume_query_after
 from raftdoc.routing.fan_out import fan_out
 from raftdoc.routing.outcomes import check_items_outcome
 from raftdoc.routing.pacing import iter_cooperatively
@@ -52,15 +54,16 @@ from raftdoc.statemachine.documents.update_steps import (
     change_position_of,
 )
 from raftdoc.statemachine.documents.updates import STALE
-from raftdoc.statemachine.idempotency.records import is_chunk
 from raftdoc.statemachine.outcome import Idempotency, Outcome
 from raftdoc.statemachine.transactions.handlers import RESUME_PREFIX
 
 IDS_MAX: Final = 1_000_000
-"""The number of documents whose shard key one update may change. Their ids take about 100 MiB."""
-OPTIONAL_IDS_MAX: Final = 20_000
-OPTIONAL_SEARCH_NS: Final = 2 * NS_PER_S
-"""Beyond these limits, an update that moves no document itself is left to the shards, which work concurrently."""
+"""The most matches of a filter that cannot be read in id order, such as `$near`. Their ids take about 100 MiB."""
+PAGE_IDS_MAX: Final = LIST_LIMIT_MAX
+WINDOW_IDS_MAX: Final = 2000
+WINDOW_BYTES_MAX: Final = 256 * KIB
+"""The size of a range of ids that a slow search tests in one step. The ids become a part of the filter."""
+ALL_IDS: Final[Mapping[str, JsonValue]] = {"projection": {"_id": 1}, "collation": {"locale": "simple"}}
 
 
 class AllShardUpdates:
@@ -82,21 +85,13 @@ class AllShardUpdates:
         self.queries = queries
         self._updates = updates
 
-    async def change(
-        self, request: Request, database: str, collection: str, spec: UpdateSpec, *, is_required: bool
-    ) -> FilterUpdateResult | None:
-        """Change all matches, but insert nothing. Unless that `is_required`, return None if the shards should do it."""
-        earlier = await self.primary.get_key_status(request, database)
-        if earlier is not None and not is_required and not is_chunk(earlier.outcome):
-            return None
+    async def change(self, request: Request, database: str, collection: str, spec: UpdateSpec) -> FilterUpdateResult:
+        """Change all matches, but insert nothing."""
         request = self._updates.with_fixed_time(request, spec)
         plan = await self._updates.build_plan(request, database, collection, replace(spec, upsert=False))
         loop = UpdateLoop(self._updates.waits, request, database, collection)
         record = await self.services.placements.fetch_record(database, deadline_ns=request.deadline_ns)
-        search = _Search(self, loop, plan, record.group)
-        if earlier is None and not is_required and not await search.is_small():
-            return None
-        task = _Task(self, loop, plan, search)
+        task = _Task(self, loop, plan, _Search(self, loop, plan, record.group))
         if spec.atomic:
             return await loop.run(AtomicUpdate(task))
         changed = await MultiUpdate(task, None).change()
@@ -111,14 +106,9 @@ class _Search(UpdateTargetSearch):
         self._dispatcher = service.services.dispatcher
         self._primary = primary
         self._keys: list[bytes] | None = None
-
-    async def is_small(self) -> bool:
-        """Return whether the matches can be listed within the limits for an update that the shards could run too."""
-        try:
-            self._keys = await self._list_keys(self._plan.spec.filter, OPTIONAL_IDS_MAX, OPTIONAL_SEARCH_NS)
-        except (TooLarge, DeadlineExceeded, NotFound):
-            return False
-        return True
+        self._listed_to: bytes | None = None
+        """The id key up to which `_keys` has all matches, or None if no more follow."""
+        self._is_slow = False
 
     async def next_batch(self, after: bytes | None, bounds: CommandLimits) -> Batch:
         own = self._dispatcher.internal_subrequest(self._loop.request)
@@ -127,10 +117,12 @@ class _Search(UpdateTargetSearch):
             raise NotFound("collection", self._collection)
         if {self.epoch, self._plan.spec.collection_id} - {None, info.id}:
             raise CollectionReplaced("collection", self._collection)
-        if self._keys is None:
-            count_max = ATOMIC_STEPS_MAX if self._plan.spec.atomic else IDS_MAX
-            self._keys = await self._list_keys(self._plan.spec.filter, count_max, NO_LIMIT)
-        self.epoch, self.total = info.id, len(self._keys)
+        self.epoch = info.id
+        if self._keys is None or (self._listed_to is not None and self._listed_to <= (after or b"")):
+            if not bounds.search_ns:
+                return [], after or b""
+            self._keys, self._listed_to = await self._list_next_matches(after or b"", bounds.search_ns)
+            self.total += len(self._keys)
         start, count = bisect_right(self._keys, after or b""), bounds.documents
         if not self._plan.spec.atomic:
             size = self._service.services.placements.mean_document_bytes(self._database, self._collection)
@@ -138,15 +130,14 @@ class _Search(UpdateTargetSearch):
         keys = self._keys[start : start + count]
         # The commit of a guarded step evaluates the filter itself.
         found = [*map(_build_stub, keys)] if self._is_guarded else (await self.reread_matches(keys, NO_LIMIT))[0]
-        return found, keys[-1] if start + count < len(self._keys) else None
+        return found, keys[-1] if start + count < len(self._keys) else self._listed_to
 
     async def reread_matches(self, keys: list[bytes], bytes_max: int) -> tuple[list[MatchedDocument], list[bytes]]:
         own, ids, plan = self._dispatcher.internal_subrequest(self._loop.request), [*map(_decode_id, keys)], self._plan
         get = self._dispatcher.dispatch
         stored = await fan_out(get(rpcs.GET, own.fork(), self._database, self._collection, id) for id in ids)
         # Safety: match after reading. If the commit finds the same revision, that is the version that has matched.
-        filter: JsonValue = {"$and": [plan.spec.filter, {"_id": {"$in": [*map(id_to_json_value, ids)]}}]}
-        matching = {*await self._list_keys(filter, IDS_MAX, NO_LIMIT)}
+        matching = {*await self._select_matches(keys)}
         found = [
             MatchedDocument(key, each.revision, each.body, plan.estimate_effort(each.body))
             for key, each in zip(keys, stored, strict=True)
@@ -165,30 +156,80 @@ class _Search(UpdateTargetSearch):
     def _is_guarded(self) -> bool:
         return self._plan.can_be_guarded and not self._plan.spec.atomic
 
-    async def _list_keys(self, filter: JsonValue, count_max: int, duration_ns: int) -> list[bytes]:
-        """Return the id keys of the matches in order, without those that were changed before a split."""
-        spec, keys, own = self._plan.spec, set[bytes](), self._dispatcher.internal_subrequest(self._loop.request)
+    async def _list_next_matches(self, after: bytes, search_ns: int) -> tuple[list[bytes], bytes | None]:
+        """Return the id keys of the next matches, and the id key up to which they are complete, or None at the end."""
+        spec = self._plan.spec
+        read = self._parse_search(spec.filter, PAGE_IDS_MAX)
+        if spec.atomic or read.query.sort is not None:
+            return await self._list_all(spec.filter, ATOMIC_STEPS_MAX if spec.atomic else IDS_MAX), None
+        if not self._is_slow:
+            left_ns = self._loop.request.deadline_ns - self._reads.now_ns()
+            try:
+                keys, end = await self._query_after(read, after, min(search_ns, left_ns // 2))
+            except DeadlineExceeded:
+                self._is_slow = True
+        if self._is_slow:
+            # A query has no partial result, so no retry would get further. Search a bounded range of ids instead.
+            window = parse_find({**ALL_IDS, "limit": WINDOW_IDS_MAX}, bytes_max=WINDOW_BYTES_MAX)
+            candidates, end = await self._query_after(window, after, NO_LIMIT, skips_covered=False)
+            keys = await self._select_matches(candidates)
+        if end is not None and self._stop is None:
+            last = parse_find({**ALL_IDS, "sort": {"_id": -1}, "limit": 1})
+            self._stop = max((await self._query(last, skips_covered=False))[0], default=b"")
+        return keys, None if end is None or end >= (self._stop or b"") else end
+
+    async def _select_matches(self, keys: Sequence[bytes]) -> list[bytes]:
+        """Return those id keys whose documents match."""
+        ids = [id_to_json_value(_decode_id(key)) for key in keys]
+        found = await self._list_all({"$and": [self._plan.spec.filter, {"_id": {"$in": ids}}]}, IDS_MAX)
+        # Under a collation, other ids may be equal to these.
+        return sorted({*found}.intersection(keys))
+
+    async def _list_all(self, filter: JsonValue, count_max: int) -> list[bytes]:
+        read, keys = self._parse_search(filter, LIST_LIMIT_MAX, sort={"_id": 1}), set[bytes]()
+        while True:
+            found, position = await self._query(read)
+            keys.update(found)
+            if len(keys) > count_max:
+                what = "an atomic update" if self._plan.spec.atomic else "an update with this filter in several shards"
+                raise TooLarge(what, limit=count_max, unit="documents")
+            if position is None:
+                return sorted(keys)
+            read = replace(read, query=resume_query_after(read.query, position))
+
+    def _parse_search(self, filter: JsonValue, limit: int, **body: JsonValue) -> ReadRequest[FindQuery]:
+        spec = self._plan.spec
+        body |= {"filter": filter} if spec.covered else {"filter": filter, "projection": {"_id": 1}}
+        body |= {} if spec.collation is None else {"collation": spec.collation}
+        return parse_find({**body, "limit": limit})
+
+    async def _query_after(
+        self, read: ReadRequest[FindQuery], after: bytes, duration_ns: int, *, skips_covered: bool = True
+    ) -> tuple[list[bytes], bytes | None]:
+        """Return the page of an unsorted query that follows an id key, and the id key at which it ends."""
+        # Without a cursor, a single shard could respond in the order of an index. No id key begins with a zero byte.
+        read = replace(read, query=resume_query_after(read.query, CursorPosition("p", 0, b"", after or b"\0")))
+        keys, position = await self._query(read, duration_ns, skips_covered=skips_covered)
+        return keys, position and position.id_key
+
+    async def _query(
+        self, read: ReadRequest[FindQuery], duration_ns: int = NO_LIMIT, *, skips_covered: bool = True
+    ) -> tuple[list[bytes], CursorPosition | None]:
+        """Return the id keys of a page, without those that were changed before a split, and its cursor."""
+        own = self._dispatcher.internal_subrequest(self._loop.request)
         own = own._replace(
             deadline_ns=min(own.deadline_ns, self._reads.now_ns() + duration_ns), now_ms=self._plan.now_ms
         )
-        body: dict[str, Any] = {"filter": filter, "sort": {"_id": 1}, "limit": LIST_LIMIT_MAX}
-        body |= {} if spec.covered else {"projection": {"_id": 1}}
-        read = parse_find(body if spec.collation is None else {**body, "collation": spec.collation})
-        while True:
-            work, step = PreparedRead.from_request(read, make_find_work), own.fork()
-            page = await self._dispatcher.dispatch(rpcs.QUERY, step, self._database, self._collection, work, None)
-            if step.report.work is not None:
-                self._loop.request.report.add_costs(step.report.work)
-            async for text in iter_cooperatively(page.documents):
-                key = id_key(check_id(decode_json(text)["_id"]))
-                if not any(earlier.contains(key, text) for earlier in spec.covered):
-                    keys.add(key)
-            if len(keys) > count_max:
-                what = "an atomic update" if spec.atomic else "an update of a shard key in several shards"
-                raise TooLarge(what, limit=count_max, unit="documents")
-            if page.after is None:
-                return sorted(keys)
-            read = replace(read, query=resume_query_after(read.query, page.after))
+        work, keys = PreparedRead.from_request(read, make_find_work), []
+        page = await self._dispatcher.dispatch(rpcs.QUERY, own, self._database, self._collection, work, None)
+        if own.report.work is not None:
+            self._loop.request.report.add_costs(own.report.work)
+        covered = self._plan.spec.covered if skips_covered else ()
+        async for text in iter_cooperatively(page.documents):
+            key = id_key(check_id(decode_json(text)["_id"]))
+            if not any(earlier.contains(key, text) for earlier in covered):
+                keys.append(key)
+        return keys, page.after
 
     async def has_recorded_outcome(self, key: str) -> bool:
         request = self._loop.request
@@ -203,7 +244,7 @@ class _Search(UpdateTargetSearch):
         return self._primary
 
     def restart(self, epoch: int | None = None) -> None:
-        self._keys, self.epoch = None, epoch
+        self._keys, self._stop, self.epoch, self.total = None, None, epoch, 0
 
 
 class _Task(UpdateTask):

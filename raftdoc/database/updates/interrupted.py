@@ -3,7 +3,8 @@
 Each old group processes its documents in id order, so its `ResumeState` says which documents it has handled. The new
 shards run the same change, and skip those documents. Without an idempotency key, the error that ends the change in the
 old groups carries that progress. With a key, the old groups' records hold the progress, so a retry finds it too. The
-rest then runs under a derived key.
+rest then runs under a derived key. A change over all shards at once has its records in the primary shard, which no
+split retires, so it continues under its own key.
 """
 
 from __future__ import annotations
@@ -31,6 +32,7 @@ from raftdoc.database.statements.results import (
     build_all_rejected_error,
     build_single_result,
 )
+from raftdoc.database.updates.all_shards import AllShardUpdates
 from raftdoc.database.updates.cross_shard import ShardedSingleUpdates
 from raftdoc.database.updates.rpcs import CHANGE_BY_FILTER
 from raftdoc.database.updates.targets import TARGETS_MAX, LostTargets, build_shared_ticket, step_key
@@ -52,6 +54,7 @@ from raftdoc.statemachine.documents.update_steps import STALE_MATCH_CODES, StepF
 from raftdoc.statemachine.idempotency.records import is_chunk
 from raftdoc.statemachine.outcome import OK, Outcome
 from raftdoc.statemachine.shards.service import distribution_in_layout
+from raftdoc.statemachine.transactions.decide import is_commit_decision
 
 
 class SplitAwareUpdates:
@@ -68,6 +71,7 @@ class SplitAwareUpdates:
         writes: CommandWriter,
         updates: UpdateService,
         single_updates: ShardedSingleUpdates,
+        all_shards: AllShardUpdates,
         queries: QueryRunner,
     ) -> None:
         self._placements = services.placements
@@ -78,6 +82,7 @@ class SplitAwareUpdates:
         self._writes = writes
         self._updates = updates
         self._single_updates = single_updates
+        self._all_shards = all_shards
         self._queries = queries
 
     def change(
@@ -185,6 +190,13 @@ class SplitAwareUpdates:
         ):
             return await self._dispatcher.dispatch_once(CHANGE_BY_FILTER, request, database, collection, spec)
         assert request.idempotency is not None
+        if not spec.atomic and is_chunk(earlier.status.outcome) and is_commit_decision(earlier.status.outcome.data):
+            # Safety: the attempt may have begun after the split, and still be running. Only its own keys exclude it.
+            changed = await self._all_shards.change(request, database, collection, spec)
+            if changed.matched or not spec.upsert:
+                return changed
+            done = [ResumeState(is_last=True)]
+            return await self._resume_in_new_shards(request, database, collection, spec, done, changed, earlier.layout)
         changed, shares = FilterUpdateResult(), []
         for group in earlier.groups if spec.single_target_id is None else [earlier.group]:
             status = earlier.statuses.get(group)

@@ -45,7 +45,7 @@ from raftdoc.statemachine.outcome import (
     Idempotency,
     MultiCommandRequest,
 )
-from raftdoc.statemachine.shards.service import Distribution
+from raftdoc.statemachine.shards.service import Distribution, is_key_registration
 
 
 class ShardedUpdates:
@@ -142,9 +142,11 @@ class ShardedUpdates:
         asked = self._find_named_shards(groups, distribution, spec)
         request.record_scatter(collection, len(asked), len(groups), distribution)
         if distribution.shard_key is not None and self._placements.has_free_ids:
-            moves = may_change_key(spec, distribution.shard_key)
-            if changed := await self._all_shards.change(request, database, collection, spec, is_required=moves):
-                return changed
+            earlier = await self._primary.get_key_status(request, database)
+            # An attempt from before the upgrade may have left the change to the shards. Only they can continue it.
+            is_divided = earlier is not None and is_key_registration(earlier.outcome.data)
+            if not is_divided or may_change_key(spec, distribution.shard_key):
+                return await self._all_shards.change(request, database, collection, spec)
         key_record = await self._primary.register_key_for_shares(
             request,
             database,
@@ -244,9 +246,7 @@ class ShardedUpdates:
             if spec.multi and self._is_keyed_change(database, collection, spec):
                 return await self.change(request, database, collection, spec)
             if spec.multi and self._placements.has_free_ids:
-                changed = await self._all_shards.change(request, database, collection, spec, is_required=True)
-                assert changed is not None
-                return changed
+                return await self._all_shards.change(request, database, collection, spec)
             advice = "leave out atomic, use a transaction, or " if spec.atomic else ""
             raise OnePartOnly(
                 f"the documents of {collection} are in several groups, and this does not work over several yet: "
