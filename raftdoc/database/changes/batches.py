@@ -341,6 +341,9 @@ class _BatchBuilder:
         if watermark is not None and change.id_key:
             key = rank_collection(watermark, change.collection, change.collection_id), change.id_key
             is_to_come = key > watermark and not self._was_reported(*key, change.document)
+        if is_to_come and change.is_arrival and operation in ("update", "replace"):
+            # Safety: the old shard may have sent the document, and the snapshot of this one will send it again.
+            operation = "leave"
         if operation is not None and (not is_to_come or operation in OPERATIONS_ABOVE_WATERMARK):
             self._append_event(build_event(change, operation, scope, watermark))
 

@@ -10,7 +10,7 @@ import sqlite3
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager
 from itertools import groupby, islice
-from operator import attrgetter, lt
+from operator import attrgetter
 from typing import Final
 
 from raftdoc.document import check_id, id_key
@@ -18,12 +18,13 @@ from raftdoc.errors import InvalidId
 from raftdoc.statemachine.collection import document_digest, format_documents_digest
 from raftdoc.tools.backup.archive import BackupArchive, BackupContentMismatch
 from raftdoc.tools.backup.chains import BackupChain
-from raftdoc.tools.backup.layouts import spans_layouts
 from raftdoc.tools.backup.manifest import Manifest
 from raftdoc.tools.backup.records import REMOVING, Record, in_batches
 from raftdoc.tools.backup.renames import Rename, undo_renames
 
 DIGEST_BYTES: Final = 16
+RUN_RECORDS_MAX: Final = 500
+"""The ids of a run are the parameters of one statement, of which an old SQLite accepts 999."""
 
 
 class CollectionTotals:
@@ -91,10 +92,6 @@ class BackupReplayer:
         self._ids: dict[str, int] = {}
         """The id of each collection. It is needed because it is an input of the cluster's digests."""
         self.totals: dict[str, CollectionTotals] = {}
-        self._highest: dict[tuple[int, str], bytes] = {}
-        """The highest id key seen for each collection in each shard."""
-        self._is_after_split = False
-        """Whether the backup spans a split, so that a shard may change documents that another shard sent."""
 
     def close(self) -> None:
         self._store.close()
@@ -103,7 +100,6 @@ class BackupReplayer:
         """Prepare to replay the records of the next backup."""
         self._ids_at_end = {collection.name: collection.id for collection in backup.collections}
         self._renames = backup.renames
-        self._is_after_split = spans_layouts(backup.positions)
         self._ids = undo_renames(self._ids_at_end, self._renames)
 
     def apply_records(self, records: Iterable[Record]) -> None:
@@ -114,18 +110,18 @@ class BackupReplayer:
             OSError: there is no disk space for the temporary file.
         """
         with translate_sqlite_errors():
-            for name, run in groupby(records, key=attrgetter("collection", "shard")):
-                self._apply_run(*name, list(run))
+            for name, run in groupby(records, key=attrgetter("collection")):
+                while some := [*islice(run, RUN_RECORDS_MAX)]:
+                    self._apply_run(name, some)
 
-    def _apply_run(self, name: str, place: str, records: list[Record]) -> None:
-        if not self._is_after_split and all(record.document is not None for record in records):
+    def _apply_run(self, name: str, records: list[Record]) -> None:
+        if all(record.document is not None for record in records):
             keys = [id_key(check_id(record.id)) for record in records]
-            # Fast path: the documents of this collection and shard arrive in id order, and none of them has been seen
-            # before.
-            number = self._collection_number(name)
-            if keys[0] > self._highest.get((number, place), b"") and all(map(lt, keys, islice(keys, 1, None))):
+            # Fast path: all documents are new. Their order proves nothing, because another shard may have had an id.
+            query = f"SELECT 1 FROM documents WHERE collection = ? AND id IN ({','.join('?' * len(keys))})"
+            is_known = self._store.execute(query, (self._collection_number(name), *keys)).fetchone() is not None
+            if not is_known and len({*keys}) == len(keys):
                 self._append(name, keys, records)
-                self._highest[number, place] = keys[-1]
                 return
         for record in records:
             self._apply_record(record)
@@ -165,7 +161,6 @@ class BackupReplayer:
         if record.operation == "drop":
             self._store.execute("DELETE FROM documents WHERE collection = ?", (number,))
             self.totals.pop(name, None)
-            self._highest = {place: key for place, key in self._highest.items() if place[0] != number}
             return
         key = id_key(check_id(record.id))
         totals = self.totals.setdefault(name, CollectionTotals())
@@ -178,10 +173,6 @@ class BackupReplayer:
             if known is not None:
                 self._store.execute("DELETE FROM documents WHERE collection = ? AND id = ?", (number, key))
             return
-        # Deletes do not advance this. A delete can be far ahead of the snapshot scan, whose documents would then miss
-        # the fast path.
-        place = number, record.shard
-        self._highest[place] = max(self._highest.get(place, b""), key)
         share = self._document_digest(key, record, record.document)
         self._store.execute(
             "INSERT OR REPLACE INTO documents VALUES (?, ?, ?, ?)",

@@ -21,12 +21,15 @@ ORDINAL_MAX: Final = (1 << REVISION_ORDINAL_BITS) - 1
 """The ordinal of the position at the end of a log entry. No change has this ordinal."""
 NUMBER_BITS: Final = 64
 """The width of a time and of a revision, both of which are unsigned."""
-REMOVING: Final = frozenset({"delete", "drop"})
+REMOVING: Final = frozenset({"delete", "leave", "drop"})
 
 
 class Record(NamedTuple):
     operation: str
-    """One of `insert`, `update`, `replace`, `delete`, `drop` (of the collection) or `rename` (to `to`)."""
+    """One of `insert`, `update`, `replace`, `delete`, `drop` (of the collection) or `rename` (to `to`).
+
+    During the initial snapshot, a `leave` removes a document that has moved to a shard which will send it later.
+    """
     collection: str
     id: Any
     time_ms: int

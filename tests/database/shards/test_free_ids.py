@@ -6,17 +6,21 @@ import asyncio
 import itertools
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import suppress
-from typing import Any, TypeAlias
+from typing import Any, TypeAlias, cast
 
 import pytest
 import pytest_asyncio
 
 from raftdoc.database.changes import batches
+from raftdoc.database.changes.scope import FeedScope, FeedScopeParameters
+from raftdoc.database.changes.token import encode_token
 from raftdoc.database.shards import sweeper
 from raftdoc.database.transactions.moves import DocumentMover
+from raftdoc.database.updates import all_shards, many_documents
 from raftdoc.database.updates.rpcs import CHANGE_BY_FILTER
+from raftdoc.database.updates.search import NO_LIMIT
 from raftdoc.database.writes.locator import DocumentLocator
-from raftdoc.errors import DuplicateKey, NotFound, RaftdocError
+from raftdoc.errors import DeadlineExceeded, DuplicateKey, NotFound, RaftdocError
 from raftdoc.levels import CLUSTER_VERSION_MAX
 from raftdoc.routing.bindings import IdBinder
 from raftdoc.routing.dispatcher import RpcDispatcher
@@ -167,6 +171,38 @@ async def test_concurrent_moves_and_increments_all_succeed(desk: Desk) -> None:
     assert [each["n"] for each in await desk.find({})] == [12, 12]
 
 
+@pytest.fixture(params=["one page", "pages", "slow search"])
+def search_limits(monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest) -> None:
+    """Make a small update search like a large one, or like one whose query for the matches times out."""
+    if request.param != "one page":
+        monkeypatch.setattr(all_shards, "PAGE_IDS_MAX", 7)
+    if request.param == "slow search":
+        monkeypatch.setattr(all_shards, "WINDOW_IDS_MAX", 5)
+        query = all_shards._Search._query
+
+        async def time_out(self: Any, read: Any, duration_ns: int = NO_LIMIT, **options: Any) -> Any:
+            if duration_ns != NO_LIMIT:
+                raise DeadlineExceeded("the search is slow")
+            return await query(self, read, duration_ns, **options)
+
+        monkeypatch.setattr(all_shards._Search, "_query", time_out)
+
+
+@pytest.mark.usefixtures("search_limits")
+@pytest.mark.parametrize("options", [{}, {"collation": {"locale": "en", "strength": 1}}])
+async def test_update_of_many_finds_each_match_once_through_an_index(options: dict[str, object]) -> None:
+    async with InProcessCluster(1) as world:
+        desk = await Desk(world).create(4, KEYED | options)
+        await desk.store.create_index(*desk.target, {"name": "n", "fields": {"n": 1}})
+        await let_pass(1)
+        ids = [*range(10), *"aBcDeFgHiJkL"]
+        await desk.commit(*[insert_item(id, n % 5, n=-n, was=n) for n, id in enumerate(ids)])
+        changed = await desk.change({"n": {"$lt": -3}}, {"$inc": {"n": -100}}, multi=True)
+        assert changed.matched == len(ids) - 4
+        assert all(each["n"] == -each["was"] - 100 * (each["was"] > 3) for each in await desk.find({}))
+
+
+@pytest.mark.usefixtures("search_limits")
 async def test_update_of_many_changes_a_document_once_that_another_client_moves(
     desk: Desk, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -186,6 +222,44 @@ async def test_update_of_many_changes_a_document_once_that_another_client_moves(
     monkeypatch.setattr(RpcDispatcher, "dispatch_to_group", dispatch_in_turn)
     await asyncio.gather(desk.change({}, INCREMENT, multi=True), *map(move_one, range(40)))
     assert {each["n"] for each in await desk.find({})} == {1}
+
+
+async def split(desk: Desk, shard_count: int, placement: dict[str, object]) -> None:
+    await desk.store.set_collection_options(*desk.target, placement)
+    await desk.store.set_shard_count(desk.target[0], "desk", shard_count)
+    await let_pass(5)
+    assert len(desk.store.components.placements.shard_groups("desk", "tickets")) == shard_count
+
+
+@pytest.mark.parametrize("is_split_before", [False, True])
+@pytest.mark.parametrize("placement", [None, KEYED, {"shard_key": None}, {"shard_key": "kind"}])
+async def test_retry_that_overtakes_an_update_of_many_changes_each_document_once(
+    desk: Desk, monkeypatch: pytest.MonkeyPatch, is_split_before: bool, placement: dict[str, object] | None
+) -> None:
+    monkeypatch.setattr(many_documents, "CHUNK_LIMITS", many_documents.CHUNK_LIMITS._replace(documents=4))
+    await desk.insert_many({id: id for id in range(12)}, n=0, kind=1)
+    if is_split_before:
+        await split(desk, 2, KEYED)
+    attempt, matched = with_fresh_key(desk.world), list[int]()
+
+    async def update() -> None:
+        changed = await Desk(desk.world, request=attempt()).change({"kind": 1}, INCREMENT, multi=True)
+        matched.append(changed.matched)
+
+    async def retry() -> None:
+        if placement is not None:
+            await split(desk, 3, placement)
+        await update()
+
+    pause_after(monkeypatch, many_documents.MultiUpdate, "commit", retry)
+    await update()
+    assert ([each["n"] for each in await desk.find({})], matched) == ([1] * 12, [12, 12])
+
+
+async def test_upsert_of_an_id_in_another_shard_is_a_duplicate_before_its_update_fails(desk: Desk) -> None:
+    await desk.insert(X, A)
+    with pytest.raises(DuplicateKey):
+        await desk.change({"_id": X, "tenant": B}, {"$inc": {"tenant": 1}}, upsert=True)
 
 
 @pytest.mark.parametrize("relocate", [move, reinsert])
@@ -257,6 +331,24 @@ async def test_feed_reports_the_old_shard_first_although_it_lags(
         "insert",
         "leave" if relocate is move else "delete",
     ]
+
+
+@pytest.mark.parametrize(("old", "new"), [(A, B), (B, A)])
+async def test_initial_snapshot_removes_a_moved_document_before_it_sends_it_again(
+    desk: Desk, monkeypatch: pytest.MonkeyPatch, old: str, new: str
+) -> None:
+    """A restore and a copy rely on this: see `Record.is_of_snapshot`."""
+    monkeypatch.setattr(batches, "BATCH_BYTES", 1)
+    await desk.insert_many({**dict.fromkeys(range(9), new), X: old})
+    scope, name = FeedScope(FeedScopeParameters("tickets")), f'"{X}"'.encode()
+    since, events = cast(Any, "documents"), list[Any]()
+    while not any(each.operation == "ready" for each in events):
+        found = await desk.store.follow_feed(desk.target[0], "desk", scope, since, wait_ms=200)
+        since = encode_token(found.epoch, scope.name, found.batch.reached)
+        events += found.batch.events
+        if [each.id for each in events].count(name) == 1:
+            await move(desk, new)
+    assert [each.operation for each in events if each.id == name] == ["insert", "leave", "insert"]
 
 
 async def test_drop_of_another_collection_does_not_block_a_feed_at_a_move(desk: Desk) -> None:

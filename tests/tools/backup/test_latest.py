@@ -12,6 +12,7 @@ import pytest
 
 from raftdoc.client.client import AsyncClient
 from raftdoc.tools.backup import restore
+from raftdoc.tools.backup.contents import BackupReplayer
 from raftdoc.tools.backup.expiry import ExpiryGuard
 from raftdoc.tools.backup.latest import LatestVersionFilter
 from raftdoc.tools.backup.layouts import UNSHARDED_SHARD
@@ -39,6 +40,15 @@ def test_record_id_may_have_a_field_of_any_name() -> None:
     created, deleted = parse_record(head + b',"document":%b}' % document), parse_record(head + b"}")
     assert (created.id, created.document) == (id, document)
     assert (deleted.id, deleted.document) == (id, None)
+
+
+def test_verification_counts_a_document_once_that_has_moved_to_another_shard() -> None:
+    inserts = [_record("insert", "a", id, id << 20) for id in (1, 2)]
+    moved = _record("update", "a", 1, 3 << 20)._replace(shard="9")
+    with closing(BackupReplayer()) as replayed, closing(BackupReplayer()) as direct:
+        replayed.apply_records([*inserts, moved])
+        direct.apply_records([moved, inserts[1]])
+        assert str(replayed.totals["a"]) == str(direct.totals["a"])
 
 
 def _generate_history(random: Random) -> list[Record]:

@@ -127,6 +127,36 @@ def test_backup_follows_a_collection_that_gets_a_shard_key_and_is_placed_by_it(
     assert _contents(client["then"]) == before
 
 
+@pytest.mark.long
+def test_backup_and_copy_have_each_document_once_although_documents_move(
+    client: Client, run: Callable[..., None], tmp_path: Path
+) -> None:
+    shop, place = client.create_database("shop", {"parts": 4}), str(tmp_path)
+    orders = shop.create_collection("orders", {"shard_key": "of"})
+    orders.insert_many([{"_id": number, "of": number, "pad": "x" * 20_000} for number in range(400)])
+    is_done = threading.Event()
+
+    def move() -> None:
+        for number in count():
+            if is_done.is_set():
+                return
+            orders.update_one({"_id": number * 37 % 400}, {"$inc": {"of": 1}})
+
+    mover = threading.Thread(target=move)
+    mover.start()
+    try:
+        run("backup", "create", "shop", place)
+    finally:
+        is_done.set()
+        mover.join()
+    orders.update_many({"_id": {"$lt": 20}}, {"$inc": {"of": 1}})
+    run("backup", "create", "shop", place)
+    run("backup", "verify", place)
+    run("backup", "restore", "shop", place, "--as", "restored", "--parts", "3")
+    run("copy", "shop", "copied")
+    assert _contents(client["restored"]) == _contents(client["copied"]) == _contents(client["shop"])
+
+
 @pytest.mark.parametrize("parts", [1, 2])
 def test_the_token_of_a_renamed_database_serves_backups_copies_and_transactions(
     cluster: LocalCluster, client: Client, run: Callable[..., None], tmp_path: Path, parts: int
