@@ -71,6 +71,7 @@ from raftdoc.auth.permissions import can_read_all
 from raftdoc.cluster.diagnostics.redaction import redact
 from raftdoc.cluster.diagnostics.scatter import describe_scatter
 from raftdoc.cluster.diagnostics.sources import ReadSources
+from raftdoc.database.interactive.pending_values import check_pending_values
 from raftdoc.database.outputs.spec import OutputStage, split_output_stage
 from raftdoc.database.read_set import QueryReadSet, find_read_projection
 from raftdoc.database.reads.results import STREAMING_PAGE_SIZE
@@ -758,11 +759,19 @@ class QueryRoutes(Resource):
             max_time_ms=request.max_time_ms,
         )
         run = partial(self._run_with_read_set, call, request, query) if tells_read_set else query
+        if request.pending is not None and request.cursor is None:
+            run = partial(self._run_after_value_check, database, request.pending, run)
         # Safety: a default collation could match more documents than the filter that is compared.
         is_comparable = is_of_transaction or not needs_default_collation(request.kind, request.body)
         if preference is None or request.at or not is_comparable:
             return run(call.request)
         return self._run_and_compare(call, request, run, preference[1])
+
+    async def _run_after_value_check(
+        self, database: str, pending: bytes, run: Callable[[Request], Awaitable[T]], reading: Request
+    ) -> T:
+        await check_pending_values(self._database, reading, database, pending)
+        return await run(reading)
 
     async def _run_and_compare(
         self, call: Call, request: ReadRequest[Any], run: Callable[[Request], Awaitable[T]], snapshot: bytes | None

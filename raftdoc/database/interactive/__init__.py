@@ -12,6 +12,7 @@ it only reads, it needs no commit (`database.transaction_snapshots`).
     write_checks        checks that writes are valid before they are buffered
     write_conflicts     holds the written documents, and reports a conflict at the write that causes it
     pending             lets the reads of a transaction see its buffered writes
+    pending_values      finds the duplicates across shards among the pending writes that a client sends with a read
     runs                begins a transaction, and queues its next run after a conflict
     transaction         the reads and writes of one transaction
     snapshot_isolation  the snapshot that a transaction reads under snapshot isolation

@@ -11,6 +11,7 @@ import orjson
 
 from raftdoc.database.changes.scope import FeedScope, FeedScopeParameters
 from raftdoc.database.changes.token import encode_token
+from raftdoc.database.interactive.pending_values import check_pending_values
 from raftdoc.database.statements.commits import TransactionCheck, TransactionWrite
 from raftdoc.database.statements.items import BulkItem, encode_items
 from raftdoc.database.statements.plan import UpdateSpec
@@ -129,6 +130,7 @@ class Desk:
         """Return what a transaction finds after these writes."""
         steps, changes = encode_items(writes)
         pending = commands.transaction([], [("tickets", step) for step in steps], changes)
+        await check_pending_values(self.store, *self.target[:2], pending)
         # A transaction has tried its writes before it reads. The first query does that, in all shards.
         for each in ({}, filter):
             work = PreparedRead.from_request(parse_find({"filter": each, "sort": {"_id": 1}}), make_find_work)

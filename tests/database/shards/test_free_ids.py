@@ -32,6 +32,7 @@ from tests.database.shards.keyed import (
     Desk,
     FeedMirror,
     check_digests,
+    delete_item,
     find_values,
     increment_item,
     insert_item,
@@ -302,6 +303,20 @@ async def test_unique_value_is_not_taken_from_a_moving_document(
     await desk.change({"_id": X}, {"$set": {"tenant": B, "u": value}})
     with pytest.raises(DuplicateKey):
         await rivals[0]
+
+
+async def test_read_and_commit_reject_a_pending_duplicate_of_another_shard(desk: Desk) -> None:
+    await desk.store.create_index(*desk.target, {"name": "u", "fields": {"u": 1}, "unique": True})
+    await let_pass(1)
+    await desk.insert(X, A, u=1)
+    insert = insert_item(Y, B, u=1)
+    assert len(await desk.find_with_pending([delete_item(X), insert], {})) == 1
+    for writes in ([insert], [insert, delete_item(Y)], [insert, delete_item(X)]):
+        with pytest.raises(DuplicateKey) as rejection:
+            await desk.find_with_pending(writes, {})
+        assert rejection.value.pointer == "/pending/0"
+        with pytest.raises(DuplicateKey):
+            await desk.commit(*writes)
 
 
 async def test_moved_document_keeps_its_unique_value(desk: Desk) -> None:

@@ -1,0 +1,153 @@
+"""Rejects a read whose pending writes duplicate a unique value in another shard, as one group would.
+
+Each shard tries only its own pending writes, so it cannot see such a duplicate. An open transaction has already checked
+its writes (`write_checks`), but a client that buffers them itself has not.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import replace
+
+from raftdoc.database.interactive.unique_values import UniqueIndexSet, split_unique_value
+from raftdoc.database.reads.queries import rejected_write_position
+from raftdoc.database.store import DocumentStore, get_document_or_none
+from raftdoc.document import DocumentId, check_id, decode_key, format_id, id_key, id_to_json_value
+from raftdoc.document.pieces import decode_json
+from raftdoc.errors import AccessDenied, DuplicateKey, NotFound, RaftdocError
+from raftdoc.limits import LIST_LIMIT_MAX
+from raftdoc.query.reads.answers import make_find_work
+from raftdoc.query.reads.prepared import PreparedRead
+from raftdoc.query.reads.requests import parse_find, resume_query_after
+from raftdoc.routing.pacing import iter_cooperatively
+from raftdoc.routing.requests import Request
+from raftdoc.statemachine.commands.inspection import bulk_size
+from raftdoc.statemachine.commands.ops import Command, decode, reencode_transaction
+
+
+async def check_pending_values(store: DocumentStore, request: Request, database: str, pending: bytes) -> None:
+    """Raise the error of the first rejected write, if any collection has a unique index in several shards."""
+    if request.at or request.snapshot is not None:
+        # Only the present holders of a value can be looked up, and they must not fail a read of an earlier state.
+        return
+    indexes = {
+        name: unique
+        for name in bulk_size(pending)[0]
+        if len(store.components.placements.shard_groups(database, name)) > 1
+        and (unique := await _fetch_unique_indexes(store, request, database, name))
+    }
+    if not indexes:
+        return
+    fields, first = await store.aside_if_large(len(pending), decode, pending), None
+    while indexes:
+        name, unique = next(iter(indexes.items()))
+        try:
+            # A caller that may not read the collection cannot see its versions, and gets the error from the commit.
+            with suppress(AccessDenied):
+                await _ValueCheck(store, request, database, name, unique).run(fields)
+            del indexes[name]
+        except RaftdocError as error:
+            if (position := rejected_write_position(error)) is None:
+                raise
+            # An earlier write may be a duplicate too.
+            fields, first = fields._replace(writes=fields.writes[:position]), error
+    if first is not None:
+        raise first
+
+
+async def _fetch_unique_indexes(
+    store: DocumentStore, request: Request, database: str, name: str
+) -> UniqueIndexSet | None:
+    own = store.build_internal_request(request)._replace(shard=store.primary_shard_of(database))
+    with suppress(NotFound):
+        # Fast path: the local replica shows that there is none, without an RPC.
+        for step in (own._replace(consistency="stale"), own):
+            statuses = await store.list_indexes_with_hidden(step, database, name)
+            # Other indexes that reject duplicates may already have some, which a write is allowed to keep.
+            ready = [index for each in statuses if (index := each.info.definition).unique and index.state == "ready"]
+            if not ready:
+                return None
+        return UniqueIndexSet((index, None) for index in ready)
+    return None
+
+
+class _ValueCheck:
+    """Follows the unique values of one collection through the pending writes."""
+
+    def __init__(
+        self, store: DocumentStore, request: Request, database: str, name: str, unique: UniqueIndexSet
+    ) -> None:
+        self._store = store
+        self._request = request
+        self._database = database
+        self._name = name
+        self._unique = unique
+        self._values: dict[bytes, Sequence[bytes]] = {}
+        """The values of each document after its last write so far, by id key."""
+        self._owners: dict[bytes, bytes] = {}
+        """The id key of the written document that has each of these values."""
+
+    async def run(self, fields: Command) -> None:
+        # A query shows only the last version of a document, so a repeated id starts another batch.
+        batch: dict[bytes, int] = {}
+        for position, (number, step) in enumerate(fields.writes):
+            if fields.collections[number] == self._name:
+                if step[1] in batch or len(batch) == LIST_LIMIT_MAX:
+                    await self._check_batch(fields._replace(writes=fields.writes[:position]), batch)
+                    batch = {}
+                batch[step[1]] = position
+        if batch:
+            await self._check_batch(fields, batch)
+
+    async def _check_batch(self, fields: Command, positions: dict[bytes, int]) -> None:
+        store, documents = self._store, await self._read_documents(fields, [*positions])
+        taken = {key: await self._list_values(text) for key, text in documents.items()}
+        values = [value for own in taken.values() for value in own]
+        found = values and await store.precommit_checks.find_key_holders(
+            self._request, self._database, self._name, [*map(split_unique_value, values)]
+        )
+        stored = dict(zip(values, found, strict=True)) if found else {}
+        for key, position in positions.items():
+            for value in self._values.get(key, ()):
+                del self._owners[value]
+            self._values[key] = taken.get(key, ())
+            for value in self._values[key]:
+                if value in self._owners or await self._is_still_held(stored.get(value), value):
+                    raise self._build_error(value, key, documents[key], position)
+                self._owners[value] = key
+
+    async def _read_documents(self, fields: Command, keys: Sequence[bytes]) -> dict[bytes, bytes]:
+        """Return the documents after some writes. Safety: read as the caller, because the error quotes their values."""
+        ids, documents = [id_to_json_value(_decode_id(key)) for key in keys], dict[bytes, bytes]()
+        body = {"filter": {"_id": {"$in": ids}}, "collation": {"locale": "simple"}, "limit": LIST_LIMIT_MAX}
+        read = replace(parse_find(body), pending=reencode_transaction(fields))
+        while True:
+            work, step = PreparedRead.from_request(read, make_find_work), self._request.subrequest()
+            page = await self._store.run_as_given(step, self._database, self._name, work, max_time_ms=None)
+            async for text in iter_cooperatively(page.documents):
+                documents[id_key(check_id(decode_json(text)["_id"]))] = text
+            if page.after is None:
+                return documents
+            read = replace(read, query=resume_query_after(read.query, page.after))
+
+    async def _is_still_held(self, holder: bytes | None, value: bytes) -> bool:
+        if holder is None or holder in self._values:
+            return False
+        # The lookup does not wait for a committed transaction that releases the value, but a read does.
+        own = self._store.build_internal_request(self._request)
+        stored = await get_document_or_none(self._store, own, self._database, self._name, _decode_id(holder))
+        return stored is not None and value in await self._list_values(stored.body)
+
+    async def _list_values(self, document: bytes) -> Sequence[bytes]:
+        return (await self._store.aside_if_large(len(document), self._unique.compute_delta, None, document)).taken
+
+    def _build_error(self, value: bytes, key: bytes, document: bytes, position: int) -> DuplicateKey:
+        error = self._unique.build_duplicate_error(value, document)
+        what = f"pending write {position + 1}, document {format_id(_decode_id(key))} of {self._name}"
+        error.detail, error.pointer = f"{what}: {error.detail}", f"/pending/{position}"
+        return error
+
+
+def _decode_id(key: bytes) -> DocumentId:
+    return check_id(decode_key(key)[0])
