@@ -53,7 +53,7 @@ from raftdoc.statemachine import commands
 from raftdoc.statemachine.documents.update_steps import STALE_MATCH_CODES, StepFlag, decode_results
 from raftdoc.statemachine.idempotency.records import is_chunk
 from raftdoc.statemachine.outcome import OK, Outcome
-from raftdoc.statemachine.shards.service import distribution_in_layout
+from raftdoc.statemachine.shards.service import distribution_in_layout, is_key_registration
 from raftdoc.statemachine.transactions.decide import is_commit_decision
 
 
@@ -146,6 +146,10 @@ class SplitAwareUpdates:
         if earlier is None and lost is not None:
             # Only a sharded database has targets, and this is the handler that the dispatcher would choose there.
             return await self._single_updates.change(request, database, collection, spec, lost)
+        if earlier is None and spec.multi and await self._is_registered_before_key(request, database, collection):
+            # No old shard has a record, so all of the change is left for the new ones.
+            changed = FilterUpdateResult(operation=await self._find_operation_id(request, database))
+            return await self._resume_in_new_shards(request, database, collection, spec, [ResumeState()], changed, 0)
         if earlier is None:
             return await self._dispatcher.dispatch_once(CHANGE_BY_FILTER, request, database, collection, spec)
         if spec.multi:
@@ -205,12 +209,37 @@ class SplitAwareUpdates:
                 raise outcome_to_error(outcome, {"database": database, "collection": collection})
             shares.append(ResumeState() if status is None else _progress_after_chunk(status.outcome, changed))
         if not spec.atomic:
-            record = await self._placements.fetch_record(database, deadline_ns=request.deadline_ns)
-            changed.operation = operation_id(record.group, request.idempotency.key)
+            changed.operation = await self._find_operation_id(request, database)
         if not spec.upsert:
             # Safety: the progress is that in one collection. In a successor, the rest would change only some documents.
             spec = replace(spec, collection_id=spec.collection_id or earlier.collection_id)
         return await self._resume_in_new_shards(request, database, collection, spec, shares, changed, earlier.layout)
+
+    async def _find_operation_id(self, request: Request, database: str) -> str:
+        assert request.idempotency is not None
+        record = await self._placements.fetch_record(database, deadline_ns=request.deadline_ns)
+        return operation_id(record.group, request.idempotency.key)
+
+    async def _is_registered_before_key(self, request: Request, database: str, collection: str) -> bool:
+        """Return whether a change was only registered for the shards when a split placed its collection by a key.
+
+        The primary shard has to record its chunks then, but the registration occupies the request's key.
+        """
+        key = request.idempotency
+        if key is None or not self._placements.has_free_ids or not self._predecessors.may_predate_split(database, key):
+            return False
+        status = await self._primary.get_key_status(request, database)
+        if status is None or not is_key_registration(registration := status.outcome.data):
+            return False
+        # Safety: once the change has begun under the derived key, it stays there, whatever a later split does.
+        rest = request._replace(idempotency=key._replace(key=remainder_key(key.key, 0)))
+        if await self._primary.get_key_status(rest, database) is not None:
+            return True
+        if not await self._primary.is_registered_for(request, database, collection):
+            return False
+        distribution = self._placements.distribution(database, collection)
+        is_placed_since = distribution.shard_key is not None and registration.get("near") != distribution.rule
+        return is_placed_since and not await self._primary.find_outcomes(request, database)
 
     async def _is_still_on_primary(self, request: Request, database: str, collection: str) -> bool:
         """Return whether the primary shard still has the documents. Another attempt may then still be running there."""

@@ -20,6 +20,7 @@ from raftdoc.database.updates import all_shards, many_documents
 from raftdoc.database.updates.rpcs import CHANGE_BY_FILTER
 from raftdoc.database.updates.search import NO_LIMIT
 from raftdoc.database.writes.locator import DocumentLocator
+from raftdoc.database.writes.primary_shard import PrimaryShard
 from raftdoc.errors import DeadlineExceeded, DuplicateKey, NotFound, RaftdocError
 from raftdoc.levels import CLUSTER_VERSION_MAX
 from raftdoc.routing.bindings import IdBinder
@@ -71,9 +72,9 @@ def pause_after(monkeypatch: pytest.MonkeyPatch, owner: type, name: str, act: Ca
     """Run `act` once, when the next call of a method has finished."""
     method = getattr(owner, name)
 
-    async def call_then_act(*arguments: Any) -> Any:
+    async def call_then_act(*arguments: Any, **options: Any) -> Any:
         monkeypatch.setattr(owner, name, method)
-        result = await method(*arguments)
+        result = await method(*arguments, **options)
         await act()
         return result
 
@@ -255,6 +256,21 @@ async def test_retry_that_overtakes_an_update_of_many_changes_each_document_once
     pause_after(monkeypatch, many_documents.MultiUpdate, "commit", retry)
     await update()
     assert ([each["n"] for each in await desk.find({})], matched) == ([1] * 12, [12, 12])
+
+
+@pytest.mark.parametrize("field", ["n", "tenant"])
+async def test_update_of_many_runs_once_if_a_split_applies_the_key_after_its_registration(
+    monkeypatch: pytest.MonkeyPatch, field: str
+) -> None:
+    async with InProcessCluster(1) as world:
+        desk, attempt = await Desk(world).create(2, {}), with_fresh_key(world)
+        await desk.insert_many(dict.fromkeys(range(12), 0), n=0)
+        pause_after(monkeypatch, PrimaryShard, "register_key", lambda: split(desk, 3, KEYED))
+        for is_retry in (False, True, True):
+            changed = await Desk(world, request=attempt()).change({}, {"$inc": {field: 1}}, multi=True)
+            assert (changed.modified, [each[field] for each in await desk.find({})]) == (12, [1] * 12)
+            if is_retry:
+                await split(desk, 2, {"shard_key": None})
 
 
 async def test_upsert_of_an_id_in_another_shard_is_a_duplicate_before_its_update_fails(desk: Desk) -> None:
