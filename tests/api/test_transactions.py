@@ -210,3 +210,15 @@ async def test_a_snapshot_moves_forward_only_while_the_checks_hold(stock: Api) -
         assert (await stock("POST", "/v1/dbs/shop/snapshots", {"checks": checks})).status == status
     for token in ("1:99999", "99:1", "1:1,2:2"):
         assert (await stock("GET", f"{STOCK}/pen", prefer=f'snapshot="{token}"'))["Raftdoc-Snapshot"] == "changed"
+
+
+async def test_pending_duplicate_of_a_value_in_another_shard_fails_the_read(shop: Api) -> None:
+    users = "/v1/dbs/wide/collections/users"
+    await shop("PUT", "/v1/dbs/wide", {"parts": 4})
+    await shop("PUT", users, {})
+    assert (await shop("POST", f"{users}/indexes", {"fields": {"email": 1}, "unique": True})).json()["state"] == "ready"
+    await shop("PUT", f"{users}/docs/ada", {"email": "taken"})
+    for id in "abcd":
+        pending = [{"collection": "users", "insert": {"_id": id, "email": "taken"}}]
+        answer = await shop("POST", f"{users}/query", {"filter": {"_id": id}, "pending": pending})
+        assert (answer.status, answer.json().get("code")) == (409, "duplicate_key")
