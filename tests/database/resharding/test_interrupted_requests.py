@@ -53,13 +53,13 @@ class ScriptedShards:
         self.responses, self.earlier, self.parts = [*responses], earlier, parts
         self.sent: list[tuple[Request, Any]] = []
         self.near: str | None = None
-        self.is_whole = False
+        self.is_whole = self.has_free_ids = False
         self.violations: list[tuple[int, str] | None] = []
         """What the next writes leave in their requests."""
         self.learned_count = 0
         self.at_switch: Callable[[], object] = lambda: None
         self._reads = SimpleNamespace(wall_ms=count(1000).__next__)
-        self.changes = SplitAwareUpdates(fake_services(self), *[self] * 6)
+        self.changes = SplitAwareUpdates(fake_services(self), *[self] * 7)
         self.bulks = SplitAwareBulks(fake_services(self), *[self] * 4, SimpleNamespace(write=self._write_joined))
 
     async def fetch_record(self, database: str, *, deadline_ns: int) -> Any:
