@@ -50,12 +50,16 @@ def add_parser(commands: Subparsers) -> None:
     parser.add_argument(
         "--filter", metavar="JSON", type=parse_filter_argument, help="only documents that match before or after"
     )
-    parser.add_argument(
-        "--wins", choices=("later", "undo"), help="in a conflict: keep the later write, or overwrite it"
-    )
+    add_wins_option(parser)
     only = parser.add_mutually_exclusive_group()
     only.add_argument("--dry-run", action="store_true", help="show what it would do, and write nothing")
     only.add_argument("--yes", action="store_true", help="do not ask")
+
+
+def add_wins_option(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument(
+        "--wins", choices=("later", "undo"), help="in a conflict: keep the later write, or overwrite it"
+    )
 
 
 def run(arguments: argparse.Namespace) -> int:
@@ -74,13 +78,13 @@ def run(arguments: argparse.Namespace) -> int:
         try:
             with closing(Undo(client[arguments.database], selection, arguments.wins)) as undo:
                 progress.show_status("reading the history")
-                _print_report(plan := undo.plan(show), "TO UNDO")
+                print_report(plan := undo.plan(show), "TO UNDO")
                 if plan.conflict_count and arguments.wins is None:
                     raise CommandFailed("nothing is written: decide the conflicts with --wins later or --wins undo")
                 if plan.counts and not arguments.dry_run:
-                    _confirm(arguments)
+                    confirm(arguments)
                     progress.begin("writes undone")
-                    _print_report(done := undo.apply(show), "UNDONE")
+                    print_report(done := undo.apply(show), "UNDONE")
                     print(f"to undo this in turn: raftdoc undo {arguments.database} --label '{done.label}'")
         except UndoConflicts as error:
             raise CommandFailed(f"stopped at a new conflict ({error.conflicts[0].reason}): run it again") from None
@@ -89,7 +93,7 @@ def run(arguments: argparse.Namespace) -> int:
     return 0
 
 
-def _confirm(arguments: argparse.Namespace) -> None:
+def confirm(arguments: argparse.Namespace) -> None:
     if not arguments.yes and not (sys.stdin and sys.stdin.isatty()):
         raise CommandFailed("nothing is written: there is no terminal to ask, so add --yes")
     if not arguments.yes:
@@ -98,7 +102,7 @@ def _confirm(arguments: argparse.Namespace) -> None:
             raise CommandFailed("nothing is written")
 
 
-def _print_report(report: UndoReport, title: str) -> None:
+def print_report(report: UndoReport, title: str) -> None:
     clear_line()
     names = sorted({name for name, _ in report.counts})
     rows = [(name, *[report.counts[name, operation] for operation in OPERATIONS]) for name in names]

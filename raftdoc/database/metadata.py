@@ -212,7 +212,9 @@ class MetadataReads:
         shown = behind[0] if behind else on_primary
         old = shown.old and all(info.old for info in infos if info.always)
         history = all(info.history for info in infos)
-        return shown._replace(old=old, history=history, byte_count=sum(info.byte_count for info in infos))
+        holds = [info.hold for info in infos if info.hold]
+        hold = (max(each[0] for each in holds), min(each[1] for each in holds)) if len(holds) == len(infos) else None
+        return shown._replace(old=old, history=history, hold=hold, byte_count=sum(info.byte_count for info in infos))
 
     async def read_inventories_here(self, request: Request, database: str) -> list[bytes]:
         """Return the collections together with their indexes, so that no drop can come between the two."""

@@ -227,7 +227,7 @@ COLLECTIONS: Final[RpcKind[list[CollectionInfo]]] = RpcKind(
 COLLECTION: Final[RpcKind[CollectionInfo]] = RpcKind("collection", passthrough, _decode_collection)
 LAST_CHANGES: Final[RpcKind[tuple[Index, Sequence[Index | None]]]] = RpcKind("last_changes", passthrough, passthrough)
 CHANGE_LOG_INFO: Final[RpcKind[ChangesInfo]] = RpcKind(
-    "changes", lambda info: info if info.history else info[:-1], lambda value: ChangesInfo(*value)
+    "changes", lambda info: info if info.history or info.hold else info[:-2], lambda value: ChangesInfo(*value)
 )
 """`history` is sent only if it is on, because release 0.6.0 does not know the field."""
 INDEXES: Final[RpcKind[list[IndexStatus]]] = RpcKind(

@@ -382,7 +382,7 @@ class DatabaseSlice:
             self.set_change_log(log)
         if log is not None and should_close_segment(log, progress, self.change_bounds):
             log = close_segment(log, progress)
-            log = trim_expired(log, progress.log_time_ms, self._document_bytes(), self.change_bounds)
+            log = trim_expired(log, progress.log_time_ms, self.document_bytes(), self.change_bounds)
             self.set_change_log(log)
         if first_old is not None and (log is None or log.first_old != first_old):
             discarded = last_change if log is None or log.first_old is None else log.first_old
@@ -407,7 +407,7 @@ class DatabaseSlice:
         self.log = log
         staged.put_meta(staged.keys.meta_key(CHANGES_META_NAME), None if log is None else log.encode())
 
-    def _document_bytes(self) -> int:
+    def document_bytes(self) -> int:
         return sum([collection.document_bytes for collection in self.collections().values()])
 
     def drop_archive(self, layout: int) -> None:

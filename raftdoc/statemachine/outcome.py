@@ -103,6 +103,8 @@ class ChangesInfo(NamedTuple):
     """Whether the log stays on without readers."""
     byte_count: int = 0
     history: bool = False
+    hold: tuple[int, int] | None = None
+    """The `since_ms` and `until_ms` of a `HistoryHold`."""
 
 
 class IdempotencyUsage(NamedTuple):

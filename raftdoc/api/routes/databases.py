@@ -120,7 +120,13 @@ SCHEMAS: Final[dict[str, Schema]] = {
                 "anyOf": [
                     {"const": False},
                     optional_object_of(
-                        {**_CHANGES_SETTINGS, **_HISTORY_SETTING, "always": {"type": "boolean"}, "bytes": COUNT_SCHEMA},
+                        {
+                            **_CHANGES_SETTINGS,
+                            **_HISTORY_SETTING,
+                            "always": {"type": "boolean"},
+                            "bytes": COUNT_SCHEMA,
+                            "hold": object_of({"since_ms": COUNT_SCHEMA, "until_ms": COUNT_SCHEMA}),
+                        },
                         required=("keep", "old", "always", "bytes"),
                     ),
                 ],
@@ -169,7 +175,13 @@ SCHEMAS: Final[dict[str, Schema]] = {
         {
             "changes": {
                 "description": "true or an object keeps the change log on; false switches it off and deletes it.",
-                "anyOf": [{"type": "boolean"}, optional_object_of({**_CHANGES_SETTINGS, **_HISTORY_SETTING})],
+                "anyOf": [
+                    {"type": "boolean"},
+                    optional_object_of({**_CHANGES_SETTINGS, **_HISTORY_SETTING}),
+                    object_of(
+                        {"hold": {"const": True, "description": "Retain history for a week, as a migration does."}}
+                    ),
+                ],
             },
             "parts": {
                 "description": "Starts a split into this number of shards. `auto` splits the database as it grows.",
@@ -269,6 +281,8 @@ class DatabaseRoutes(Resource):
             change = self._database.change_quota(call.request, name, parse_quota_change(body["quota"], DATABASE_LIMITS))
         elif wanted is None:
             return json_response(_describe_database(await self._database.database_info(call.request, name)))
+        elif wanted.is_hold:
+            change = self._database.hold_history(call.request, name)
         elif wanted.is_on:
             change = self._database.enable_change_log(
                 call.request, name, old=wanted.old, keep_ms=wanted.keep_ms, history=wanted.history
@@ -465,6 +479,7 @@ class ChangeLogOptions(NamedTuple):
     keep_ms: int | None = None
     old: bool | None = None
     history: bool | None = None
+    is_hold: bool = False
 
 
 def parse_change_log_options(body: dict[str, Any], keep_ms_min: int) -> ChangeLogOptions | None:
@@ -483,6 +498,10 @@ def parse_change_log_options(body: dict[str, Any], keep_ms_min: int) -> ChangeLo
         return ChangeLogOptions(wanted)
     if not isinstance(wanted, dict):
         raise InvalidRequest("changes must be true, false or an object", pointer="/changes")
+    if "hold" in wanted:
+        if wanted["hold"] is not True or len(wanted) > 1:
+            raise InvalidRequest("hold must be true, and the only member of changes", pointer="/changes/hold")
+        return ChangeLogOptions(True, is_hold=True)
     for name in wanted:
         if name not in ("keep", "old", "history"):
             raise UnknownOption(
@@ -503,4 +522,6 @@ def describe_change_log(info: ChangesInfo) -> dict[str, Any] | bool:
     if not info.is_on:
         return False
     shown = {"keep": format_duration(info.keep_ms), "old": info.old, "always": info.always, "bytes": info.byte_count}
+    if info.hold:
+        shown["hold"] = dict(zip(("since_ms", "until_ms"), info.hold, strict=True))
     return shown | {"history": True} if info.history else shown

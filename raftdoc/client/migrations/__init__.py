@@ -11,4 +11,5 @@ Idempotency keys could not promise that, because they expire.
     journal  the recorded steps of one migration
     steps    the handle that `up` gets: turns its requests into steps
     writes   performs a write request within a transaction
+    undo_data  what the record of a migration stores for its undo
 """

@@ -113,7 +113,9 @@ def compare(files: Sequence[MigrationFile], records: Records) -> list[MigrationS
     for id, record in records.items():
         file = files_by_id.get(id)
         name = id if file is None else file.name
-        if "finished_ms" not in record:
+        if "is_undoing" in record:
+            statuses[name] = MigrationStatus(name, "started", error=f"the undo of {name} is unfinished")
+        elif "finished_ms" not in record:
             statuses[name] = MigrationStatus(name, "started", error=record.get("error"))
         else:
             is_same = file is None or file.checksum == record["checksum"]
@@ -128,6 +130,11 @@ def select_due(folder: Path, files: Sequence[MigrationFile], records: Records) -
         MigrationFailed: a file that has run was changed, an unfinished one is missing, or one that is due is a copy or
             cannot run in its order.
     """
+    for id, record in records.items():
+        if "is_undoing" in record:
+            raise MigrationFailed(
+                f"{id} is half undone: finish that with --undo, or use --mark", file=folder / f"{id}.py"
+            )
     states = {status.name: status.state for status in compare(files, records)}
     for name, state in states.items():
         path = folder / f"{name}.py"

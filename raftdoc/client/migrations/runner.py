@@ -10,7 +10,7 @@ from collections.abc import Callable
 from inspect import isawaitable, iscoroutinefunction, isgenerator
 from os import PathLike
 from pathlib import Path
-from typing import Final, Literal, TypeAlias
+from typing import Any, Final, Literal, TypeAlias
 from uuid import uuid4
 
 from raftdoc.client.blocking import Database, Portal
@@ -27,10 +27,10 @@ from raftdoc.client.migrations.files import (
 from raftdoc.client.migrations.journal import Journal, select_steps
 from raftdoc.client.migrations.lease import RECORDS_COLLECTION, STEPS_COLLECTION, Lease, LeaseLost
 from raftdoc.client.migrations.steps import MigrationDatabase, RepeatableKeys, StepSender
+from raftdoc.client.migrations.undo_data import DefinitionRecorder, build_label, hold_history
 from raftdoc.client.options import CallOptions
 from raftdoc.client.transaction import AsyncTransaction
 from raftdoc.client.values import Document
-from raftdoc.limits import LABEL_CHARACTERS_MAX
 
 log = logging.getLogger("raftdoc.migrations")
 Folder: TypeAlias = str | PathLike[str]
@@ -65,7 +65,8 @@ async def migrate_async(
     while True:
         records = await _read_records(internal)
         # Only the lease shows whether an unfinished migration has failed, or is being run by a newer version.
-        if all("finished_ms" in each for each in records.values()) and not select_due(folder, files, records):
+        is_settled = all("finished_ms" in each and "is_undoing" not in each for each in records.values())
+        if is_settled and not select_due(folder, files, records):
             break
         lease = Lease(internal, lease_s)
         try:
@@ -145,20 +146,28 @@ async def _delete_steps(database: AsyncDatabase, migration: str) -> None:
 async def _run_file(file: MigrationFile, id: str, database: AsyncDatabase, lease: Lease, report: Report) -> None:
     """Run or resume a file. `id` names its record and its steps, and differs from its name if it was renamed."""
     report(f"{file.name}: running")
-    label = await _choose_label(database, file)
+    plain = _with_plain_json(database)
+    hold = await hold_history(plain)
+    # A node of release 0.6.0 rejects labels.
+    label = build_label(id) if hold or ((await plain.info()).get("changes") or {}).get("history") else None
     # Most writes of a migration are transactions of its lease, together with the record of their step.
     lease.database = lease.database.with_options(label=label)
     stored = await lease.commit(lambda transaction: transaction[RECORDS_COLLECTION].get(id))
     record, journal = _prepare_record(stored, file), Journal(lease, id)
+    if stored is None and hold:
+        record["undo"] = hold | {"before": "{}"}
+    definitions = DefinitionRecorder(plain, record, lambda: _store_record(lease, record))
     await _store_record(lease, record)
     await journal.open()
     keys = RepeatableKeys(record["started_ms"], record["seed"])
-    sender = StepSender(database._caller, journal, keys, lambda text: report(f"{file.name}: {text}"))
+    sender = StepSender(
+        database._caller, journal, keys, lambda text: report(f"{file.name}: {text}"), definitions.save_before
+    )
     # The options of the caller's handle would make a file mean different things to a program and to the command.
     options = CallOptions(timeout_s=TIMEOUT_S, missing_is_empty=True, label=label)
     handle = MigrationDatabase(sender, database.name, options)
     try:
-        await _call_up(file.load(), handle)
+        await call_with_database(file.load(), handle)
         with sender.guard_step():
             journal.check_all_replayed()
     except Exception as error:  # a migration can raise anything
@@ -167,19 +176,18 @@ async def _run_file(file: MigrationFile, id: str, database: AsyncDatabase, lease
         failure = _build_failure(file, error)
         await _record_failure(lease, record, failure)
         raise failure from error
+    await definitions.add_after()
     await _store_record(lease, record | {"finished_ms": _now_ms()})
+    if "undo" in record:
+        report(f"{file.name}: the change log retains its old documents for a week, for --undo")
     report(f"{file.name}: done")
-
-
-async def _choose_label(database: AsyncDatabase, file: MigrationFile) -> str | None:
-    """Return the label of a migration's writes, or None without history: a node of release 0.6.0 rejects labels."""
-    changes = (await database.info()).get("changes")
-    return f"migration {file.name}"[:LABEL_CHARACTERS_MAX] if changes and changes.get("history") else None
 
 
 def _prepare_record(stored: Document | None, file: MigrationFile | None) -> Document:
     """Return a new record, or the stored one without its error. It gets the checksum of the file, if there is one."""
-    record = {field: value for field, value in (stored or {}).items() if field not in ("error", "failed_ms")}
+    record = {
+        field: value for field, value in (stored or {}).items() if field not in ("error", "failed_ms", "is_undoing")
+    }
     if file is None:
         return record
     new = {"_id": file.name, "number": file.number, "started_ms": _now_ms(), "seed": uuid4().hex}
@@ -203,7 +211,8 @@ async def _record_failure(lease: Lease, record: Document, failure: MigrationFail
         log.warning("the failure of %s was not recorded: %r", record["_id"], cause)
 
 
-async def _call_up(up: Callable[[object], object], handle: AsyncDatabase) -> None:
+async def call_with_database(up: Callable[[Any], object], handle: AsyncDatabase) -> None:
+    """Await `up(handle)`, or call a plain function in a thread, with a blocking handle."""
     if iscoroutinefunction(up):
         await up(handle)
         return

@@ -63,7 +63,12 @@ class StepSender:
     """A `RequestSender` that makes each request once over all runs of a migration."""
 
     def __init__(
-        self, sender: RequestSender, journal: Journal, keys: RepeatableKeys, report: Callable[[str], None]
+        self,
+        sender: RequestSender,
+        journal: Journal,
+        keys: RepeatableKeys,
+        report: Callable[[str], None],
+        save_definition: Callable[[str], Awaitable[None]],
     ) -> None:
         self.sender = sender
         self.journal = journal
@@ -73,6 +78,7 @@ class StepSender:
         self.starting_watches = sender.starting_watches
         self._database = journal.lease.database
         self._report = report
+        self._save_definition = save_definition
         self._is_in_step = False
         self.transaction: AsyncTransaction | None = None
         """The latest transaction of `up`."""
@@ -128,6 +134,8 @@ class StepSender:
         method, path = step.request.split(" ")
         match = _COLLECTION_PATH.fullmatch(path)
         collection, endpoint, id, query = map(unquote, match.groups()) if match else ("", "", "", "")
+        if is_write and collection and endpoint not in _DOCUMENT_ENDPOINTS:
+            await self._save_definition(collection)
         # The creation of an index can be repeated, and must be if its build has failed.
         if not is_write or (method == "POST" and endpoint in ("indexes", "create-indexes")):
             result = await send(key=None)

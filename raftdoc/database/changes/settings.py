@@ -12,7 +12,9 @@ from raftdoc.database.rpcs import CHANGE_LOG_INFO
 from raftdoc.database.writes.primary_shard import PrimaryShard
 from raftdoc.database.writes.writes import CommandWriter
 from raftdoc.errors import TRANSIENT_ERRORS, RaftdocError
+from raftdoc.ids import GroupId
 from raftdoc.routing.fan_out import fan_out
+from raftdoc.routing.outcomes import check_outcome
 from raftdoc.routing.requests import Request
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.catalog.records import DatabaseRecord
@@ -47,6 +49,17 @@ class ChangeLogSettings:
         return await self._write_settings(
             request, database, ChangesAction.KEEP, old=old, keep_ms=keep_ms, history=history
         )
+
+    async def hold(self, request: Request, database: str) -> Outcome:
+        """Begin or extend a hold of history in each group. A repeat is harmless, so it has no idempotency key."""
+        record = await self._placements.fetch_record(database, deadline_ns=request.deadline_ns)
+        command = commands.set_changes(ChangesAction.HOLD)
+
+        async def hold_in(group: GroupId) -> Outcome:
+            outcome = await self._router.write(group, command, request.deadline_ns, has_key=True)
+            return check_outcome(outcome, {"database": database})
+
+        return (await fan_out(map(hold_in, (record.group, *record.parts))))[0]
 
     async def disable(self, request: Request, database: str) -> Outcome:
         """Disable the change log and delete it. The next reader enables it again."""

@@ -140,7 +140,7 @@ class DocumentHistory:
             if machine.is_view(query.collection):
                 raise IsView.for_name(query.collection)
             query = query._replace(collection_id=machine.collection(query.collection).id)
-        first_history = 0 if machine.change_log is None else machine.change_log.first_history
+        first_history = log.first_history if (log := machine.change_log) is not None and log.keeps_history else 0
         empty = GroupVersions((), True, query.collection_id, first_history, machine.split_participation.layout)
         if (view := machine.changes.change_view()) is None:
             return empty

@@ -275,7 +275,7 @@ class SplitCoordinator:
             [each.end for each in old],
             [outcome.data for outcome in opened],
             ended_ms=max([each.time_ms for each in old]),
-            keep_ms=max([each.log[2] for each in old if each.log is not None], default=0),
+            keep_ms=max([each.retention_ms for each in old]),
         )
         await self._write_command(record, CATALOG_GROUP, command)
         log.info("a database has new shards database=%s parts=%d", record.name, len(copy.new))

@@ -53,4 +53,5 @@ class ChangeLogReads:
         byte_count = log.closed_segment_bytes + state.progress.change_bytes
         # A restore makes the settings of a kept log permanent, so they omit what only transactions need.
         has_old = log.keeps_old_for_readers if log.is_kept else log.first_old is not None
-        return ChangesInfo(True, log.keep_ms, has_old, log.is_kept, byte_count, log.first_history > 0)
+        hold = None if log.hold is None else (log.hold.since_ms, log.hold.until_ms)
+        return ChangesInfo(True, log.keep_ms, has_old, log.is_kept, byte_count, log.keeps_history, hold)

@@ -25,6 +25,7 @@ class ChangesAction(IntEnum):
     STOP = 2
     BORROW = 3
     FOLLOW_NEW = 4
+    HOLD = 5
 
 
 def store_request_value(value: str, idempotency: Idempotency) -> bytes:
@@ -53,11 +54,12 @@ def set_changes(
     - BORROW registers a split as a reader. If the log was disabled, it is disabled again when the
       split ends, unless another reader has registered.
     - FOLLOW_NEW is FOLLOW for a database that is not open yet, so no write can share its entry.
+    - HOLD begins or extends a hold of history: see `changes.retention`. Its outcome has no data.
 
     Outcome: ok, created if the log was off, data = {"first", "first_old"} of `changes.log.ChangeView`, or nil if the
     log is off; conflict: history needs the old documents.
     """
-    needs = SERVED_VERSION_MIN if history is None else Feature.HISTORY
+    needs = SERVED_VERSION_MIN if history is None and action != ChangesAction.HOLD else Feature.HISTORY
     return encode(Op.SET_CHANGES, idempotency, int(action), old, keep_ms, *optional_field(history), needs=needs)
 
 

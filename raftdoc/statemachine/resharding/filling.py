@@ -8,7 +8,7 @@ from typing import Any, Final
 import msgpack
 
 from raftdoc.document.shard_hash import HashRange
-from raftdoc.statemachine.changes.handlers import configure_log
+from raftdoc.statemachine.changes.handlers import configure_log, hold_history
 from raftdoc.statemachine.claims.handlers import add_copied_claims
 from raftdoc.statemachine.collection import DOCUMENT_HEADER, Collection, revision_of
 from raftdoc.statemachine.commands import ChangesAction
@@ -166,16 +166,20 @@ def open_shard(target: DatabaseSlice, command: Command) -> Outcome:
         staged.revisions_begin = max(staged.revisions_begin, *[each.revisions for each in old])
         staged.put_meta(staged.keys.meta_key(REVISIONS_BEGIN_META_NAME), b"%d" % staged.revisions_begin)
         staged.progress.log_time_ms = staged.time_ms = max(staged.time_ms, *[each.time_ms + 1 for each in old])
-        _continue_change_log(target, [each.log for each in old if each.log is not None])
+        _continue_change_log(target, [each.log for each in old if each.log is not None], len(old))
         inherit_epochs(target, command.leases)
         target.set_shard_role(service._replace(aligned=primary.end, epoch=command.epoch))
         target.set_participation(NOT_IN_SPLIT._replace(opened=staged.index))
     return Outcome(OK, data=target.participation.opened, time_ms=staged.time_ms)
 
 
-def _continue_change_log(target: DatabaseSlice, logs: Sequence[Sequence[Any]]) -> None:
+def _continue_change_log(target: DatabaseSlice, logs: Sequence[Sequence[Any]], group_count: int) -> None:
     """Enable the change log with settings that satisfy the readers of all the old groups' logs."""
     if logs:
         are_kept, have_old, kept_ms = zip(*[log[:3] for log in logs], strict=True)
         action = ChangesAction.KEEP if any(are_kept) else ChangesAction.FOLLOW
-        configure_log(target, action, any(have_old), max(kept_ms), any(log[3:] for log in logs))
+        configure_log(target, action, any(have_old), max(kept_ms), any(any(log[3:4]) for log in logs))
+        if holds := [log[4:] for log in logs if log[4:]]:
+            # If an old group had no hold, the history has a gap, and must not claim to have begun earlier.
+            since_ms = max(each[0] for each in holds) if len(holds) == group_count else target.staged.time_ms
+            hold_history(target, since_ms, min(each[1] for each in holds))

@@ -93,7 +93,7 @@ def retire(target: DatabaseSlice, command: Command) -> Outcome:
             target.log.keep_ms,
         )
         if log is not None and target.log is not None and target.log.first_history:
-            log = (*log, True)
+            log = (*log, target.log.keeps_history, *(target.log.hold or ())[:2])
         revisions = staged.index + staged.revisions_begin + staged.revisions_above
         own = own._replace(
             stage=SplitStage.RETIRED if is_shard else SplitStage.SERVING,
@@ -127,7 +127,7 @@ def _finish_placing(target: DatabaseSlice, ids: Sequence[int], layout: int) -> N
 
 def _release_change_log(target: DatabaseSlice) -> None:
     """Disable the change log if the split was its only reader."""
-    if target.log is not None and target.log.is_borrowed:
+    if target.log is not None and target.log.is_borrowed and target.log.hold is None:
         target.set_change_log(None)
 
 

@@ -14,6 +14,7 @@ import msgpack
 
 from raftdoc.document.names import FILE_COLLECTIONS
 from raftdoc.ids import Index
+from raftdoc.limits import CHANGES_HOLD_MS
 from raftdoc.statemachine.collection import Collection
 from raftdoc.statemachine.shards.service import distribution_of
 from raftdoc.storage.engine import Engine
@@ -70,9 +71,14 @@ class RetiredGroupState(NamedTuple):
     """A revision base that makes new revisions higher than all of this group's revisions."""
     time_ms: int
     log: tuple[Any, ...] | None
-    """The change log's settings: (kept without readers, has old documents, retention in ms), and True if it is history.
-    None if it is disabled.
+    """The change log's settings: (kept without readers, has old documents, retention in ms). With history or a hold,
+    the setting `history` follows, and then the hold's `since_ms` and `until_ms`. None if the log is disabled.
     """
+
+    @property
+    def retention_ms(self) -> int:
+        """See `ChangeLog.retention_ms`. 0 if the log is disabled."""
+        return 0 if self.log is None else int(max(self.log[2], CHANGES_HOLD_MS if self.log[4:] else 0))
 
 
 class SplitParticipation(NamedTuple):

@@ -291,8 +291,8 @@ def _record_index_request(target: DatabaseSlice, name: str, index_name: str) -> 
 
 
 def set_changes_on_primary(target: DatabaseSlice, command: Command) -> Outcome:
-    """Apply SET_CHANGES, and mark changed settings for the shards. Readers register with each group directly."""
-    if command.action not in (ChangesAction.FOLLOW, ChangesAction.FOLLOW_NEW, ChangesAction.BORROW):
+    """Apply SET_CHANGES, and mark changed settings for the shards. Readers and holds go to each group directly."""
+    if command.action in (ChangesAction.KEEP, ChangesAction.STOP):
         _mark_unsettled(target, LOG_SETTINGS)
     return set_changes(target, command)
 
@@ -436,7 +436,7 @@ def describe_change_log(log: ChangeLog | None, service: ShardRole) -> Collection
     fields = [int(ChangesAction.STOP), None, None]
     if log is not None and log.is_kept:
         fields = [int(ChangesAction.KEEP), log.keeps_old_for_readers, log.keep_ms]
-        fields += [True] if log.first_history else []
+        fields += [True] if log.keeps_history else []
     return service.unsettled[LOG_SETTINGS], 0, encode_json(fields), (), False
 
 

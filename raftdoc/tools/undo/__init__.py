@@ -4,6 +4,7 @@
     reverting   the inverse of one write, and its conflicts. No I/O
     obstacles   what prevents a step whichever side wins, such as a taken unique value
     runner      plans the undo, and applies it
+    migration   undoes the last migration, with its options and indexes
 
 A *write* is one change, or all changes of a transaction or an atomic bulk. The undo is an ordinary client, with its
 caller's rights. Each of its transactions reverts some writes, and lists them in one document of `_undo`. The history of

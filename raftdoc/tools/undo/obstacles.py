@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Container, Sequence
 from functools import cache
 from typing import Any
 
@@ -17,13 +17,16 @@ from raftdoc.tools.undo.selection import SelectedWrites, document_key
 
 
 class Obstacles:
-    def __init__(self, database: Database, writes: SelectedWrites) -> None:
-        self._database, self._writes = database, writes
+    def __init__(
+        self, database: Database, writes: SelectedWrites, dropped_indexes: Container[tuple[str, str]] = ()
+    ) -> None:
+        self._database, self._writes, self._dropped_indexes = database, writes, dropped_indexes
         self._options = {info.name: info.options for info in database.collections()}
         self._list_indexes = cache(self._read_indexes)
 
     def _read_indexes(self, collection: str) -> list[dict[str, Any]]:
-        indexes = self._database[collection].indexes()
+        listed = self._database[collection].indexes()
+        indexes = [index for index in listed if (collection, index["name"]) not in self._dropped_indexes]
         if collation := self._options.get(collection, {}).get("collation"):
             # Ids are unique under the collation too, by an index that is not listed.
             indexes.append({"name": "_id_", "fields": {"_id": 1}, "unique": True, "collation": collation})

@@ -5,12 +5,13 @@ from __future__ import annotations
 import hashlib
 import time
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
 from contextlib import closing
 from dataclasses import dataclass, field
 from datetime import datetime
 from functools import partial
 from http import HTTPStatus
+from itertools import chain, islice
 from typing import Any, Final, Literal, TypeAlias
 from uuid import uuid4
 
@@ -138,7 +139,26 @@ class Undo:
         read_versions = None if database.info().get("parts") else partial(_read_versions, database)
         feed = database.watch(resume_after=start, previous=True, until=present_state)
         writes.load(feed, complete_ms=expired_ms if since_ms is None else 0, read_versions=read_versions)
-        obstacles, done, total = Obstacles(database, writes), 0, writes.count()
+        return self._plan_writes(Obstacles(database, writes), show)
+
+    def plan_held(self, dropped_indexes: Container[tuple[str, str]], show: Progress) -> UndoReport:
+        """Like `plan`, if a hold is known to cover the selection. The caller drops these indexes before `apply`."""
+        database, writes = self._database, self._writes
+        self._progress = database[UNDO_COLLECTION].get(PROGRESS_ID)
+        watch = partial(database.watch, previous=True, until=database.snapshot())
+        feed = iter(watch(resume_after=format_time(self._selection.since_ms or 0)))
+        try:
+            first = [*islice(feed, 1)]
+        except Refused as error:
+            if error.code != "compacted":
+                raise
+            # The log has begun with the hold, so it does not reach back by the margin for the skew of the clocks.
+            first, feed = [], iter(watch(resume_after="start"))
+        writes.load(chain(first, feed), is_held=True)
+        return self._plan_writes(Obstacles(database, writes, dropped_indexes), show)
+
+    def _plan_writes(self, obstacles: Obstacles, show: Progress) -> UndoReport:
+        database, writes, done, total = self._database, self._writes, 0, self._writes.count()
         for batch in _split_into_batches(writes):
             stored = _read_documents(database, batch)
             for write in batch:

@@ -89,12 +89,18 @@ class SelectedWrites:
         self._tables.close()
 
     def load(
-        self, changes: Iterable[Change[Document]], *, complete_ms: int = 0, read_versions: VersionReader | None = None
+        self,
+        changes: Iterable[Change[Document]],
+        *,
+        complete_ms: int = 0,
+        read_versions: VersionReader | None = None,
+        is_held: bool = False,
     ) -> None:
         """Read a feed of the database with previous documents, from before the selection to the present.
 
         Before `complete_ms`, the feed may lack changes. With `read_versions`, the feed must be in the order of time. It
         is then read only to the end of the selection, and the later changes come from the selected documents' history.
+        If the selection `is_held`, changes without history are from before its first write.
 
         Raises:
             InvalidUse: the selection reaches across a drop, or into a time without history.
@@ -115,7 +121,7 @@ class SelectedWrites:
                 self._add_change(number, change, is_candidate=is_candidate)
             elif change.collection == UNDO_COLLECTION:
                 self._add_undo(number, change)
-        if gap_ms is not None:
+        if gap_ms is not None and not is_held:
             raise InvalidUse(f"history was off at that time: the earliest time is {format_time(gap_ms + 1)}")
         self._finish_selection(complete_ms, read_versions if is_cut else None)
         for collection, number in removed.items():

@@ -20,6 +20,7 @@ from raftdoc.api.settings import HttpSettings
 from raftdoc.client.migrations.journal import Journal
 from raftdoc.client.migrations.lease import Lease
 from raftdoc.client.migrations.steps import MigrationDatabase, RepeatableKeys, StepSender
+from raftdoc.client.migrations.undo_data import DefinitionRecorder
 from raftdoc.gateway.server import GatewayServer
 from raftdoc.gateway.settings import GatewaySettings
 from raftdoc.telemetry.metrics import Registry
@@ -174,7 +175,11 @@ class Ways:
 
     async def _begin_migration(self):
         journal = Journal(self._lease, f"migration{next(self._numbers)}")
-        sender = StepSender(self._database._caller, journal, RepeatableKeys(0, "seed"), lambda text: None)
+        # A record without `undo` stores no definitions.
+        recorder = DefinitionRecorder(self._database, {}, journal.open)
+        sender = StepSender(
+            self._database._caller, journal, RepeatableKeys(0, "seed"), lambda text: None, recorder.save_before
+        )
         return MigrationDatabase(sender, "shop", CallOptions())["c"]
 
 

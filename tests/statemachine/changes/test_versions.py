@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 
 from raftdoc.document import id_key
+from raftdoc.limits import CHANGES_HOLD_MS
 from raftdoc.query.indexes.kinds import parse_index_definition
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.changes import log
@@ -26,6 +27,7 @@ HOUR_MS = 3600 * 1000
 ON = commands.set_changes(ChangesAction.KEEP, keep_ms=2 * HOUR_MS, history=True)
 OFF = commands.set_changes(ChangesAction.KEEP, history=False)
 STOP = commands.set_changes(ChangesAction.STOP)
+HOLD = commands.set_changes(ChangesAction.HOLD)
 
 
 def put(id: str, number: int, **options: Any) -> bytes:
@@ -100,6 +102,36 @@ def test_size_never_trims_history() -> None:
         assert len(trimmed.segments) == count
 
 
+@pytest.mark.parametrize("settings", [None, ON, commands.set_changes(ChangesAction.KEEP, keep_ms=HOUR_MS, old=False)])
+@pytest.mark.parametrize("is_set_first", [True, False])
+def test_hold_retains_history_for_a_week_and_changes_no_setting(settings: bytes | None, is_set_first: bool) -> None:
+    held, plain = MachineRunner(), MachineRunner()
+    for command in filter(None, (settings, HOLD) if is_set_first else (HOLD, settings)):
+        held.run(command)
+    plain.run(*filter(None, [settings]))
+    held.run(put("a", 1))
+    for hours in range(1, 7 * 24):
+        held.run(put("b", hours), time_ms=hours * HOUR_MS)
+    held.machine = DatabaseMachine(held.engine, KEYS)
+    assert [each.author for each in read_versions(held, "a")] == [["ada", "step 1"]]
+    assert held.machine.changes.changes_info().history == (settings is ON)
+    for hours in (1, 2):
+        held.run(put("b", hours), time_ms=CHANGES_HOLD_MS + hours * HOUR_MS)
+    assert read_versions(held, "a") == []
+    assert held.machine.changes.changes_info()._replace(byte_count=0) == plain.machine.changes.changes_info()
+
+
+@pytest.mark.parametrize("has_history", [True, False])
+def test_hold_of_a_database_without_history_ends_when_the_log_outgrows_it(has_history: bool) -> None:
+    runner = MachineRunner()
+    runner.run(*[ON] * has_history, HOLD)
+    assert runner.machine.change_log is not None
+    large = runner.machine.change_log._replace(segments=(ChangeLogSegment(5 << 20, 0, 1 << 40, 0),))
+    trimmed = trim_expired(large, 3 * HOUR_MS, 0, ChangeLogLimits())
+    assert trimmed is not None
+    assert [*map(bool, (trimmed.hold, trimmed.first_history, trimmed.segments))] == [has_history] * 3
+
+
 def test_versions_of_a_document_are_read_without_the_changes_of_others(monkeypatch: pytest.MonkeyPatch) -> None:
     runner, decode_change, decoded = MachineRunner(), log.decode_change, []
     runner.run(ON)
@@ -118,7 +150,7 @@ def test_index_has_exactly_the_retained_history_however_entries_are_batched(
     random, runner, time_ms, entries = Random(seed), MachineRunner(), 1000, []
     for number in range(120):
         time_ms += random.choice([0, 0, 1000, HOUR_MS // 3])
-        other = random.choice([ON] * 8 + [OFF, STOP, wrap_with_author(commands.delete("c", "a"), "bob", "")])
+        other = random.choice([ON] * 8 + [OFF, STOP, HOLD, wrap_with_author(commands.delete("c", "a"), "bob", "")])
         batch = [put(random.choice("abc"), number), *random.choice([[], [other]]), put(random.choice("abc"), number)]
         entries.append(entry(number + 1, batch, time_ms))
         runner.machine.apply(entries[-1:])

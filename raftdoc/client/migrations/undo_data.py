@@ -1,0 +1,81 @@
+"""What the record of a migration stores under `undo`, so that `raftdoc migrate --undo` can revert it.
+
+The old documents are in the change log, under a hold. The log lacks the old options and indexes, so the record has
+those of each collection whose definition the migration changes.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from typing import Final
+
+import orjson
+
+from raftdoc.client.call import build_path
+from raftdoc.client.database import AsyncDatabase
+from raftdoc.client.errors import Refused, missing_is_answer
+from raftdoc.client.index_build import definition_of
+from raftdoc.client.values import Document
+from raftdoc.limits import LABEL_CHARACTERS_MAX, MIB
+
+DEFINITIONS_BYTES_MAX: Final = MIB
+"""A migration with more cannot be undone, because its record is one document."""
+
+
+def build_label(id: str) -> str:
+    return f"migration {id}"[:LABEL_CHARACTERS_MAX]
+
+
+async def hold_history(database: AsyncDatabase) -> Document | None:
+    """Let the change log retain history for a week, and return the hold. Return None if that is rejected."""
+    try:
+        info = (await database._change({"changes": {"hold": True}}, database=database.name)).json_object()
+    except Refused as error:
+        if error.retryable:
+            raise
+        # The cluster version is below 7, or the user may not change the database. The migration needs neither.
+        return None
+    hold: Document | None = (info.get("changes") or {}).get("hold")
+    return hold
+
+
+async def read_definition(database: AsyncDatabase, name: str) -> Document | None:
+    """Return the options and indexes of a collection, or None if it does not exist."""
+    with missing_is_answer("collection_not_found"):
+        path = build_path("dbs", database.name, "collections", name)
+        info = (await database._caller.call("GET", path, database._options, database=database.name)).json_object()
+        indexes = [] if "view_on" in info["options"] else await database[name].indexes()
+        by_name = {each["name"]: definition_of(each) for each in indexes if each["state"] != "failed"}
+        return {"created_ms": info["created_ms"], "options": info["options"], "indexes": by_name}
+    return None
+
+
+class DefinitionRecorder:
+    """Updates `record` in place. Definitions are JSON strings there, because their field names can be operators."""
+
+    def __init__(self, database: AsyncDatabase, record: Document, store: Callable[[], Awaitable[None]]) -> None:
+        self._database, self._record, self._store = database, record, store
+
+    async def save_before(self, name: str) -> None:
+        """Store the definition of a collection, before the migration first changes it."""
+        if "undo" in self._record and name not in (before := orjson.loads(self._record["undo"]["before"])):
+            await self._add("before", before, [name])
+            await self._store()
+
+    async def add_after(self) -> None:
+        """Add the final definitions, by which an undo recognizes later changes."""
+        if "undo" in self._record:
+            await self._add("after", {}, [*orjson.loads(self._record["undo"]["before"])])
+
+    async def _add(self, side: str, definitions: Document, names: list[str]) -> None:
+        try:
+            text = orjson.dumps(definitions | {name: await read_definition(self._database, name) for name in names})
+        except Refused as error:
+            if error.retryable:
+                raise
+            # The user may not read the definition, or the name is invalid. Only the undo depends on that.
+            del self._record["undo"]
+            return
+        self._record["undo"][side] = text.decode()
+        if len(text) > DEFINITIONS_BYTES_MAX:
+            del self._record["undo"]
