@@ -22,6 +22,7 @@ from raftdoc.client.migrations.runner import migrate_async
 from raftdoc.client.options import ClientOptions
 from raftdoc.gateway.server import GatewayServer
 from raftdoc.gateway.settings import GatewaySettings
+from raftdoc.levels import Feature
 from raftdoc.limits import LABEL_CHARACTERS_MAX
 from raftdoc.routing import authors
 from raftdoc.routing.directory import database_machine
@@ -36,7 +37,9 @@ IDS = [f"d{number}" for number in range(6)]
 
 @pytest_asyncio.fixture
 async def world(request: pytest.FixtureRequest) -> AsyncIterator[InProcessCluster]:
-    async with InProcessCluster(getattr(request, "param", 1)) as world:
+    size = getattr(request, "param", 1)
+    old = InProcessCluster(1, old=["n1"], old_level=Feature.HISTORY - 1) if size == "old" else None
+    async with old or InProcessCluster(size) as world:
         yield world
 
 
@@ -216,3 +219,19 @@ async def test_invalid_labels_and_settings_are_rejected(api: Api) -> None:
     for label in ("x" * (LABEL_CHARACTERS_MAX + 1), "%ff", "100%"):
         assert (await api("PUT", "/v1/dbs/shop/collections/c/docs/a", {}, raftdoc_label=label)).status == 400
     assert (await api("GET", "/v1/dbs/shop/collections/c/history/a")).status == 404
+
+
+@pytest.mark.parametrize(("world", "user"), [("old", "ada"), (1, "bob")], indirect=["world"])
+async def test_migration_runs_without_a_hold_at_an_old_version_or_without_the_right(
+    world: InProcessCluster, server: HttpServer, user: str, tmp_path: Path
+) -> None:
+    await add_user(world, "ada", "root")
+    if user == "bob":
+        verbs = {verb: {} for verb in ("read", "write", "define")}
+        await add_user(world, "bob", grants=parse_grants([{"database": "shop", "collection": "*", "verbs": verbs}]))
+    (tmp_path / "1_fill.py").write_text("def up(db): db['c'].put('a', {}); db['c'].create_index('n')")
+    async with connect_as(server, "ada") as ada, connect_as(server, user) as runner:
+        shop = await ada.create_database("shop")
+        assert await migrate_async(runner["shop"], tmp_path) == ["1_fill"]
+        assert "hold" not in ((await shop.info())["changes"] or {})
+        assert "undo" not in await shop["_migrations"].get("1_fill")

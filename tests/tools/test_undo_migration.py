@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from contextlib import suppress
-from itertools import count
 from pathlib import Path
 from typing import Any
 
@@ -58,13 +57,17 @@ def describe(database: Database) -> dict[str, Any]:
     }
 
 
-@pytest.mark.parametrize("parts", [0, pytest.param(2, marks=pytest.mark.extended)])
+@pytest.mark.parametrize("parts", [0, pytest.param(3, marks=pytest.mark.extended)])
 def test_undo_restores_documents_and_definitions_however_often_it_is_killed(
     shop: Database, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, parts: int
 ) -> None:
     expected = describe(shop)
+    if parts:
+        shop.split(parts - 1)
+        wait_until(lambda: len(shop.info().get("parts", ())) == parts - 1, "the split")
     run(shop, tmp_path, "1_cents", CENTS)
     if parts:
+        shop.keep_changes("1h", old=False)
         shop.split(parts)
         wait_until(lambda: len(shop.info().get("parts", ())) == parts, "the split")
     shop["c"].patch("ink", {"stock": 9})
@@ -78,7 +81,7 @@ def test_undo_restores_documents_and_definitions_however_often_it_is_killed(
             raise Killed
 
     monkeypatch.setattr(migration, "_restore", restore_and_die)
-    for _ in count():
+    while True:
         with suppress(Killed):
             undo_migration(shop)
             break
