@@ -110,7 +110,7 @@ def test_violated_swap_guarantee_is_illegal(why: str, history: list[Operation]) 
 @pytest.mark.extended
 def test_requests_stay_in_one_database_under_faults() -> None:
     plan = replace(random_name_swap_plan(Random(0)), duration_ns=4_000 * MS, swapped_shard_counts=(1, 2))
-    result = run_seed(3, plan=plan)
+    result = run_seed(2, plan=plan)
     assert result.is_ok, result.verdict
     assert all(result.counters[f"ok_{f}"] > 1 for f in (TAKE_SHARED_NAME, ADD_MARK, SHARED_NAME_READ, FINAL_READ))
 
