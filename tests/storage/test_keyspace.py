@@ -34,6 +34,7 @@ def one_key_of_each_kind(keys: GroupKeys) -> list[bytes]:
         keys.document_key(7, b"\x01"),
         keys.index_prefix(7, 2) + b"\x02\x01",
         keys.change_key(1 << 40),
+        keys.version_key(7, b"\x01", 1 << 40),
         keys.transaction_key(KeyKind.PREPARED, bytes(16)),
         keys.lock_prefix(KeyKind.LOCK, "orders") + b"\x01",
         keys.lock_prefix(KeyKind.CONDITION, "orders") + bytes(16),

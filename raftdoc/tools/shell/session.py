@@ -148,10 +148,9 @@ def get(session: ShellSession, collection: str, id: object) -> str:
     return "no such document" if found is None else f"{format_indented(found.document)}\nrevision {found.revision}"
 
 
-def history(session: ShellSession, collection: str, id: object, limit: object = SHOWN_MAX) -> str:
-    if type(limit) is not int or limit < 1:
-        raise BadLine("a limit must be a whole number of at least 1")
-    versions = session.collection(collection).history(_parse_id(id), limit=limit)
+def history(session: ShellSession, collection: str, id: object, limit: object = None) -> str:
+    count = SHOWN_MAX if limit is None else _parse_count(limit)
+    versions = session.collection(collection).history(_parse_id(id), limit=count)
     return "\n".join(map(_format_version, versions)) or "no changes within the history"
 
 

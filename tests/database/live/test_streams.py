@@ -427,7 +427,7 @@ async def test_a_query_that_takes_too_long_is_rejected_and_not_repeated_for_each
     shop: Shop, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await shop.insert_orders(300)
-    monkeypatch.setattr(evaluation, "LIVE_RUN_MS_MAX", 30)
+    monkeypatch.setattr(evaluation, "LIVE_RUN_MS_MAX", 10)
     square = {
         "$lookup": {
             "from": "orders",
