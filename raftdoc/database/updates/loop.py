@@ -77,20 +77,26 @@ class UpdateLoop:
     async def attempt(self, method: UpdateMethod[Step, Result_co]) -> Result_co | None:
         """Make one attempt, and return its result, or None if it has lost its race."""
         try:
-            try:
-                step = await method.prepare()
-            except RaftdocError as error:
-                self.reservation.release()
-                return await method.reject(error)
-            return await method.commit(step)
-        except LostRace:
-            self.lost_count += 1
-            return None
+            while True:
+                try:
+                    return await self._prepare_and_commit(method)
+                except LostRace:
+                    self.lost_count += 1
+                    if not self.reservation.try_reuse():
+                        return None
         except DeadlineExceeded as error:
             self.add_contention_cause(error)
             raise
         finally:
             self.reservation.release()
+
+    async def _prepare_and_commit(self, method: UpdateMethod[Step, Result_co]) -> Result_co:
+        try:
+            step = await method.prepare()
+        except RaftdocError as error:
+            self.reservation.release()
+            return await method.reject(error)
+        return await method.commit(step)
 
     def add_contention_cause(self, error: RaftdocError) -> None:
         """Mention the lost races in a timeout. It would otherwise blame only what the last attempt was waiting for."""

@@ -25,7 +25,17 @@ LOST_DOCUMENTS_MAX: Final = 1
 class DocumentReservation:
     """The holds of one update, which its request's commands pass. Each replaces the last. Call `release` in the end."""
 
-    __slots__ = ("_collection", "_database", "_lost_count", "_tried_key", "_waits", "_writer", "request")
+    __slots__ = (
+        "_collection",
+        "_database",
+        "_is_reused",
+        "_lost_count",
+        "_may_reuse",
+        "_tried_key",
+        "_waits",
+        "_writer",
+        "request",
+    )
 
     def __init__(self, waits: Waits, request: Request, database: str, collection: str) -> None:
         self._waits = waits
@@ -36,6 +46,7 @@ class DocumentReservation:
         self._writer: Writer | None = None
         self._tried_key: bytes | None = None
         self._lost_count = 0
+        self._may_reuse = self._is_reused = False
 
     async def reserve(self, group: GroupId, id_keys: Sequence[bytes]) -> None:
         """Hold up to HELD_DOCUMENTS_MAX of these documents. Raises like `Waits.wait`."""
@@ -62,6 +73,8 @@ class DocumentReservation:
         it has to find unchanged. `has_moved` means that the match is known to have moved to another document.
         Raises like `Waits.wait`.
         """
+        if self._is_reused:
+            return False
         key = None if document is None else document[1]
         is_lost_again = key is not None and key == self._tried_key
         self._lost_count += key is not None and not is_lost_again
@@ -78,7 +91,17 @@ class DocumentReservation:
         documents = {group: [(self._collection, b"")] for group in groups if is_wide}
         documents.setdefault(document[0], []).append((self._collection, document[1]))
         await self._waits.wait(self._get_writer(), self.request, documents)
+        self._may_reuse = is_wide and len(groups) > 1
         return True
+
+    def try_reuse(self) -> bool:
+        """After a lost race, return whether to search once more under the same holds.
+
+        The holds on a collection in several groups are taken one node after another, and admit a transaction that has
+        begun in between. The winner of the race was the last such transaction, unless the holds are taken again.
+        """
+        self._is_reused, self._may_reuse = self._may_reuse, False
+        return self._is_reused
 
     def _get_writer(self) -> Writer:
         if self._writer is None:
@@ -88,6 +111,7 @@ class DocumentReservation:
 
     def release(self) -> None:
         """Let the other writes continue."""
+        self._may_reuse = self._is_reused = False
         if self._writer is not None:
             self._waits.release(self._writer)
             # The release may reach a leader after the next hold, and must not end that one.

@@ -35,11 +35,12 @@ from raftdoc.statemachine.database_machine import DatabaseMachine
 from raftdoc.statemachine.digest import CHANGES_DIGEST_NAME, recompute_digest
 from raftdoc.statemachine.documents import update_steps
 from raftdoc.statemachine.outcome import Idempotency, Outcome
-from raftdoc.statemachine.shards.bindings import UNBOUND
+from raftdoc.statemachine.shards.bindings import MOVING, UNBOUND
 from raftdoc.statemachine.shards.redistribution import UNSEARCHED
 from raftdoc.statemachine.shards.service import MOVED
 from raftdoc.statemachine.transactions import checks
 from raftdoc.statemachine.transactions.locks import BUSY
+from raftdoc.statemachine.transactions.moves import DEPARTING
 from raftdoc.statemachine.transactions.prepare import ABORTED
 from raftdoc.storage.memory import MemoryEngine
 from tests.database.sharded_world import HOME, A, B, TransactionSimulation
@@ -492,6 +493,8 @@ def test_the_coordinator_handles_every_rejection_the_state_machine_does_not_reco
     records = ast.Module(replaying, [])
     # The router obtains a missing binding and sends the command again, so the coordinator never sees that code.
     undecided.remove(UNBOUND)
+    # The router also waits for a document that is moving, and completes the move of one that departs.
+    undecided -= {MOVING, DEPARTING}
     # The coordinator acquires any permits that a vote lacks, and prepares again before it ranks the votes.
     # A vote over the quota rejects a write, and is not a failed check. `decide` does not record it either.
     assert undecided - set(CHECK_FAILURE_CODES) == {UNCLAIMED, QuotaExceeded.code}
