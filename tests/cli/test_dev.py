@@ -74,10 +74,12 @@ def test_all_nodes_are_ready_when_dev_reports_ready(cluster: DevProcess) -> None
 @pytest.mark.extended
 def test_status_shows_every_node_and_a_leader_of_every_group(cluster: DevProcess) -> None:
     call("PUT", f"{cluster.urls[0]}/v1/dbs/shop")
-    wait_until(
-        lambda: all(group["leader"] for group in call("GET", f"{cluster.urls[1]}/v1/cluster").json()["groups"]),
-        "the second node to hear of all leaders",
-    )
+
+    def count_leaders() -> int:
+        groups = call("GET", f"{cluster.urls[1]}/v1/cluster").json()["groups"]
+        return len(groups) if all(group["leader"] for group in groups) else 0
+
+    wait_until(lambda: count_leaders() > 1, "the second node to hear of the database, and of all leaders")
     ended = run_forked("status", "--url", cluster.urls[1])
     assert ended.returncode == 0, ended.stderr
     for word in ("n1", "n2", "n3", *cluster.urls, "(catalog)", "shop"):
