@@ -293,8 +293,9 @@ async def test_a_transaction_with_a_cancelled_command_neither_commits_nor_runs_a
         if is_outdated:
             await filled.update_one({"_id": 1}, {"$set": {"city": "Nice"}})
         database = world.database("n1")
-        # A query on the fast path ends before anybody can cancel it.
+        # A query or a hold on the fast path ends before anybody can cancel it.
         monkeypatch.setattr(database, "query_fast_path", lambda *_, **__: None)
+        monkeypatch.setattr(database.waits, "try_extend", lambda *_: False)
         gate = Gate(monkeypatch, stop, database.waits if stop == "take" else database)
         working = asyncio.ensure_future(getattr(filled, method)({"city": "Lyon"}, session=session))
         await gate.reached.wait()

@@ -132,6 +132,8 @@ async def test_read_checks_are_routed_to_shards_on_the_loop_only_if_few(
     async with client.start_session() as session, await session.start_transaction():
         for start in range(read_count):
             await orders.find_one({"_id": {"$in": [*range(start, 300)]}}, session=session)
+        # The earlier reads may have been validated while they were still few.
+        places.clear()
         await orders.insert_one({"_id": 2}, session=session)
     assert places == {place}
 
