@@ -176,10 +176,9 @@ def _wrap_usage(parts: Sequence[str]) -> str:
 
 
 def _describe_command(parser: argparse.ArgumentParser, summary: str) -> str:
-    """Return the first paragraph of the command's help, and its exit codes."""
-    first, _, rest = (parser.description or f"{summary[:1].upper()}{summary[1:]}.").strip().partition("\n\n")
-    exit_codes = re.search(r"Exit code \d:.*?(?=\n\n|\Z)", rest, re.S)
-    return _escape_cell(" ".join(f"{first} {exit_codes[0] if exit_codes else ''}".split()))
+    """Return the first paragraph of the command's help."""
+    first = (parser.description or f"{summary[:1].upper()}{summary[1:]}.").strip().partition("\n\n")[0]
+    return _escape_cell(" ".join(first.split()))
 
 
 def _render_command(parser: argparse.ArgumentParser, summary: str, shared: list[tuple[str, str]]) -> Iterator[str]:
