@@ -444,7 +444,7 @@ class Settings:
         values.byte_count_parser(16 * limits.MIB, 1024 * 1024 * limits.MIB),
         limits.LOG_BYTES_MAX,
         BYTES_METAVAR,
-        "size of the Raft log on disk; a follower that needs older entries gets a snapshot instead",
+        "size of the Raft log on disk; a follower that needs older entries gets a Raft snapshot instead",
     )
     flush_bytes: int = declare_setting(
         values.byte_count_parser(256 * limits.KIB, limits.FLUSH_APPLIED_BYTES),
@@ -514,8 +514,8 @@ class Settings:
         values.byte_count_parser(64 * limits.KIB, 16 * 1024 * limits.MIB),
         limits.SNAPSHOT_BYTES_PER_S,
         BYTES_METAVAR,
-        "bytes of snapshots, before compression, that a node sends per second while it also has writes; an idle node "
-        "sends faster",
+        "bytes of Raft snapshots, before compression, that a node sends per second while it also has writes; an idle "
+        "node sends faster",
     )
     document_bytes_max: int = declare_setting(
         values.byte_count_parser(1 * limits.KIB, limits.DOCUMENT_BYTES_MAX),
