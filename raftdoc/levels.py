@@ -235,6 +235,8 @@ class Feature:
     """A writer takes its holds on another node by age, and an open transaction keeps them until it ends."""
     FREE_IDS: Final = 7
     """A binding can be replaced, so an id is free once no document has it, and the value of a shard key can change."""
+    LOCAL_UNIQUE_KEYS: Final = 7
+    """A unique index that contains the shard key is checked in the shard of the value, and stores no claims."""
     TIMED_TOKENS: Final = 7
     """The resume token of a change stream has its time and its scope."""
     HISTORY: Final = 7

@@ -19,7 +19,6 @@ from raftdoc.statemachine.commands.bindings import (
     RevocationResult,
     Route,
     ShardPosition,
-    bind,
     parse_binding,
     rebind,
     revoke_ids,
@@ -38,6 +37,10 @@ from raftdoc.statemachine.shards.service import Distribution
 from raftdoc.statemachine.transactions.checks import CheckKind
 
 
+def find_home(shards: Sequence[GroupId], id_key: bytes) -> GroupId:
+    return shards[shard_of(hash_of(id_key), len(shards))]
+
+
 async def ask_homes(
     shards: Sequence[GroupId], wanted: Route, ask: Callable[[GroupId, Route], Awaitable[Route]]
 ) -> Route:
@@ -46,9 +49,11 @@ async def ask_homes(
     Raises:
         Moved: the homes have different collections under the name, because it is being replaced.
     """
+    if len(wanted.bindings) == 1 and not wanted.collection_id:
+        return await ask(find_home(shards, *wanted.bindings), wanted)
     by_home: dict[GroupId, list[bytes]] = {}
     async for id_key in iter_cooperatively(wanted.bindings):
-        by_home.setdefault(shards[shard_of(hash_of(id_key), len(shards))], []).append(id_key)
+        by_home.setdefault(find_home(shards, id_key), []).append(id_key)
     bindings: dict[bytes, Any] = {}
     collection_ids = {wanted.collection_id} - {0}
 
@@ -75,20 +80,22 @@ class IdBinder:
         shards: Sequence[GroupId],
         route: Route,
         ask: Callable[[GroupId, bytes], Awaitable[Outcome]],
+        bind: Callable[[GroupId, Route], Awaitable[Outcome]],
         back_off: Callable[[int], Awaitable[None]],
     ) -> None:
         self._shards = shards
         self.route = route._replace(bindings={})
         """It has the id of the collection, once a home has reported that."""
         self._ask = ask
+        self._bind = bind
         self._back_off = back_off
 
     async def bind(self, places: Places, *, is_patient: bool = True) -> dict[bytes, Binding | None]:
         """Return settled bindings. An id with a place is bound to its shard, unless another shard has its document."""
         found: dict[bytes, Binding | None] = {}
-        attempt, name, shard_key = 0, *self.route[:2]
+        attempt = 0
         while True:
-            found |= await self._write_to_homes(places, lambda own: bind(name, shard_key, own))
+            found |= await self._write_to_homes(places, self._bind)
             wrong = {key: old for key in places if (old := found[key]) and not self._is_settled(old, places[key])}
             # Settling would abort a move that has not locked its document yet, so first give that time to finish.
             due = {key: old for key, old in wrong.items() if attempt or old.target is None or not is_patient}
@@ -144,11 +151,11 @@ class IdBinder:
     async def replace(self, bindings: Mapping[bytes, Binding], horizon_ms: int | None = None) -> dict[bytes, Binding]:
         """Replace the bindings that have these ballots, and return the new ones. With a horizon, remove them."""
 
-        def build_command(own: Mapping[bytes, Binding]) -> bytes:
-            changes = [(key, new.ballot, new if horizon_ms is None else None) for key, new in own.items()]
-            return rebind(self.route, changes, horizon_ms or 0)
+        def send(home: GroupId, own: Route) -> Awaitable[Outcome]:
+            changes = [(key, new.ballot, new if horizon_ms is None else None) for key, new in own.bindings.items()]
+            return self._ask(home, rebind(self.route, changes, horizon_ms or 0))
 
-        return {key: new for key, new in (await self._write_to_homes(bindings, build_command)).items() if new}
+        return {key: new for key, new in (await self._write_to_homes(bindings, send)).items() if new}
 
     async def revoke_in(
         self,
@@ -179,10 +186,10 @@ class IdBinder:
         return absences
 
     async def _write_to_homes(
-        self, values: Mapping[bytes, Any], build_command: Callable[[Mapping[bytes, Any]], bytes]
+        self, values: Mapping[bytes, Any], send: Callable[[GroupId, Route], Awaitable[Outcome]]
     ) -> dict[bytes, Binding | None]:
         async def write_to_home(home: GroupId, own: Route) -> Route:
-            collection_id, reported = self._check(await self._ask(home, build_command(own.bindings))).data
+            collection_id, reported = self._check(await send(home, own)).data
             return own._replace(bindings=dict(zip(own.bindings, reported, strict=True)), collection_id=collection_id)
 
         found = await ask_homes(self._shards, self.route._replace(bindings=values), write_to_home)

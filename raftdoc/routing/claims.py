@@ -16,7 +16,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Container, Iterable, Iterator, Mapping, Sequence
 from typing import Final, NamedTuple, TypeVar
 
-from raftdoc.document.shard_hash import hash_of
+from raftdoc.document.shard_hash import hash_of, hash_of_place
 from raftdoc.ids import GroupId
 from raftdoc.routing.fan_out import fan_out
 from raftdoc.routing.pacing import iter_cooperatively
@@ -54,6 +54,12 @@ class WantedUniqueKey(NamedTuple):
     """The position of the write in its PREPARE."""
     owner_hash: int | None = None
     """See `ClaimUpdate.owner_hash`."""
+    place: int | None = None
+    value_key: bytes | None = None
+    """This field and `place` are set only for a local index: see `statemachine.claims.local`."""
+
+    def to_update(self, cleared: Sequence[ClaimEntry] = (), beside: Sequence[ClaimEntry] = ()) -> ClaimUpdate:
+        return ClaimUpdate(self.key, self.owner, cleared, beside, self.owner_hash, self.value_key)
 
 
 class ClaimShardAccess(NamedTuple):
@@ -75,8 +81,11 @@ class ClaimRetryNeeded(Exception):
 def unclaimed_keys(group: GroupId, refusal: Outcome) -> list[WantedUniqueKey]:
     """Return the keys for which a command was rejected as `unclaimed`."""
     owner_hashes = refusal.data.get("owner_hashes", {})
+    local = {key: rest for key, *rest in refusal.data.get("local_keys", ())}
     return [
-        WantedUniqueKey(group, table, key, owner, is_shared, step, owner_hashes.get(table.collection))
+        WantedUniqueKey(
+            group, table, key, owner, is_shared, step, owner_hashes.get(table.collection), *local.get(key, ())
+        )
         for fields, is_shared, step, holdings in refusal.data["needs"]
         for table in [ClaimTableRef(*fields)]
         for key, owner in unpack_holdings(holdings)
@@ -91,6 +100,8 @@ class UniqueKeyClaimer:
         self._ticket = b""
         """Created on first use."""
         self._granted: dict[GroupId, list[KeyHolding]] = {}
+        self._found_free: dict[GroupId, list[KeyHolding]] = {}
+        """The permits for the keys of local indexes. They reserve nothing, so they last for one attempt."""
         self._taken: dict[GroupId, dict[bytes, RemoteDuplicate]] = {}
         self._found_held: set[tuple[bytes, *tuple[ListedClaim, ...]]] = set()
         """The claims that earlier calls found held by another document, each as its key and its entries."""
@@ -102,7 +113,7 @@ class UniqueKeyClaimer:
 
     def attach_permits(self, group: GroupId, command: bytes) -> bytes:
         """Return a command for a group, with the permits and known duplicates for its keys attached."""
-        granted, taken = self._granted.get(group, ()), self._taken.get(group, {})
+        granted, taken = [*self._granted.get(group, ()), *self._found_free.get(group, ())], self._taken.get(group, {})
         return (
             commands.wrap_with_permits(command, self._ticket, granted, taken, self._now_ms)
             if granted or taken
@@ -116,14 +127,15 @@ class UniqueKeyClaimer:
             known[key] = taken
 
     def clear_duplicates(self) -> None:
-        """Forget the duplicates that were found, because their documents may have changed since."""
+        """Forget the duplicates and the free keys that were found, because documents may have changed since."""
+        self._found_free.clear()
         self._taken.clear()
         self._was_refused, self._now_ms = False, 0
 
     def restart(self, log_ms: int) -> None:
         """Discard all permits, and take a new ticket."""
         self._ticket = self._new_ticket(log_ms)
-        self._granted, self._taken, self.handed_over = {}, {}, set()
+        self._granted, self._found_free, self._taken, self.handed_over = {}, {}, {}, set()
 
     async def claim_in_advance(self, wants: Sequence[WantedUniqueKey]) -> None:
         """Claim the keys that are free, before a shard asks for them.
@@ -133,9 +145,7 @@ class UniqueKeyClaimer:
         seen: dict[bytes, WantedUniqueKey] = {}
         firsts = [want for want in wants if seen.setdefault(want.key, want) is want]
         try:
-            await self._take_claims(
-                {want: ClaimUpdate(want.key, want.owner, (), (), want.owner_hash) for want in firsts}
-            )
+            await self._take_claims({want: want.to_update() for want in firsts})
         except ClaimRetryNeeded:
             # Ignore this: the shard of the write knows its indexes better than this node does.
             return
@@ -171,9 +181,7 @@ class UniqueKeyClaimer:
                 # Fix the time. Otherwise a key computed from the current time would differ on each attempt.
                 self._now_ms = self._now_ms or refusal.time_ms
         self._was_refused = True
-        own = {
-            want: ClaimUpdate(want.key, want.owner, (), (), want.owner_hash) async for want in iter_cooperatively(wants)
-        }
+        own = {want: want.to_update() async for want in iter_cooperatively(wants)}
         blocked = await self._take_claims(own)
         entries = [(want.table, want.key, entry) for want, in_the_way in blocked.items() for entry in in_the_way]
         tenures = await revoke_tickets(self._shards, entries)
@@ -230,7 +238,7 @@ class UniqueKeyClaimer:
                 if is_vote_current or (want.key, *in_the_way) in self._found_held:
                     self.record_duplicate(want.group, want.key, RemoteDuplicate(listed.owner, want.step))
                 return None
-        return ClaimUpdate(want.key, want.owner, cleared, beside, want.owner_hash)
+        return want.to_update(cleared, beside)
 
     async def _take_claims(
         self, takes: Mapping[WantedUniqueKey, ClaimUpdate]
@@ -240,7 +248,8 @@ class UniqueKeyClaimer:
         blocked: dict[WantedUniqueKey, list[ListedClaim]] = {}
         by_shard: dict[tuple[GroupId, ClaimTableRef, bool], list[WantedUniqueKey]] = {}
         async for want in iter_cooperatively(takes):
-            by_shard.setdefault((self._shards.locate(hash_of(want.key)), want.table, want.is_shared), []).append(want)
+            home = self._shards.locate(hash_of(want.key) if want.place is None else hash_of_place(want.place))
+            by_shard.setdefault((home, want.table, want.is_shared), []).append(want)
 
         async def claim_chunk(scope: tuple[GroupId, ClaimTableRef, bool], wants: Sequence[WantedUniqueKey]) -> None:
             group, table, is_shared = scope
@@ -250,7 +259,8 @@ class UniqueKeyClaimer:
                 if position in refused:
                     blocked[want] = [ListedClaim(*entry) for entry in refused[position]]
                 else:
-                    self._granted.setdefault(want.group, []).append((want.key, want.owner))
+                    permits = self._granted if want.place is None else self._found_free
+                    permits.setdefault(want.group, []).append((want.key, want.owner))
 
         await run_in_chunks(by_shard, claim_chunk)
         return blocked

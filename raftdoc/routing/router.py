@@ -35,6 +35,7 @@ from raftdoc.errors import (
     Unavailable,
 )
 from raftdoc.ids import CATALOG_GROUP, GroupId, Index, NodeId
+from raftdoc.levels import Feature
 from raftdoc.limits import KIB, NS_PER_S, TRANSACTION_MS
 from raftdoc.node.admission import CALLER_LEFT_DETAIL
 from raftdoc.node.node import Node
@@ -45,7 +46,8 @@ from raftdoc.node.wait_table import WAITER_TICKET, is_held_error
 from raftdoc.node.waiters import ProposalWaiter, TracedWaiter
 from raftdoc.primitives.backoff import exponential_backoff
 from raftdoc.routing.authors import CommandAuthors
-from raftdoc.routing.bindings import IdBinder, attach_routes, find_upsert, with_permits
+from raftdoc.routing.bind_batches import BindBatcher
+from raftdoc.routing.bindings import IdBinder, attach_routes, find_home, find_upsert, with_permits
 from raftdoc.routing.callers import CallerResolver
 from raftdoc.routing.claims import ClaimRetryNeeded, ClaimShardAccess, UniqueKeyClaimer, WantedUniqueKey, unclaimed_keys
 from raftdoc.routing.directory import ClusterDirectory
@@ -262,6 +264,7 @@ class Router:
         self._leaders = leaders
         self._callers = callers
         self._authors = CommandAuthors(node)
+        self._binds = BindBatcher(self._send_step, lambda group: self.write_window_factor(group) > 1)
         self._loop = asyncio.get_running_loop()
         self._reads_in_iteration = 0
         self._readers_in_iteration = set[object]()
@@ -292,17 +295,24 @@ class Router:
             if database is not None:
                 self._directory.check_not_renamed(group, database)
             route = request.routes[0] if request is not None and request.routes else None
-            if route is not None and route.place is not None and (upsert := find_upsert(command)):
+            upsert = find_upsert(command) if route is not None and route.place is not None else None
+            if route is not None and upsert and not self._can_bind_itself(group, upsert[1]):
                 # Save the attempt that the shard would reject.
                 unbound = route.collection, route.shard_key, {upsert[1]: route.place}
                 first.retry_on_slow_path(Outcome(UNBOUND, data=unbound))
-            elif self._directory.claims_view(group) is not None and (wants := self._keys_to_preclaim(group, command)):
+            elif self._directory.claims_view(group) and (wants := self._keys_to_preclaim(group, command, upsert)):
                 first.retry_on_slow_path(wants)
             else:
                 self._attempt(group, command, deadline_ns, first, request)
         except RaftdocError as error:
             first.set_exception(error)
         return first.future
+
+    def _can_bind_itself(self, group: GroupId, id_key: bytes) -> bool:
+        """Return whether a shard is the home of an id, and binds it when it creates its document."""
+        record = self._directory.owning_database(group)
+        is_home = record is not None and bool(record.parts) and find_home(record.parts, id_key) == group
+        return is_home and self._directory.cluster_version >= Feature.FREE_IDS
 
     def start_retry_task(
         self,
@@ -480,7 +490,16 @@ class Router:
     def create_binder(self, record: DatabaseRecord, route: Route, deadline_ns: int) -> IdBinder:
         """Return a binder for the shards of one layout, even if a split replaces them."""
         back_off = partial(self.back_off, deadline_ns=deadline_ns, last=Locked("another write is taking over an _id"))
-        return IdBinder(record.parts, route, self.claim_shard_access(record.group, deadline_ns).ask, back_off)
+        ask, bind = (
+            partial(self._send_step, deadline_ns=deadline_ns),
+            partial(self._binds.bind, deadline_ns=deadline_ns),
+        )
+        return IdBinder(record.parts, route, ask, bind, back_off)
+
+    async def _send_step(self, group: GroupId, command: bytes, deadline_ns: int, waits: bool = True) -> Outcome:
+        """Send an idempotent command that only prepares a write."""
+        with mark_errors_not_applied():
+            return await self.write(group, command, deadline_ns, has_key=True, waits=waits)
 
     def _destination_group(self, group: GroupId, command: bytes) -> GroupId:
         """Return the group to whose leader `_attempt` sends a command."""
@@ -526,11 +545,7 @@ class Router:
                 raise ClaimRetryNeeded
             return record.parts[shard_of(id_hash, len(record.parts))]
 
-        async def send_command(shard: GroupId, command: bytes) -> Outcome:
-            with mark_errors_not_applied():
-                return await self.write(shard, command, deadline_ns, has_key=True)
-
-        return ClaimShardAccess(locate, send_command)
+        return ClaimShardAccess(locate, partial(self._send_step, deadline_ns=deadline_ns))
 
     def _new_ticket(self, log_ms: int, slow_count: int = 0) -> bytes:
         end_ms = max(self._node.time_ms(), log_ms) + TICKET_TTL_MS

@@ -112,6 +112,18 @@ class Collection:
         """Whether this is one shard of a collection with a unique index. See `statemachine.claims`."""
         return any(map(attrgetter("claims"), self.indexes))
 
+    def is_index_local(self, index: CollectionIndex) -> bool:
+        """Return whether an index is unique, and documents with equal keys are in one shard. See `claims.local`."""
+        definition = index.definition
+        return (
+            self.bindings is not None
+            and definition.unique
+            and not definition.prepare_unique
+            and definition.collation is None
+            and definition.kind.keys_are_values
+            and self.shard_key in dict(definition.fields)
+        )
+
     @property
     def lacks_id_index(self) -> bool:
         """Whether ids must be unique under a default collation, and no index ensures that yet."""

@@ -159,8 +159,8 @@ class DatabaseSlice:
     """How the current command has reached this shard, for each of its collections that has a shard key."""
     written: list[DocumentWrite] | None = None
     """While a command is being prepared, its writes so far."""
-    strays: dict[tuple[str, bytes], None] | None = None
-    """Likewise, the collection and id key of each document that it has given a value of another shard."""
+    strays: dict[tuple[str, bytes], int] | None = None
+    """Likewise, the latest place of each document that it has given a value of another shard, by collection and id."""
     _collection_count: int = field(init=False)
 
     def __post_init__(self) -> None:

@@ -123,6 +123,14 @@ class MachineProgress:
 _PROGRESS_FIELDS: Final = attrgetter(*MachineProgress.__match_args__)
 
 
+@dataclass(slots=True)
+class LockCache:
+    """What this replica has computed from the locks of a prepared transaction. It never affects a result."""
+
+    unique_keys: dict[bytes, dict[bytes, bytes]] = field(default_factory=dict, compare=False)
+    """For the prefix of a unique index, the id keys of the new documents by their keys."""
+
+
 class TransactionLocks(NamedTuple):
     """What a prepared transaction has locked in this group.
 
@@ -139,6 +147,7 @@ class TransactionLocks(NamedTuple):
     """The collection and id key of each locked document."""
     conditions: tuple[str, ...]
     """The collections on which the transaction holds conditions."""
+    cache: LockCache
     key: str = ""
     """The idempotency key that this group will record if the transaction commits."""
     departing: frozenset[tuple[str, bytes]] = frozenset()

@@ -11,6 +11,7 @@ KEYS = "database/shards/test_keys.py::test_"
 FEEDS = "database/shards/test_keyed_feeds.py::test_"
 FREE = "database/shards/test_free_ids.py::test_"
 RACES = "database/shards/test_key_races.py::test_"
+LOCAL = "database/shards/test_local_writes.py::test_"
 
 SHARD_KEY_FAULTS = (
     _fault(
@@ -167,5 +168,26 @@ SHARD_KEY_FAULTS = (
         "return shards.pop()",
         "return (shards.pop() + 1) % shard_count",
         test=FEEDS + "readers_of_one_value_hold_back_no_writes_and_send_only_its_documents",
+    ),
+    _fault(
+        "a home that creates a document without binding its id",
+        "raftdoc.statemachine.shards.routes",
+        "            store_binding(staged, collection, id_key, Binding(place, ballot))\n",
+        "",
+        test=LOCAL + "insert_in_the_home_of_its_id_takes_one_entry",
+    ),
+    _fault(
+        "a write that takes the local key of a prepared document",
+        "raftdoc.statemachine.claims.local",
+        "for transaction in staged.prepared if waits else ():",
+        "for transaction in ():",
+        test=LOCAL + "key_of_a_prepared_document_is_not_taken[insert]",
+    ),
+    _fault(
+        "a document that arrives with a local key that is taken",
+        "raftdoc.statemachine.transactions.moves",
+        "if not all(can_keys_arrive(",
+        "if False and not all(can_keys_arrive(",
+        test=LOCAL + "move_fails_if_its_key_is_taken_before_it_arrives[alone]",
     ),
 )

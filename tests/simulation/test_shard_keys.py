@@ -59,7 +59,7 @@ def test_checker_accepts_only_one_document_for_each_id(is_legal: bool, steps: li
 
 @pytest.mark.extended
 def test_keyed_collections_survive_splits_under_faults() -> None:
-    result = run_seed(1, plan=SMALL)
+    result = run_seed(1, plan=replace(SMALL, has_local_unique_index=True))
     assert result.is_ok, result.verdict
     assert result.counters["splits_done"] > 1
     assert [name for name in KEYED_OPERATIONS if not result.counters.get(f"ok_{name}")] == []
@@ -70,6 +70,14 @@ def test_keyed_collections_survive_splits_under_faults() -> None:
 def test_seeds_with_shard_keys_pass(seed: int) -> None:
     result = run_seed(seed)
     assert result.is_ok, result.verdict
+
+
+@pytest.mark.long
+def test_simulator_detects_a_document_that_arrives_with_a_taken_key() -> None:
+    plan = replace(SMALL, has_local_unique_index=True)
+    caught = find_first_failing_seed(SHARD_KEY_FAULTS[-1], range(1, 10), plan=plan)
+    assert caught is not None
+    assert "I13" in caught.verdict
 
 
 @pytest.mark.long

@@ -164,7 +164,7 @@ class UpdateRoutes(Resource):
         )
 
     def _update(self, call: Call, members: dict[str, Any]) -> HandlerResult:
-        spec = parse_statement(members, self._new_id(call), self._bytes_max, atomic=_is_atomic(call))
+        spec = parse_statement(members, self._new_id(call), self._bytes_max, atomic=_is_atomic(call), is_random=True)
         return self._change_documents(call, spec, self._build_update_response)
 
     def _delete(self, call: Call, members: dict[str, Any]) -> HandlerResult:
@@ -229,7 +229,13 @@ def _is_atomic(call: Call) -> bool:
 
 
 def parse_statement(
-    members: dict[str, Any], new_id: DocumentId, bytes_max: int, *, is_delete: bool = False, atomic: bool = False
+    members: dict[str, Any],
+    new_id: DocumentId,
+    bytes_max: int,
+    *,
+    is_delete: bool = False,
+    atomic: bool = False,
+    is_random: bool = False,
 ) -> UpdateSpec:
     """Return the statement in the body of a request, which has only the fields of its endpoint.
 
@@ -261,6 +267,7 @@ def parse_statement(
         answer=ReturnDocument.NONE if returned is None else RETURN_OPTIONS[returned],
         projection=members.get("projection"),
         new_id=new_id,
+        is_new_id_random=is_random,
         bytes_max=bytes_max,
         collation=members.get("collation"),
     )

@@ -101,6 +101,8 @@ class UpdateSpec:
     """The projection of the document in the response."""
     new_id: DocumentId = ""
     """The id of an upserted document, if neither the filter nor the update provides one."""
+    is_new_id_random: bool = False
+    """Whether `new_id` is a generated ObjectId or UUID whose last digits may be changed. It is not sent to peers."""
     named: DocumentId | None = None
     """Set if the caller addressed the document by this id alone. A missing document is then an error."""
     if_match: int | None = None

@@ -67,6 +67,7 @@ def _encode_spec(arguments: Sequence[Any]) -> MsgpackValue:
 
 def _spec_to_fields(spec: UpdateSpec) -> MsgpackValue:
     members = {field.name: getattr(spec, field.name) for field in fields(spec)}
+    del members["is_new_id_random"]
     members["following"] = [_spec_to_fields(each) for each in spec.following]
     if spec.named is NULL_ID:
         members |= {"named": None, "names_null": True}

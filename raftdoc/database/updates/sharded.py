@@ -105,6 +105,9 @@ class ShardedUpdates:
                 # Safety: register even a fresh key. In a recreated collection, a retry might go to all shards.
                 await self._primary.register_key(request._replace(is_key_fresh=False), database, collection)
             group = await locator.locate_place(request, database, place)
+            if spec.upsert and spec.is_new_id_random and not spec.multi:
+                # A retry may get another id, because the stored outcome has the id of the first attempt.
+                alone = replace(alone, new_id=locator.choose_id(database, place, spec.new_id))
             return await send(group, Route(collection, shard_key, {}, place=place))
         if id is None:
             raise OnePartOnly(f"the filter does not name one value of the shard key {shard_key}")

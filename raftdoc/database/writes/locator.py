@@ -1,11 +1,12 @@
 """Finds the shard of each id in a collection with a shard key. See `statemachine.shards.bindings` for the rules.
 
-An id that a request may create is bound first, and any other is looked up in its home. Nothing is cached.
+An id that a request may create is bound first, unless it is inserted in its home, which binds it itself. Any other id
+is looked up in its home. Nothing is cached.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 from raftdoc.cluster.services import NodeServices
@@ -16,7 +17,8 @@ from raftdoc.document.shard_hash import hash_of, hash_of_place, shard_of, shard_
 from raftdoc.errors import AccessDenied, KeyExpired, NotFound
 from raftdoc.ids import GroupId
 from raftdoc.limits import IDEMPOTENCY_KEY_AHEAD_MS_MAX
-from raftdoc.routing.bindings import ask_homes, with_permits
+from raftdoc.primitives.type_tags import OBJECT_ID_TAG
+from raftdoc.routing.bindings import ask_homes, find_home, with_permits
 from raftdoc.routing.outcomes import error_from_code
 from raftdoc.routing.requests import Request
 from raftdoc.statemachine.catalog.records import DatabaseRecord
@@ -53,7 +55,7 @@ class LocatedIds(NamedTuple):
         return {
             *self.recorded,
             *self.formers,
-            *[self.shards[shard_of(hash_of(key), len(self.shards))] for key in unbound],
+            *[find_home(self.shards, key) for key in unbound],
         }
 
 
@@ -78,6 +80,8 @@ class DocumentLocator:
         created = {key: use.place for key, use in uses.items() if use.place is not None}
         if created and self._node.is_read_only:
             raise AccessDenied("the folder is open read-only")
+        for key in [key for key in created if uses[key].is_insert_only and self._is_home(record, key, created[key])]:
+            del created[key]
         route, recorded = Route(collection, shard_key, {}), dict[GroupId, str]()
         bindings: dict[bytes, Binding | None] = {}
         if others := [key for key, use in uses.items() if use.place is None and not use.is_insert_only]:
@@ -147,6 +151,28 @@ class DocumentLocator:
         shards = (await self._get_record(request, database)).parts
         return shards[shard_of_place(place, len(shards))]
 
+    async def find_creating_home(self, request: Request, database: str, key: bytes, use: IdUse) -> GroupId | None:
+        """Return the home of an id if a write would create its document there, and so probably needs no BIND."""
+        if use.place is None:
+            return None
+        record = await self._get_record(request, database)
+        return find_home(record.parts, key) if self._is_home(record, key, use.place) else None
+
+    def _is_home(self, record: DatabaseRecord, key: bytes, place: int) -> bool:
+        """Return whether the shard of a place is the home of an id, and can bind it while it creates its document."""
+        count = len(record.parts)
+        return shard_of(hash_of(key), count) == shard_of_place(place, count) and self._placements.has_free_ids
+
+    def choose_id(self, database: str, place: int, generated: DocumentId) -> DocumentId:
+        """Return a variant of a generated ObjectId or UUID whose home is the shard of a place, so it needs no BIND."""
+        record = self._directory.database_record(database)
+        if record is None or not record.parts or not self._placements.has_free_ids:
+            return generated
+        count = len(record.parts)
+        shard = shard_of_place(place, count)
+        variants = _iter_variants(generated)
+        return next((id for id in variants if shard_of(hash_of(id_key(id)), count) == shard), generated)
+
     async def _get_record(self, request: Request, database: str) -> DatabaseRecord:
         record = await self._placements.fetch_record(database, deadline_ns=request.deadline_ns)
         self._directory.check_target(request, database, record.parts[0] if record.parts else record.group)
@@ -170,6 +196,16 @@ class DocumentLocator:
 
         found = await ask_homes(record.parts, route._replace(bindings=dict.fromkeys(id_keys)), look_up_in_home)
         return found, {key: parse_binding(each) for key, each in found.bindings.items()}, recorded
+
+
+def _iter_variants(generated: DocumentId) -> Iterator[DocumentId]:
+    """Yield an ObjectId or a UUID with each value of its last four digits, beginning with its own."""
+    text = generated[OBJECT_ID_TAG] if isinstance(generated, dict) else generated
+    assert isinstance(text, str), generated
+    first = int(text[-4:], 16)
+    for number in range(first, first + 0x10000):
+        variant = f"{text[:-4]}{number & 0xFFFF:04x}"
+        yield {OBJECT_ID_TAG: variant} if isinstance(generated, dict) else variant
 
 
 def _list_places(bindings: Mapping[bytes, Binding | None]) -> dict[bytes, int | None]:

@@ -31,6 +31,7 @@ from raftdoc.routing.retries import ROUTING_ERRORS, RoutingRetries
 from raftdoc.routing.router import Reroute, Router
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.catalog.records import DatabaseRecord
+from raftdoc.statemachine.commands.bindings import Route
 from raftdoc.statemachine.commands.inspection import list_named_steps, list_writes, unwrap_guard
 from raftdoc.statemachine.commands.ops import decode
 from raftdoc.statemachine.outcome import Idempotency, Outcome
@@ -254,8 +255,21 @@ class CommandWriter:
         database, collection, id, *_ = names
         assert id is not None, collection
         steps = [step for _, step in list_named_steps(decode(unwrap_guard(command)))]
-        use = list_id_uses(shard_key, steps).get(id_key(id), IdUse())
-        group, route = await self._primary.locator.locate_write(request, database, collection, shard_key, id, use)
+        use = list_id_uses(shard_key, steps).get(key := id_key(id), IdUse())
+        locator = self._primary.locator
+        if (home := await locator.find_creating_home(request, database, key, use)) is not None:
+            # The home rejects this attempt if the id has been in another shard, where a retry may have to go.
+            try:
+                return await self._send_routed(request, command, names, home, Route(collection, shard_key, {key: None}))
+            except Moved as moved:
+                if moved.outcome == "unknown":
+                    raise
+        group, route = await locator.locate_write(request, database, collection, shard_key, id, use)
+        return await self._send_routed(request, command, names, group, route)
+
+    async def _send_routed(
+        self, request: Request, command: bytes, names: WriteErrorContext, group: GroupId, route: Route
+    ) -> Outcome:
         step = request.for_shard(group)._replace(routes=(route,))
         try:
             return await self._send(step, group, command, names)

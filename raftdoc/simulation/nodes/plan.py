@@ -138,6 +138,8 @@ class NodeRunPlan:
     """The number of additional clients that compete for one counter of the database that is split."""
     split_counts: tuple[int, ...] = ()
     """The initial shard count of a database that is split, followed by the counts that it cycles through."""
+    has_local_unique_index: bool = False
+    """Whether the unique index of the database that is split contains the shard key."""
     keyed_client_count: int = 0
     """The number of additional clients of a keyed collection in that database. Its other collections then get keys."""
     search_client_count: int = 0
@@ -445,7 +447,8 @@ def random_split_plan(random: Random) -> NodeRunPlan:
 
 def random_keyed_plan(random: Random) -> NodeRunPlan:
     """Return a plan with splits of collections that have a shard key, or get one meanwhile."""
-    return replace(random_split_plan(random), keyed_client_count=10, turn_client_count=0)
+    plan = replace(random_split_plan(random), keyed_client_count=10, turn_client_count=0)
+    return replace(plan, has_local_unique_index=random.random() < 0.5)
 
 
 def random_interactive_plan(random: Random) -> NodeRunPlan:

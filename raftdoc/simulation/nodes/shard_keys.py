@@ -28,10 +28,10 @@ from raftdoc.simulation.checkers.shard_keys import (
 from raftdoc.simulation.nodes.clients import COLLECTION, build_update, error_code_of, find
 from raftdoc.simulation.nodes.plan import MS
 from raftdoc.simulation.nodes.process import SimulatedProcess
-from raftdoc.simulation.nodes.split_features import SESSIONS_COLLECTION
+from raftdoc.simulation.nodes.split_features import SESSIONS_COLLECTION, SplitUniqueClient
 from raftdoc.simulation.nodes.splits import SplitClient
 from raftdoc.simulation.nodes.swaps import SHARED_NAME, TRANSIENT_CODES, DatabaseSetupClient
-from raftdoc.simulation.nodes.unique import UNIQUE_COLLECTION
+from raftdoc.simulation.nodes.unique import CONTESTED_VALUES, UNIQUE_COLLECTION, UNIQUE_INDEX
 from raftdoc.statemachine.documents.update_steps import BulkMode, delete_step, insert_step
 from raftdoc.statemachine.outcome import OK, Idempotency
 
@@ -59,6 +59,15 @@ class ShardKeyOperator(DatabaseSetupClient):
             await self._retry_until_decided(
                 partial(Database.set_collection_options, database=SHARED_NAME, name=name, changes=KEYED_OPTIONS)
             )
+
+
+class LocalUniqueClient(SplitUniqueClient):
+    """Competes for the keys of an index that contains the shard key. A value decides its tenant, so documents move."""
+
+    index = UNIQUE_INDEX | {"fields": {"tenant": 1, "v": 1}}
+
+    def _choose_tenant(self, id: str, value: int | str) -> object:
+        return value if isinstance(value, int) else int(value[-1]) % len(CONTESTED_VALUES)
 
 
 class KeyedClient(SplitClient):

@@ -31,6 +31,7 @@ RETRY_BACKOFF_S: Final = 0.1
 
 
 class UniqueClient(ShardedClientBase):
+    index = UNIQUE_INDEX
     _has_index = False
 
     async def _run_operation(self) -> None:
@@ -41,17 +42,19 @@ class UniqueClient(ShardedClientBase):
         if chance < 0.2:
             await self._read(HOLDERS_READ, None)
         elif chance < 0.45:
-            await self._write_atomically([_build_put_item(id, value)])
+            await self._write_atomically([self._build_put_item(id, value)])
         elif chance < 0.7:
             # No other write uses this value, so the document releases its previous value.
-            await self._write_atomically([_build_put_item(id, self._new_value())])
+            await self._write_atomically([self._build_put_item(id, self._new_value())])
         elif chance < 0.75:
             await self._write_atomically([BulkItem.for_delete(id)])
         else:
             # Possibly move the value from one document to the other. A third write may then make the whole transaction
             # fail.
             last = [BulkItem.for_delete("never")] if chance < 0.85 else []
-            await self._write_atomically([_build_put_item(other, self._new_value()), _build_put_item(id, value), *last])
+            await self._write_atomically(
+                [self._build_put_item(other, self._new_value()), self._build_put_item(id, value), *last]
+            )
 
     def _new_value(self) -> str:
         self._made += 1
@@ -60,7 +63,7 @@ class UniqueClient(ShardedClientBase):
     async def _ensure_index(self) -> bool:
         if not self._has_index and await self._ensure_created():
             answer = await self._send(
-                lambda on, request: on.create_index(request, self.database, UNIQUE_COLLECTION, UNIQUE_INDEX)
+                lambda on, request: on.create_index(request, self.database, UNIQUE_COLLECTION, self.index)
             )
             self._has_index = answer.is_ok
         return self._has_index
@@ -101,7 +104,7 @@ class UniqueClient(ShardedClientBase):
         """
         steps: list[Callable[[], Awaitable[bool]]] = [self._ensure_index]
         steps += [
-            partial(self._write_atomically, [_build_put_item(f"last{value}", value)]) for value in CONTESTED_VALUES
+            partial(self._write_atomically, [self._build_put_item(f"last{value}", value)]) for value in CONTESTED_VALUES
         ]
         steps.append(partial(self._read, FINAL_READ, [*CONTESTED_VALUES]))
         for step in steps:
@@ -113,7 +116,9 @@ class UniqueClient(ShardedClientBase):
         if answer.value is not None and answer.value.info.failure:
             raise WrongResponse(f"I13: unique: the index has failed: {answer.value.info.failure}")
 
+    def _choose_tenant(self, id: str, value: int | str) -> object:
+        return id[-1]
 
-def _build_put_item(id: str, value: int | str) -> BulkItem:
-    body = orjson.dumps({"_id": id, "tenant": id[-1], "v": value})
-    return BulkItem(id, update_steps.replace_step(id_key(id), body, upsert=True), None, len(body))
+    def _build_put_item(self, id: str, value: int | str) -> BulkItem:
+        body = orjson.dumps({"_id": id, "tenant": self._choose_tenant(id, value), "v": value})
+        return BulkItem(id, update_steps.replace_step(id_key(id), body, upsert=True), None, len(body))

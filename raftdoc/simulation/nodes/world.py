@@ -65,7 +65,7 @@ from raftdoc.simulation.nodes.probes import AvailabilityProbe
 from raftdoc.simulation.nodes.process import REPLICAS, SimulatedMachine, SimulatedProcess, first_error
 from raftdoc.simulation.nodes.readers import FeedReader, RetentionOperator
 from raftdoc.simulation.nodes.searches import SearchClient
-from raftdoc.simulation.nodes.shard_keys import KeyedClient, ShardKeyOperator
+from raftdoc.simulation.nodes.shard_keys import KeyedClient, LocalUniqueClient, ShardKeyOperator
 from raftdoc.simulation.nodes.shard_readers import PERMANENT_COLLECTIONS, ShardedFeedReader
 from raftdoc.simulation.nodes.shards import SHARDED_DATABASE, ShardClient, ShardedListClient
 from raftdoc.simulation.nodes.split_features import BatchClient, ExpiryClient, SchemaClient, SplitUniqueClient
@@ -183,7 +183,8 @@ class World:
         self._keepers += self._add_clients(ShardSplitOperator, 1, random)
         self._add_clients(SplitClient, SPLIT_CLIENT_COUNT, random)
         self._add_clients(BatchClient, 1, random)
-        self._unique_clients += self._add_clients(SplitUniqueClient, SPLIT_UNIQUE_CLIENT_COUNT, random)
+        unique = LocalUniqueClient if self.plan.has_local_unique_index else SplitUniqueClient
+        self._unique_clients += self._add_clients(unique, SPLIT_UNIQUE_CLIENT_COUNT, random)
         self._expiry_clients += self._add_clients(ExpiryClient, 1, random)
         self._keepers += [*self._expiry_clients, *self._add_clients(SchemaClient, 1, random)]
         drawn = set[int]()

@@ -15,6 +15,7 @@ Invariant: the claim for a key lists every document that has the key (stored or 
 Stale entries are therefore harmless, and a proposer may crash at any step. Deletes, expiry and failed writes leave
 their entries behind. The next writer of the key removes them as in step 3, or else a background task does.
 
+    local      a unique index that contains the shard key needs no claims
     table      the stored claims of one index in one shard
     keys       computes the claims that a document needs
     ledger     tracks the keys that one command adds and removes, and its permits

@@ -1,16 +1,19 @@
 """Ensures that no command gives a document a unique index key without a permit.
 
-`shards.handlers.restrict_to_served` runs every command that writes documents through `run_with_claim_ledger`, if any of
-its collections has claims. `indexes.maintenance` and `indexes.batches` then record in the ledger each key that they
-store or remove.
+`shards.handlers.restrict_to_served` runs every command that writes documents through `run_with_claim_ledger`, if it
+`needs_claim_ledger`. `indexes.maintenance` and `indexes.batches` then record in the ledger each key that they store or
+remove.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable
+from functools import partial
 from typing import Final
 
+from raftdoc.levels import Feature
 from raftdoc.statemachine.claims.ledger import NO_PERMITS, ClaimLedger, Permits
+from raftdoc.statemachine.claims.local import check_new_keys, list_local_indexes
 from raftdoc.statemachine.collection import Collection
 from raftdoc.statemachine.commands.claims import RemoteDuplicate, unpack_holdings
 from raftdoc.statemachine.commands.ops import ONE_DOCUMENT_OPS, Command, Op, decode
@@ -40,6 +43,18 @@ def apply_permitted(target: DatabaseSlice, command: Command) -> Outcome:
         target.permits = NO_PERMITS
 
 
+def needs_claim_ledger(target: DatabaseSlice, command: Command, collections: Iterable[Collection]) -> bool:
+    """Return whether a command's unique keys concern anything but the documents that this shard stores."""
+    progress = target.staged.progress
+    is_in_transaction = progress.prepared_count > 0 or command.op == Op.PREPARE or target.strays is not None
+    checks_all = is_in_transaction or progress.feature_level < Feature.LOCAL_UNIQUE_KEYS
+    for collection in collections:
+        for index in collection.indexes:
+            if index.claims is not None and (checks_all or not collection.is_index_local(index)):
+                return True
+    return False
+
+
 def run_with_claim_ledger(
     handler: Handler[DatabaseSlice], target: DatabaseSlice, command: Command, collections: Iterable[Collection]
 ) -> Outcome:
@@ -57,6 +72,11 @@ def run_with_claim_ledger(
     for collection in collections:
         if collection.bindings is not None and target.service is not None and target.service.span is not None:
             ledger.owner_hashes[collection.name] = target.service.span.lo
+        for index in list_local_indexes(staged, collection):
+            assert index.claims is not None, index.definition.name
+            # A build does not wait for prepared documents, but checks them at its end.
+            check = partial(check_new_keys, target, collection.name, index, waits=command.op != Op.BUILD_INDEX)
+            ledger.local_checks[collection.id, index.claims.id] = check
     savepoint = None if is_eager else target.savepoint()
     try:
         try:

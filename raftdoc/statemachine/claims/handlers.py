@@ -7,13 +7,14 @@ from typing import Any, Final
 
 from raftdoc.document.shard_hash import hash_of_place
 from raftdoc.limits import ENTRY_WORK_BYTES_MAX
-from raftdoc.statemachine.claims.keys import compute_value_keys
+from raftdoc.statemachine.claims.keys import compute_value_keys, estimate_keys_effort
+from raftdoc.statemachine.claims.local import find_stored_holder, list_local_indexes
 from raftdoc.statemachine.claims.table import NO_TICKET, ClaimEntry, ClaimTable
 from raftdoc.statemachine.collection import DOCUMENT_HEADER, Collection
 from raftdoc.statemachine.commands.claims import ClaimTableRef, ClaimUpdate, KeyPossession, ListedClaim
 from raftdoc.statemachine.commands.ops import Command
 from raftdoc.statemachine.database_slice import DatabaseSlice
-from raftdoc.statemachine.effort import DOCUMENT_EFFORT, INDEX_ENTRY_EFFORT, PARSED_BYTES_PER_US, estimate_element_count
+from raftdoc.statemachine.effort import INDEX_ENTRY_EFFORT
 from raftdoc.statemachine.indexes.records import CollectionIndex
 from raftdoc.statemachine.outcome import OK, Outcome
 from raftdoc.statemachine.refusal import RetryableConflict
@@ -31,20 +32,26 @@ read and written as a whole.
 
 def take_claims(target: DatabaseSlice, command: Command) -> Outcome:
     staged, service = target.staged, target.service
-    collection, _, table = _find_claim_table(
+    collection, index, table = _find_claim_table(
         target, ClaimTableRef(command.collection, command.collection_id, command.table_id)
     )
-    if service is None or not all(service.serves_document(take[0], DEFAULT_DISTRIBUTION) for take in command.takes):
+    takes = [ClaimUpdate(*take) for take in command.takes]
+    stored_keys = [take.key for take in takes if take.value_key is None]
+    if service is None or not all(service.serves_document(key, DEFAULT_DISTRIBUTION) for key in stored_keys):
         raise _build_moved_error(staged)
     if collection.bindings is not None and any(take[1] is not None and not take[4:] for take in command.takes):
         # The proposer's replica has the collection as it was before a split.
         raise _build_moved_error(staged)
     staged.charge_effort(INDEX_ENTRY_EFFORT * len(command.takes))
     near, refused = distribution_of(collection.options).near, []
-    for position, take in enumerate(command.takes):
-        if in_the_way := _apply_claim_update(
-            staged, table, command.ticket, ClaimUpdate(*take), is_shared=command.is_shared
-        ):
+    for position, take in enumerate(takes):
+        if take.value_key is None:
+            in_the_way = _apply_claim_update(staged, table, command.ticket, take, is_shared=command.is_shared)
+        else:
+            holder = find_stored_holder(staged, index, take.value_key) if index.definition.unique else None
+            is_free = holder is None or (holder, NO_TICKET) in (*take.cleared, *take.beside)
+            in_the_way = [] if is_free else [(holder, NO_TICKET, hash_of_place(service.first_place))]
+        if in_the_way:
             refused.append((position, tuple([ListedClaim.from_entry(entry, near)[:] for entry in in_the_way])))
     return Outcome(OK, data=tuple(refused), time_ms=staged.time_ms)
 
@@ -54,7 +61,9 @@ def add_copied_claims(target: DatabaseSlice, ref: ClaimTableRef, holdings: Seque
 
     Each holding is a claim key and an id key, followed by the document's place if the collection has a shard key.
     """
-    _, _, table = _find_claim_table(target, ref)
+    collection, index, table = _find_claim_table(target, ref)
+    if index in list_local_indexes(target.staged, collection):
+        return
     staged, keys = target.staged, [table.prefix + key for key, *_ in holdings]
     staged.charge_effort(INDEX_ENTRY_EFFORT * len(keys))
     for (key, owner, *place), stored_key, stored in zip(holdings, keys, staged.get_many(keys), strict=True):
@@ -127,9 +136,7 @@ def _document_claim_keys(
     def compute_claim_keys(body: bytes | None) -> set[bytes]:
         text = body or b""
         staged.work_bytes += len(text)
-        staged.charge_effort(
-            DOCUMENT_EFFORT + len(text) // PARSED_BYTES_PER_US + INDEX_ENTRY_EFFORT * estimate_element_count(text)
-        )
+        staged.charge_effort(estimate_keys_effort(text))
         return {*map(table.claim_key_of, compute_value_keys(index.maker, body))}
 
     stored = staged.get(collection.prefix + id_key)

@@ -14,6 +14,8 @@ from raftdoc.statemachine.collection import Collection
 from raftdoc.statemachine.commands.claims import ClaimTableRef, KeyHolding
 from raftdoc.statemachine.commands.ops import TRANSACTION_OPS, Command, Op, command_from_array, decode
 from raftdoc.statemachine.documents.update_steps import StepKind, WriteStep
+from raftdoc.statemachine.effort import DOCUMENT_EFFORT, INDEX_ENTRY_EFFORT, PARSED_BYTES_PER_US, estimate_element_count
+from raftdoc.statemachine.indexes.records import CollectionIndex
 
 
 def compute_value_keys(maker: KeyMaker, body: bytes | None) -> Many[bytes]:
@@ -26,8 +28,21 @@ def compute_value_keys(maker: KeyMaker, body: bytes | None) -> Many[bytes]:
         return ()
 
 
+def estimate_keys_effort(body: bytes) -> int:
+    """Return the effort of `compute_value_keys`."""
+    return DOCUMENT_EFFORT + len(body) // PARSED_BYTES_PER_US + INDEX_ENTRY_EFFORT * estimate_element_count(body)
+
+
+def fresh_key_maker(index: CollectionIndex) -> KeyMaker:
+    """Return a key maker for work that not every replica does.
+
+    Safety: a partial filter keeps internal evaluation counters, and those affect the result of apply.
+    """
+    return index.maker if index.definition.partial is None else index.definition.create_key_maker()
+
+
 def compute_claims(
-    collection: Collection, documents: Sequence[tuple[bytes, bytes]]
+    collection: Collection, documents: Sequence[tuple[bytes, bytes]], *, includes_local: bool = False
 ) -> dict[ClaimTableRef, list[KeyHolding]]:
     """Return the claims for (id key, normalised JSON) pairs, in order. Safe to run concurrently with apply.
 
@@ -36,13 +51,12 @@ def compute_claims(
     claims = {}
     for index in collection.indexes:
         definition = index.definition
-        if definition.rejects_duplicates and definition.state != "failed":
+        is_claimed = includes_local or not collection.is_index_local(index)
+        if definition.rejects_duplicates and definition.state != "failed" and is_claimed:
             table = ClaimTableRef(
                 collection.name, collection.id, definition.id if index.claims is None else index.claims.id
             )
-            # Safety: use a fresh key maker. A partial filter keeps internal evaluation counters, and those affect the
-            # result of apply.
-            maker = index.maker if definition.partial is None else definition.create_key_maker()
+            maker = fresh_key_maker(index)
             claims[table] = [
                 (claim_key(collection.id, table.table_id, value_key), id_key)
                 for id_key, body in documents

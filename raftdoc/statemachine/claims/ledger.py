@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable, Mapping
 from collections.abc import Collection as Many
-from collections.abc import Mapping
 from collections.abc import Set as AbstractSet
 from types import MappingProxyType
 from typing import Final, NamedTuple
@@ -18,7 +18,8 @@ from raftdoc.statemachine.staging import StagedWrites
 UNCLAIMED: Final = "unclaimed"
 """The outcome code for a command that lacks permits. The outcome is not final. Its data has the fields `needs`, a list
 of [table, is shared, step, holdings], and `is_over`, which says whether the ticket has ended. If a collection has a
-shard key, `owner_hashes` maps its name to the `ClaimUpdate.owner_hash` of this shard.
+shard key, `owner_hashes` maps its name to the `ClaimUpdate.owner_hash` of this shard. `local_keys` lists [claim key,
+place, value key] for the keys of local indexes.
 """
 KEY_CHANGES: Final = "key_changes"
 """The field of a PREPARE's vote or rejection that lists how its writes change unique keys: [[step, `KeyChange`,
@@ -62,10 +63,12 @@ class ClaimLedger:
         "_gained",
         "_given_up",
         "_is_eager",
+        "_local_keys",
         "_names",
         "_permits",
         "_staged",
         "_step",
+        "local_checks",
         "met",
         "owner_hashes",
     )
@@ -93,6 +96,10 @@ class ClaimLedger:
         self.met: list[tuple[str, bytes]] = []
         """The documents in this shard whose keys conflicted with a write."""
         self.owner_hashes: dict[str, int] = {}
+        self.local_checks: dict[tuple[int, int], Callable[[bytes, Many[bytes]], int | None]] = {}
+        """`local.check_new_keys` for each local index, by collection id and table id."""
+        self._local_keys: dict[bytes, tuple[int, bytes]] = {}
+        """The place and the value key of each key that a document gets in a local index of another shard."""
 
     def begin_step(self) -> None:
         if self._counts_steps:
@@ -124,10 +131,16 @@ class ClaimLedger:
         """Record the value keys that a document loses and gains. Keys in both collections are unchanged."""
         self._staged.charge_effort(INDEX_ENTRY_EFFORT * (len(removed) + len(made)))
         lost = [(table.claim_key_of(value_key), id_key) for value_key in removed if value_key not in made]
-        got = [(table.claim_key_of(value_key), id_key) for value_key in made if value_key not in removed]
+        new = {table.claim_key_of(value_key): value_key for value_key in made if value_key not in removed}
+        got, needs_permits = [(key, id_key) for key in new], True
+        if new and (check := self.local_checks.get((table.collection_id, table.id))) is not None:
+            if (place := check(id_key, new.values())) is None:
+                needs_permits = False
+            else:
+                self._local_keys |= {key: (place, value_key) for key, value_key in new.items()}
         need = _NeededPermit(table.collection_id, table.id, is_shared, self._step)
         self._given_up.update(lost)
-        for holding in got:
+        for holding in got if needs_permits else ():
             if holding not in self._given_up:
                 self._gained.setdefault(holding, need)
         if self._counts_steps:
@@ -157,4 +170,6 @@ class ClaimLedger:
         data: dict[str, object] = {"needs": tuple(needs), "is_over": self._permits.is_over}
         if self.owner_hashes:
             data["owner_hashes"] = self.owner_hashes
+        if self._local_keys:
+            data["local_keys"] = tuple([(key, *each) for key, each in self._local_keys.items()])
         raise RetryableConflict(self.attach_key_changes(Outcome(UNCLAIMED, data=data, time_ms=self._staged.time_ms)))

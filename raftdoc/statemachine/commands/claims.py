@@ -9,6 +9,7 @@ from typing import NamedTuple, TypeAlias
 import msgpack
 
 from raftdoc.document.shard_hash import hash_of
+from raftdoc.levels import Feature
 from raftdoc.statemachine.claims.table import CLAIM_KEY_BYTES, ClaimEntry
 from raftdoc.statemachine.commands.envelope import encode
 from raftdoc.statemachine.commands.inspection import request_of
@@ -40,6 +41,8 @@ class ClaimUpdate(NamedTuple):
     """Existing entries that do not count as conflicts."""
     owner_hash: int | None = None
     """In a collection with a shard key, a hash in the owner's shard."""
+    value_key: bytes | None = None
+    """The key in a local index. It is only looked up there: see `claims.local`."""
 
 
 class ListedClaim(NamedTuple):
@@ -121,9 +124,10 @@ def take_claims(table: ClaimTableRef, ticket: bytes, takes: Sequence[ClaimUpdate
 
     Outcome: ok, data = [[position of a take, [each conflicting `ListedClaim`]]]; moved.
     """
-    if takes and takes[0].owner_hash is not None:
-        return encode(Op.TAKE_CLAIMS, None, *table, ticket, takes, is_shared)
-    return encode(Op.TAKE_CLAIMS, None, *table, ticket, [take[:4] for take in takes], is_shared)
+    if any(take.value_key is not None for take in takes):
+        return encode(Op.TAKE_CLAIMS, None, *table, ticket, takes, is_shared, needs=Feature.LOCAL_UNIQUE_KEYS)
+    field_count = 5 if takes and takes[0].owner_hash is not None else 4
+    return encode(Op.TAKE_CLAIMS, None, *table, ticket, [take[:field_count] for take in takes], is_shared)
 
 
 def revoke_claims(table: ClaimTableRef, entries: Sequence[tuple[bytes, bytes, bytes]]) -> bytes:

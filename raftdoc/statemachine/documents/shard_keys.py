@@ -56,7 +56,9 @@ def check_shard_key(
     if not service.serves_place(place := place_of(value)):
         if target.strays is None:
             raise build_moving_error(target, [(collection.name, field, id_key, place)])
-        target.strays[collection.name, id_key] = None
+        target.strays[collection.name, id_key] = place
+    elif target.strays and (collection.name, id_key) in target.strays:
+        target.strays[collection.name, id_key] = place
 
 
 def check_id_not_elsewhere(target: DatabaseSlice, name: str, id_key: bytes) -> None:

@@ -48,7 +48,7 @@ def look_up_unique(
 def find_claim_key(collection: Collection, filter: Mapping[str, JsonValue]) -> tuple[ClaimTable, bytes] | None:
     """Return a claim table, and the key of the claim that lists every match of a filter, or None."""
     for index in collection.indexes:
-        if index.claims is not None:
+        if index.claims is not None and not collection.is_index_local(index):
             key, field_count = _build_equality_prefix(index, filter)
             if field_count == len(index.definition.fields):
                 return index.claims, index.claims.claim_key_of(key.removeprefix(index.prefix))

@@ -264,7 +264,11 @@ class SplitExport:
                 for shard in told:
                     sent = value if shard == own and value is not None else revision if is_versioned else None
                     shares[shard].setdefault(id_, []).extend((id_key, sent))
-        tables = [(id_, ref.table_id) for id_, each in found.collections.items() for ref in compute_claims(each, ())]
+        tables = [
+            (id_, ref.table_id)
+            for id_, each in found.collections.items()
+            for ref in compute_claims(each, (), includes_local=True)
+        ]
         names = [(id_, each.name) for id_, each in found.collections.items()]
         claims = _compute_shard_claims(found, shard_count, places)
         encoded = []
@@ -315,7 +319,8 @@ def _compute_shard_claims(found: _StepDocuments, shard_count: int, places: Mappi
         if not any(index.definition.rejects_duplicates for index in found.collections[id_].indexes):
             continue
         bodies = [(key, value[DOCUMENT_HEADER.size :]) for key, value in documents.items() if value is not None]
-        for table, holdings in compute_claims(found.collections[id_], bodies).items():
+        # The split may apply a placement under which an index is no longer local.
+        for table, holdings in compute_claims(found.collections[id_], bodies, includes_local=True).items():
             for holding in holdings:
                 its = claims[shard_of(hash_of(holding[0]), shard_count)]
                 place = places[id_][holding[1]] if id_ in places else None

@@ -16,7 +16,7 @@ from raftdoc.query.indexes.kinds import parse_index_definition
 from raftdoc.statemachine.changes.handlers import configure_log, set_changes
 from raftdoc.statemachine.changes.replacements import rename_over
 from raftdoc.statemachine.changes.retention import ChangeLog
-from raftdoc.statemachine.claims.guard import run_with_claim_ledger
+from raftdoc.statemachine.claims.guard import needs_claim_ledger, run_with_claim_ledger
 from raftdoc.statemachine.collection import Collection
 from raftdoc.statemachine.commands import ChangesAction, CollectionDescription, Op
 from raftdoc.statemachine.commands.inspection import only_records_answer
@@ -103,7 +103,7 @@ def _require_own_documents(
             check_bindings(target, command, keyed.values())
         if redistributed_ms:
             require_key_search(target.staged, redistributed_ms)
-        if indexed and target.needs_permits and any(each.has_claims for each in indexed.values()):
+        if indexed and target.needs_permits and needs_claim_ledger(target, command, indexed.values()):
             return run_with_claim_ledger(handler, target, command, indexed.values())
         return _run_or_undo(handler, target, command) if keyed and command.op in BULK_OPS else handler(target, command)
 

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 
 from raftdoc.levels import Feature
 from raftdoc.statemachine.collection import Collection
-from raftdoc.statemachine.commands.bindings import Permit, Route, parse_permit
+from raftdoc.statemachine.commands.bindings import Binding, Permit, Route, parse_permit
 from raftdoc.statemachine.commands.inspection import list_named_steps
 from raftdoc.statemachine.commands.ops import TRANSACTION_OPS, Command, decode
 from raftdoc.statemachine.database_slice import DatabaseSlice
@@ -25,9 +25,11 @@ from raftdoc.statemachine.shards.bindings import (
     merge_routes,
     read_binding,
     read_floors,
+    store_binding,
 )
 from raftdoc.statemachine.shards.service import DEFAULT_DISTRIBUTION, MOVED, distribution_of
 from raftdoc.statemachine.transactions.checks import CheckKind
+from raftdoc.statemachine.transactions.locks import lock_of
 
 
 def apply_routed(target: DatabaseSlice, command: Command) -> Outcome:
@@ -75,6 +77,8 @@ def check_bindings(target: DatabaseSlice, command: Command, collections: Many[Co
             # All documents with the filter's value are here, so an id that this shard lacks is absent.
             continue
         checked = [key for at, kind, key, *_ in checks if kind != CheckKind.SINCE and command.collections[at] == name]
+        if route is not None and _has_all_permits(target, route, [*checked, *[step[1] for step in steps]]):
+            continue
         byte_count = sum([len(field) for step in steps for field in step if type(field) is bytes])
         staged.charge_effort(DOCUMENT_EFFORT * (len(steps) + len(checked)) + byte_count // PARSED_BYTES_PER_US)
         uses = list_id_uses(shard_key, steps, checked)
@@ -85,10 +89,50 @@ def check_bindings(target: DatabaseSlice, command: Command, collections: Many[Co
         route = target.routes[name]
         if staged.progress.feature_level >= Feature.FREE_IDS:
             lacking = _list_lacking_permits(target, collection, route, uses, steps)
+            lacking = lacking and _bind_own_ids(target, collection, route, lacking)
         else:
             lacking = _list_lacking_bindings(target, collection, route, uses, steps)
         if lacking:
             raise RetryableConflict(Outcome(UNBOUND, data=(name, shard_key, lacking), time_ms=staged.time_ms))
+
+
+def _has_all_permits(target: DatabaseSlice, route: Route, id_keys: Sequence[bytes]) -> bool:
+    """Return whether each id has a valid permit for this shard. The command may then do anything with them."""
+    service, staged = target.service, target.staged
+    if not route.bindings or service is None or staged.progress.feature_level < Feature.FREE_IDS:
+        return False
+    staged.charge_effort(len(id_keys))
+    floors = read_floors(staged)
+    for id_key in id_keys:
+        permit = parse_permit(route.bindings.get(id_key))
+        if permit is None or not service.serves_place(permit.place) or is_void(permit, floors):
+            return False
+    return True
+
+
+def _bind_own_ids(
+    target: DatabaseSlice, collection: Collection, route: Route, lacking: dict[bytes, int | None]
+) -> dict[bytes, int | None]:
+    """Bind the unbound ids whose home is this shard, as a BIND just before the command would. Return the others."""
+    staged, service = target.staged, target.service
+    assert service is not None, collection.name
+    if target.strays is not None:
+        # Safety: a MOVE rolls back everything that its command has stored, although its documents may be committed.
+        return lacking
+    rest, ballot = {}, 0
+    for id_key, place in lacking.items():
+        if (
+            place is None
+            or route.bindings.get(id_key) is not None
+            or not service.serves_document(id_key, DEFAULT_DISTRIBUTION)
+            or read_binding(staged, staged.keys, collection.id, id_key) is not None
+            or (staged.progress.prepared_count and lock_of(staged, (collection.name, id_key)) is not None)
+        ):
+            rest[id_key] = place
+        else:
+            ballot = ballot or staged.allocate_revisions()
+            store_binding(staged, collection, id_key, Binding(place, ballot))
+    return rest
 
 
 def require_route(target: DatabaseSlice, collection: Collection) -> None:

@@ -52,7 +52,7 @@ from raftdoc.statemachine.effort import (
 from raftdoc.statemachine.outcome import Outcome
 from raftdoc.statemachine.refusal import LOCKED, CommandRejected, RetryableConflict
 from raftdoc.statemachine.shards.service import ALL_COLLECTIONS
-from raftdoc.statemachine.staging import StagedWrites, TransactionLocks
+from raftdoc.statemachine.staging import LockCache, StagedWrites, TransactionLocks
 from raftdoc.statemachine.transactions.checks import CheckKind
 from raftdoc.storage.engine import Engine, EngineReads
 from raftdoc.storage.keyspace import GroupKeys, KeyKind
@@ -132,7 +132,9 @@ class PreparedTransaction(NamedTuple):
     def held_locks(self) -> TransactionLocks:
         key = self.request[0] if self.request else ""
         departing = frozenset([each[:2] for each in self.moves if each[2] == MoveRole.LEAVES])
-        return TransactionLocks(self.since_ms, self.byte_count, self.documents, self.conditions, key, departing)
+        return TransactionLocks(
+            self.since_ms, self.byte_count, self.documents, self.conditions, LockCache(), key, departing
+        )
 
     def encode(self) -> bytes:
         unused = 0 if self.author else 1 if self.moves else 3 if self.members else 4 if self.session else 5

@@ -18,6 +18,7 @@ from raftdoc.document.shard_hash import place_of
 from raftdoc.document.shard_keys import read_shard_value
 from raftdoc.statemachine.changes.log import DocumentWrite
 from raftdoc.statemachine.claims.keys import compute_claims
+from raftdoc.statemachine.claims.local import can_keys_arrive
 from raftdoc.statemachine.collection import DOCUMENT_HEADER, Collection
 from raftdoc.statemachine.commands.bindings import parse_permit
 from raftdoc.statemachine.database_slice import DatabaseSlice
@@ -43,7 +44,7 @@ class Departure(NamedTuple):
     writes: Sequence[Sequence[Any]]
     """The fields of each `DocumentWrite` to the document. The last one stores it."""
     claims: Sequence[Sequence[Any]]
-    """The fields of a `ClaimTableRef`, and a claim key, for each unique value of the document."""
+    """The fields of a `ClaimTableRef`, and a claim key, for each unique value of the document that needs a claim."""
 
 
 def list_leaving(target: DatabaseSlice, strays: Iterable[DocumentRef]) -> dict[DocumentRef, int]:
@@ -96,10 +97,19 @@ def find_departures(
     return departures
 
 
-def check_arrival(target: DatabaseSlice, id: bytes, arrival: Departure) -> None:
-    """Raise RetryableConflict unless this shard can lock an arriving document for the transaction `id`."""
+def check_arrivals(target: DatabaseSlice, id: bytes, arrivals: Sequence[Departure]) -> None:
+    """Raise RetryableConflict unless this shard can lock arriving documents for the transaction `id`."""
+    bodies: dict[str, list[bytes]] = {}
+    for arrival in arrivals:
+        bodies.setdefault(arrival.collection, []).append(body := DocumentWrite(*arrival.writes[-1]).document or b"")
+        _check_arrival(target, id, arrival, body)
+    if not all(can_keys_arrive(target, id, name, own) for name, own in bodies.items()):
+        raise RetryableConflict(Outcome(BUSY, time_ms=target.staged.time_ms))
+
+
+def _check_arrival(target: DatabaseSlice, id: bytes, arrival: Departure, body: bytes) -> None:
     name, id_key, service = arrival.collection, arrival.id_key, target.service
-    collection, body = target.collection(name), DocumentWrite(*arrival.writes[-1]).document or b""
+    collection = target.collection(name)
     assert service is not None, name
     check_can_arrive(target, id, (name, id_key), body)
     if (

@@ -54,7 +54,7 @@ from raftdoc.statemachine.transactions.moves import (
     DEPARTING,
     DEPARTURES,
     Departure,
-    check_arrival,
+    check_arrivals,
     find_departures,
     list_leaving,
 )
@@ -144,8 +144,7 @@ def _prepare_arrivals(target: DatabaseSlice, command: Command, known: bytes | No
     if any(role == MoveRole.ARRIVES for _, _, role, _ in record.moves):
         return done
     staged.charge_effort(DOCUMENT_EFFORT * len(arrivals))
-    for arrival in arrivals:
-        check_arrival(target, id, arrival)
+    check_arrivals(target, id, arrivals)
     for position in positions:
         follow_shard(target, ShardPosition(*position))
     written = [DocumentWrite(*write) for arrival in arrivals for write in arrival.writes]
@@ -160,7 +159,7 @@ def _prepare_arrivals(target: DatabaseSlice, command: Command, known: bytes | No
 
 
 @contextmanager
-def _collect_writes(target: DatabaseSlice) -> Iterator[tuple[list[DocumentWrite], dict[DocumentRef, None]]]:
+def _collect_writes(target: DatabaseSlice) -> Iterator[tuple[list[DocumentWrite], dict[DocumentRef, int]]]:
     """Collect the writes and the strays, even while the change log is disabled: a feed may start before FINISH."""
     target.written, target.strays = [], {}
     try:

@@ -148,6 +148,9 @@ async def run_program(seed: int, step_count: int, *, is_sharded: bool) -> list[o
                 *desk.target, {"name": "u", "fields": {"u": 1}, "unique": True, "sparse": True}
             )
             await let_pass(1)
+        if seed % 3 == 2:
+            await desk.store.create_index(*desk.target, {"name": "n", "fields": {"n": 1, "tenant": -1}, "unique": True})
+            await let_pass(1)
         feeds = [await FeedMirror.open(desk, filter) for filter in (None, {"tenant": 1}, {"n": {"$lt": 2}})]
         for _ in range(step_count):
             if is_sharded and shuffle.random() < 0.03:

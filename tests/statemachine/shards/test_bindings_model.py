@@ -2,7 +2,7 @@
 
 One id can be in shard 0 or 1. The home and each shard are atomic state machines, and any step can be delayed for ever,
 which also covers crashes. Beside a settler that may take the binding over at any time, a few clients run. Feeds,
-splits, the sweep and unbound ids are not modelled.
+splits and the sweep are not modelled. Shard 0 is the home, so it can bind the id itself.
 """
 
 from __future__ import annotations
@@ -18,6 +18,7 @@ class State(NamedTuple):
     docs: frozenset[int] = frozenset({0})
     place: int = 0
     ballot: int = 0
+    is_bound: bool = True
     is_moving: bool = False
     """Whether the other shard is the binding's target."""
     has_former: bool = False
@@ -43,11 +44,19 @@ def raise_floor(s: State, shard: int, ballot: int) -> State:
 
 def insert(s: State, fault: str, shard: int, ballot: int | None = None) -> Steps:
     if ballot is None:
-        if s.place == shard and not s.is_moving:
-            yield s._replace(ballot=s.ballot + 1), (insert, shard, s.ballot + 1)
+        if not s.is_bound or (s.place == shard and not s.is_moving):
+            yield s._replace(place=shard, ballot=s.ballot + 1, is_bound=True), (insert, shard, s.ballot + 1)
     elif shard not in s.locks:
         is_valid = ballot >= s.floors[shard] or fault == "no_floor"
         yield s._replace(docs=s.docs | {shard}) if is_valid else s, DONE
+
+
+def insert_in_home(s: State, fault: str) -> Steps:
+    if 0 not in s.locks and (not s.is_bound or fault == "home_ignores_binding"):
+        bound = s if fault == "home_stores_no_binding" else s._replace(place=0, ballot=s.ballot + 1, is_bound=True)
+        yield bound._replace(docs=s.docs | {0}), DONE
+    else:
+        yield s, (insert, 0)
 
 
 def delete(s: State, _: str) -> Steps:
@@ -58,6 +67,8 @@ def delete(s: State, _: str) -> Steps:
 def settle(
     s: State, fault: str, ballot: int | None = None, left: tuple[int, ...] = (), place: int | None = None
 ) -> Steps:
+    if ballot is None and not s.is_bound:
+        return
     if ballot is None:
         shards = (s.place, 1 - s.place) if s.is_moving else (s.place,)
         yield s, (settle, s.ballot, shards[::-1] if fault == "target_first" else shards)
@@ -75,7 +86,7 @@ def settle(
 
 def move(s: State, fault: str, source: int | None = None, ballot: int = 0, phase: str = "") -> Steps:
     if source is None:
-        if not s.is_moving:
+        if s.is_bound and not s.is_moving:
             yield s._replace(ballot=s.ballot + 1, is_moving=True), (move, s.place, s.ballot + 1, "prepare")
     elif phase == "prepare":
         if source in s.docs - s.locks and ballot >= s.floors[source]:
@@ -113,10 +124,12 @@ PROGRAMS = (
     ((attempt,), (attempt,), (insert, 1), (delete,), (settle,)),
     ((read,), (move,), (move,), (settle,), (settle,)),
 )
+UNBOUND_PROGRAM = ((insert_in_home,), (insert, 1), (delete,), (move,), (settle,))
 
 
 def find_violation(fault: str) -> str:
     seen = {State(clients=clients) for clients in PROGRAMS}
+    seen.add(State(frozenset(), is_bound=False, clients=UNBOUND_PROGRAM))
     queue = deque(seen)
     while queue:
         s = queue.popleft()
@@ -135,7 +148,10 @@ def find_violation(fault: str) -> str:
 @pytest.mark.extended
 @pytest.mark.parametrize(
     "fault",
-    ["", "no_floor", "no_ballot_check", "no_exit_floor", "target_first", "no_formers", "no_seen", "no_second_lookup"],
+    [
+        *("", "no_floor", "no_ballot_check", "no_exit_floor", "target_first", "no_formers", "no_seen"),
+        *("no_second_lookup", "home_ignores_binding", "home_stores_no_binding"),
+    ],
 )
 def test_rules_hold_unless_one_is_left_out(fault: str) -> None:
     assert bool(find_violation(fault)) == bool(fault)

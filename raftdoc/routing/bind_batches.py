@@ -1,0 +1,79 @@
+"""Sends the BINDs of a node's concurrent requests to each home as one command.
+
+A BIND that is in flight delays the next one for its collection and home, which meanwhile collects ids. So batches grow
+with the load, and a request that is alone waits only for the end of the event loop's iteration.
+
+This is a fast path. If a batch fails, each of its requests sends a BIND of its own, which is safe because a BIND is
+idempotent. So a locked id, or a request that is cancelled or late, fails no other request.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass, field
+from typing import Final, TypeAlias
+
+from raftdoc.ids import GroupId
+from raftdoc.routing.claims import KEYS_PER_COMMAND
+from raftdoc.statemachine.commands.bindings import Places, Route, bind
+from raftdoc.statemachine.outcome import Outcome
+
+SHARED_IDS_MAX: Final = 16
+"""A request with more ids for one home is a batch already, and the chunks of a bulk must not wait for each other."""
+
+Sender: TypeAlias = Callable[[GroupId, bytes, int, bool], Awaitable[Outcome]]
+"""Sends a command to a group before a deadline. The last argument says whether to wait for locks."""
+
+
+@dataclass(slots=True)
+class _Batch:
+    places: dict[bytes, int | None]
+    deadline_ns: int
+    is_sent: bool = False
+    outcome: Outcome | None = None
+    ended: asyncio.Event = field(default_factory=asyncio.Event)
+
+
+class BindBatcher:
+    def __init__(self, send: Sender, is_far: Callable[[GroupId], bool]) -> None:
+        self._send = send
+        self._is_far = is_far
+        self._latest: dict[tuple[GroupId, str, str], _Batch] = {}
+        """The latest batch that has not ended, by home, collection and shard key."""
+
+    async def bind(self, home: GroupId, route: Route, deadline_ns: int) -> Outcome:
+        """Return the outcome of a BIND for the ids and places in a route."""
+        name, shard_key, places = route[:3]
+        batch = self._latest.get(scope := (home, name, shard_key))
+        # A request has no timer here, so it may wait only for batches that end before its own deadline.
+        if len(places) <= SHARED_IDS_MAX and (batch is None or batch.deadline_ns <= deadline_ns):
+            if batch is not None and _can_join(batch, places):
+                start = len(batch.places)
+                batch.places |= places
+                await batch.ended.wait()
+            else:
+                start, previous, batch = 0, batch, _Batch({**places}, deadline_ns)
+                await self._run_batch(scope, batch, previous)
+            if (outcome := batch.outcome) is not None and outcome.is_ok:
+                collection_id, bindings = outcome.data
+                return outcome._replace(data=(collection_id, bindings[start : start + len(places)]))
+        return await self._send(home, bind(name, shard_key, places), deadline_ns, True)
+
+    async def _run_batch(self, scope: tuple[GroupId, str, str], batch: _Batch, previous: _Batch | None) -> None:
+        home, name, shard_key = scope
+        self._latest[scope] = batch
+        try:
+            # A round trip to another region is too long to wait for.
+            await (asyncio.sleep(0) if previous is None or self._is_far(home) else previous.ended.wait())
+            batch.is_sent = True
+            batch.outcome = await self._send(home, bind(name, shard_key, batch.places), batch.deadline_ns, False)
+        finally:
+            batch.ended.set()
+            if self._latest.get(scope) is batch:
+                del self._latest[scope]
+
+
+def _can_join(batch: _Batch, places: Places) -> bool:
+    has_capacity = len(batch.places) + len(places) <= KEYS_PER_COMMAND
+    return not batch.is_sent and has_capacity and batch.places.keys().isdisjoint(places)

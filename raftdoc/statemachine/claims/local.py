@@ -1,0 +1,100 @@
+"""Checks a unique index that contains the shard key. Such an index is *local*, and stores no claims.
+
+Documents with equal keys have the same value of the shard key, so one shard has them all, and its index finds the
+duplicates among stored documents. Two more rules cover the documents that are not stored yet:
+
+1. A write waits while a prepared transaction is about to give its key to another document.
+2. A document arrives from another shard only if its keys are free. Otherwise the move is aborted, and starts again.
+
+These rules keep the index unique. But a move is evaluated in its old shard, which also has to report a duplicate. So a
+write that gives a document the key of another shard still needs a permit. The proposer sends its TAKE_CLAIMS to that
+shard, which looks the key up in its index and stores nothing. Such a permit reserves nothing, and lasts one attempt.
+
+Each shard starts to use these rules when it reaches cluster version 7, whatever the others do, because it has never
+depended on the claims for another shard's values. Nothing may read the claims that are left over.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection as Many
+from collections.abc import Iterable, Mapping
+
+from raftdoc.levels import Feature
+from raftdoc.statemachine.claims.keys import compute_value_keys, estimate_keys_effort, fresh_key_maker
+from raftdoc.statemachine.collection import Collection
+from raftdoc.statemachine.database_slice import DatabaseSlice
+from raftdoc.statemachine.effort import DOCUMENT_EFFORT
+from raftdoc.statemachine.indexes.records import CollectionIndex, parse_entry
+from raftdoc.statemachine.outcome import Outcome
+from raftdoc.statemachine.refusal import LOCKED, RetryableConflict
+from raftdoc.statemachine.staging import StagedWrites
+from raftdoc.statemachine.transactions.locks import lock_of
+
+
+def list_local_indexes(staged: StagedWrites, collection: Collection) -> list[CollectionIndex]:
+    """Return the indexes that this shard checks without claims."""
+    if staged.progress.feature_level < Feature.LOCAL_UNIQUE_KEYS:
+        return []
+    return [index for index in collection.indexes if index.claims is not None and collection.is_index_local(index)]
+
+
+def check_new_keys(
+    target: DatabaseSlice, name: str, index: CollectionIndex, id_key: bytes, value_keys: Many[bytes], *, waits: bool
+) -> int | None:
+    """Return the place of a document's new keys if it is in another shard, and otherwise None.
+
+    Raises:
+        RetryableConflict: the command `waits`, and a prepared transaction gives one of the keys to another document.
+    """
+    staged, place = target.staged, target.strays.get((name, id_key)) if target.strays else None
+    if place is not None and target.service is not None and not target.service.serves_place(place):
+        return place
+    for transaction in staged.prepared if waits else ():
+        holders = _map_prepared_keys(staged, transaction, name, index)
+        if any(holders.get(value_key, id_key) != id_key for value_key in value_keys):
+            raise RetryableConflict(Outcome(LOCKED, data={"transaction": transaction}, time_ms=staged.time_ms))
+    return None
+
+
+def can_keys_arrive(target: DatabaseSlice, transaction: bytes, name: str, bodies: Iterable[bytes]) -> bool:
+    """Return whether a transaction can add documents to a collection without a duplicate in a local index."""
+    staged, collection, bodies = target.staged, target.collection(name), [*bodies]
+    for index in () if collection is None else list_local_indexes(staged, collection):
+        keys = [value_key for body in bodies for value_key in _compute_keys(staged, index, body)]
+        prepared = [_map_prepared_keys(staged, each, name, index).keys() for each in staged.prepared]
+        if len({*keys}) < len(keys) or not all(each.isdisjoint(keys) for each in prepared):
+            return False
+        for holder in filter(None, [find_stored_holder(staged, index, value_key) for value_key in keys]):
+            # If the same transaction rewrites the holder, `prepared` has the keys that it keeps.
+            lock = lock_of(staged, (name, holder))
+            if lock is None or not lock.revision or transaction not in lock.holders:
+                return False
+    return True
+
+
+def find_stored_holder(staged: StagedWrites, index: CollectionIndex, value_key: bytes) -> bytes | None:
+    """Return the id key of the document that has a key in a unique index, or None."""
+    entry = None if index.definition.state == "failed" else staged.get(key := index.prefix + value_key)
+    return None if entry is None else parse_entry(index, key, entry).id_key
+
+
+def _map_prepared_keys(
+    staged: StagedWrites, transaction: bytes, name: str, index: CollectionIndex
+) -> Mapping[bytes, bytes]:
+    """Return the id key of each document that a prepared transaction will store, by its keys in an index."""
+    locked = staged.prepared[transaction]
+    if (holders := locked.cache.unique_keys.get(index.prefix)) is None:
+        staged.check_effort_budget(DOCUMENT_EFFORT * len(locked.documents))
+        locks = [(document[1], lock_of(staged, document)) for document in locked.documents if document[0] == name]
+        holders = locked.cache.unique_keys[index.prefix] = {
+            value_key: id_key
+            for id_key, lock in locks
+            if lock is not None and lock.document is not None
+            for value_key in _compute_keys(staged, index, lock.document)
+        }
+    return holders
+
+
+def _compute_keys(staged: StagedWrites, index: CollectionIndex, body: bytes) -> Many[bytes]:
+    staged.charge_effort(estimate_keys_effort(body))
+    return () if index.definition.state == "failed" else compute_value_keys(fresh_key_maker(index), body)
