@@ -45,7 +45,7 @@ from typing import Any, Final, NamedTuple, TypeAlias
 from raftdoc.cluster.descriptions import OperationInfo
 from raftdoc.database.descriptions import IndexStatus, RequestStatus, RetiredShardStatuses
 from raftdoc.document.value import id_from_stored_value, id_to_json_value
-from raftdoc.ids import GroupId, Index
+from raftdoc.ids import GroupId, Index, NodeId
 from raftdoc.query.indexes.kinds import parse_index_definition
 from raftdoc.query.plans.position_token import decode_position
 from raftdoc.query.reads.answers import FindResult, ReadStats, ValuesResult
@@ -86,6 +86,10 @@ class Cut(NamedTuple):
     until: int
     prepared: Sequence[bytes]
     """The cross-shard transactions that are prepared in that state."""
+    node: NodeId
+    """The node by whose clock these times are."""
+    changed_after: int | None
+    """The next change was committed after this time. None if there is none yet."""
 
 
 # Results ------------------------------------------------------------------------------------------

@@ -411,6 +411,17 @@ class ClockReading(NamedTuple):
     time: int
 
 
+class ClockRequest(NamedTuple):
+    """Asks for the receiver's cluster clock: see `raftdoc.database.snapshots.peer_clocks`."""
+
+    round: int
+
+
+class ClockResponse(NamedTuple):
+    round: int
+    time: int
+
+
 HandshakeMessage: TypeAlias = Hello | Challenge | HandshakeProof | BootstrapProof | Welcome | ConnectionRefusal
 
 MESSAGE_NUMBERS: Final[Mapping[int, type[tuple[Any, ...]]]] = MappingProxyType(
@@ -459,11 +470,15 @@ MESSAGE_NUMBERS: Final[Mapping[int, type[tuple[Any, ...]]]] = MappingProxyType(
         63: Saturated,
         64: HolderForwardRequest,
         65: ClockReading,
+        66: ClockRequest,
+        67: ClockResponse,
     }
 )
 """The messages that a MESSAGES frame may contain. A number is never reused for another message."""
 
-MESSAGE_VERSIONS: Final[Mapping[type[tuple[Any, ...]], int]] = MappingProxyType({ClockReading: 7})
+MESSAGE_VERSIONS: Final[Mapping[type[tuple[Any, ...]], int]] = MappingProxyType(
+    {ClockReading: 7, ClockRequest: 7, ClockResponse: 7}
+)
 """The wire version that introduced each message, for those that are newer than WIRE_VERSION_MIN."""
 
 HANDSHAKE_NUMBERS: Final[Mapping[int, type[tuple[Any, ...]]]] = MappingProxyType(

@@ -20,7 +20,14 @@ from raftdoc.raft.messages import AppendEntries, AppendResponse, ReadIndexReques
 from raftdoc.storage.memory import MemoryEngine
 from raftdoc.telemetry.metrics import Registry
 from raftdoc.transport.memory import MemoryHub
-from raftdoc.wire.messages import DatabaseCall, ForwardRequest, ForwardResponse, HolderForwardRequest, ResponsePiece
+from raftdoc.wire.messages import (
+    ClockRequest,
+    DatabaseCall,
+    ForwardRequest,
+    ForwardResponse,
+    HolderForwardRequest,
+    ResponsePiece,
+)
 from tests.database.serial_model.loopback import HOST
 from tests.database.world import InProcessCluster
 
@@ -154,6 +161,8 @@ class WorkMeter:
 
         def count_frame(hub: MemoryHub, sender: Any, receiver: NodeId, items: list[Any]) -> None:
             for group, message in items:
+                if type(message) is ClockRequest:
+                    self.clock_requests[receiver] += 1
                 if type(message) in REQUEST_MESSAGES or (type(message) is AppendEntries and message.entries):
                     self._messages[type(message)] += 1
                     # An RPC that is about a node is addressed to the catalog.
@@ -171,6 +180,8 @@ class WorkMeter:
     def reset(self) -> None:
         self.groups: set[GroupId] = set()
         """The groups that the counted messages were about."""
+        self.clock_requests = Counter[NodeId]()
+        """By receiver. These are not part of a `Cost`, because their number depends on the size of the cluster."""
         self._messages = Counter[type]()
         self._write_count = 0
         self._earlier_entry_count = self._count_entries()

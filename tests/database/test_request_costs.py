@@ -3,6 +3,8 @@
 Each request runs alone, in virtual time, and is counted until every replica has applied it. Its cost depends on the
 replicas that the receiving node has, so it is sent through several nodes, and the highest count is taken.
 
+A transaction on shards also reads the clock of each of their nodes once. Only that cost grows with the cluster.
+
 If a change needs a larger budget, its commit says why. If it saves work, lower the budget.
 """
 
@@ -68,6 +70,7 @@ class Sampler:
             await getattr(self._desk, name)(self._desk.databases[node], tenant)
             if self._meter.read().entries:
                 await virtual_time.let_pass(SETTLE_S)
+        assert max(self._meter.clock_requests.values(), default=0) <= (name == "transaction")
         return self._meter.read()
 
 

@@ -46,6 +46,20 @@ SNAPSHOT_FAULTS: Final = (
         test=TESTS + "time_of_a_snapshot_precedes_what_its_first_replica_had_not_applied",
     ),
     InjectedBug(
+        "a transaction that does not catch up with the leaders' clocks",
+        "raftdoc.database.snapshots.peer_clocks",
+        "self._node.cluster_clock.observe(response.time)",
+        "pass",
+        test=TESTS + "second_shard_has_what_its_leader_acknowledged_with_a_clock_that_is_ahead",
+    ),
+    InjectedBug(
+        "a cut of a leader whose clock is unknown",
+        BY_CLOCK,
+        "snapshot.begun_by.get(cut.node, inf)",
+        "0",
+        test=TESTS + "leader_that_withholds_its_clock_costs_a_snapshot_only_if_it_has_committed_since",
+    ),
+    InjectedBug(
         "a frame that does not advance the cluster clock",
         "raftdoc.node.peer_messages",
         "node.cluster_clock.observe(message.time)",

@@ -70,6 +70,8 @@ def test_message_numbers_are_never_reassigned() -> None:
         63: "Saturated",
         64: "HolderForwardRequest",
         65: "ClockReading",
+        66: "ClockRequest",
+        67: "ClockResponse",
     }
 
 

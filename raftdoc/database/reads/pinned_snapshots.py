@@ -6,13 +6,13 @@ The state then keeps the undo records in between (`statemachine.changes.undo`).
 
 from __future__ import annotations
 
-from collections.abc import Collection, Container, Sequence
+from collections.abc import Collection, Container, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
 from typing import Final
 
 from raftdoc.errors import Compacted, IsView
-from raftdoc.ids import CATALOG_GROUP, GroupId, Index
+from raftdoc.ids import CATALOG_GROUP, GroupId, Index, NodeId
 from raftdoc.limits import MIB
 from raftdoc.node.node import Node
 from raftdoc.node.replica import Replica
@@ -175,6 +175,8 @@ class PinnedSnapshot(RecentSnapshot):
     """The snapshot of a transaction. It pins each local replica at its first read, until `close`."""
 
     pinner: StatePinner
+    begun_by: Mapping[NodeId, int] = field(default_factory=dict)
+    """For each node that has responded, a time on its clock at which the transaction had already begun."""
     states: dict[GroupId, PinnedState] = field(default_factory=dict)
     is_closed: bool = False
 

@@ -3,6 +3,7 @@
 *By the clock*, for default queries and for the transactions of drivers. It holds back no write:
 
     by_clock      chooses a time on the cluster clock, and finds each shard's state at that time
+    peer_clocks   catches up with the clocks of the shards' leaders when a transaction begins
     retention     bounds how much of their recent past the shards retain for that
 
 *At a standstill*, where all shards must be at exactly one instant, or the snapshot must be plain log indexes:

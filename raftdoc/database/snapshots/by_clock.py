@@ -10,8 +10,11 @@ decision has caused every FINISH, and was caused by every PREPARE. So at the cut
 finished or prepared, and no other is finished. A read treats the prepared ones as finished.
 
 A cut is looked up only when a read needs its group, so a snapshot depends on no other group. The first read chooses
-the time: the latest commit of its groups, or later. So it sees all that they have acknowledged. A group that is first
-read later has what it had acknowledged by that time on its own clock, which can be ahead by the delay of a message.
+the time: the latest commit of its groups, or later. So it sees all that they have acknowledged. A query needs no more.
+
+A transaction cannot know which groups it will read, and their leaders' clocks may be ahead. So it first catches up
+with the clocks of all of them (`peer_clocks`). If a leader has not responded in time, its cut may lack a write that was
+acknowledged before the transaction began. A read that needs such a cut loses the snapshot.
 
 A transaction that reads only one local shard needs no time. It pins the state after a read barrier, as without shards.
 Only for a second shard does it ask until when that state was current.
@@ -25,6 +28,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
 from itertools import chain, count
+from math import inf
 from typing import Any, Final, TypeVar
 
 from raftdoc.cluster.services import NodeServices
@@ -33,6 +37,7 @@ from raftdoc.database.reads.documents import DocumentReads
 from raftdoc.database.reads.earlier_states import IDLE_TIMEOUT_S, RecentStateCache
 from raftdoc.database.reads.pinned_snapshots import PinnedSnapshot, PinnedState, StatePinner
 from raftdoc.database.rpcs import Cut
+from raftdoc.database.snapshots.peer_clocks import PeerClocks
 from raftdoc.database.snapshots.retention import TRIM_INTERVAL_S, RecentPastRetention
 from raftdoc.errors import Compacted, NotFound, NotHosted, RaftdocError, Resharded, Unavailable
 from raftdoc.ids import GroupId, Index, NodeId
@@ -61,6 +66,7 @@ class ClockSnapshots:
         self._dispatcher = services.dispatcher
         self._reads = reads
         self._earlier_states = earlier_states
+        self._peer_clocks = PeerClocks(services)
         self._pinner = StatePinner(services.node)
         self.count_documents = services.node.tenants.count_documents
         self.retention = RecentPastRetention(services.node)
@@ -123,7 +129,10 @@ class ClockSnapshots:
             self._directory.database_record(database),
         )
         if record is not None and record.parts:
-            return snapshot if self.is_available else None
+            if not self.is_available:
+                return None
+            snapshot.begun_by = await self._peer_clocks.read(record, request.deadline_ns)
+            return snapshot
         replica = self._directory.database_replica(database)
         if record is None or replica is None or self._directory.is_lagging_read_replica(replica):
             return None
@@ -255,6 +264,10 @@ class ClockSnapshots:
             cuts |= await find_cuts([group for group, cut in cuts.items() if cut.since > snapshot.time])
         if snapshot.time < self._clock.jumped_to:
             raise Compacted(0, 0, "the node's clock was behind those of its peers when it took the snapshot")
+        if isinstance(snapshot, PinnedSnapshot):
+            for cut in cuts.values():
+                if cut.changed_after is not None and cut.changed_after < snapshot.begun_by.get(cut.node, inf):
+                    raise Compacted(0, 0, f"{cut.node}, which leads a shard, did not respond when the snapshot began")
         return cuts
 
     async def _find_commits(self, request: Request, database: str, snapshot: RecentSnapshot) -> None:
@@ -382,7 +395,8 @@ class ClockSnapshots:
             return None
         is_primary = machine.shard_role is None or machine.shard_role.span is None
         prepared = () if is_primary else sorted(find_open_transactions(records, machine.prepared))
-        return Cut(found.first, found.since, time, prepared)
+        changed_after = times.find_time_before_next(found.last, self._clock.now()) if records else None
+        return Cut(found.first, found.since, time, prepared, self._node.node, changed_after)
 
     async def find_commits_here(self, request: Request, database: str, ids: Sequence[bytes]) -> list[bytes]:
         """Return those of the transactions that the primary shard had committed at `request.at`."""

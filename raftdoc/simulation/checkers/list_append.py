@@ -22,7 +22,6 @@ A. Adya, Weak Consistency (1999).
 
 from __future__ import annotations
 
-from bisect import bisect_left
 from collections.abc import Iterator, Sequence
 from itertools import chain, pairwise
 from math import inf
@@ -30,7 +29,7 @@ from typing import Any, Final, NamedTuple
 
 from raftdoc.simulation.checkers.cycles import DUMMY_EDGE_KIND, CycleFinder, Edge, EdgePath, Graph
 from raftdoc.simulation.checkers.verdict import DETAILS_MAX, CheckReport, build_report
-from raftdoc.simulation.history import HistoryEvent, HistoryInvalid, Operation
+from raftdoc.simulation.history import HistoryInvalid, Operation
 
 WW: Final = "ww"
 WR: Final = "wr"
@@ -39,10 +38,6 @@ CYCLE_KINDS: Final = ((WW, (WW,)), (WR, (WW, WR)), (RW, (WW, WR)), (RW, (WW, WR,
 """The kinds of cycle, most severe first. Each is the kind of one edge, and the allowed kinds of the other edges."""
 REPORTED_VALUES_MAX: Final = 4
 QUERY: Final = "query_lists"
-CLOCK_LAG_NS_MAX: Final = 100_000_000
-"""How far a node's cluster clock may be behind another's. A driver's transaction can miss a write that was acknowledged
-less than this before it began, in a shard that its first read does not need.
-"""
 
 
 class _ListRead(NamedTuple):
@@ -94,12 +89,6 @@ def check_queries(operations: Sequence[Operation], *, allows_write_skew: bool = 
     ]
     timeless = [one._replace(stop=None) for one in (*transactions, *queries)]
     return _ListAppendChecker(timeless, allows_write_skew=allows_write_skew).check("queries", missing)
-
-
-def backdate(operations: Sequence[Operation], events: Sequence[HistoryEvent], lead_ns: int) -> list[Operation]:
-    """Return the operations as if each had begun a little earlier, so that it may miss what ended just before."""
-    times, time_of = [event.time for event in events], {event.index: event.time for event in events}
-    return [one._replace(start=events[bisect_left(times, time_of[one.start] - lead_ns)].index) for one in operations]
 
 
 def check_list_append(operations: Sequence[Operation]) -> CheckReport:

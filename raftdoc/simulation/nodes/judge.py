@@ -8,13 +8,7 @@ from raftdoc.raft.invariants import require
 from raftdoc.simulation.checkers.feeds import check_feeds
 from raftdoc.simulation.checkers.filtered_writes import HISTORY_KEYS as FILTERED_WRITE_KEYS
 from raftdoc.simulation.checkers.filtered_writes import check_filtered_writes
-from raftdoc.simulation.checkers.list_append import (
-    CLOCK_LAG_NS_MAX,
-    backdate,
-    check_list_append,
-    check_queries,
-    check_snapshot_isolation,
-)
+from raftdoc.simulation.checkers.list_append import check_list_append, check_queries, check_snapshot_isolation
 from raftdoc.simulation.checkers.outputs import check_outputs
 from raftdoc.simulation.checkers.sets import check_counter
 from raftdoc.simulation.checkers.shard_keys import KEYED_OPERATIONS, check_shard_keys
@@ -62,12 +56,9 @@ def check_world(world: World) -> None:
 def _check_workloads(world: World, history: list[Operation]) -> list[CheckReport]:
     plan = world.plan
     allows_write_skew = plan.driver_client_count and plan.mongo_isolation == "snapshot" and not plan.driver_read_concern
-    transactions = history
-    if allows_write_skew and (plan.split_counts or plan.has_driver_shards):
-        transactions = backdate(history, world.recorder.events, CLOCK_LAG_NS_MAX)
     return [
         check_counter([operation for operation in history if operation.key == COUNTER_ID]),
-        (check_snapshot_isolation if allows_write_skew else check_list_append)(transactions),
+        (check_snapshot_isolation if allows_write_skew else check_list_append)(history),
         check_queries(history, allows_write_skew=bool(allows_write_skew)),
         check_outputs(history),
         check_swaps(history),

@@ -25,11 +25,13 @@ from raftdoc.document import id_key
 from raftdoc.document.shard_hash import hash_of, shard_of
 from raftdoc.errors import Compacted, RaftdocError
 from raftdoc.ids import GroupId, NodeId
-from raftdoc.limits import MIB
+from raftdoc.limits import MIB, NS_PER_MS
+from raftdoc.node import peer_messages
 from raftdoc.routing.directory import database_machine
 from raftdoc.statemachine.changes.undo import RECORD_OVERHEAD_BYTES
 from raftdoc.statemachine.documents import update_steps
 from raftdoc.statemachine.documents.update_steps import BulkMode
+from raftdoc.wire.messages import ClockReading, ClockRequest
 from tests.database.test_quotas import elapse
 from tests.database.world import InProcessCluster, SteadyClock
 
@@ -174,6 +176,80 @@ async def test_time_of_a_snapshot_precedes_what_its_first_replica_had_not_applie
         # As if the response to its read barrier had taken this long.
         snapshot.time = world.node(follower).cluster_clock.now()
         assert await read(world, follower, snapshot) == dict.fromkeys(ACCOUNTS, START)
+
+
+def choose_late_shard(world: InProcessCluster) -> tuple[NodeId, NodeId, str]:
+    """Return the leader of the first account, another leader, and one of that leader's accounts."""
+    leaders = {id: leader_of(world, shard_with(world, id)) for id in ACCOUNTS}
+    return next((leaders[ACCOUNTS[0]], leader, id) for id, leader in leaders.items() if leader != leaders[ACCOUNTS[0]])
+
+
+def drop_clock_requests(world: InProcessCluster, node: NodeId, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(world.node(node).handlers, ClockRequest, lambda *_: None)
+
+
+async def delete_ahead(world: InProcessCluster, leader: NodeId, id: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Delete an account on its leader, whose clock is ahead of all others."""
+    # Frames no longer bring the clocks together, as if the link were slower than the client.
+    monkeypatch.setattr(peer_messages, "ClockReading", type(None))
+    for each in world.ids:
+        monkeypatch.setitem(world.node(each).handlers, ClockReading, lambda *_: None)
+    clock = world.node(leader).cluster_clock
+    clock.observe(clock.now() + 50 * NS_PER_MS)
+    await world.database(leader).delete_document(world.request(), "bank", "accounts", id, if_match=None)
+
+
+async def test_second_shard_has_what_its_leader_acknowledged_with_a_clock_that_is_ahead(
+    world: InProcessCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    node, leader, id = choose_late_shard(world)
+    await delete_ahead(world, leader, id, monkeypatch)
+    with closing(await begin(world, node)) as snapshot:
+        assert await read(world, node, snapshot, filter={"_id": id}) == {}
+
+
+@pytest.mark.parametrize("is_written", [False, True])
+async def test_leader_that_withholds_its_clock_costs_a_snapshot_only_if_it_has_committed_since(
+    world: InProcessCluster, monkeypatch: pytest.MonkeyPatch, is_written: bool
+) -> None:
+    node, leader, id = choose_late_shard(world)
+    drop_clock_requests(world, leader, monkeypatch)
+    # After this round, the node no longer waits for that leader.
+    (await begin(world, node)).close()
+    if is_written:
+        await delete_ahead(world, leader, id, monkeypatch)
+    with closing(await begin(world, node)) as snapshot, pytest.raises(Compacted) if is_written else nullcontext():
+        assert await read(world, node, snapshot, filter={"_id": id}) == {id: START}
+
+
+async def test_transactions_wait_once_for_a_silent_node_and_again_after_it_has_responded(
+    world: InProcessCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    node, leader, _ = choose_late_shard(world)
+    snapshots, now_ns = world.database(node).clock_snapshots, world.node(node).clock.now_ns
+
+    async def is_delayed(timeout_ms: int = 5000) -> bool:
+        request, started_ns = world.request(timeout_ms=timeout_ms), now_ns()
+        await snapshots.begin(request, "bank")
+        assert now_ns() < request.deadline_ns
+        return now_ns() - started_ns > 20 * NS_PER_MS
+
+    with monkeypatch.context() as patch:
+        drop_clock_requests(world, leader, patch)
+        assert [await is_delayed(60), await is_delayed(), await is_delayed()] == [True, True, False]
+    assert not await is_delayed()
+    await elapse(0.1)
+    assert leader in (await snapshots.begin(world.request(), "bank")).begun_by
+
+
+async def test_transactions_share_only_a_round_that_is_not_sent_yet(world: InProcessCluster) -> None:
+    def start() -> asyncio.Task[Any]:
+        return asyncio.create_task(world.database("n1").clock_snapshots.begin(world.request(), "bank"))
+
+    first, second = start(), start()
+    await asyncio.sleep(0)
+    late = start()
+    assert (await first).begun_by is (await second).begun_by is not (await late).begun_by
 
 
 async def test_snapshot_undoes_every_kind_of_write(world: InProcessCluster) -> None:

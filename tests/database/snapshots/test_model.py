@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from itertools import combinations, product
+from math import inf
 from typing import NamedTuple
 
 import pytest
@@ -23,6 +24,7 @@ class Entry(NamedTuple):
 
 
 class Reader(NamedTuple):
+    kind: tuple[str, ...]
     steps: tuple[str, ...]
     clock: int
     time: int = 0
@@ -31,6 +33,9 @@ class Reader(NamedTuple):
     intervals: tuple[tuple[int, int], ...] = ()
     acknowledged: frozenset[str] | None = None
     """What was acknowledged when the reader began."""
+    begun_by: tuple[tuple[str, int], ...] = ()
+    """The readings of the groups' clocks that the reader has received."""
+    is_lost: bool = False
 
 
 class World(NamedTuple):
@@ -59,8 +64,10 @@ class World(NamedTuple):
 
 
 QUERY = ("now a", "now b", "agree", "cut a", "cut b", "cut p")
-TRANSACTION = ("pin a", "settle a", "cut b", "cut p")
-OTHER_TRANSACTION = ("pin b", "settle b", "cut a", "cut p")
+TRANSACTION = ("ask b", "ask p", "pin a", "settle a", "cut b", "cut p")
+OTHER_TRANSACTION = ("ask a", "pin b", "settle b", "cut a", "cut p")
+IMPATIENT_TRANSACTION = ("pin a", "ask b", "settle a", "cut b", "cut p")
+"""The clock of `b` arrives after the first read, and the clock of `p` never."""
 
 
 def list_prepared(entries: tuple[Entry, ...]) -> set[str]:
@@ -101,6 +108,8 @@ def step_reader(world: World, reader: Reader, bug: str) -> tuple[World, Reader]:
         world = world.receive(group, reader.clock)
     log, clock = world.log(group), world.clocks[GROUPS.index(group)]
     reader = reader._replace(steps=reader.steps[1:], clock=max(reader.clock, clock))
+    if action == "ask":
+        return world, reader._replace(begun_by=(*reader.begun_by, (group, clock)))
     if action == "now":
         return world, reader._replace(intervals=(*reader.intervals, (log[-1].time if log else 0, clock)))
     if action == "pin":
@@ -110,6 +119,9 @@ def step_reader(world: World, reader: Reader, bug: str) -> tuple[World, Reader]:
         later = [] if bug == "time is not settled" else log[dict(reader.cuts)[group] :]
         return world, reader._replace(time=min([reader.time, *[each.time - 1 for each in later]]))
     count = len(log) if bug == f"present of {group}" else sum(each.time <= reader.time for each in log)
+    is_uncertain = count < len(log) and log[count].time <= dict(reader.begun_by).get(group, inf)
+    if is_uncertain and reader.kind is not QUERY and bug != "uncertain cut is used":
+        return world, Reader(reader.kind, (), 0, is_lost=True)
     return world, reader._replace(cuts=(*reader.cuts, (group, count)))
 
 
@@ -119,10 +131,12 @@ def list_visible(world: World, reader: Reader, shard: str, bug: str) -> set[str]
     return {each.name for each in entries if each.kind != "prepare"} | (list_prepared(entries) & commits)
 
 
-def find_violation(world: World, transfers: str, kinds: tuple[tuple[str, ...], ...], bug: str) -> str:
+def find_violation(world: World, transfers: str, bug: str) -> str:
     views = []
-    for reader, kind in zip(world.readers, kinds, strict=True):
-        if reader.steps:
+    for reader in world.readers:
+        if reader.is_lost:
+            if reader.kind is TRANSACTION:
+                return "a snapshot is lost although all clocks were read"
             continue
         a, b = (list_visible(world, reader, shard, bug) for shard in "ab")
         if (a ^ b) & set(transfers):
@@ -131,7 +145,7 @@ def find_violation(world: World, transfers: str, kinds: tuple[tuple[str, ...], .
             order = [each.name for each in world.log(shard) if each.kind != "finish"]
             if set(order[: len(seen)]) != seen:
                 return "a write without an earlier one of its document"
-        if kind is QUERY and not (reader.acknowledged or set()) <= a | b:
+        if not (reader.acknowledged or set()) <= a | b:
             return "an acknowledged write is missing"
         views.append(a | b)
     return "a long fork" if any(one - other and other - one for one, other in combinations(views, 2)) else ""
@@ -139,13 +153,13 @@ def find_violation(world: World, transfers: str, kinds: tuple[tuple[str, ...], .
 
 def explore(kinds: tuple[tuple[str, ...], ...], transfers: str, writes: dict[str, str], bug: str = "") -> str:
     """Return the first violation in any reachable state, or an empty string."""
-    readers = tuple(Reader(kind, 0) for kind in kinds)
+    readers = tuple(Reader(kind, kind, 0) for kind in kinds)
     stack = [World(((), (), ()), skews, readers) for skews in product((0, 9), repeat=3) if 0 in skews]
     seen = set(stack)
     while stack:
         world = stack.pop()
         if not any(reader.steps for reader in world.readers):
-            if violation := find_violation(world, transfers, kinds, bug):
+            if violation := find_violation(world, transfers, bug):
                 return violation
             continue
         following = [*step_writers(world, transfers, writes, bug)]
@@ -158,9 +172,9 @@ def explore(kinds: tuple[tuple[str, ...], ...], transfers: str, writes: dict[str
     return ""
 
 
-@pytest.mark.parametrize("kind", [QUERY, TRANSACTION], ids=["query", "transaction"])
-def test_snapshot_has_whole_transactions_and_all_that_they_depend_on(kind: tuple[str, ...]) -> None:
-    assert explore((kind,), "T", {"w": "a"}) == ""
+@pytest.mark.parametrize("kind", [QUERY, TRANSACTION, IMPATIENT_TRANSACTION], ids=["query", "transaction", "impatient"])
+def test_snapshot_has_whole_transactions_and_all_that_was_acknowledged(kind: tuple[str, ...]) -> None:
+    assert explore((kind,), "T", {"w": "a"}) == explore((kind,), "", {"v": "a", "w": "b"}) == ""
 
 
 @pytest.mark.extended
@@ -185,6 +199,7 @@ def test_one_of_any_two_snapshots_contains_the_other() -> None:
         ("present of b", TRANSACTION, "half a transaction"),
         ("time is not settled", TRANSACTION, "half a transaction"),
         ("earliest time", QUERY, "an acknowledged write is missing"),
+        ("uncertain cut is used", IMPATIENT_TRANSACTION, "an acknowledged write is missing"),
         ("decided transfer is left prepared", QUERY, "an acknowledged write is missing"),
     ],
 )

@@ -1,0 +1,117 @@
+"""Reads the cluster clocks of the nodes that can lead a database's shards, when a transaction begins.
+
+A write that was acknowledged by then has an earlier time than the reading of the node that committed it. The responses
+advance this node's clock, so a snapshot that is taken afterwards has all such writes, in whichever shard.
+
+That costs one small message and its response for each node, and the transactions that begin together share them. A node
+that does not respond fails nothing here. Its reading is missing, and `by_clock` checks for that if it needs the node.
+
+Source: the observed timestamps in R. Taft et al., CockroachDB: The Resilient Geo-Distributed SQL Database (2020).
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Mapping
+from contextlib import suppress
+from dataclasses import dataclass, field
+from typing import Final
+
+from raftdoc.cluster.services import NodeServices
+from raftdoc.ids import CATALOG_GROUP, GroupId, NodeId
+from raftdoc.limits import NS_PER_S
+from raftdoc.statemachine.catalog.records import DatabaseRecord
+from raftdoc.wire.messages import ClockRequest, ClockResponse
+
+PATIENCE_FRACTION: Final = 2
+"""A round lasts at most this part of an election timeout. A node that is slower is about to lose its leaderships."""
+
+
+@dataclass(slots=True)
+class _Round:
+    readings: dict[NodeId, int] = field(default_factory=dict)
+    unanswered: set[NodeId] = field(default_factory=set)
+    awaited: set[NodeId] = field(default_factory=set)
+    """The part of `unanswered` that the transactions wait for."""
+    is_ready: asyncio.Event = field(default_factory=asyncio.Event)
+    timer: asyncio.TimerHandle | None = None
+
+
+class PeerClocks:
+    has_pending_responses = False
+
+    def __init__(self, services: NodeServices) -> None:
+        self._node = node = services.node
+        self._directory = services.directory
+        self._router = services.router
+        self._unsent: dict[GroupId, _Round] = {}
+        """By primary shard. Safety: a transaction may share only requests that are sent after it has begun."""
+        self._sent: dict[int, _Round] = {}
+        """By this node's time when it was sent, so that a response to an earlier run of this node matches no round."""
+        self._overdue: set[NodeId] = set()
+        """The peers that have let a round expire. Nobody waits for them until they respond in time again."""
+        node.register_handler(ClockRequest, self._on_request)
+        node.register_handler(ClockResponse, self._on_response)
+        node.add_peer_listener(self)
+
+    async def read(self, record: DatabaseRecord, deadline_ns: int) -> Mapping[NodeId, int]:
+        """Return readings that were taken after this call began. Those that arrive late are added to the result."""
+        if (current := self._unsent.get(record.group)) is None:
+            current = self._unsent[record.group] = _Round()
+            asyncio.get_running_loop().call_soon(self._send, record)
+        # Leave the request time for its read, which may not need the node that is late.
+        wait_s = (deadline_ns - self._node.clock.now_ns()) / 2 / NS_PER_S
+        with suppress(TimeoutError):
+            async with asyncio.timeout(wait_s):
+                await current.is_ready.wait()
+        return current.readings
+
+    def _send(self, record: DatabaseRecord) -> None:
+        node, current, groups = self._node, self._unsent.pop(record.group), (record.group, *record.parts)
+        number = current.readings[node.node] = node.cluster_clock.now()
+        voters = {voter for each in map(self._directory.group_record, groups) if each for voter in each.replicas}
+        current.unanswered = {*filter(node.is_peer_connected, voters - {node.node})}
+        current.awaited = {*filter(node.is_peer_responsive, current.unanswered - self._overdue)}
+        if remote := current.awaited & node.round_trips.remote:
+            # Do not wait for another region if it only has followers.
+            current.awaited -= remote - {self._router.leader_and_applied_index(group)[0] for group in groups}
+        for peer in sorted(current.unanswered):
+            node.send(peer, CATALOG_GROUP, ClockRequest(number))
+        if current.unanswered:
+            patience_s = node.election_timeout_ns / PATIENCE_FRACTION / NS_PER_S
+            current.timer = asyncio.get_running_loop().call_later(patience_s, self._expire, number)
+            self._sent[number] = current
+        if not current.awaited:
+            current.is_ready.set()
+
+    def _on_request(self, peer: NodeId, _: GroupId, request: ClockRequest) -> None:
+        self._node.outbox.put(peer, CATALOG_GROUP, ClockResponse(request.round, self._node.cluster_clock.now()))
+
+    def _on_response(self, peer: NodeId, _: GroupId, response: ClockResponse) -> None:
+        self._node.cluster_clock.observe(response.time)
+        if (current := self._sent.get(response.round)) is not None:
+            current.readings[peer] = response.time
+            self._overdue.discard(peer)
+            self._stop_waiting(response.round, peer)
+
+    def _expire(self, number: int) -> None:
+        current = self._sent.pop(number)
+        self._overdue |= current.unanswered
+        current.is_ready.set()
+
+    def on_peer_unreachable(self, peer: NodeId) -> None:
+        for number in [*self._sent]:
+            self._stop_waiting(number, peer)
+
+    def on_peer_hung(self, peer: NodeId) -> None:
+        """Do nothing, because a round expires before a peer counts as hung."""
+
+    def _stop_waiting(self, number: int, peer: NodeId) -> None:
+        current = self._sent[number]
+        current.unanswered.discard(peer)
+        current.awaited.discard(peer)
+        if not current.awaited:
+            current.is_ready.set()
+        if not current.unanswered and current.timer:
+            current.timer.cancel()
+            del self._sent[number]
