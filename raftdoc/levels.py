@@ -229,6 +229,8 @@ class Feature:
     """The writes of a driver's transaction carry the times of its statements, for validators and grants."""
     CLOCK_SNAPSHOTS: Final = 7
     """Every node keeps the cluster clock, so queries and transactions read all shards at one time without a hold."""
+    KEY_HOLDERS_AT: Final = 7
+    """Every node can look up the holder of a unique value in a snapshot, instead of the present."""
     COMMIT_BY_READ_INDEX: Final = 7
     """A follower commits up to its read index, so the leader sends no heartbeat with the response."""
     WAIT_TABLES: Final = 7

@@ -48,10 +48,10 @@ from raftdoc.statemachine.draft import Draft, DraftSource, definition_of
 from raftdoc.statemachine.effort import UNLIMITED_EFFORT
 from raftdoc.statemachine.idempotency.records import DEFAULT_LIMITS, IdempotencyLimits, look_up_outcome
 from raftdoc.statemachine.indexes.estimate import EstimateCache
+from raftdoc.statemachine.indexes.holders import find_index_key_holder
 from raftdoc.statemachine.indexes.records import IndexInfo
 from raftdoc.statemachine.indexes.unique_lookup import (
     UniqueLookupResult,
-    find_index_key_holder,
     look_up_unique,
 )
 from raftdoc.statemachine.indexes.work import IndexWorkReads

@@ -36,6 +36,7 @@ from raftdoc.statemachine.collection import DOCUMENT_HEADER, Collection, decode_
 from raftdoc.statemachine.digest import VerifiedCollection, collection_ranges, verify_collection
 from raftdoc.statemachine.disk_reads import find_uncached_documents
 from raftdoc.statemachine.indexes.estimate import EstimateCache
+from raftdoc.statemachine.indexes.holders import find_index_key_holder
 from raftdoc.statemachine.indexes.reads import IndexView, get_entries, read_entries
 from raftdoc.statemachine.indexes.records import CollectionIndex, IndexInfo
 from raftdoc.statemachine.outcome import CollectionInfo, StoredDocument
@@ -198,6 +199,11 @@ class DatabaseReader:
         """Return a stored document's insertion sequence number, or 0 if its collection keeps no order."""
         order = self._collections[collection].order
         return 0 if order is None else order.sequence_number_of(self._snapshot, id_key)
+
+    def find_key_holders(self, collection: str, keys: Iterable[tuple[str, bytes]]) -> list[bytes | None]:
+        """For each (index name, value key), return the id key of a document with that key, or None."""
+        found = self._collections.get(collection)
+        return [None if found is None else find_index_key_holder(self._snapshot, found, *key) for key in keys]
 
     def has_collection(self, name: str) -> bool:
         return name in self._collections

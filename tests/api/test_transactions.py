@@ -222,3 +222,19 @@ async def test_pending_duplicate_of_a_value_in_another_shard_fails_the_read(shop
         pending = [{"collection": "users", "insert": {"_id": id, "email": "taken"}}]
         answer = await shop("POST", f"{users}/query", {"filter": {"_id": id}, "pending": pending})
         assert (answer.status, answer.json().get("code")) == (409, "duplicate_key")
+
+
+async def test_pending_write_duplicates_only_the_values_of_its_snapshot_in_other_shards(shop: Api) -> None:
+    users = "/v1/dbs/wide/collections/users"
+    await shop("PUT", "/v1/dbs/wide", {"parts": 4})
+    await shop("PUT", users, {})
+    assert (await shop("POST", f"{users}/indexes", {"fields": {"email": 1}, "unique": True})).json()["state"] == "ready"
+    await shop("PUT", f"{users}/docs/ada", {"email": "then"})
+    at = (await shop("POST", "/v1/dbs/wide/snapshots", {})).json()["at"]
+    await shop("PUT", f"{users}/docs/ada", {"email": "now"})
+    release = {"collection": "users", "delete": {"_id": "ada"}}
+    for id in "abcd":
+        for earlier, email, status in (([], "then", 409), ([], "now", 200), ([release], "then", 200)):
+            pending = [*earlier, {"collection": "users", "insert": {"_id": id, "email": email}}]
+            answer = await shop("POST", f"{users}/query", {"filter": {"_id": id}, "pending": pending, "at": at})
+            assert answer.status == status, answer.json()

@@ -16,6 +16,7 @@ from raftdoc.database.store import DocumentStore, get_document_or_none
 from raftdoc.document import DocumentId, check_id, decode_key, format_id, id_key, id_to_json_value
 from raftdoc.document.pieces import decode_json
 from raftdoc.errors import AccessDenied, DuplicateKey, NotFound, RaftdocError
+from raftdoc.levels import Feature
 from raftdoc.limits import LIST_LIMIT_MAX
 from raftdoc.query.reads.answers import make_find_work
 from raftdoc.query.reads.prepared import PreparedRead
@@ -28,8 +29,8 @@ from raftdoc.statemachine.commands.ops import Command, decode, reencode_transact
 
 async def check_pending_values(store: DocumentStore, request: Request, database: str, pending: bytes) -> None:
     """Raise the error of the first rejected write, if any collection has a unique index in several shards."""
-    if request.at or request.snapshot is not None:
-        # Only the present holders of a value can be looked up, and they must not fail a read of an earlier state.
+    if request.snapshot is not None or (request.at and store.level < Feature.KEY_HOLDERS_AT):
+        # The present holders of a value must not fail a read of an earlier state.
         return
     indexes = {
         name: unique
@@ -105,7 +106,7 @@ class _ValueCheck:
         taken = {key: await self._list_values(text) for key, text in documents.items()}
         values = [value for own in taken.values() for value in own]
         found = values and await store.precommit_checks.find_key_holders(
-            self._request, self._database, self._name, [*map(split_unique_value, values)]
+            self._request, self._database, self._name, [*map(split_unique_value, values)], tuple(self._request.at)
         )
         stored = dict(zip(values, found, strict=True)) if found else {}
         for key, position in positions.items():
@@ -134,6 +135,8 @@ class _ValueCheck:
     async def _is_still_held(self, holder: bytes | None, value: bytes) -> bool:
         if holder is None or holder in self._values:
             return False
+        if self._request.at:
+            return True
         # The lookup does not wait for a committed transaction that releases the value, but a read does.
         own = self._store.build_internal_request(self._request)
         stored = await get_document_or_none(self._store, own, self._database, self._name, _decode_id(holder))

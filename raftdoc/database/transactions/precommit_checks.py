@@ -16,6 +16,7 @@ from raftdoc.cluster.services import NodeServices
 from raftdoc.database.reads.documents import DocumentReads
 from raftdoc.database.reads.queries import QueryRunner
 from raftdoc.database.rpcs import ARE_READS_OUTDATED, ARE_UNCLAIMED, UNIQUE_KEY_HOLDERS
+from raftdoc.database.snapshots.standstill import Snapshot
 from raftdoc.database.statements.commits import TransactionCheck, TransactionRead
 from raftdoc.database.transactions.transactions import restrict_check_to_rights
 from raftdoc.database.writes.locator import DocumentLocator
@@ -208,17 +209,17 @@ class PrecommitChecks:
         return outcome.is_ok
 
     async def find_key_holders(
-        self, request: Request, database: str, collection: str, keys: Sequence[tuple[str, bytes]]
+        self, request: Request, database: str, collection: str, keys: Sequence[tuple[str, bytes]], at: Snapshot = ()
     ) -> list[bytes | None] | None:
         """For each (index name, value key), return the id key of a document in any shard that has it, or None.
 
         Return None instead of a list if one group has all documents, because a trial run then finds them. Like an index
-        check, this requires no right to read.
+        check, this requires no right to read. With `at`, look in that snapshot instead of the present.
         """
         if len(groups := self._placements.shard_groups(database, collection)) < 2:
             return None
-        own = self._dispatcher.internal_subrequest(request)
-        if await self._are_unclaimed(own, database, collection, keys, groups):
+        own = self._dispatcher.internal_subrequest(request)._replace(at=at)
+        if not at and await self._are_unclaimed(own, database, collection, keys, groups):
             return [None] * len(keys)
         answers = await self._dispatcher.dispatch_to_groups(groups, UNIQUE_KEY_HOLDERS, own, database, collection, keys)
         return [next(filter(None, found), None) for found in zip(*answers, strict=True)]
@@ -258,6 +259,12 @@ class PrecommitChecks:
     async def find_key_holders_here(
         self, request: Request, database: str, collection: str, keys: Sequence[tuple[str, bytes]]
     ) -> list[bytes | None]:
+        if request.at:
+            reader = await self._queries.open_snapshot_reader(request, database, {collection: None}, None)
+            with closing(reader):
+                return await self._queries.run_in_thread_if_large(
+                    0, reader.find_key_holders, collection, keys, is_brief=len(keys) <= ITEMS_PER_YIELD
+                )
         replica = await self._reads.read_barrier(request, database)
         found: list[bytes | None] = []
         for start in range(0, len(keys), ITEMS_PER_YIELD):

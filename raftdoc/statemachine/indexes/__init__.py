@@ -6,7 +6,7 @@
     conflicts       compares a requested index with the existing ones
     maintenance     updates the indexes for one write
     growth          a fast path for a long array that has grown
-    holders         finds duplicates in an index that is not unique yet
+    holders         finds the document that has a key, also in an index that is not unique yet
     batches         fast paths that index many documents together
     compiled        generates the function that computes an ordered index's entries for such a batch
     long_steps      the build steps whose entries the leader computes for all replicas

@@ -1,22 +1,34 @@
-"""Finds a document with a given key in a non-unique index, for the option `prepare_unique`.
-
-The entry keys of a non-unique index include the document id, so the lookup needs a range scan of both the engine and
-the slice's pending writes.
-"""
+"""Finds a document with a given key in an index: for a transaction's early checks, and the option `prepare_unique`."""
 
 from __future__ import annotations
 
 from bisect import bisect_left, insort
 from itertools import islice
 
+from raftdoc.statemachine.collection import Collection
 from raftdoc.statemachine.effort import INDEX_ENTRY_EFFORT
-from raftdoc.statemachine.indexes.records import CollectionIndex
+from raftdoc.statemachine.indexes.records import CollectionIndex, parse_entry
 from raftdoc.statemachine.staging import ChangedKeys, StagedWrites
+from raftdoc.storage.engine import EngineReads
 from raftdoc.storage.keyspace import prefix_stop
 
 
+def find_index_key_holder(engine: EngineReads, collection: Collection, name: str, value_key: bytes) -> bytes | None:
+    """Return the id key of a document that has a key in the named index, or None if there is no such entry."""
+    index = collection.find_index(name)
+    if index is None:
+        return None
+    start = index.prefix + value_key
+    if index.definition.unique:
+        return None if (value := engine.get(start)) is None else parse_entry(index, start, value).id_key
+    return next((parse_entry(index, *pair).id_key for pair in engine.scan(start, prefix_stop(start))), None)
+
+
 def find_key_holder(staged: StagedWrites, index: CollectionIndex, value_key: bytes) -> bytes | None:
-    """Return the lowest id key among the documents that have a value key, or None if there are none."""
+    """Return the lowest id key among the documents that have a value key, or None if there are none.
+
+    The entry keys of a non-unique index include the document id, so this scans both the engine and the pending writes.
+    """
     staged.charge_effort(INDEX_ENTRY_EFFORT)
     start, changes = index.prefix + value_key, staged.changes
     stop = prefix_stop(start)

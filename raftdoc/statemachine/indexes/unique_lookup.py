@@ -14,7 +14,6 @@ from raftdoc.statemachine.collection import Collection
 from raftdoc.statemachine.indexes.records import CollectionIndex, parse_entry
 from raftdoc.statemachine.reader import collection_epoch
 from raftdoc.storage.engine import Engine
-from raftdoc.storage.keyspace import prefix_stop
 
 
 class UniqueLookupResult(NamedTuple):
@@ -53,17 +52,6 @@ def find_claim_key(collection: Collection, filter: Mapping[str, JsonValue]) -> t
             if field_count == len(index.definition.fields):
                 return index.claims, index.claims.claim_key_of(key.removeprefix(index.prefix))
     return None
-
-
-def find_index_key_holder(engine: Engine, collection: Collection, name: str, value_key: bytes) -> bytes | None:
-    """Return the id key of a document that has a key in the named index, or None if there is no such entry."""
-    index = collection.find_index(name)
-    if index is None:
-        return None
-    start = index.prefix + value_key
-    if index.definition.unique:
-        return None if (value := engine.get(start)) is None else parse_entry(index, start, value).id_key
-    return next((parse_entry(index, *pair).id_key for pair in engine.scan(start, prefix_stop(start))), None)
 
 
 def _build_equality_prefix(index: CollectionIndex, filter: Mapping[str, JsonValue]) -> tuple[bytes, int]:
