@@ -236,7 +236,7 @@ class DatabaseComponents:
         self.transaction_snapshots = TransactionSnapshots(
             directory, reads, queries, self.history, standstill, self.transactions
         )
-        self.clock_snapshots = ClockSnapshots(services, reads, queries.earlier_states)
+        self.clock_snapshots = ClockSnapshots(services, reads, queries)
         self.sharded = ShardedOperations(services, primary)
         self.sharded_search = ShardedSearch(services, self.updates, reads, queries)
         self.sharded_queries = ShardedQueries(

@@ -560,13 +560,13 @@ class DatabaseMachine:
         """What each prepared transaction has locked. Apply replaces the mapping, so the caller may retain it."""
         return self._state.prepared
 
-    def list_undo_records(self, index: Index) -> list[UndoRecord]:
+    def list_undo_records(self, index: Index, count_max: int | None = None) -> list[UndoRecord]:
         """Return what the entries after `index` have overwritten. Raise Compacted if that is no longer known."""
         if index >= self.applied_index:
             return []
         if self._state.service is None:
             raise Compacted(index, self.applied_index, "the node no longer has the snapshot")
-        return self.undo_log.list_after(index)
+        return self.undo_log.list_after(index, count_max)
 
     @property
     def idempotency_usage(self) -> IdempotencyUsage:

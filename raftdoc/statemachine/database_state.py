@@ -189,8 +189,8 @@ class DatabaseState:
             self._hide_collections()
         if self.service is not None:
             # A step of a split can move documents without writing them.
-            is_undoable = target.participation is self.participation
-            self.undo_log.append(self.progress.applied_index, target.undo if is_undoable else None)
+            records = target.undo if target.participation is self.participation else None
+            self.undo_log.append(self.progress.applied_index, records, target.staged.prepared)
         self.participation = target.participation
         self.log = target.log
         self.revisions_begin = target.staged.revisions_begin

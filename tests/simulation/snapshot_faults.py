@@ -27,8 +27,8 @@ SNAPSHOT_FAULTS: Final = (
     InjectedBug(
         "a decision after the snapshot that counts",
         BY_CLOCK,
-        "machine.list_undo_records(index), filter",
-        "(), filter",
+        "records, decided = machine.list_undo_records(index),",
+        "records, decided = (),",
         test=TESTS + "snapshot_lacks_a_transaction_that_was_decided_after_its_time",
     ),
     InjectedBug(

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from collections.abc import Collection, Container, Mapping, Sequence
 from dataclasses import dataclass, field
-from functools import cached_property
 from typing import Final
 
 from raftdoc.errors import Compacted, IsView
@@ -19,7 +18,7 @@ from raftdoc.node.replica import Replica
 from raftdoc.routing.directory import database_machine
 from raftdoc.routing.requests import RecentSnapshot
 from raftdoc.statemachine.changes.rewind import select_old_documents
-from raftdoc.statemachine.changes.undo import UndoRecord, count_undo_bytes, transaction_of
+from raftdoc.statemachine.changes.undo import INLINE_RECORDS_MAX, UndoRecord, transaction_of
 from raftdoc.statemachine.collection import decode_stored_document
 from raftdoc.statemachine.draft import Draft
 from raftdoc.statemachine.reader import DatabaseReader
@@ -47,18 +46,27 @@ class PinnedState:
         self.replica, self.index = replica, index
         machine = self._machine = database_machine(replica)
         self._undo = machine.list_undo_records(index)
-        self.undo_bytes = count_undo_bytes(self._undo) if self._undo else 0
+        self._collection_undo = machine.undo_log.list_collection_records(index) if self._undo else ()
+        self._undo_by_document: dict[tuple[str, bytes], list[UndoRecord]] | None = None
+        self.undo_bytes = machine.undo_log.count_bytes_after(index) if self._undo else 0
         self.prepared = machine.prepared
         self.source, self._snapshot = machine.draft_source()
         self._role, self._time_ms = machine.shard_role, machine.log_time_ms
         self.is_lent = self._is_closed = False
 
-    @cached_property
-    def _undo_by_document(self) -> dict[tuple[str, bytes], list[UndoRecord]]:
-        found: dict[tuple[str, bytes], list[UndoRecord]] = {}
-        for record in self._undo:
-            found.setdefault(record[1:3], []).append(record)
-        return found
+    @property
+    def is_slow_to_index(self) -> bool:
+        """Whether `index_undo_records` should run in a thread before the first read by id."""
+        return self._undo_by_document is None and len(self._undo) > INLINE_RECORDS_MAX
+
+    def index_undo_records(self) -> Mapping[tuple[str, bytes], Sequence[UndoRecord]]:
+        """Return the undo records by collection and id key. Only the first call computes them."""
+        if self._undo_by_document is None:
+            found: dict[tuple[str, bytes], list[UndoRecord]] = {}
+            for record in self._undo:
+                found.setdefault(record[1:3], []).append(record)
+            self._undo_by_document = found
+        return self._undo_by_document
 
     def list_undo_records(self, index: Index) -> Sequence[UndoRecord]:
         assert index == self.index, (index, self.index)
@@ -80,8 +88,8 @@ class PinnedState:
                 is_routed_alike = self._machine.distribution(name) == distribution_of(then.options)
                 if not (allows_replaced and is_routed_alike):
                     raise Compacted(0, 0, f"the collection {name} was dropped or renamed since the snapshot")
-            if self._undo:
-                select_old_documents(self._undo_by_document.get((name, b""), ()), {name: ()}, ())
+            if self._collection_undo:
+                select_old_documents(self._collection_undo, {name: ()}, ())
             # A new collection reaches the shards one by one, and others may already have had documents in it.
             if self._role is not None and (name in self._role.arriving or (then is None and id_now is not None)):
                 return False
@@ -89,14 +97,14 @@ class PinnedState:
 
     def find_writer(self, collection: str, key: bytes) -> bytes | None:
         """Return the first cross-shard transaction that changes a document after the state's entry, if it is known."""
-        if self._undo and (records := self._undo_by_document.get((collection, key))):
+        if self._undo and (records := self.index_undo_records().get((collection, key))):
             return transaction_of(records[0])
         lock = self._find_write_lock(collection, key)
         return lock and lock.holders[0]
 
     def get(self, collection: str, key: bytes, commits: Container[bytes]) -> bytes | None:
         """Return a document or None, with the writes of these prepared transactions."""
-        for record in self._undo_by_document.get((collection, key), ()) if self._undo else ():
+        for record in self.index_undo_records().get((collection, key), ()) if self._undo else ():
             if transaction_of(record) not in commits:
                 return record[3] and decode_stored_document(record[3]).body
         if commits and (lock := self._find_write_lock(collection, key)) and lock.holders[0] in commits:

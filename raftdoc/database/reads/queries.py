@@ -49,6 +49,7 @@ from raftdoc.routing.directory import database_machine
 from raftdoc.routing.outcomes import error_for_item, error_from_code
 from raftdoc.routing.requests import RecentSnapshot, Request
 from raftdoc.statemachine.changes.rewind import WantedDocuments, select_old_documents
+from raftdoc.statemachine.changes.undo import INLINE_RECORDS_MAX
 from raftdoc.statemachine.commands import bulk_size, finish
 from raftdoc.statemachine.commands.ops import decode
 from raftdoc.statemachine.database_machine import DatabaseMachine
@@ -325,16 +326,18 @@ class QueryRunner:
         replica, index = await self._reads.wait_for_snapshot(request, database)
         if with_synonyms:
             wanted = {**wanted, **dict.fromkeys(database_machine(replica).synonym_collections_of(wanted))}
-        old = None
+        old = select_old = None
         if isinstance(at := request.at, RecentSnapshot):
             source = self.earlier_states.find_source(at, replica, wanted)
-            old = select_old_documents(source.list_undo_records(index), wanted, at.commits)
+            records = source.list_undo_records(index)
+            select_old = partial(select_old_documents, records, wanted, at.commits)
+            old = select_old() if len(records) <= INLINE_RECORDS_MAX else None
             commits = [
                 id
                 for id, locks in source.prepared.items()
                 if id in at.commits and any(name in wanted for name, _ in locks.documents)
             ]
-            if not (old or commits) and pending is None:
+            if old == {} and not commits and pending is None:
                 return source.open_reader()
             draft = source.open_draft()
         elif PINNED_BY_PREVIOUS_RELEASE in at:
@@ -342,6 +345,8 @@ class QueryRunner:
         else:
             draft, commits = self.earlier_states.create_draft(replica, index, wanted), []
         try:
+            if old is None and select_old is not None:
+                old = await self.run_in_thread(select_old)
             if old is None and not draft.rewind_inline(index, wanted):
                 await self.run_in_thread(draft.rewind, index, wanted)
             elif old and not draft.restore_inline(old):

@@ -34,8 +34,9 @@ from typing import Any, Final, TypeVar
 from raftdoc.cluster.services import NodeServices
 from raftdoc.database import rpcs
 from raftdoc.database.reads.documents import DocumentReads
-from raftdoc.database.reads.earlier_states import IDLE_TIMEOUT_S, RecentStateCache
+from raftdoc.database.reads.earlier_states import IDLE_TIMEOUT_S
 from raftdoc.database.reads.pinned_snapshots import PinnedSnapshot, PinnedState, StatePinner
+from raftdoc.database.reads.queries import QueryRunner
 from raftdoc.database.rpcs import Cut
 from raftdoc.database.snapshots.peer_clocks import PeerClocks
 from raftdoc.database.snapshots.retention import TRIM_INTERVAL_S, RecentPastRetention
@@ -49,7 +50,7 @@ from raftdoc.routing.fan_out import fan_out, fan_out_best_effort
 from raftdoc.routing.requests import RecentSnapshot, Request
 from raftdoc.routing.retries import ROUTING_ERRORS
 from raftdoc.routing.rpc.attempts import should_try_next_node
-from raftdoc.statemachine.changes.undo import find_open_transactions
+from raftdoc.statemachine.changes.undo import INLINE_RECORDS_MAX, find_open_transactions
 
 T = TypeVar("T")
 
@@ -57,7 +58,7 @@ KEEP_INTERVAL_S: Final = IDLE_TIMEOUT_S / 3
 
 
 class ClockSnapshots:
-    def __init__(self, services: NodeServices, reads: DocumentReads, earlier_states: RecentStateCache) -> None:
+    def __init__(self, services: NodeServices, reads: DocumentReads, queries: QueryRunner) -> None:
         self._node = services.node
         self._clock = services.node.cluster_clock
         self._directory = services.directory
@@ -65,7 +66,7 @@ class ClockSnapshots:
         self._placements = services.placements
         self._dispatcher = services.dispatcher
         self._reads = reads
-        self._earlier_states = earlier_states
+        self._queries = queries
         self._peer_clocks = PeerClocks(services)
         self._pinner = StatePinner(services.node)
         self.count_documents = services.node.tenants.count_documents
@@ -178,6 +179,9 @@ class ClockSnapshots:
             if uncached := database_machine(replica).find_uncached_documents(collection, keys):
                 await self._reads.prefetch(uncached)
             state = snapshot.get_state(replica, [collection])
+            if state and state.is_slow_to_index:
+                await self._queries.run_in_thread(state.index_undo_records)
+                state = snapshot.get_state(replica, [collection])
             if (
                 state
                 and snapshot.undecided
@@ -388,13 +392,13 @@ class ClockSnapshots:
         if found is None or machine.applied_index < found.last:
             return None
         try:
-            records = machine.list_undo_records(found.first)
+            records = machine.list_undo_records(found.first, 1)
         except Compacted:
             return None
         if records and records[0][0] <= found.last:
             return None
         is_primary = machine.shard_role is None or machine.shard_role.span is None
-        prepared = () if is_primary else sorted(find_open_transactions(records, machine.prepared))
+        prepared = () if is_primary else sorted(machine.undo_log.find_prepared(found.first, machine.prepared))
         changed_after = times.find_time_before_next(found.last, self._clock.now()) if records else None
         return Cut(found.first, found.since, time, prepared, self._node.node, changed_after)
 
@@ -402,13 +406,16 @@ class ClockSnapshots:
         """Return those of the transactions that the primary shard had committed at `request.at`."""
         replica, index = await self._reads.wait_for_snapshot(request, database)
         machine = database_machine(replica)
-        committed = find_open_transactions(machine.list_undo_records(index), filter(machine.transactions.decision, ids))
+        records, decided = machine.list_undo_records(index), [*filter(machine.transactions.decision, ids)]
+        committed = await self._queries.run_in_thread_if_large(
+            0, find_open_transactions, records, decided, is_brief=len(records) <= INLINE_RECORDS_MAX
+        )
         return [id for id in ids if id in committed]
 
     async def keep_state_here(self, request: Request, database: str, index: Index) -> None:
         assert request.shard is not None, database
         replica, _ = await self._reads.wait_for_snapshot(request._replace(at=((request.shard, index),)), database)
-        self._earlier_states.keep(replica, index)
+        self._queries.earlier_states.keep(replica, index)
 
 
 def _add_cut(snapshot: RecentSnapshot, group: GroupId, index: Index, prepared: Iterable[bytes]) -> None:

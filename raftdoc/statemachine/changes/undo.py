@@ -13,8 +13,9 @@ more kinds use the same form:
 
 from __future__ import annotations
 
-from collections import deque
+from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Sequence
+from operator import attrgetter, itemgetter
 from typing import Final, NamedTuple, TypeAlias
 
 from raftdoc.errors import Compacted
@@ -31,58 +32,89 @@ ARRIVED: Final = b"arrived"
 TRANSACTIONS: Final = ""
 TRANSACTION_ID_BYTES: Final = 16
 RECORD_OVERHEAD_BYTES: Final = 200
+INLINE_RECORDS_MAX: Final = 2000
+"""Scanning this many records takes about a millisecond. More are scanned in a thread."""
+
+_INDEX: Final = itemgetter(0)
+_END_OFFSET: Final = attrgetter("end_offset")
 
 
 class _Batch(NamedTuple):
+    """The entries that were applied together."""
+
     last_index: Index
-    records: Sequence[UndoRecord]
-    byte_count: int
+    end_offset: int
+    """The bytes of all records that the log has ever had, up to this batch."""
+    prepared: Sequence[bytes]
+    """The transactions that were prepared after it."""
 
 
 class UndoLog:
-    __slots__ = ("_batches", "byte_count", "first_index")
+    """It can hold hundreds of thousands of records, so a lookup only bisects and copies them."""
+
+    __slots__ = ("_batches", "_collection_records", "_records", "_start_offset", "byte_count", "first_index")
 
     def __init__(self, applied_index: Index) -> None:
-        self._batches: deque[_Batch] = deque()
+        self._records: list[UndoRecord] = []
+        self._collection_records: list[UndoRecord] = []
+        """The records that are about a whole collection."""
+        self._batches: list[_Batch] = []
         self.first_index = applied_index
         """The earliest entry whose state can be restored."""
-        self.byte_count = 0
+        self._start_offset = self.byte_count = 0
 
-    def append(self, applied_index: Index, records: Sequence[UndoRecord] | None) -> None:
+    def append(self, applied_index: Index, records: Sequence[UndoRecord] | None, prepared: Iterable[bytes]) -> None:
         """Add the records of the entries that were just applied. None means that these cannot be undone."""
         if records is None:
             if self._batches:
                 self.trim(applied_index, 0)
             self.first_index = applied_index
         elif records:
-            byte_count = count_undo_bytes(records)
-            self._batches.append(_Batch(applied_index, records, byte_count))
-            self.byte_count += byte_count
+            self._records += records
+            for record in records:
+                self.byte_count += len(record[3] or b"") + RECORD_OVERHEAD_BYTES
+                if not record[2]:
+                    self._collection_records.append(record)
+            self._batches.append(_Batch(applied_index, self._start_offset + self.byte_count, tuple(prepared)))
 
     def trim(self, index: Index, bytes_max: int) -> None:
         """Drop the records up to an entry, and more until the rest fits in `bytes_max`."""
-        while self._batches and (self._batches[0].last_index <= index or self.byte_count > bytes_max):
-            self.first_index, _, byte_count = self._batches.popleft()
-            self.byte_count -= byte_count
+        count, end_offset = bisect_right(self._batches, index, key=_INDEX), self._start_offset + self.byte_count
+        if self.byte_count > bytes_max:
+            count = max(count, bisect_left(self._batches, end_offset - bytes_max, key=_END_OFFSET) + 1)
+        if count:
+            self.first_index, self._start_offset, _ = self._batches[count - 1]
+            self.byte_count = end_offset - self._start_offset
+            for items in (self._batches, self._records, self._collection_records):
+                del items[: bisect_right(items, self.first_index, key=_INDEX)]
 
-    def list_after(self, index: Index) -> list[UndoRecord]:
-        """Return the records of the entries after `index`, in order.
+    def list_after(self, index: Index, count_max: int | None = None) -> list[UndoRecord]:
+        """Return the records of the entries after `index`, in order, or the first `count_max` of them.
 
         Raises:
-            Compacted: some of them are gone.
+            Compacted: some of them are gone. The other methods require that they are not.
         """
         if index < self.first_index:
             raise Compacted(index, self.first_index, "the snapshot has expired: this node no longer has its documents")
-        batches = []
-        for batch in reversed(self._batches):
-            if batch.last_index <= index:
-                break
-            batches.append(batch.records)
-        return [record for records in reversed(batches) for record in records if record[0] > index]
+        start = bisect_right(self._records, index, key=_INDEX)
+        return self._records[start : None if count_max is None else start + count_max]
 
+    def list_collection_records(self, index: Index) -> list[UndoRecord]:
+        """Return those of the records after `index` that are about a whole collection."""
+        return self._collection_records[bisect_right(self._collection_records, index, key=_INDEX) :]
 
-def count_undo_bytes(records: Sequence[UndoRecord]) -> int:
-    return sum([len(record[3] or b"") for record in records]) + RECORD_OVERHEAD_BYTES * len(records)
+    def count_bytes_after(self, index: Index) -> int:
+        """Return the size of the batches that have the records after `index`."""
+        count = bisect_right(self._batches, index, key=_INDEX)
+        return self.byte_count - (self._batches[count - 1].end_offset - self._start_offset if count else 0)
+
+    def find_prepared(self, index: Index, prepared_now: Iterable[bytes]) -> set[bytes]:
+        """Return the transactions that were prepared after an entry, in a shard other than the primary one."""
+        if (position := bisect_right(self._batches, index, key=_INDEX)) == len(self._batches):
+            return set(prepared_now)
+        batch = self._batches[position]
+        start, stop = (bisect_right(self._records, each, key=_INDEX) for each in (index, batch.last_index))
+        return find_open_transactions(self._records[start:stop], batch.prepared)
 
 
 def find_open_transactions(records: Sequence[UndoRecord], open_after: Iterable[bytes]) -> set[bytes]:

@@ -13,10 +13,10 @@ import orjson
 import pytest
 import pytest_asyncio
 
-from raftdoc.database.reads import earlier_states, pinned_snapshots
+from raftdoc.database.reads import earlier_states, pinned_snapshots, queries
 from raftdoc.database.reads.queries import QueryRunner
 from raftdoc.database.shards.queries import ShardedQueries
-from raftdoc.database.snapshots import retention
+from raftdoc.database.snapshots import by_clock, retention
 from raftdoc.database.snapshots.by_clock import ClockSnapshots
 from raftdoc.database.statements.commits import TransactionWrite
 from raftdoc.database.statements.items import BulkItem
@@ -423,6 +423,33 @@ async def test_states_that_are_pinned_late_retain_a_bounded_amount_of_undo_recor
             assert sum(len(each.list_undo_records(each.index)) for each in states) * RECORD_OVERHEAD_BYTES <= bytes_max
     for _, snapshot, _ in snapshots:
         snapshot.close()
+
+
+async def test_late_read_of_a_busy_shard_scans_its_undo_records_in_a_thread(
+    world: InProcessCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    run_in_thread, in_threads = QueryRunner.run_in_thread, set()
+
+    def record_work(self: QueryRunner, work: Any, *arguments: Any) -> Any:
+        in_threads.add(getattr(work, "func", work).__name__)
+        return run_in_thread(self, work, *arguments)
+
+    monkeypatch.setattr(QueryRunner, "run_in_thread", record_work)
+    for module in (by_clock, pinned_snapshots, queries):
+        monkeypatch.setattr(module, "INLINE_RECORDS_MAX", -1)
+    with monkeypatch.context() as patch:
+        patch.setattr(TwoPhaseCoordinator, "_broadcast_decision", lambda *_, **__: asyncio.sleep(0))
+        await delete_together(world, ACCOUNTS[1::2])
+    with closing(await begin(world, "n1")) as snapshot:
+        await delete_together(world, ACCOUNTS[::2])
+        await insert(world, ACCOUNTS)
+        await make_transfers(world, "n2")
+        assert await read(world, "n1", snapshot) == dict.fromkeys(ACCOUNTS[::2], START)
+        request, snapshots = world.request()._replace(at=snapshot), world.database("n1").clock_snapshots
+        for id in ACCOUNTS:
+            if state := await snapshots.open_state(request, "bank", shard_with(world, id), "accounts", [id_key(id)]):
+                assert bool(state.get("accounts", id_key(id), snapshot.commits)) == (id in ACCOUNTS[::2])
+    assert in_threads >= {"select_old_documents", "find_open_transactions", "index_undo_records"}
 
 
 async def test_shards_forget_their_recent_past(world: InProcessCluster, monkeypatch: pytest.MonkeyPatch) -> None:

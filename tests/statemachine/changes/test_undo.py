@@ -15,6 +15,7 @@ from raftdoc.ids import Index
 from raftdoc.query.indexes.kinds import parse_index_definition
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.changes.rewind import select_old_documents
+from raftdoc.statemachine.changes.undo import RECORD_OVERHEAD_BYTES, TRANSACTIONS, UndoLog, UndoRecord
 from raftdoc.statemachine.database_machine import DatabaseMachine
 from raftdoc.statemachine.documents import update_steps
 from raftdoc.statemachine.documents.update_steps import BulkMode, ChangeKind
@@ -97,3 +98,30 @@ def test_state_before_the_trimmed_records_is_reported_as_lost() -> None:
     assert read_at(machine, Index(first + 1)) == [{"_id": 1}]
     with pytest.raises(Compacted, match="expired"):
         read_at(machine, first)
+
+
+def test_lookups_agree_with_a_scan_of_the_retained_records() -> None:
+    random, log, records, prepared = Random(1), UndoLog(Index(0)), list[UndoRecord](), [set[bytes]()]
+    batch: list[UndoRecord] = []
+    for index in map(Index, range(1, 300)):
+        prepared.append({*prepared[-1]})
+        for name, key in random.choices(
+            [(TRANSACTIONS, b"s"), (TRANSACTIONS, b"t"), ("c", b""), ("c", b"k")], k=index % 3
+        ):
+            batch.append((index, name, key, b"" if key in prepared[-1] else None, 0, None))
+            prepared[-1] ^= {key} if name == TRANSACTIONS else set()
+        if random.random() < 0.5:
+            continue
+        log.append(index, batch, prepared[-1])
+        records, batch = records + batch, []
+        if random.random() < 0.3:
+            oldest, bytes_max = Index(index - random.randrange(40)), random.randrange(40) * RECORD_OVERHEAD_BYTES
+            log.trim(oldest, bytes_max)
+            assert log.byte_count <= bytes_max
+        assert log.byte_count == len(log.list_after(log.first_index)) * RECORD_OVERHEAD_BYTES
+        for at in map(Index, range(log.first_index, index + 1)):
+            later = [record for record in records if record[0] > at]
+            assert (log.list_after(at), log.list_after(at, 1)) == (later, later[:1])
+            assert log.list_collection_records(at) == [record for record in later if not record[2]]
+            assert len(later) * RECORD_OVERHEAD_BYTES <= log.count_bytes_after(at) <= log.byte_count
+            assert log.find_prepared(at, prepared[-1]) == prepared[at]
