@@ -45,6 +45,7 @@ from raftdoc.node.replica import Replica
 from raftdoc.read_sets.refresh_budget import RefreshBudget
 from raftdoc.routing.directory import ClusterDirectory, database_machine
 from raftdoc.routing.requests import Request
+from raftdoc.statemachine.changes.undo import INLINE_RECORDS_MAX
 from raftdoc.statemachine.database_machine import DatabaseMachine
 from raftdoc.statemachine.transactions.checks import CheckKind
 
@@ -167,6 +168,9 @@ class TransactionSnapshots:
     ) -> bool:
         collection, _, (kind, subject, argument, *rest) = read
         if kind == CheckKind.SINCE:
+            # A large filter is too slow to check here. A refresh adds entries, and so would cause the next refresh.
+            if _is_surely_unchanged(database_machine(replica), collection, index):
+                return True
             read = read._replace(check=(kind, subject, ((replica.group, index),), *rest))
             command = _encode_checks([restrict_check_to_rights(request, database, read)])
             with closing(database_machine(replica).open_draft()) as draft:
@@ -225,6 +229,14 @@ class TransactionSnapshots:
         with suppress(*REFRESH_ERRORS):
             return (await self._history.take_snapshot(self._build_short_request(request), database)).indexes
         return ()
+
+
+def _is_surely_unchanged(machine: DatabaseMachine, collection: str, index: Index) -> bool:
+    """Return whether a brief scan of a shard's undo log shows that a collection has not changed since an entry."""
+    with suppress(Compacted):
+        records = machine.list_undo_records(index, INLINE_RECORDS_MAX)
+        return len(records) < INLINE_RECORDS_MAX and all(record[1] != collection for record in records)
+    return False
 
 
 def _holds_throughout(read: TransactionCheck) -> bool:

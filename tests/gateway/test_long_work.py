@@ -12,6 +12,7 @@ from bson import Code, ObjectId
 from pymongo import DeleteMany
 from pymongo.errors import OperationFailure
 
+from raftdoc.database.transaction_snapshots import TransactionSnapshots
 from raftdoc.database.transactions import cross_shard
 from raftdoc.gateway.change_streams import streams as change_streams
 from raftdoc.gateway.codec import encoding
@@ -132,10 +133,22 @@ async def test_read_checks_are_routed_to_shards_on_the_loop_only_if_few(
     async with client.start_session() as session, await session.start_transaction():
         for start in range(read_count):
             await orders.find_one({"_id": {"$in": [*range(start, 300)]}}, session=session)
-        # The earlier reads may have been validated while they were still few.
-        places.clear()
         await orders.insert_one({"_id": 2}, session=session)
     assert places == {place}
+
+
+@pytest.mark.usefixtures("serializable")
+async def test_long_filters_on_shards_are_not_validated_again_for_writes_to_other_collections(
+    world: InProcessCluster, client: Any, orders: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await world.database("n1").create_database(world.request(), "shop", {"parts": 3})
+    await orders.insert_one({"_id": 1})
+    refreshes = track_loop_or_thread(monkeypatch, "refresh", TransactionSnapshots)
+    async with client.start_session() as session, await session.start_transaction():
+        for start in range(3):
+            await orders.find_one({"_id": {"$in": [*range(start, 300)]}}, session=session)
+            await orders.database.others.insert_many([{} for _ in range(10)])
+    assert not refreshes
 
 
 def track_calls_and_yields(monkeypatch: pytest.MonkeyPatch, owner: object, name: str) -> list[str]:
