@@ -25,7 +25,6 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
-from dataclasses import replace
 from functools import partial
 from hashlib import blake2b
 from itertools import islice
@@ -391,7 +390,7 @@ class _Bucket:
             found += map(orjson.loads, page.documents)
             if page.after is None or len(found) >= limit:
                 return found
-            read = replace(read, query=resume_query_after(read.query, page.after))
+            read = read._replace(query=resume_query_after(read.query, page.after))
 
     async def _dispatch(self, kind: RpcKind[Any], *arguments: Any, is_past: bool = False) -> Any:
         own = self._access.dispatcher.internal_subrequest(self._request)._replace(

@@ -13,7 +13,6 @@ from __future__ import annotations
 
 from collections.abc import Set
 from contextlib import suppress
-from dataclasses import replace
 from itertools import takewhile
 from typing import Any
 
@@ -115,7 +114,7 @@ class QueryReadSet:
             return None
         # Force a new read barrier: the first query may have run on another replica that is ahead of the local one.
         step = self.request.subrequest()._replace(barriers=None)
-        work = PreparedRead.from_request(replace(read, pending=self._read.pending), make_find_work)
+        work = PreparedRead.from_request(read._replace(pending=self._read.pending), make_find_work)
         page = await self._store.run_without_views(step, self._database, self._collection, work, max_time_ms=None)
         is_same_database = not dict(step.report.indexes).keys().isdisjoint(dict(self.request.report.indexes))
         return page.documents[0] if page.documents and is_same_database else None

@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import replace
 from functools import partial
 from itertools import accumulate
 from typing import Any, Final, TypeAlias, TypeVar
@@ -311,12 +310,12 @@ class DocumentStore:
     ) -> Awaitable[FilterUpdateResult]:
         if spec.named is not None and self.level < Feature.COLLATED_CHANGES:
             # A node of 0.6.0 would apply the collation to the id too.
-            spec = replace(spec, collation=specification_of(None))
+            spec = spec._replace(collation=specification_of(None))
         if not spec.uses_default_collation:
             return self.components.split_aware_updates.change(request, database, collection, spec)
 
         def send_with_collation(collation: JsonValue) -> Awaitable[FilterUpdateResult]:
-            own = spec if collation is None else replace(spec, collation=collation, following=())
+            own = spec if collation is None else spec._replace(collation=collation, following=())
             return self.components.split_aware_updates.change(request, database, collection, own)
 
         return self.collations.run_with_default(request, database, collection, send_with_collation)
@@ -371,7 +370,7 @@ class DocumentStore:
                 pending = await self.aside_if_large(
                     len(pending), keep_documents_hidden, request, database, pending, read
                 )
-                work = replace(work, value=work.value._replace(pending=pending))
+                work = work._replace(value=work.value._replace(pending=pending))
         if isinstance(work, PreparedRead):
             request.report.last_read = collection, work.value.body.get("pipeline")
         found: ResultT = await self._dispatcher.dispatch(rpcs.QUERY, request, database, collection, work, max_time_ms)

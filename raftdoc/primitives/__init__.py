@@ -6,5 +6,6 @@ durations      parses and formats durations such as `90m`
 key_scale      interpolates between byte keys
 backoff        exponential backoff between attempts
 shared_budget  limits that one database or user cannot exhaust for the others
+records        objects that are cheap enough to build for every request; wraps msgspec
 generated      compiles generated Python source into functions
 """

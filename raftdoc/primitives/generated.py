@@ -9,8 +9,7 @@ from __future__ import annotations
 import linecache
 import weakref
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import fields
-from functools import cache, lru_cache
+from functools import lru_cache
 from hashlib import blake2b
 from typing import Any
 
@@ -27,17 +26,6 @@ def compile_function(lines: Sequence[str], namespace: Mapping[str, object]) -> C
     # The variables are a closure: the interpreter specialises a code object for only one dictionary of globals.
     source = "\n    ".join([f"def create({', '.join(namespace)}):", *lines, f"return {name}\n"])
     return _compile_factory(source)(*namespace.values())
-
-
-@cache
-def field_replacer(cls: type[Any], name: str) -> Callable[[Any, Any], Any]:
-    """Return a function that copies an instance of a dataclass, with a new value in one field.
-
-    It takes a tenth of the time of `dataclasses.replace`, and does not call `__init__`.
-    """
-    copied = [f"    new.{field.name} = old.{field.name}" for field in fields(cls) if field.name != name]
-    lines = ["def replace(old, value):", "    new = cls.__new__(cls)", *copied, f"    new.{name} = value"]
-    return compile_function([*lines, "    return new"], {"cls": cls})
 
 
 @lru_cache(maxsize=SOURCES_MAX)

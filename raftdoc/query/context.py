@@ -9,12 +9,12 @@ and the seed, so every replica and every retry computes the same result.
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
-from dataclasses import dataclass, field
 from typing import Any, Final, NamedTuple, Protocol
 
 from raftdoc.document import JsonValue
 from raftdoc.errors import QueryOverBudget
 from raftdoc.errors.mongo_codes import EXCEEDED_MEMORY_LIMIT
+from raftdoc.primitives.records import Record, factory
 from raftdoc.primitives.type_tags import DATE_TAG
 from raftdoc.query.joined_reads import JoinedReads
 from raftdoc.query.spill import RequestSpillFiles
@@ -83,8 +83,7 @@ class ColumnUsage(NamedTuple):
         return {"stages": list(self.stages), "reason": self.reason}
 
 
-@dataclass(slots=True)
-class QueryBudget:
+class QueryBudget(Record):
     """The budget of one request, shared by all of its contexts."""
 
     steps_left: int = REQUEST_STEPS_MAX
@@ -119,13 +118,13 @@ class QueryBudget:
     joined_bytes: int = 0
     """The size of those that a plan has found."""
 
-    joined_by: set[tuple[int, str]] = field(default_factory=set)
+    joined_by: set[tuple[int, str]] = factory(set)
     """The indexes used by joins, as pairs of the collection's epoch (see `DocumentReader`) and the index name."""
 
     joined_reads: JoinedReads | None = None
     """The read set of the request's joins, checked when a transaction commits. None if it is not tracked."""
 
-    measured: dict[int, tuple[Any, int]] = field(default_factory=dict)
+    measured: dict[int, tuple[Any, int]] = factory(dict)
     """Cache of recent large computed values and their sizes, keyed by `id`. After an `$unwind`, documents share such
     values.
     """
@@ -159,8 +158,7 @@ class QueryBudget:
         return True
 
 
-@dataclass(slots=True)
-class GatheredByteCounter:
+class GatheredByteCounter(Record):
     """The number of bytes that shards have collected for the merge. Racing threads may undercount, so the merge checks
     the limit again.
     """
@@ -170,11 +168,10 @@ class GatheredByteCounter:
     """Whether the merge can fetch the rows of a shard in pages. If so, their total size is not limited."""
 
 
-@dataclass(slots=True)
-class EvaluationContext:
-    now: JsonValue = field(default_factory=lambda: EPOCH)
+class EvaluationContext(Record):
+    now: JsonValue = factory(lambda: EPOCH)
     """The value of `$$NOW`, a tagged date."""
-    variables: Mapping[str, Any] = field(default_factory=dict)
+    variables: Mapping[str, Any] = factory(dict)
     """The values of the variables that were declared at parse time (`let` of a request or of `$lookup`)."""
     seed: int = 0
     """The seed for `$rand` and `$sample`."""
@@ -182,13 +179,13 @@ class EvaluationContext:
     """Reads other collections for `$lookup` and `$unionWith`. None if the request reads only one collection."""
     own: Any = None
     """The `query.stages.stage.JoinFinder` of the request's own collection, if any. Used by `$rankFusion`."""
-    budget: QueryBudget = field(default_factory=QueryBudget)
+    budget: QueryBudget = factory(QueryBudget)
     held: list[Any] | None = None
     """Groups and documents that stages retain until the end, each group listed before its contents. The caller frees
     them incrementally, because freeing 64 MiB in one step would block the node for half a second. None if the caller
     does not do this.
     """
-    gathered: GatheredByteCounter = field(default_factory=GatheredByteCounter)
+    gathered: GatheredByteCounter = factory(GatheredByteCounter)
     """Shared by the shards of one node, so that they stop as soon as the merge would reject their rows."""
 
     def charge(self, steps: int, pointer: str) -> None:

@@ -26,6 +26,7 @@ from raftdoc.errors import NoLeader, NotFound
 from raftdoc.ids import CATALOG_GROUP, REVISION_ORDINAL_BITS, GroupId, Index, NodeId
 from raftdoc.limits import MIB, NS_PER_MS, REQUEST_TIMEOUT_MS_PER_MIB
 from raftdoc.node.admission import NO_SLOT, Slot
+from raftdoc.primitives.records import FrozenRecord, Record
 from raftdoc.query.context import QueryBudget
 from raftdoc.query.joined_reads import JoinedReads
 from raftdoc.query.sharded.share import Scatter
@@ -119,8 +120,7 @@ class ShardRoute(NamedTuple):
     """Whether the shard was chosen by the caller's row filter."""
 
 
-@dataclass(slots=True)
-class LatestWriteTime:
+class LatestWriteTime(Record):
     """The latest operation time of the commands of a request and its steps, or 0 if none was applied."""
 
     time: int = 0
@@ -144,8 +144,7 @@ class SummedCosts(NamedTuple):
 NO_COSTS: Final = SummedCosts(0, 0, None)
 
 
-@dataclass(slots=True, kw_only=True)
-class RequestReport:
+class RequestReport(Record, kw_only=True):
     """The metadata of a response: the state that served the request, and the costs that diagnostics show."""
 
     group: GroupId | None = None
@@ -229,11 +228,8 @@ class RequestReport:
         self.violations = before + count, first
 
 
-class Request(NamedTuple):
-    """One caller's request, with a single deadline across all its hops.
-
-    It is a tuple because a frozen dataclass takes five times as long to build, and four times as long to derive.
-    """
+class Request(FrozenRecord, frozen=True):
+    """One caller's request, with a single deadline across all its hops."""
 
     deadline_ns: int
     """On the node's monotonic clock (`Clock.now_ns`)."""
@@ -429,20 +425,6 @@ class Request(NamedTuple):
         if self.span is None or self.shard is None:
             return self
         return self._replace(span=self.span.start_child("shard", {GROUP_ATTRIBUTE: self.shard}))
-
-
-_FIELD_POSITIONS: Final = {name: position for position, name in enumerate(Request._fields)}
-
-
-def _derive_request(request: Request, /, **changes: Any) -> Request:
-    values = [*request]
-    for name, value in changes.items():
-        values[_FIELD_POSITIONS[name]] = value
-    return tuple.__new__(Request, values)
-
-
-# A named tuple looks up every field among the changes, which takes twice as long. Its class cannot override that.
-Request._replace = _derive_request  # type: ignore[method-assign, assignment]
 
 
 class RequestOwner(Protocol):

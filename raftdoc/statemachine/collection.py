@@ -25,6 +25,7 @@ from raftdoc.statemachine.capped.order import ORDER_INDEX_ID, ORDER_TOTALS, Orde
 from raftdoc.statemachine.claims.table import CLAIMS_BIT
 from raftdoc.statemachine.indexes.records import FIRST_INDEX_ID, CollectionIndex, decode_index, load_totals
 from raftdoc.statemachine.indexes.search_changes import SearchIndexTracker
+from raftdoc.statemachine.indexes.summary import NO_INDEXES, IndexSummary
 from raftdoc.statemachine.outcome import CollectionInfo, StoredDocument
 from raftdoc.statemachine.shards.service import distribution_of
 from raftdoc.statemachine.staging import DIGEST_BYTES, DIGEST_MASK, digest_of
@@ -40,6 +41,7 @@ DOCUMENT_HEADER: Final = struct.Struct(">QQB")
 DOCUMENT_FORMAT: Final = 1
 """The body is normalised JSON."""
 
+_DEFINITION_OF: Final = attrgetter("definition")
 _TOTALS = struct.Struct(f">QQ{DIGEST_BYTES}s")
 _BINDING_TOTALS = struct.Struct(f">Q{DIGEST_BYTES}s")
 
@@ -92,6 +94,15 @@ class Collection:
     """Set if shards place the documents by the shard key."""
     is_described_anew: bool = False
     """Whether this slice has changed the descriptor."""
+    _index_summary: IndexSummary = field(default=NO_INDEXES, compare=False, repr=False)
+
+    @property
+    def index_summary(self) -> IndexSummary:
+        # Definitions are immutable, so this comparison is all the invalidation that the summary needs.
+        definitions = tuple(map(_DEFINITION_OF, self.indexes))
+        if definitions != self._index_summary.definitions:
+            self._index_summary = IndexSummary(definitions)
+        return self._index_summary
 
     @property
     def stores_only_documents(self) -> bool:
@@ -164,7 +175,10 @@ class Collection:
 
     def find_index(self, name: str) -> CollectionIndex | None:
         """Return the index with this name, or None."""
-        return next((index for index in self.indexes if index.definition.name == name), None)
+        for index in self.indexes:
+            if index.definition.name == name:
+                return index
+        return None
 
     def find_index_by_id(self, index_id: int) -> CollectionIndex | None:
         return next((index for index in self.indexes if index.definition.id == index_id), None)

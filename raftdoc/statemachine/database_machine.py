@@ -27,8 +27,6 @@ from raftdoc.errors import Compacted, Fatal, IsView, Resharded
 from raftdoc.ids import Index, log_index_of_revision, make_revision
 from raftdoc.query.indexes.definition import IndexDefinition
 from raftdoc.query.indexes.entries import KeyMaker
-from raftdoc.query.indexes.hashed import HASHED_KIND
-from raftdoc.query.indexes.ordered import ORDERED_KIND
 from raftdoc.query.indexes.ranked import synonym_sources
 from raftdoc.raft.messages import Entry
 from raftdoc.statemachine.applier import Applier
@@ -50,6 +48,7 @@ from raftdoc.statemachine.idempotency.records import DEFAULT_LIMITS, Idempotency
 from raftdoc.statemachine.indexes.estimate import EstimateCache
 from raftdoc.statemachine.indexes.holders import find_index_key_holder
 from raftdoc.statemachine.indexes.records import IndexInfo
+from raftdoc.statemachine.indexes.summary import NO_INDEXES, IndexSummary
 from raftdoc.statemachine.indexes.unique_lookup import (
     UniqueLookupResult,
     look_up_unique,
@@ -489,7 +488,7 @@ class DatabaseMachine:
         state = self._state
         return count_bytes(state.collections.values()) if state.counted_bytes is None else state.counted_bytes
 
-    def constrained_fields(self, name: str, shard_key: str | None = None) -> list[set[str]] | None:
+    def constrained_fields(self, name: str, shard_key: str | None = None) -> list[frozenset[str]] | None:
         """Return the top-level fields that each index of a collection covers.
 
         Return None if other fields could also affect whether the collection accepts a document. That includes its shard
@@ -500,10 +499,12 @@ class DatabaseMachine:
             return None
         if collection.shard_key not in (None, shard_key) or "." in (shard_key or ""):
             return None
-        definitions = [index.definition for index in collection.indexes]
-        if any(index.partial is not None or index.kind not in (ORDERED_KIND, HASHED_KIND) for index in definitions):
-            return None
-        return [{path.partition(".")[0] for path, _ in definition.fields} for definition in definitions]
+        return collection.index_summary.covered_fields
+
+    def index_summary(self, name: str) -> IndexSummary:
+        """Return the summary of a collection's indexes. A missing collection has no indexes."""
+        collection = self._state.collections.get(name)
+        return NO_INDEXES if collection is None else collection.index_summary
 
     def has_collection(self, name: str) -> bool:
         return name in self._state.collections
@@ -526,7 +527,7 @@ class DatabaseMachine:
         Raises:
             NotFound: the collection does not exist, or the database is closed.
         """
-        return tuple([index.definition for index in self._state.collection(collection).indexes])
+        return self._state.collection(collection).index_summary.definitions
 
     def index_infos(self, collection: str) -> list[IndexInfo]:
         """Return the public description of each index. Raises the same errors as `indexes`."""

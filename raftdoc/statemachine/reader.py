@@ -38,7 +38,7 @@ from raftdoc.statemachine.disk_reads import find_uncached_documents
 from raftdoc.statemachine.indexes.estimate import EstimateCache
 from raftdoc.statemachine.indexes.holders import find_index_key_holder
 from raftdoc.statemachine.indexes.reads import IndexView, get_entries, read_entries
-from raftdoc.statemachine.indexes.records import CollectionIndex, IndexInfo
+from raftdoc.statemachine.indexes.records import IndexInfo
 from raftdoc.statemachine.outcome import CollectionInfo, StoredDocument
 from raftdoc.statemachine.resharding.inventory import encode_inventory
 from raftdoc.statemachine.shards.service import LOG_SETTINGS, Distribution, ShardRole, distribution_of
@@ -242,13 +242,13 @@ class CollectionReader:
     """See `query.reader.DocumentReader`."""
 
     __slots__ = (
+        "_by_id",
         "_collection",
         "_engine",
         "_estimates",
         "_fetched_mean_bytes",
         "_snapshot",
         "_time_ms",
-        "_usable",
         "document_bytes",
         "document_count",
         "epoch",
@@ -282,12 +282,9 @@ class CollectionReader:
         # A draft's uncommitted writes may create the collection again for each page, so there is no stable epoch.
         is_provisional = isinstance(snapshot, OverlaidSnapshot) and snapshot.is_provisional
         self.epoch = 0 if is_provisional else collection_epoch(collection.id, collection.created_ms)
-        self._usable: dict[int, CollectionIndex] = {}
-        self.indexes: tuple[IndexDefinition, ...] = ()
-        for index in collection.indexes:
-            if (definition := index.definition).is_usable:
-                self._usable[definition.id] = index
-                self.indexes += (definition,)
+        summary = collection.index_summary
+        self.indexes = summary.usable
+        self._by_id = dict(zip(summary.ids, collection.indexes, strict=True))
 
     @property
     def version(self) -> tuple[int, int, int]:
@@ -391,15 +388,15 @@ class CollectionReader:
     def read_entries(
         self, index: IndexDefinition, ranges: KeyRanges, count: int, after: tuple[bytes, bytes] | None, reverse: bool
     ) -> tuple[list[IndexEntry], int]:
-        return read_entries(self._usable[index.id], self._snapshot, ranges, count, after, reverse)
+        return read_entries(self._by_id[index.id], self._snapshot, ranges, count, after, reverse)
 
     def get_entries(self, index: IndexDefinition, ranges: KeyRanges) -> list[IndexEntry]:
-        return get_entries(self._usable[index.id], self._snapshot, ranges)
+        return get_entries(self._by_id[index.id], self._snapshot, ranges)
 
     def read_first_entries(
         self, index: IndexDefinition, bounds: tuple[bytes, bytes | None], field_count: int, count: int
     ) -> list[IndexEntry]:
-        return IndexView(self._usable[index.id]).read_first_entries(self._snapshot, bounds, field_count, count)
+        return IndexView(self._by_id[index.id]).read_first_entries(self._snapshot, bounds, field_count, count)
 
     def estimate(self, index: IndexDefinition | None, start: bytes, stop: bytes | None) -> int:
         if self._estimates is None or (not start and stop is None):
@@ -410,12 +407,12 @@ class CollectionReader:
 
     def _estimate(self, index: IndexDefinition | None, start: bytes, stop: bytes | None) -> int:
         if index is not None:
-            return IndexView(self._usable[index.id]).estimate_count(self._engine, start, stop)
+            return IndexView(self._by_id[index.id]).estimate_count(self._engine, start, stop)
         if not start and stop is None:
             return self.document_count
         first, end = self._key_range(start, stop)
         return min(self._engine.approximate_count(first, end), self.document_count)
 
     def _key_range(self, start: bytes, stop: bytes | None, index: IndexDefinition | None = None) -> tuple[bytes, bytes]:
-        prefix = self._collection.prefix if index is None else self._usable[index.id].prefix
+        prefix = self._collection.prefix if index is None else self._by_id[index.id].prefix
         return prefix + start, prefix_stop(prefix) if stop is None else prefix + stop

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from dataclasses import replace
 from typing import Any, TypeVar
 
 import orjson
@@ -52,7 +51,7 @@ class InProcessDatabase:
         reader = self.machine.open_reader()
         try:
             work = READ_KINDS[kind][1](query)
-            return run_to_completion(work(reader.collection(collection), replace(context, reader=reader)))
+            return run_to_completion(work(reader.collection(collection), context._replace(reader=reader)))
         finally:
             reader.close()
 

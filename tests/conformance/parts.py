@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import replace
 from typing import Any
 from zlib import crc32
 
@@ -72,7 +71,7 @@ class InProcessShardedDatabase(InProcessDatabase):
         terms, answers = spread.first, dict[int, ShardResponse]()
         while True:
             answers |= self._query_shards(terms, shared, collection, context)
-            for step in spread.merge(answers, replace(context)):
+            for step in spread.merge(answers, context._replace()):
                 if isinstance(step, JoinFetchRequest):
                     others = build_join_request(step.stages, shared.value)
                     step.take(list(self._query_all_shards(step.collection, others, context).values()))
@@ -105,7 +104,7 @@ class InProcessShardedDatabase(InProcessDatabase):
         work = shared.work_for_shard(part, msgpack.unpackb(msgpack.packb(terms)))
         reader = self.parts[part].machine.open_reader()
         try:
-            answer = run_to_completion(work(reader.collection(collection), replace(context)))
+            answer = run_to_completion(work(reader.collection(collection), context._replace()))
         finally:
             reader.close()
 

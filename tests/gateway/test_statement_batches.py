@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
 from functools import partial
 from itertools import chain
 from random import Random
@@ -85,7 +84,7 @@ async def test_upserts_by_a_unique_key_are_batched_into_few_log_entries(world: I
 async def test_statements_without_an_index_share_one_scan(world: InProcessCluster, orders: Any) -> None:
     await orders.insert_many([{"_id": id, "row": id // 10, "seat": id % 10} for id in range(100)])
     first, *rest = [UpdateSpec(filter={"row": n, "seat": n}, update={"$set": {"sold": True}}) for n in range(10)]
-    request, spec = world.request(), replace(first, following=tuple(rest))
+    request, spec = world.request(), first._replace(following=tuple(rest))
     changed = await world.database("n1").change_documents(request, "shop", "orders", spec)
     assert (len(changed.following), request.report.work.costs.documents_examined) == (9, 100)
 

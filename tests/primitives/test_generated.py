@@ -1,12 +1,11 @@
 import gc
 import linecache
 import traceback
-from dataclasses import make_dataclass
 
 import pytest
 
 from raftdoc.primitives import generated
-from raftdoc.primitives.generated import compile_function, field_replacer
+from raftdoc.primitives.generated import compile_function
 
 DIVIDE = ["def divide(number):", "    return number / divisor"]
 
@@ -32,9 +31,3 @@ def test_source_is_freed_with_its_last_function():
     generated._compile_factory.cache_clear()
     gc.collect()
     assert filename not in linecache.cache
-
-
-def test_replacing_a_field_copies_the_others_and_leaves_the_original():
-    point = make_dataclass("Point", ["x", "y"], slots=True, kw_only=True)
-    old = point(x=1, y=2)
-    assert (field_replacer(point, "x")(old, 5), old) == (point(x=5, y=2), point(x=1, y=2))

@@ -6,7 +6,6 @@ import gc
 import re
 import sys
 from collections import Counter
-from dataclasses import replace
 from functools import partial
 from itertools import product
 from typing import Any
@@ -79,7 +78,7 @@ def run_read(
     try:
         shaped = None if row_filter is None or plans is None else try_parse_by_shape(row_filter)
         documents = reader.collection("c", None if row_filter is None else shaped or parse_filter(row_filter))
-        start = partial(prepare_read((kind, body, None, None)), documents, replace(context, reader=reader))
+        start = partial(prepare_read((kind, body, None, None)), documents, context._replace(reader=reader))
         if plans is None:
             return run_to_completion(start())
         reuse = context.budget.plans = PlanReuse(plans, allows_trials=allows_trials)

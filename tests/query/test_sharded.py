@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import suppress
-from dataclasses import replace
 from typing import Any
 
 import orjson
@@ -566,7 +565,7 @@ def test_sorted_page_limited_by_bytes_is_read_through_the_index(shard_count: int
     documents = [{"k": number * 7 % 400, "text": "x" * 1000} for number in range(400)]
     pair = DatabasePair(documents, [{"name": "by_k", "fields": {"k": 1}}], shard_count)
     body = {"sort": {"k": 1}, "limit": 1000} | more
-    query = replace(parse_find(body).query, bytes_max=70_000)
+    query = parse_find(body).query._replace(bytes_max=70_000)
     for database in (pair.one, pair.many):
         page = run_read(database, "find", body, query)
         assert page.documents == run_read(database, "find", body).documents[: len(page.documents)]

@@ -20,7 +20,7 @@ def build_command() -> MongoCommand:
 
 def test_no_field_of_a_request_can_be_assigned() -> None:
     request = Request(0, RequestReport())
-    for name in (*Request._fields, "indexes"):
+    for name in (*Request.__struct_fields__, "indexes"):
         with pytest.raises(AttributeError):
             setattr(request, name, None)
 

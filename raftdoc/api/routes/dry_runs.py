@@ -8,7 +8,6 @@ returned writes to its own. So the client never has to evaluate a filter or an u
 from __future__ import annotations
 
 from contextlib import nullcontext
-from dataclasses import replace
 from functools import partial
 from typing import Any, Final, NamedTuple
 
@@ -109,7 +108,7 @@ class DryRunRoutes(Resource):
             call.read_set = [(each, _drop_conditions(filter, granted)) for each, filter in call.read_set]
         if cursor is not None and not found:
             # A later page may have a match.
-            plan = await database.build_update_plan(request, name, collection, replace(spec, upsert=False))
+            plan = await database.build_update_plan(request, name, collection, spec._replace(upsert=False))
         is_small = plan.estimated_growth_bytes + max(map(len, found), default=0) <= LARGE_DOCUMENT_BYTES
         result, effects = await database.finish_steps(
             _compute_in_steps(plan, found),
@@ -200,7 +199,7 @@ def _build_operator_fields(plan: UpdatePlan, first: DocumentEffect, level: int) 
     needs_filter = first.before is None or plan.uses_position
     conditions = {path: each for path, each in filter.items() if needs_filter and path != "_id"}
     # A line cannot name a collation.
-    if spec.collation is not None and replace(spec, filter=conditions).compares_strings:
+    if spec.collation is not None and spec._replace(filter=conditions).compares_strings:
         return None
     fields = {"update": spec.update, "array_filters": spec.array_filters, "filter": conditions or None}
     fields = {name: value for name, value in fields.items() if value is not None}

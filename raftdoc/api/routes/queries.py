@@ -348,7 +348,7 @@ class QueryRoutes(Resource):
         request = requests.parse_violations(body)
         if request.cursor is not None:
             after = decode_position(self._database.cursor_key().decode_cursor(scope, request.cursor))
-            request = replace(request, query=request.query._replace(after=after))
+            request = request._replace(query=request.query._replace(after=after))
         page = await self._run_query(call, request, answers.make_violations_work)
         rest = orjson.dumps(self._trailer_fields(call, self._seal_cursor(scope, page), page.stats))
         return Response(200, JSON_HEADER, b'{"violations":[%b],%b' % (b",".join(page.documents), rest[1:]))
@@ -623,7 +623,7 @@ class QueryRoutes(Resource):
         view_rows = announced or min(PAGES_AHEAD * limit, VIEW_ROWS_MAX)
         left_ms = (call.request.deadline_ns - self._database.now_ns()) // NS_PER_MS
         ahead_ms = None if announced else min(VIEW_AHEAD_MS_MAX, left_ms // 2, (request.max_time_ms or left_ms) // 2)
-        request = replace(request, query=replace(query, row_count=view_rows, ahead_ms=ahead_ms))
+        request = request._replace(query=query._replace(row_count=view_rows, ahead_ms=ahead_ms))
         find = partial(self._run_query, call, request, answers.make_find_work)
         if query.sort is not None:
             if announced and (announced > limit or begin.after is not None):
@@ -811,10 +811,10 @@ class QueryRoutes(Resource):
         at = body.pop("at", None)
         request = read(body)
         if at is not None:
-            request = replace(request, at=read_snapshot(at))
+            request = request._replace(at=read_snapshot(at))
         if pending is None:
             return request
-        return replace(request, pending=read_pending(pending, bytes_max=self._bytes_max, level=self._database.level))
+        return request._replace(pending=read_pending(pending, bytes_max=self._bytes_max, level=self._database.level))
 
     def _parse_aggregation(self, database: str, collection: str, body: JsonObject) -> ParsedAggregation:
         body, limit, cursor = requests.split_paging_fields(body)

@@ -2,9 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from contextlib import contextmanager
-
 from raftdoc.database.reads.queries import rejected_write_position
 from raftdoc.errors import Compacted, NotFound, RaftdocError
 
@@ -33,33 +30,34 @@ class TransactionFailed(RaftdocError):
     code: str = "transaction_failed"
 
 
-@contextmanager
-def translate_pending_write_errors(write_count: int | None = None) -> Iterator[None]:
-    """Wrap a read that applies buffered writes, and turn a failure of one of them into a WriteConflict.
+class translate_pending_write_errors:  # noqa: N801  # named like `contextlib.suppress`
+    """Wraps a read that applies buffered writes, and turns a failure of one of them into a WriteConflict.
 
     This covers the first `write_count` writes (all of them if None), which were valid when they were buffered.
     """
-    try:
-        yield
-    except RaftdocError as error:
-        position = rejected_write_position(error)
-        if position is None:
-            raise
-        # The read may include only some of the buffered writes, so this position means nothing to the client.
-        error.detail = error.detail.removeprefix(f"pending write {position + 1}, ")
-        if write_count is not None and position >= write_count:
-            raise
-        raise WriteConflict(error.detail) from None
+
+    def __init__(self, write_count: int | None = None) -> None:
+        self._write_count = write_count
+
+    def __enter__(self) -> None:
+        pass
+
+    def __exit__(self, _kind: object, error: BaseException | None, _traceback: object) -> None:
+        if isinstance(error, RaftdocError) and (position := rejected_write_position(error)) is not None:
+            # The read may include only some of the buffered writes, so this position means nothing to the client.
+            error.detail = error.detail.removeprefix(f"pending write {position + 1}, ")
+            if self._write_count is None or position < self._write_count:
+                raise WriteConflict(error.detail) from None
 
 
-@contextmanager
-def translate_snapshot_errors() -> Iterator[None]:
-    """Wrap a read of a transaction's snapshot, and make the client rerun the transaction if the snapshot is lost."""
-    try:
-        yield
-    except Compacted as error:
-        raise SnapshotLost(error.detail) from None
-    except NotFound as error:
-        if error.what == "database":
+class translate_snapshot_errors:  # noqa: N801  # named like `contextlib.suppress`
+    """Wraps a read of a transaction's snapshot, and makes the client rerun the transaction if the snapshot is lost."""
+
+    def __enter__(self) -> None:
+        pass
+
+    def __exit__(self, _kind: object, error: BaseException | None, _traceback: object) -> None:
+        if isinstance(error, Compacted):
+            raise SnapshotLost(error.detail) from None
+        if isinstance(error, NotFound) and error.what == "database":
             raise WriteConflict(error.detail) from None
-        raise

@@ -4,9 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Generator, Sequence
 from contextlib import suppress
-from dataclasses import replace
 from itertools import islice
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 
 from raftdoc.database.interactive.write_set import BufferedWrite
 from raftdoc.database.statements.batch import WRITTEN_REVISION, CandidateDocuments, can_match_in_memory, find_candidates
@@ -17,6 +16,7 @@ from raftdoc.database.statements.step import compute_statement
 from raftdoc.document.tagged import timestamp_from_ms
 from raftdoc.errors import InvalidRequest, TooLarge
 from raftdoc.limits import KIB
+from raftdoc.primitives.records import FrozenRecord
 from raftdoc.query.context import EvaluationContext
 from raftdoc.query.plans.counters import QueryCounters
 from raftdoc.query.plans.inline_cost import LARGE_DOCUMENT_BYTES
@@ -41,7 +41,7 @@ PRECOMPUTED_WRITES_MAX: Final = 1000
 """After this many writes, updates are buffered instead of new documents, to keep the commit small."""
 
 
-class BufferedStatement(NamedTuple):
+class BufferedStatement(FrozenRecord, frozen=True):
     result: FilterUpdateResult
     writes: list[BufferedWrite]
 
@@ -90,7 +90,7 @@ def _build_plan(wanted: UpdateSpec, now_ms: int, seed: int) -> UpdatePlan:
         for path, form in update.pop(CURRENT_DATE).items()
     }
     update["$set"] = update.get("$set", {}) | dates
-    return UpdatePlan(replace(wanted, update=update), now_ms, seed)
+    return UpdatePlan(wanted._replace(update=update), now_ms, seed)
 
 
 def make_shared_search(plans: Sequence[UpdatePlan], query: FindQuery) -> ReadWork[FindResult]:
@@ -144,6 +144,7 @@ def compute_statements(
                     yield computed
                     return
                 documents.write(targets[0].key if targets else key, after, fields)
+            yield None
     yield computed
 
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 from bisect import bisect_right
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import replace
 from functools import partial
 from itertools import accumulate
 from operator import attrgetter
@@ -120,7 +119,7 @@ class StatementBuffer:
         if wanted.uses_default_collation and (
             default := await self._pending.default_collation(self._request, self._collection)
         ):
-            specs = [replace(wanted, collation=default)]
+            specs = [wanted._replace(collation=default)]
         if self._request.caller is not None:
             offered, specs = specs, [await self._restrict_to_rights(specs[0])]
             with suppress(AccessDenied, InvalidRequest):
@@ -224,7 +223,7 @@ class StatementBuffer:
         if not (written and is_unfiltered and all(plan.has_same_matches(written.changed_fields) for plan in plans)):
             written = None
             if pending := await self._pending.prepare_read(self._request, collection, read.body):
-                read = replace(read, pending=pending)
+                read = read._replace(pending=pending)
         found = FoundDocuments()
         to_latest: Callable[[Sequence[bytes]], list[bytes]] = list if written is None else written.get_updated_versions
         search = TransactionQueryState(read, None if takes_all else 1)
@@ -232,8 +231,8 @@ class StatementBuffer:
             request, work = self._request.subrequest(), PreparedRead.from_request(read, answers.make_find_work)
             if len(plans) > 1 and not found:
                 # This work leaves the event loop by itself if it has to test the whole disjunction.
-                shared, brief = make_shared_search(plans, read.query), replace(read.query, is_known_brief=True)
-                work = replace(work, work=shared, query=brief)
+                shared, brief = make_shared_search(plans, read.query), read.query._replace(is_known_brief=True)
+                work = work._replace(work=shared, query=brief)
             try:
                 page = await self._pending.query(request, collection, search, work)
             except NotFound:
@@ -248,7 +247,7 @@ class StatementBuffer:
                 raise TooLarge("what a transaction changes", limit=count_max, unit=unit)
             if page.after is None or not takes_all:
                 break
-            read = replace(read, query=requests.resume_query_after(read.query, page.after))
+            read = read._replace(query=requests.resume_query_after(read.query, page.after))
         if not transaction.snapshot:
             transaction.record_reached(request.report.indexes)
         return found

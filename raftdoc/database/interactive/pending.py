@@ -6,9 +6,8 @@ Each read is sent together with the writes that can affect it. See `write_set`.
 from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Mapping
-from dataclasses import dataclass
 from itertools import islice
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, TypeVar
 
 from raftdoc.access.grants import Verb
 from raftdoc.auth.permissions import grant_filter_of
@@ -31,6 +30,7 @@ from raftdoc.document.path import MISSING
 from raftdoc.document.pieces import decode_json
 from raftdoc.document.value import id_from_stored_value
 from raftdoc.errors import Compacted, DefaultCollation, InvalidQuery, IsView, NotFound, QueryOverBudget
+from raftdoc.primitives.records import FrozenRecord, Record
 from raftdoc.query.context import QueryBudget
 from raftdoc.query.filters.filter import Filter
 from raftdoc.query.filters.normal import normalize_filter
@@ -63,7 +63,7 @@ The remaining documents are sent unfiltered with the query, which may be able to
 """
 
 
-class VisibleDocument(NamedTuple):
+class VisibleDocument(FrozenRecord, frozen=True):
     """A document as a transaction sees it."""
 
     text: bytes | None
@@ -73,8 +73,7 @@ class VisibleDocument(NamedTuple):
     """The id key, if there is a revision."""
 
 
-@dataclass(slots=True)
-class TransactionQueryState:
+class TransactionQueryState(Record):
     """The state of one query across all its pages."""
 
     read: ReadRequest[Any]
@@ -116,7 +115,9 @@ class TransactionReader:
         """
         if not _is_decided_by_document(filter):
             return None
-        if (named := filter.fixed_value(ID_PATH)) is not MISSING and can_be_id(named):
+        # `fields` is known from the filter's shape, whereas `fixed_value` builds its tree.
+        may_name_id = filter.fields is None or "_id" in filter.fields
+        if may_name_id and (named := filter.fixed_value(ID_PATH)) is not MISSING and can_be_id(named):
             return id_from_stored_value(named)
         if not takes_any:
             return None

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from contextlib import suppress
-from dataclasses import replace
 
 from raftdoc.database.interactive.unique_values import UniqueIndexSet, split_unique_value
 from raftdoc.database.reads.queries import rejected_write_position
@@ -122,7 +121,7 @@ class _ValueCheck:
         """Return the documents after some writes. Safety: read as the caller, because the error quotes their values."""
         ids, documents = [id_to_json_value(_decode_id(key)) for key in keys], dict[bytes, bytes]()
         body = {"filter": {"_id": {"$in": ids}}, "collation": {"locale": "simple"}, "limit": LIST_LIMIT_MAX}
-        read = replace(parse_find(body), pending=reencode_transaction(fields))
+        read = parse_find(body)._replace(pending=reencode_transaction(fields))
         while True:
             work, step = PreparedRead.from_request(read, make_find_work), self._request.subrequest()
             page = await self._store.run_as_given(step, self._database, self._name, work, max_time_ms=None)
@@ -130,7 +129,7 @@ class _ValueCheck:
                 documents[id_key(check_id(decode_json(text)["_id"]))] = text
             if page.after is None:
                 return documents
-            read = replace(read, query=resume_query_after(read.query, page.after))
+            read = read._replace(query=resume_query_after(read.query, page.after))
 
     async def _is_still_held(self, holder: bytes | None, value: bytes) -> bool:
         if holder is None or holder in self._values:

@@ -21,6 +21,7 @@ from raftdoc.errors import OverBudget, TooLarge
 from raftdoc.ids import CATALOG_GROUP, GroupId, Index
 from raftdoc.limits import ATOMIC_BATCH_BYTES_MAX, MIB, NS_PER_MS, NS_PER_S
 from raftdoc.node.wait_table import Age, DocumentKey
+from raftdoc.primitives.records import Record, factory
 from raftdoc.primitives.shared_budget import SharedBudget
 from raftdoc.query.filters.portable import extract_portable_conditions
 from raftdoc.read_sets.dependencies import NARROW_READ_SET_BYTES_MAX
@@ -42,14 +43,13 @@ STATEMENT_TIMES_MAX: Final = 64
 """A document that is invalid at the time of the commit is validated again for each of these times."""
 
 
-@dataclass(slots=True)
-class UncheckedAccesses:
+class UncheckedAccesses(Record):
     """The current command's reads and writes since its last conflict check. See `write_conflicts`."""
 
-    unheld: dict[GroupId, list[DocumentKey]] = field(default_factory=dict)
+    unheld: dict[GroupId, list[DocumentKey]] = factory(dict)
     """For each group, the ids and unique values that the transaction has written, but does not hold yet."""
-    reads: list[TransactionRead] = field(default_factory=list)
-    reached: dict[GroupId, Index] = field(default_factory=dict)
+    reads: list[TransactionRead] = factory(list)
+    reached: dict[GroupId, Index] = factory(dict)
     """The log index at which each Raft group served these reads and writes."""
     statement_count: int = 0
 

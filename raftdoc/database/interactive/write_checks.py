@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence, Set
 from contextlib import suppress
-from dataclasses import replace
 from typing import Any, Final, NamedTuple
 
 from orjson import dumps
@@ -250,7 +249,7 @@ class WriteChecks:
             with translate_snapshot_errors(), translate_pending_write_errors(len(earlier)):
                 if snapshot or not await try_here(step, self._name, collection, ids, pending):
                     # In a sharded database, this queries only the shards of these documents.
-                    read = replace(parse_get_many({"ids": ids, "projection": {"_id": 1}}), pending=pending)
+                    read = parse_get_many({"ids": ids, "projection": {"_id": 1}})._replace(pending=pending)
                     work = PreparedRead.from_request(read, make_get_many_work)
                     if snapshot:
                         await snapshot.query(step, collection, work)

@@ -19,6 +19,7 @@ from raftdoc.database.statements.commits import TransactionWrite
 from raftdoc.database.statements.items import BulkItem
 from raftdoc.document import DocumentId
 from raftdoc.document.pieces import decode_json
+from raftdoc.primitives.records import Record
 from raftdoc.query.plans.inline_cost import LARGE_DOCUMENT_BYTES
 from raftdoc.read_sets.equalities import keys_at_path
 from raftdoc.statemachine.documents import update_steps
@@ -53,8 +54,7 @@ class BufferedWrite(NamedTuple):
         return len(self.before or b"") + len(self.after or b"")
 
 
-@dataclass(slots=True)
-class BufferedDocument:
+class BufferedDocument(Record):
     id: DocumentId
     stored: bytes | None
     """The document before its first write."""

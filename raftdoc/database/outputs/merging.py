@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Hashable, Sequence
-from dataclasses import replace
 from typing import Any, Final, NamedTuple
 
 from raftdoc.access.grants import Verb
@@ -198,7 +197,7 @@ class MergeExecutor:
             body = {"filter": self._build_match_filter(refused), "exact_filter": {"$and": [{}, *self._row_filter]}}
         read = parse_find(self._add_collation(body | {"projection": {"_id": 1}}))
         pending = encode_transaction([], tried, bytes_max=self._bytes_max, answer=TRIAL_WRITE_MARKER)
-        output, query = self._output, PreparedRead.from_request(replace(read, pending=pending), make_find_work)
+        output, query = self._output, PreparedRead.from_request(read._replace(pending=pending), make_find_work)
         try:
             page = await self._store.run_query(
                 self._request.subrequest(), output.database, output.collection, query, max_time_ms=None

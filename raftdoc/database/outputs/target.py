@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import AsyncGenerator
 from contextlib import aclosing
-from dataclasses import replace
 from typing import Final
 
 import orjson
@@ -90,4 +89,4 @@ class OutTarget:
                     yield page.documents
                 if page.after is None:
                     return
-                read = replace(read, query=requests.resume_query_after(read.query, page.after))
+                read = read._replace(query=requests.resume_query_after(read.query, page.after))

@@ -14,7 +14,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncGenerator, Coroutine, Set
 from contextlib import closing, suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from typing import Any, Final, TypeVar
 
 from raftdoc.access.caller import check_same_rights
@@ -234,7 +234,7 @@ class QueryResultStore:
         if not self._admits(request.user):
             self._queries.close_files([rest.spool.file])
             raise OverBudget(f"this node is at its limit of {RESULTS_MAX} results that are read in pages")
-        state = Request(0, replace(request.report, work=None, last_read=None), caller=request.caller)
+        state = Request(0, request.report._replace(work=None, last_read=None), caller=request.caller)
         # Use a random id, so that a bookmark from before a restart cannot refer to another result.
         result, now_ns = self._random.getrandbits(63), self._now_ns()
         self._kept[result] = _RetainedResult(

@@ -13,7 +13,6 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from dataclasses import replace
 from functools import partial
 from hashlib import blake2b
 from struct import Struct
@@ -133,9 +132,9 @@ class ViewReader:
         if not knows_costs and (kind == "explain" or body.get("max_docs_examined") is not None):
             raise AccessDenied(f"you may read some documents of {source} only, and the costs would tell of the others")
         asked = {name: body[name] for name in requests.AGGREGATE_FIELDS if name in body} | members
-        parsed = replace(requests.parse_aggregate(asked), pending=pending)
+        parsed = requests.parse_aggregate(asked)._replace(pending=pending)
         if kind == "explain":
-            return await run(source, PreparedRead.from_request(replace(parsed, kind=kind), answers.make_explain_work))
+            return await run(source, PreparedRead.from_request(parsed._replace(kind=kind), answers.make_explain_work))
         prepared = PreparedRead.from_request(parsed, answers.make_aggregate_work)
         found = await run(source, prepared if paging is None else prepared.with_paging(paging))
         stats = found.stats if knows_costs else NO_STATS

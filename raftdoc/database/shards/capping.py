@@ -8,7 +8,6 @@ the id order is used instead.
 from __future__ import annotations
 
 from contextlib import suppress
-from dataclasses import replace
 from typing import Any, Final
 
 import orjson
@@ -141,7 +140,7 @@ class ShardedCappedConverter:
             count += len(page.documents)
             if page.after is None:
                 return kept[::-1], count
-            read = replace(read, query=resume_query_after(read.query, page.after))
+            read = read._replace(query=resume_query_after(read.query, page.after))
 
 
 def build_insert_item(text: bytes) -> BulkItem:

@@ -307,7 +307,7 @@ class ShardedQueries:
         if pending is not None:
             command, numbers = pending.for_group(group)
             work, route = (
-                replace(work, value=work.value._replace(pending=command)),
+                work._replace(value=work.value._replace(pending=command)),
                 route._replace(pending_numbers=numbers),
             )
         try:

@@ -15,11 +15,10 @@ from __future__ import annotations
 
 from collections.abc import Generator, Sequence, Set
 from contextlib import suppress
-from dataclasses import dataclass, replace
-from functools import cached_property
 from typing import Any, NamedTuple
 
 import orjson
+from propcache.api import cached_property
 
 from raftdoc.database.statements.progress import ProcessedRange
 from raftdoc.document import (
@@ -41,6 +40,7 @@ from raftdoc.document.value import NULL_ID, id_from_stored_value
 from raftdoc.errors import InvalidQuery, RaftdocError
 from raftdoc.errors.mongo_codes import BAD_VALUE, FAILED_TO_PARSE
 from raftdoc.limits import DOCUMENT_BYTES_MAX, FILTER_DEPTH_MAX, MIB
+from raftdoc.primitives.records import FrozenRecord
 from raftdoc.query.context import EPOCH, REQUEST_STEPS_MAX, STEPS_PER_PAUSE, EvaluationContext
 from raftdoc.query.expressions.calendar import tagged_now
 from raftdoc.query.expressions.scope import SpecParseState
@@ -78,12 +78,10 @@ ID_PATH = ("_id",)
 CURRENT_DATE = "$currentDate"
 
 
-@dataclass(kw_only=True)
-class UpdateSpec:
+class UpdateSpec(FrozenRecord, kw_only=True, frozen=True):
     """An update or a deletion, as the caller sent it.
 
-    The pointers in errors refer to the fields `filter`, `update_step` and so on. It is never modified, but a frozen
-    dataclass would take four times as long to build.
+    The pointers in errors refer to the fields `filter`, `update_step` and so on.
     """
 
     filter: JsonValue
@@ -163,7 +161,7 @@ class UpdateSpec:
         """Whether the update has `$currentDate`, or is a pipeline, which may use `$$NOW`."""
         return isinstance(self.update, list) or (isinstance(self.update, dict) and CURRENT_DATE in self.update)
 
-    @cached_property
+    @property
     def single_target_id(self) -> DocumentId | None:
         """The only id that the filter can match, or None if it names no id or the collation lets other ids match.
 
@@ -194,7 +192,7 @@ class UpdateSpec:
 
         `filter` includes the caller's grants.
         """
-        return self if filter is self.filter else replace(self, filter=filter, own_filter=self.filter)
+        return self if filter is self.filter else self._replace(filter=filter, own_filter=self.filter)
 
     @property
     def reveals_document(self) -> bool:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
 import orjson
@@ -16,6 +15,7 @@ from raftdoc.document.json_writer import encode_json
 from raftdoc.document.pieces import decode_json
 from raftdoc.document.value import id_from_stored_value, id_to_json_value
 from raftdoc.errors import AnswerForgotten, NotFound, RaftdocError
+from raftdoc.primitives.records import Record, factory
 from raftdoc.routing.outcomes import earliest_time_ms, mark_errors_applied
 from raftdoc.statemachine.documents.update_steps import StepFlag, StepResult, decode_results
 from raftdoc.statemachine.idempotency.records import is_chunk
@@ -36,8 +36,7 @@ class RejectedUpdate(NamedTuple):
     error: RaftdocError
 
 
-@dataclass(slots=True)
-class FilterUpdateResult:
+class FilterUpdateResult(Record):
     """The result of an update or a deletion."""
 
     matched: int = 0
@@ -48,13 +47,13 @@ class FilterUpdateResult:
     """The document that a find-and-modify returns."""
     revision: int = 0
     refused: int = 0
-    errors: list[RejectedUpdate] = field(default_factory=list)
+    errors: list[RejectedUpdate] = factory(list)
     """The first of the `refused` rejections."""
     replayed: bool = True
     time_ms: int = 0
     operation: str | None = None
     """For a chunked update with an idempotency key: the operation id under which its progress is reported."""
-    following: list[FilterUpdateResult] = field(default_factory=list)
+    following: list[FilterUpdateResult] = factory(list)
     """The results of the caller's next statements that were executed together with this one. An earlier attempt may
     have executed them, even if this attempt offered none. The caller must not execute them again.
     """

@@ -32,7 +32,9 @@ def compute_statement(
     """
     result, effects, byte_count = FilterUpdateResult(matched=len(found)), list[DocumentEffect](), 0
     targets: Sequence[bytes | None] = [None] if plan.spec.upsert and not found else found
-    for before in targets:
+    for position, before in enumerate(targets):
+        if position:
+            yield None
         effect = plan.compute_effect(before)
         if effect.after != before:
             effects.append(effect)
@@ -43,6 +45,5 @@ def compute_statement(
         if plan.spec.answer is not ReturnDocument.NONE and (shown := plan.build_returned_document(effect)) != b"null":
             result.document = shown
         plan.count_and_should_yield()
-        yield None
     result.modified = len(effects) if found else 0
     return ComputedStatement(result, effects)

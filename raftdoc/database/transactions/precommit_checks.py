@@ -6,7 +6,7 @@ These checks are read-only. If one finds a problem, the commit would be rejected
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Container, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import closing, suppress
 from typing import Any
 
@@ -85,7 +85,7 @@ class PrecommitChecks:
 
     def find_constraints(
         self, database: str, collection: str, shard: GroupId | None
-    ) -> tuple[Replica, list[set[str]]] | None:
+    ) -> tuple[Replica, list[frozenset[str]]] | None:
         """Return the local replica of a database or shard, and its `DatabaseMachine.constrained_fields`, or None.
 
         The fields include the shard key by which this node places documents. A change of it has to be tried.
@@ -96,7 +96,7 @@ class PrecommitChecks:
         shard_key = self._placements.shard_key(database, collection)
         if (fields := database_machine(replica).constrained_fields(collection, shard_key)) is None:
             return None
-        return replica, fields if shard_key is None else [*fields, {shard_key}]
+        return replica, fields if shard_key is None else [*fields, frozenset([shard_key])]
 
     async def are_keys_free(
         self,
@@ -106,7 +106,7 @@ class PrecommitChecks:
         shard: GroupId | None,
         inserted: Mapping[bytes, bytes],
         keys: Sequence[tuple[str, bytes]],
-        known: Container[str],
+        known: Iterable[str],
     ) -> bool:
         """Return whether a database or shard is known to accept new documents and (index name, value key) pairs.
 
@@ -130,7 +130,9 @@ class PrecommitChecks:
         machine = database_machine(replica)
         if not (machine.allows_query_fast_path(collection, distribution) if shard else machine.is_plain):
             return False
-        if any(index.rejects_duplicates and index.name not in known for index in machine.indexes(collection)):
+        if not machine.has_collection(collection) or machine.index_summary(collection).rejecting_names.difference(
+            known
+        ):
             return False
         if shard is not None and shard != replica.group:
             return not keys or await self._are_keys_free_in(shard, request, database, collection, keys)
@@ -163,7 +165,7 @@ class PrecommitChecks:
 
         The replica may be stale, so the caller must read the document, and test it against the filter.
         """
-        record = self._directory.database_record(database)
+        record, tested = self._directory.database_record(database), filter.fields or frozenset()
         groups = [] if record is None else [record.group, *record.parts]
         if len(groups) > 1 and self._placements.shard_key(database, collection) is not None:
             shard = self._placements.find_shard(database, collection, b"", filter)
@@ -172,8 +174,8 @@ class PrecommitChecks:
             replica = self._directory.group_replica(group)
             if replica is None or (machine := database_machine(replica)).is_closed:
                 continue
-            for index in machine.indexes(collection) if machine.has_collection(collection) else ():
-                if not index.unique or not (filter.fields or set()).issuperset(names := dict(index.fields)):
+            for names in machine.index_summary(collection).unique_fields:
+                if not names <= tested:
                     continue
                 key = {name: value for name in names if (value := filter.fixed_value((name,))) is not MISSING}
                 lookup = machine.look_up_unique(collection, key) if len(key) == len(names) else None

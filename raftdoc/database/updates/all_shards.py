@@ -9,7 +9,6 @@ from __future__ import annotations
 
 from bisect import bisect_right
 from collections.abc import Mapping, Sequence
-from dataclasses import replace
 from typing import Final
 
 from raftdoc.auth.permissions import redact_outcome
@@ -88,7 +87,7 @@ class AllShardUpdates:
     async def change(self, request: Request, database: str, collection: str, spec: UpdateSpec) -> FilterUpdateResult:
         """Change all matches, but insert nothing."""
         request = self._updates.with_fixed_time(request, spec)
-        plan = await self._updates.build_plan(request, database, collection, replace(spec, upsert=False))
+        plan = await self._updates.build_plan(request, database, collection, spec._replace(upsert=False))
         loop = UpdateLoop(self._updates.waits, request, database, collection)
         record = await self.services.placements.fetch_record(database, deadline_ns=request.deadline_ns)
         task = _Task(self, loop, plan, _Search(self, loop, plan, record.group))
@@ -195,7 +194,7 @@ class _Search(UpdateTargetSearch):
                 raise TooLarge(what, limit=count_max, unit="documents")
             if position is None:
                 return sorted(keys)
-            read = replace(read, query=resume_query_after(read.query, position))
+            read = read._replace(query=resume_query_after(read.query, position))
 
     def _parse_search(self, filter: JsonValue, limit: int, **body: JsonValue) -> ReadRequest[FindQuery]:
         spec = self._plan.spec
@@ -208,7 +207,7 @@ class _Search(UpdateTargetSearch):
     ) -> tuple[list[bytes], bytes | None]:
         """Return the page of an unsorted query that follows an id key, and the id key at which it ends."""
         # Without a cursor, a single shard could respond in the order of an index. No id key begins with a zero byte.
-        read = replace(read, query=resume_query_after(read.query, CursorPosition("p", 0, b"", after or b"\0")))
+        read = read._replace(query=resume_query_after(read.query, CursorPosition("p", 0, b"", after or b"\0")))
         keys, position = await self._query(read, duration_ns, skips_covered=skips_covered)
         return keys, position and position.id_key
 

@@ -13,7 +13,6 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
-from dataclasses import replace
 from typing import Final, NamedTuple
 
 from raftdoc.access.grants import Verb
@@ -200,7 +199,7 @@ class ShardedSingleUpdates:
         key = key and key._replace(key=_upsert_key(key.key), begun_ms=request.report.key_begun_ms or key.begun_ms)
         with request.merging(request.fork()._replace(idempotency=key, is_key_fresh=False)) as step:
             if not changed.matched:
-                upsert = replace(spec, multi=False, atomic=False)
+                upsert = spec._replace(multi=False, atomic=False)
                 return await self._change_first(step, database, collection, upsert, None, may_target=False)
             # The shards' records do not show that no insert is needed, so commit an empty transaction as a record for
             # `get_status`.
@@ -219,7 +218,7 @@ class ShardedSingleUpdates:
         with suppress_missing("request"):
             status = await self._status_elsewhere(request, database, _upsert_key(request.idempotency.key))
             outcome = redact_outcome(request, database, collection, status.outcome._replace(replayed=True))
-            plan = await self._updates.build_plan(request, database, collection, replace(spec, multi=False))
+            plan = await self._updates.build_plan(request, database, collection, spec._replace(multi=False))
             return await build_single_result(self.queries, check_outcome(outcome, {"collection": collection}), plan)
         return None
 

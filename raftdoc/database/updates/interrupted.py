@@ -11,7 +11,6 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Iterator, Sequence
 from contextlib import contextmanager
-from dataclasses import replace
 
 from raftdoc.auth.permissions import redact_outcome, redact_reason
 from raftdoc.cluster.services import NodeServices
@@ -108,12 +107,12 @@ class SplitAwareUpdates:
             return changed
         assert isinstance(spec.filter, dict), collection
         is_retry, lost_count = changed.replayed and request.idempotency is not None, 0
-        alone, shared = replace(spec, following=()), build_shared_ticket(request.user, spec.filter)
+        alone, shared = spec._replace(following=()), build_shared_ticket(request.user, spec.filter)
         hold = DocumentReservation(self._updates.waits, request._replace(hold_ticket=shared), database, collection)
         ticket = request.hold_ticket
         try:
             while changed.target_id is not None:
-                by_id = replace(alone, filter={"_id": id_to_json_value(changed.target_id), **spec.filter}, upsert=False)
+                by_id = alone._replace(filter={"_id": id_to_json_value(changed.target_id), **spec.filter}, upsert=False)
                 changed = FilterUpdateResult()
                 with suppress_missing("collection"), _begin_step(request, 2 * lost_count + 1, ticket, is_retry) as step:
                     changed = await self._run_step(step, database, collection, by_id, is_retry=is_retry)
@@ -177,7 +176,7 @@ class SplitAwareUpdates:
         try:
             await self._placements.wait_for_split_record(database, known, request.deadline_ns)
             if request.idempotency is not None:
-                return replace(await self.change(request, database, collection, spec), replayed=False)
+                return (await self.change(request, database, collection, spec))._replace(replayed=False)
         except RaftdocError as error:
             error.changed_before = max(error.changed_before, sum([share.modified for share in shares]))
             error.outcome = "unknown"
@@ -212,7 +211,7 @@ class SplitAwareUpdates:
             changed.operation = await self._find_operation_id(request, database)
         if not spec.upsert:
             # Safety: the progress is that in one collection. In a successor, the rest would change only some documents.
-            spec = replace(spec, collection_id=spec.collection_id or earlier.collection_id)
+            spec = spec._replace(collection_id=spec.collection_id or earlier.collection_id)
         return await self._resume_in_new_shards(request, database, collection, spec, shares, changed, earlier.layout)
 
     async def _find_operation_id(self, request: Request, database: str) -> str:
@@ -283,7 +282,7 @@ class SplitAwareUpdates:
                 changed.errors.append(RejectedUpdate(check_id(decode_key(key)[0]), error))
         upserts = spec.upsert and not changed.matched and changed.upserted_id is None
         if upserts or any(share.keys or not share.is_last for share in shares):
-            rest = replace(spec, upsert=upserts)
+            rest = spec._replace(upsert=upserts)
             try:
                 changed.add(await self._change_remainder(request, database, collection, rest, shares, layout))
             except RaftdocError as error:
@@ -311,7 +310,7 @@ class SplitAwareUpdates:
         ]
         key = request.idempotency and request.idempotency._replace(key=remainder_key(request.idempotency.key, layout))
         with request.merging(request.fork()._replace(idempotency=key, layout=None)) as step:
-            return await self.change(step, database, collection, replace(spec, covered=(*spec.covered, *covered)))
+            return await self.change(step, database, collection, spec._replace(covered=(*spec.covered, *covered)))
 
 
 @contextmanager

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import fields
 from typing import Any, Final, NamedTuple
 
 from raftdoc.database.statements.plan import UpdateSpec
@@ -37,7 +36,7 @@ class ShardMatch(NamedTuple):
 
 
 def _encode_update_result(changed: FilterUpdateResult) -> MsgpackValue:
-    members = {field.name: getattr(changed, field.name) for field in fields(changed)}
+    members = {name: getattr(changed, name) for name in changed.__struct_fields__}
     members["following"] = [_encode_update_result(each) for each in changed.following]
     if (target := members.pop("target_id")) is not None:
         members[_TARGET_FIELD] = id_to_json_value(target)
@@ -66,7 +65,7 @@ def _encode_spec(arguments: Sequence[Any]) -> MsgpackValue:
 
 
 def _spec_to_fields(spec: UpdateSpec) -> MsgpackValue:
-    members = {field.name: getattr(spec, field.name) for field in fields(spec)}
+    members = {name: getattr(spec, name) for name in spec.__struct_fields__}
     del members["is_new_id_random"]
     members["following"] = [_spec_to_fields(each) for each in spec.following]
     if spec.named is NULL_ID:

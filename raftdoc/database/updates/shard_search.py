@@ -13,7 +13,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from dataclasses import replace
 from functools import partial
 from typing import Any, Final, NamedTuple
 
@@ -191,8 +190,8 @@ class ShardedSearch:
         own = spec.filter if spec.own_filter is None else spec.own_filter
         # Safety: the grants depend on the verb, so an update must stay one. The search does not need its operators.
         update: JsonValue = None if spec.is_delete else {}
-        search = replace(
-            spec, filter=own, own_filter=None, update=update, array_filters=None, projection=None, following=()
+        search = spec._replace(
+            filter=own, own_filter=None, update=update, array_filters=None, projection=None, following=()
         )
         reading = request.fork()._replace(idempotency=None, now_ms=plan.now_ms)
         is_reusable = plan.has_sort and plan.has_portable_filter and not spec.upsert

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Sequence
 from contextlib import suppress
-from dataclasses import replace
 from functools import partial
 
 from raftdoc.cluster.services import NodeServices
@@ -93,7 +92,7 @@ class ShardedUpdates:
     ) -> FilterUpdateResult:
         """Run a change in the shard of its value or else of its id, as if that were an unsharded database."""
         # The following statements may be for other shards.
-        alone = replace(spec, following=()) if spec.following else spec
+        alone = spec._replace(following=()) if spec.following else spec
         id, locator = spec.single_target_id, self._primary.locator
 
         def send(group: GroupId, route: Route) -> Awaitable[FilterUpdateResult]:
@@ -107,7 +106,7 @@ class ShardedUpdates:
             group = await locator.locate_place(request, database, place)
             if spec.upsert and spec.is_new_id_random and not spec.multi:
                 # A retry may get another id, because the stored outcome has the id of the first attempt.
-                alone = replace(alone, new_id=locator.choose_id(database, place, spec.new_id))
+                alone = alone._replace(new_id=locator.choose_id(database, place, spec.new_id))
             return await send(group, Route(collection, shard_key, {}, place=place))
         if id is None:
             raise OnePartOnly(f"the filter does not name one value of the shard key {shard_key}")
@@ -169,7 +168,7 @@ class ShardedUpdates:
         )
         if key_record is None and self._placements.distribution(database, collection) != distribution:
             return await self._change_many(request, database, collection, spec)
-        share = replace(spec, is_share=True, upsert=False, collection_id=collection_id)
+        share = spec._replace(is_share=True, upsert=False, collection_id=collection_id)
         in_shards = request._replace(
             idempotency=request.idempotency if key_record is None else key_record.key_for_shares,
             routes=() if distribution.shard_key is None else (Route(collection, distribution.shard_key, {}),),

@@ -13,7 +13,7 @@ outcomes determine how far the first attempt got: where to continue, and which d
 from __future__ import annotations
 
 from collections.abc import Awaitable
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from functools import partial
 from itertools import chain
 from typing import Final
@@ -109,7 +109,7 @@ class UpdateService:
         routing_key = None if id is None else id_key(id)
         if spec.following and limits_writes(request, database, [collection]):
             # Each statement needs its own lookup of files.
-            spec = replace(spec, following=())
+            spec = spec._replace(following=())
         if spec.following and routing_key is None:
             loop = UpdateLoop(self.waits, request, database, collection)
             batch = _StatementBatch(loop, plan, self._reads, self._queries, self._writes)
@@ -119,7 +119,7 @@ class UpdateService:
                 changed = await loop.attempt(batch)
             if changed is not None:
                 return changed
-            spec = replace(spec, following=())
+            spec = spec._replace(following=())
         step = plan.build_by_id_step()
         if step is not None:
             modification = DocumentModification.from_plan(collection, plan, step, DocumentSelection.FILTERED)

@@ -332,7 +332,7 @@ def _is_outdated(replica: Replica, write: Footprint, documents: Container[Docume
 
 
 def _has_prepared(replica: Replica) -> bool:
-    return replica.group != CATALOG_GROUP and database_machine(replica).transactions.progress.prepared_count > 0
+    return replica.group != CATALOG_GROUP and database_machine(replica).has_locks
 
 
 def _has_locks(replica: Replica, documents: Iterable[DocumentKey]) -> bool:

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from dataclasses import replace
 from typing import Final, NamedTuple
 
 from raftdoc.access.caller import Caller, check_same_rights, has_same_rights
@@ -123,7 +122,7 @@ class FindBatchSource:
             self._bookmark = page.rest
         if page.after is None or self._left == 0 or self._is_single:
             return CursorBatch(documents, True, self.held_bytes)
-        self._request = replace(self._request, query=requests.resume_query_after(self._request.query, page.after))
+        self._request = self._request._replace(query=requests.resume_query_after(self._request.query, page.after))
         if is_first or not self._can_prefetch(command, page):
             return CursorBatch(documents, False, self.held_bytes)
         ahead = command.with_request(command.request.fork())
@@ -229,7 +228,7 @@ class FindBatchSource:
             self._release_stored_result()
         request, query = self._request, self._request.query
         if query.limit != wanted:
-            request = replace(request, query=replace(query, limit=wanted))
+            request = request._replace(query=query._replace(limit=wanted))
         try:
             page = await self._run(command, request, find_paging(request.query, self._left, is_single=self._is_single))
         except InvalidCursor:

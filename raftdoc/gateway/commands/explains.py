@@ -5,7 +5,6 @@ from __future__ import annotations
 import sys
 from collections.abc import Callable, Mapping
 from contextlib import aclosing
-from dataclasses import replace
 from hashlib import sha256
 from typing import Any, Final, TypeAlias
 
@@ -160,7 +159,7 @@ class ExplainCommands:
         request = await self._database.aside_if_large(command.size, requests.parse_find, body)
         query, returned, costs = requests.with_page_bytes(request.query, BATCH_BYTES), 0, []
         while True:
-            work = PreparedRead.from_request(replace(request, query=query), answers.make_find_work)
+            work = PreparedRead.from_request(request._replace(query=query), answers.make_find_work)
             if query.sort is not None:
                 paging = Paging(query.limit, BATCH_BYTES, min(limit - returned, NO_LIMIT))
                 work = work.with_paging(paging)

@@ -4,9 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import aclosing, suppress
-from dataclasses import replace
 from functools import partial
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, TypeVar
 
 from bson.decimal128 import Decimal128
 from bson.int64 import Int64
@@ -73,6 +72,7 @@ from raftdoc.gateway.transactions.open_transactions import OpenTransaction, Tran
 from raftdoc.gateway.writes.outputs import OutputStageRunner
 from raftdoc.limits import LIST_LIMIT_MAX, QUERY_PARSED_AT_ONCE_BYTES_MAX
 from raftdoc.node.parser import InputParser
+from raftdoc.primitives.records import FrozenRecord
 from raftdoc.query.filters.filter import Filter
 from raftdoc.query.filters.named import extract_filter_id
 from raftdoc.query.filters.normal import normalize_filter
@@ -109,7 +109,7 @@ COUNT_GROUP_STAGE: Final = {"_id": 1, "n": {"$sum": 1}}
 """The `$group` stage that drivers use to count documents."""
 
 
-class _FindSize(NamedTuple):
+class _FindSize(FrozenRecord, frozen=True):
     limit: int
     """The most documents in all batches, or 0 for no limit."""
     batch: int | None
@@ -311,7 +311,7 @@ class ReadCommands:
         find_size: _FindSize,
         started: MaybeAwaitable[FindResult] | None = None,
     ) -> Body:
-        limit, size, first, is_single = find_size
+        limit, size, first, is_single = find_size.limit, find_size.batch, find_size.first, find_size.is_single
         namespace = command.namespace(collection)
         search = TransactionQueryState(request, (first if is_single else limit) or None)
         if (transaction := self._transactions.find(command)) is not None:
@@ -362,7 +362,7 @@ class ReadCommands:
     ) -> FindResult | None:
         if (transaction := self._transactions.get_for_running_command(command)) is not None:
             pending = await self._reader_of(transaction).prepare_page(command.request, collection, search)
-            request = replace(request, pending=pending)
+            request = request._replace(pending=pending)
         page = await self.run_query(command, database, collection, request, answers.make_find_work, paging, search)
         # A collection that the transaction creates is missing if none of its documents matches. It was not dropped.
         is_new = page is None and transaction is not None and collection in transaction.written
@@ -427,8 +427,8 @@ class ReadCommands:
         )
         if transaction is None:
             return request
-        return replace(
-            request, pending=await self._reader_of(transaction).prepare_read(command.request, collection, given)
+        return request._replace(
+            pending=await self._reader_of(transaction).prepare_read(command.request, collection, given)
         )
 
     # Cursors --------------------------------------------------------------------------------------

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
 from typing import Final
 
 from raftdoc.errors import InvalidCursor
@@ -44,7 +43,7 @@ class TailableBatchSource:
         command.is_feed = self._waits and command.name == "getMore"
         wait_ms = command.get_integer("maxTimeMS", 0) or DEFAULT_AWAIT_MS if command.is_feed else 0
         until_ns = database.now_ns() + wait_ms * NS_PER_MS
-        query = replace(query, limit=min(size or LIST_LIMIT_MAX, self._left, LIST_LIMIT_MAX))
+        query = query._replace(limit=min(size or LIST_LIMIT_MAX, self._left, LIST_LIMIT_MAX))
         while True:
             page = await self._read_page(command, query)
             if page is None:
@@ -61,14 +60,14 @@ class TailableBatchSource:
         documents = await self._converter.convert(page.documents, command.request.deadline_ns)
         self._left -= len(page.documents)
         if page.after is not None:
-            self._request = replace(self._request, query=resume_query_after(query, page.after))
+            self._request = self._request._replace(query=resume_query_after(query, page.after))
         return CursorBatch(documents, is_last=page.after is None or not self._left)
 
     async def _read_page(self, command: MongoCommand, query: FindQuery) -> FindResult | None:
         """Return the next page, or None if the collection did not exist when the cursor was opened."""
         command.request.report.indexes = command.request.report.oldest = ()
         try:
-            page = await self._run(command, replace(self._request, query=query), None)
+            page = await self._run(command, self._request._replace(query=query), None)
         except InvalidCursor:
             # The collection was replaced by another one with the same name.
             page = None

@@ -7,7 +7,6 @@ because a driver reports the error of its retry to the application, although its
 from __future__ import annotations
 
 from collections.abc import Awaitable, Collection, Mapping, Sequence
-from dataclasses import replace
 from functools import partial
 from typing import Final
 
@@ -183,8 +182,7 @@ def _substitute_variables(wanted: UpdateSpec, variables: LetVariables, now_ms: i
     if variables is NO_VARIABLES and not isinstance(wanted.update, list) and not has_expr_operator(wanted.filter):
         return wanted
     variables = variables.with_now(now_ms)
-    return replace(
-        wanted,
+    return wanted._replace(
         filter=variables.substitute_in_filter(wanted.filter),
         update=variables.substitute_in_pipeline(wanted.update),
         projection=variables.substitute_in_projection(wanted.projection),

@@ -86,8 +86,10 @@ def has_expr_operator(filter: Any) -> bool:
     """Return whether a filter contains `$expr`. The filter does not have to be valid."""
     if not isinstance(filter, dict):
         return False
-    lists = [filter[name] for name in _LOGICAL_OPERATORS if isinstance(filter.get(name), list)]
-    return "$expr" in filter or any(has_expr_operator(each) for filters in lists for each in filters)
+    for name in filter.keys() & _LOGICAL_OPERATORS:
+        if isinstance(filter[name], list) and any(map(has_expr_operator, filter[name])):
+            return True
+    return "$expr" in filter
 
 
 def _substitute_in_filter(filter: Any, values: Mapping[str, Any]) -> Any:

@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import re
 import struct
-from dataclasses import dataclass, replace
 from functools import lru_cache
 from typing import Any, Final, TypeAlias
 
@@ -30,6 +29,7 @@ from raftdoc.gateway.codec.repeats import RepeatedUpdatePath, merge_repeats
 from raftdoc.gateway.protocol import compression
 from raftdoc.gateway.protocol.compression import Compressor, UncompressedContent
 from raftdoc.limits import MONGO_MESSAGE_BYTES_MAX
+from raftdoc.primitives.records import Record
 
 Body: TypeAlias = "dict[str, Any]"
 """A command or a response, made of Python values and `bson` values."""
@@ -89,8 +89,7 @@ class BadFrame(RaftdocError):
     title = "This is not a message of the protocol"
 
 
-@dataclass(slots=True)
-class WireMessage:
+class WireMessage(Record):
     id: int
     body: Body
     """The command, with all document sequences merged in as array fields."""
@@ -160,7 +159,7 @@ def parse_message(data: bytes) -> WireMessage:
                 # Streamed responses stay uncompressed, so that the connection can read their flags. Clients accept
                 # either form.
                 return message
-            return replace(message, compressor=content.compressor, is_streamed=False)
+            return message._replace(compressor=content.compressor, is_streamed=False)
         return _parse_op_query(id, data) if opcode == OP_QUERY else _parse_op_msg(id, data)
     except (BSONError, struct.error, ValueError, IndexError) as error:
         raise BadFrame(f"the content is damaged: {str(error)[:200]}") from None

@@ -8,10 +8,9 @@ the database in batches (`database.statements.batch`).
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
-from dataclasses import replace
 from functools import partial
 from itertools import groupby
-from typing import Any, Final, NamedTuple, TypeAlias, TypeVar
+from typing import Any, Final, TypeAlias, TypeVar
 
 from raftdoc.database.database import Database
 from raftdoc.database.statements.items import BulkItem
@@ -47,6 +46,7 @@ from raftdoc.limits import NS_PER_MS, QUERY_PARSED_AT_ONCE_BYTES_MAX
 from raftdoc.node.parser import InputParser
 from raftdoc.node.tenants import yield_to_others
 from raftdoc.node.wait_table import HELD_DETAIL, is_held_error
+from raftdoc.primitives.records import FrozenRecord
 from raftdoc.query.filters.named import extract_filter_id
 from raftdoc.routing.outcomes import error_from_code
 from raftdoc.routing.pacing import iter_cooperatively
@@ -80,7 +80,7 @@ def build_write_error_entry(result: StatementResult, position: int, namespace: s
     return entry
 
 
-class WriteStatement(NamedTuple):
+class WriteStatement(FrozenRecord, frozen=True):
     position: int
     asked: Body
     """The statement as JSON, which is the same in a retry."""
@@ -241,7 +241,7 @@ class StatementRunner:
         if statement.position and not statement.position % STATEMENTS_PER_YIELD:
             await yield_to_others()
         command.request.check_not_cancelled()
-        wanted = replace(statement.wanted, following=offered, is_ordered=is_ordered) if offered else statement.wanted
+        wanted = statement.wanted._replace(following=offered, is_ordered=is_ordered) if offered else statement.wanted
         try:
             request = await build_keyed_request_async(self._parser, command, statement.asked, statement.position)
             changed = await self.run_update_or_delete(command, collection, wanted, request, statement.asked.get("hint"))
@@ -278,7 +278,7 @@ class StatementRunner:
             condition = await self._parser.run(check, command.size, command.request.deadline_ns, at_once_bytes=at_once)
             if condition is not None:
                 wanted = _exclude_from_filter(wanted, condition)
-        return wanted if wanted.multi or wanted.sort else replace(wanted, sort=index_sort_order(index))
+        return wanted if wanted.multi or wanted.sort else wanted._replace(sort=index_sort_order(index))
 
     async def run_update_or_delete(
         self, command: MongoCommand, collection: str, wanted: UpdateSpec, request: Request, hint: object
@@ -292,7 +292,7 @@ class StatementRunner:
                 raise
             # Safety: another attempt may see different indexes and succeed. So record the error under the idempotency
             # key, which decides between the attempts.
-            wanted = replace(wanted, refusal=error.detail)
+            wanted = wanted._replace(refusal=error.detail)
         try:
             changed = await self._run_or_buffer_write(command, collection, wanted, request)
         except DuplicateKey as error:
@@ -451,4 +451,4 @@ def repeat_error_for_each_write(
 
 def _exclude_from_filter(wanted: UpdateSpec, condition: JsonValue) -> UpdateSpec:
     # The condition is negated twice, so that an upsert copies none of its fields.
-    return replace(wanted, filter=add_condition(wanted.filter, {"$nor": [condition]}, "$nor"))
+    return wanted._replace(filter=add_condition(wanted.filter, {"$nor": [condition]}, "$nor"))

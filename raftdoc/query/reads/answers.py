@@ -6,7 +6,6 @@ A result reports its costs in Stats. The caller adds the elapsed time, because t
 from __future__ import annotations
 
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
-from dataclasses import replace
 from operator import itemgetter
 from typing import Any, Final, NamedTuple, TypeAlias, TypeVar
 
@@ -253,7 +252,7 @@ def make_aggregate_work(query: AggregateQuery, paging: Paging | None = None) -> 
 
     def work_with_search_inputs(reader: DocumentReader, context: EvaluationContext) -> ReadSteps[FindResult]:
         pipeline, context = yield from resolve_search_inputs(query.pipeline, IndexedJoinFinder(reader), context)
-        resolved = AggregateQuery(replace(query.selection, filter=pipeline.filter or MATCH_ALL), pipeline)
+        resolved = AggregateQuery(query.selection._replace(filter=pipeline.filter or MATCH_ALL), pipeline)
         yield from make_aggregate_work(resolved, paging)(reader, context)
 
     return work

@@ -7,7 +7,6 @@ for step in find(query, reader, context): ...               # None: a pause; at 
 from __future__ import annotations
 
 from collections.abc import Iterator
-from dataclasses import dataclass
 from functools import partial
 from itertools import islice
 from typing import Final, NamedTuple
@@ -38,8 +37,7 @@ PROJECTED_BATCH_BYTES: Final = 48 * KIB
 """Projecting this much takes about 0.3 ms. A batch needs only some of its fields decoded: see `decode_fields`."""
 
 
-@dataclass(slots=True, kw_only=True)
-class FindQuery(Selection):
+class FindQuery(Selection, kw_only=True):
     """`limit` rows in an order, after `skip` rows or after a position."""
 
     sort: Sort | None = None

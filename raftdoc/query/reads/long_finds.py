@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
-
 from raftdoc.query.context import EvaluationContext
 from raftdoc.query.plans.counters import QueryCounters
 from raftdoc.query.plans.execute import RowSkipper
@@ -30,7 +28,7 @@ def make_long_find_work(query: FindQuery, paging: Paging) -> ReadWork[FindResult
         plans = choose_find_plans(selected, reader, None, context)
         if plans.chosen.sort == "memory" and context.budget.spill is not None:
             yield from _sort_once_for_all_pages(
-                plans, replace(selected, limit=paging.row_count), paging, reader, context
+                plans, selected._replace(limit=paging.row_count), paging, reader, context
             )
             return
         for page in execute_find(selected, reader, context, plans):

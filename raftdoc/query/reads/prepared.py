@@ -9,10 +9,10 @@ The body has already been validated, so parsing it again raises no new error.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, replace
 from types import MappingProxyType
 from typing import Any, Final, Generic, NamedTuple
 
+from raftdoc.primitives.records import Record
 from raftdoc.query.context import EvaluationContext
 from raftdoc.query.plans.inline_cost import can_run_inline
 from raftdoc.query.plans.position_token import decode_position
@@ -53,8 +53,7 @@ class ReadSpec(NamedTuple):
     """See `ReadRequest`."""
 
 
-@dataclass(slots=True)
-class PreparedRead(Generic[ResultT]):
+class PreparedRead(Record, Generic[ResultT]):
     """The work of a read request, together with its description."""
 
     work: ReadWork[ResultT]
@@ -112,7 +111,7 @@ def prepare_read(value: Sequence[Any]) -> PreparedRead[Any]:
         if isinstance(query, ViolationsQuery):
             query, pending = ViolationsQuery(page.limit, position), None
         else:
-            query = replace(query, after=position, limit=page.limit, bytes_max=page.bytes_max)
+            query = query._replace(after=position, limit=page.limit, bytes_max=page.bytes_max)
     return PreparedRead(make(query), ReadSpec(kind, body, page, pending), query)
 
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass
 from typing import Any, Final, Generic, NamedTuple, TypeVar
 
 from raftdoc.document import DocumentId, check_id, id_key
@@ -19,6 +19,7 @@ from raftdoc.limits import (
     REQUEST_TIMEOUT_MS_MAX,
     SKIP_MAX,
 )
+from raftdoc.primitives.records import Record, factory
 from raftdoc.query.aggregate import Pipeline
 from raftdoc.query.expressions.scope import SpecParseState
 from raftdoc.query.filters.filter import MATCH_ALL, Filter, parse_filter
@@ -63,8 +64,7 @@ _UNFRAMED_FIELDS: Final = dict.fromkeys(("filter", "exact_filter", "limit", "ski
 """The fields of a find that are not part of its frame: see `frames`."""
 
 
-@dataclass(slots=True)
-class ReadRequest(Generic[Query]):
+class ReadRequest(Record, Generic[Query]):
     """A query together with the request's time limit, cursor and other options."""
 
     query: Query
@@ -72,7 +72,7 @@ class ReadRequest(Generic[Query]):
     cursor: str | None = None
     kind: str = ""
     """The kind of request: see `prepared.READ_KINDS`."""
-    body: Body = field(default_factory=dict)
+    body: Body = factory(dict)
     """The body from which it was parsed."""
     pending: bytes | None = None
     """Uncommitted writes that the result should reflect: a command from `statemachine.commands`, opaque here."""
@@ -215,12 +215,12 @@ def _parse_output_options(
 
 def resume_query_after(query: FindQuery, after: CursorPosition, *, limit: int | None = None) -> FindQuery:
     """Return the query that continues after a position. If `limit` is None, the limit is unchanged."""
-    return replace(query, after=after, limit=query.limit if limit is None else limit, is_last_page=False)
+    return query._replace(after=after, limit=query.limit if limit is None else limit, is_last_page=False)
 
 
 def with_page_bytes(query: FindQuery, bytes_max: int) -> FindQuery:
     """Return the query with pages of about this size."""
-    return replace(query, bytes_max=bytes_max)
+    return query._replace(bytes_max=bytes_max)
 
 
 def parse_count(body: Body) -> ReadRequest[Selection]:

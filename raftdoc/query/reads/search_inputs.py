@@ -10,7 +10,6 @@ The synonyms are copied into the specification of the search, which is what the 
 from __future__ import annotations
 
 from collections.abc import Generator
-from dataclasses import replace
 from typing import Any, Final, cast
 
 from raftdoc.errors import QueryOverBudget, format_for_message
@@ -60,7 +59,7 @@ def resolve_search_inputs(
     if search.needs_meta:
         meta = yield from _run_single_stage({SEARCH_META_STAGE: search.spec}, finder, context)
         variables = {**context.variables, SEARCH_META_VARIABLE: meta}
-        context = replace(context, variables=variables, seed=context.next_random_bits())
+        context = context._replace(variables=variables, seed=context.next_random_bits())
     return Pipeline((build_search_match(search._replace(needs_meta=False), pointer), *pipeline.stages[1:])), context
 
 

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from typing import Any, Final, NamedTuple, TypeVar
 
 from raftdoc.document import encode_key
 from raftdoc.errors import IndexRequired
-from raftdoc.primitives.generated import field_replacer
+from raftdoc.primitives.records import Record
 from raftdoc.query.context import EvaluationContext
 from raftdoc.query.filters.filter import Filter
 from raftdoc.query.filters.ranked import RankedSearch
@@ -33,11 +33,10 @@ STRING_OR_OBJECT_ID_RANGE: Final = encode_key(""), encode_key([])
 """The range of the ids that are strings or objects."""
 
 
-@dataclass(slots=True, kw_only=True)
-class Selection:
+class Selection(Record, kw_only=True):
     """The documents that a request selects, and the limits for answering it.
 
-    Like the other parts of a parsed request, it is never modified. Declaring them frozen would slow down every read.
+    Like the other parts of a parsed request, it is never modified.
     """
 
     filter: Filter
@@ -53,11 +52,7 @@ Query = TypeVar("Query", bound=Selection)
 
 def apply_row_filter(query: Query, reader: DocumentReader) -> Query:
     """Return the selection of a request, restricted to the documents that it may see."""
-    if reader.row_filter is None:
-        return query
-    cls: type = type(query)
-    restricted: Query = field_replacer(cls, "filter")(query, query.filter.restrict_to(reader.row_filter))
-    return restricted
+    return query if reader.row_filter is None else query._replace(filter=query.filter.restrict_to(reader.row_filter))
 
 
 class PlanChoice(NamedTuple):

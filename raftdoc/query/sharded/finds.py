@@ -14,7 +14,6 @@ page.
 
 from __future__ import annotations
 
-from dataclasses import replace
 from functools import partial
 from typing import NamedTuple
 
@@ -121,7 +120,7 @@ def make_shard_find_work(
     A row is its merge key (the sort key and the id key), the length of the sort key, and the document.
     """
     position = None if after is None else decode_position(after)
-    query = replace(query, after=position, skip=passed, limit=limit, bytes_max=bytes_max // shard_count)
+    query = query._replace(after=position, skip=passed, limit=limit, bytes_max=bytes_max // shard_count)
 
     def work(reader: DocumentReader, context: EvaluationContext) -> ReadSteps[ShardResponse]:
         counters = QueryCounters(documents_max=query.documents_max, budget=context.budget)
@@ -133,7 +132,7 @@ def make_shard_find_work(
         skip, chosen = RowSkipper(passed), choose_find_plans(selected, reader, None, context)
         sends_all = is_long or (long_count > 0 and chosen.chosen.sort == "memory")
         if sends_all:
-            selected = replace(selected, limit=long_count - passed)
+            selected = selected._replace(limit=long_count - passed)
         run, rows = ordered_rows(chosen, selected, reader, context, counters, skip)
         gathered = context.gathered if context.gathered.is_streamed else None
         packer = ShardRowPacker("/skip" if uncounted else "/limit", gathered, context.budget)
@@ -199,7 +198,7 @@ def _merge_shard_results(
     is_long = any(each.is_long for each in sent.values())
     if is_long:
         assert paging is not None
-        query = replace(query, limit=paging.row_count, bytes_max=NO_LIMIT)
+        query = query._replace(limit=paging.row_count, bytes_max=NO_LIMIT)
     to_skip = query.effective_skip - sum(each.passed for each in sent.values())
     lacking = {
         shard: each.passed for shard, each in sent.items() if is_long and not each.is_long and not answers[shard].is_end

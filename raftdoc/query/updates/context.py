@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, field
 from typing import Final, TypeAlias
 
 from raftdoc.document.path import Path, ValueOrMissing
@@ -11,6 +10,7 @@ from raftdoc.document.value import JsonValue
 from raftdoc.errors import QueryOverBudget, TooLarge, UpdateRefused
 from raftdoc.errors.mongo_codes import BAD_VALUE
 from raftdoc.limits import UPDATE_TESTS_MAX
+from raftdoc.primitives.records import Record, factory
 from raftdoc.query.context import EvaluationContext
 from raftdoc.query.filters.filter import Filter
 from raftdoc.query.filters.matcher import Predicate
@@ -26,8 +26,7 @@ value.
 """
 
 
-@dataclass(slots=True)
-class UpdateContext:
+class UpdateContext(Record):
     """The inputs of one application of an update, besides the current value."""
 
     root: dict[str, JsonValue]
@@ -49,7 +48,7 @@ class UpdateContext:
     """The size of new elements, as JSON."""
     padding_left: int = PADDING_MAX
     tests_left: int = UPDATE_TESTS_MAX
-    bound: dict[int, Predicate] = field(default_factory=dict)
+    bound: dict[int, Predicate] = factory(dict)
     """Cache of `$expr` conditions bound to the context, keyed by `id`."""
     array_positions: ArrayPositions | None = None
     """The array positions at which the filter matched, computed on first use."""

@@ -1,6 +1,7 @@
 """Secondary indexes: their stored form, their maintenance on every write, builds, and reads.
 
     records         an index and its stored entries
+    summary         what queries and transactions need to know about all indexes of a collection
     handlers        CREATE_INDEX, DROP_INDEX, BUILD_INDEX and EXPIRE
     definitions     CREATE_INDEXES (atomic), SET_INDEX and REBUILD_INDEX
     conflicts       compares a requested index with the existing ones

@@ -16,7 +16,6 @@ already.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass, replace
 from typing import Any, Final
 
 from raftdoc.access.staging import RESTORING_SUFFIX
@@ -30,6 +29,7 @@ from raftdoc.errors import DuplicateKey, NotIndexable
 from raftdoc.errors.mongo_codes import CANNOT_CREATE_INDEX
 from raftdoc.levels import Feature
 from raftdoc.limits import INDEX_KEY_BYTES_MAX, INDEX_SHARE_MAX
+from raftdoc.primitives.records import Record
 from raftdoc.query.indexes.collated import original_entry_values
 from raftdoc.query.indexes.definition import ID_INDEX_NAME, IndexDefinition
 from raftdoc.query.indexes.entries import KeyMaker
@@ -63,8 +63,7 @@ KEY_EXPANSION_MAX: Final = 5
 """The key of a value is at most this many times as long as its JSON."""
 
 
-@dataclass(slots=True)
-class _IndexDelta:
+class _IndexDelta(Record):
     """The entries that one write removes from and adds to one index, by value key."""
 
     index: CollectionIndex
@@ -145,7 +144,7 @@ def update_indexes(
             if (index.definition.state == "ready" or is_claimed) and not is_decided:
                 raise _build_rejection(target, collection, fault) from None
             if _can_skip_duplicate(target, index, fault):
-                plans.append(replace(_compute_delta(index, before, None, removing, making), is_left_out=True))
+                plans.append(_compute_delta(index, before, None, removing, making)._replace(is_left_out=True))
             else:
                 failures.append((index, f"document {format_id(id_key)}: {fault.detail}"))
         else:

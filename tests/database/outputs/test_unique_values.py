@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator
-from dataclasses import replace
 from typing import Any
 
 import pytest
@@ -217,7 +216,7 @@ async def test_merge_finds_all_matches_when_the_lookup_spans_several_pages(
 ) -> None:
     def with_short_pages(body: dict[str, Any]) -> Any:
         read = parse_find(body)
-        return replace(read, query=replace(read.query, bytes_max=1))
+        return read._replace(query=read.query._replace(bytes_max=1))
 
     stage = {"$merge": {"into": "stock", "on": "sku", "whenNotMatched": missing}}
     with monkeypatch.context() as patch:

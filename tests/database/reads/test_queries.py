@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import threading
 from collections.abc import AsyncIterator
-from dataclasses import replace
 from itertools import pairwise
 from typing import Any
 
@@ -168,7 +167,7 @@ async def test_a_read_gives_the_same_result_after_serialization(
 async def test_a_later_page_gives_the_same_result_after_serialization(world: InProcessCluster) -> None:
     request = parse_find({"sort": {"qty": 1}, "limit": 50})
     first = await run_query(world, PreparedRead.from_request(request, make_find_work))
-    later = replace(request, query=resume_query_after(request.query, first.after, limit=4))
+    later = request._replace(query=resume_query_after(request.query, first.after, limit=4))
     asked = PreparedRead.from_request(later, make_find_work)
     answer = await run_query(world, prepare_read(msgpack.unpackb(msgpack.packb(asked.value))))
     assert [orjson.loads(body)["_id"] for body in answer.documents] == [1, 11, 21, 31]

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from dataclasses import replace
 from types import SimpleNamespace
 
 import orjson
@@ -47,7 +46,7 @@ async def create_indexed_collection(world, options, count=40):
 
 
 async def update(world, node, filter, change, **options):
-    spec = replace(UpdateSpec(filter=filter, update=change), **options)
+    spec = UpdateSpec(filter=filter, update=change)._replace(**options)
     return await world.database(node).change_documents(world.request(), "shop", "places", spec)
 
 

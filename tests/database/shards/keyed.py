@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import replace
 from itertools import count
 from typing import Any
 
@@ -134,7 +133,7 @@ class Desk:
         # A transaction has tried its writes before it reads. The first query does that, in all shards.
         for each in ({}, filter):
             work = PreparedRead.from_request(parse_find({"filter": each, "sort": {"_id": 1}}), make_find_work)
-            work = replace(work, value=work.value._replace(pending=pending))
+            work = work._replace(value=work.value._replace(pending=pending))
             page = await self.store.run_query(*self.target, work, max_time_ms=None)
         return [*map(orjson.loads, page.documents)]
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator
-from dataclasses import replace
 from typing import Any
 
 import orjson
@@ -70,9 +69,9 @@ async def run_query(
     """Run the query at `path`, such as `orders/find`, and return its result."""
     collection, _, kind = path.partition("/")
     parse, make = READ_KINDS[kind]
-    asked = replace(parse(body), pending=pending)
+    asked = parse(body)._replace(pending=pending)
     if after is not None:
-        asked = replace(asked, query=resume_query_after(asked.query, after))
+        asked = asked._replace(query=resume_query_after(asked.query, after))
     run = world.database(node).run_query
     return await run(
         request or world.request(),

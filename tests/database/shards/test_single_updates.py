@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator
-from dataclasses import replace
 from typing import Any
 
 import orjson
@@ -221,7 +220,7 @@ async def test_a_retry_in_a_whole_collection_is_replayed_on_any_node(
         await database.create_document(world.request(), "work", "jobs", JOBS[n], job)
     first, again = [await change(world, node, "k", **wanted) for node in nodes]
     assert (first.replayed, again.replayed) == (False, True)
-    assert replace(again, replayed=False) == first
+    assert again._replace(replayed=False) == first
 
 
 async def test_concurrent_upserts_all_apply_on_nodes_unaware_of_the_whole_option(

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator
-from dataclasses import replace
 from typing import Any
 
 import orjson
@@ -148,7 +147,7 @@ async def test_a_read_sees_its_pending_writes_on_any_node(world: InProcessCluste
     pending = encode_transaction([], [add_to_balance("ada", 5), insert_transfer_record("t1")], bytes_max=MIB)
 
     async def read(on: str, collection: str, pending: bytes | None) -> list[Any]:
-        asked = PreparedRead.from_request(replace(parse_find({"filter": {}}), pending=pending), make_find_work)
+        asked = PreparedRead.from_request(parse_find({"filter": {}})._replace(pending=pending), make_find_work)
         assert prepare_read(asked.value).value == asked.value
         found = await world.database(on).run_query(world.request(), "bank", collection, asked, max_time_ms=None)
         return [orjson.loads(document) for document in found.documents]

@@ -6,7 +6,6 @@ That includes plans that no hint can select: unions, and merges of ranges.
 from __future__ import annotations
 
 from collections import Counter
-from dataclasses import replace
 from typing import Any
 
 import orjson
@@ -82,11 +81,11 @@ def check_order(
             last = everything[start - 1]
             position = CursorPosition("s", 0, query.sort.key(last), key_of(last)) if query.sort else None
             asked = (
-                replace(query, skip=skip, after=position or CursorPosition("p", 0, b"", key_of(last)))
+                query._replace(skip=skip, after=position or CursorPosition("p", 0, b"", key_of(last)))
                 if start
                 else query
             )
-            asked = replace(asked, limit=1000) if plan.sort == "memory" else asked
+            asked = asked._replace(limit=1000) if plan.sort == "memory" else asked
             _, rows = ordered_rows(
                 PlanChoice(plan, ()), asked, reader, EvaluationContext(), QueryCounters(), RowSkipper(skip)
             )
@@ -111,7 +110,7 @@ def check_totals(reader: DocumentReader, filter: Any, name: str) -> None:
         plain.add_all(reached if isinstance(reached, list) else [] if reached is MISSING else [reached])
     *_, expected = plain.sort_values()
     for hint in [None, *plan_hints(reader, filter)]:
-        *_, found = execute_distinct(replace(query, hint=hint), path, reader, EvaluationContext())
+        *_, found = execute_distinct(query._replace(hint=hint), path, reader, EvaluationContext())
         assert repr(found[0]) == repr(expected), hint
 
 

@@ -7,7 +7,6 @@ deleted before, between and after the index builds, and each page of a result is
 from __future__ import annotations
 
 from contextlib import suppress
-from dataclasses import replace
 from itertools import count as numbers
 from random import Random
 from typing import Any, Final
@@ -145,7 +144,7 @@ def usable_hints(query: FindQuery, reader: DocumentReader) -> list[str | None]:
     found: list[str | None] = [None]
     for name in ["_id_", *[index.name for index in reader.indexes]]:
         with suppress(InvalidQuery):
-            choose_find_plans(replace(query, hint=name), reader)
+            choose_find_plans(query._replace(hint=name), reader)
             found.append(name)
     return found
 
@@ -160,7 +159,7 @@ def next_page(query: FindQuery, reader: DocumentReader) -> FoundPage:
     try:
         return fetch_page(query, reader)
     except InvalidCursor:
-        return fetch_page(replace(query, hint=None), reader)
+        return fetch_page(query._replace(hint=None), reader)
 
 
 def check_seed(seed: int) -> int:
@@ -185,7 +184,7 @@ def check_seed(seed: int) -> int:
         for first in range(len(hints)):
             found, after = list[bytes](), None
             for turn in numbers(first):
-                part = next_page(replace(query, hint=hints[turn % len(hints)], after=after), reader)
+                part = next_page(query._replace(hint=hints[turn % len(hints)], after=after), reader)
                 found += [serialize_sorted(orjson.loads(body)) for body in part.documents]
                 after = part.after
                 if after is None:

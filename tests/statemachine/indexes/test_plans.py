@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from dataclasses import replace
 from random import Random
 from typing import Any
 
@@ -214,7 +213,7 @@ def test_cursor_in_index_order_is_rejected() -> None:
     (index,) = reader.indexes
     query = FindQuery(filter=parse_filter({"a": {"$gte": 0}}), limit=2)
     with pytest.raises(InvalidCursor):
-        fetch_page(replace(query, after=CursorPosition("i", index.id, encode_key(5), id_key("d4"))), reader)
+        fetch_page(query._replace(after=CursorPosition("i", index.id, encode_key(5), id_key("d4"))), reader)
 
 
 def test_the_first_documents_by_id_are_found_without_reading_all_that_an_index_has() -> None:

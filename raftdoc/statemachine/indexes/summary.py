@@ -1,0 +1,30 @@
+"""What follows from the definitions of a collection's indexes. It is computed once, and not for each request."""
+
+from __future__ import annotations
+
+from raftdoc.query.indexes.definition import IndexDefinition
+from raftdoc.query.indexes.hashed import HASHED_KIND
+from raftdoc.query.indexes.ordered import ORDERED_KIND
+
+
+class IndexSummary:
+    __slots__ = ("covered_fields", "definitions", "ids", "rejecting_names", "unique_fields", "usable")
+
+    def __init__(self, definitions: tuple[IndexDefinition, ...]) -> None:
+        self.definitions = definitions
+        self.ids = [index.id for index in definitions]
+        self.usable = tuple([index for index in definitions if index.is_usable])
+        """The indexes that queries may read."""
+        self.rejecting_names = frozenset([index.name for index in definitions if index.rejects_duplicates])
+        """The names of the indexes that reject duplicates."""
+        self.unique_fields = [frozenset(dict(index.fields)) for index in definitions if index.unique]
+        """The paths of each unique index."""
+        self.covered_fields: list[frozenset[str]] | None = None
+        """The top-level fields of each index. None if an index can reject a document because of other fields."""
+        if all(index.partial is None and index.kind in (ORDERED_KIND, HASHED_KIND) for index in definitions):
+            self.covered_fields = [
+                frozenset([path.partition(".")[0] for path, _ in index.fields]) for index in definitions
+            ]
+
+
+NO_INDEXES = IndexSummary(())
