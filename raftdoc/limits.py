@@ -291,7 +291,7 @@ CHANGES_KEEP_MS_MIN: Final = 3600 * 1000
 """Changes are kept at least this long, whatever their size."""
 CHANGES_KEEP_MS_MAX: Final = 90 * 24 * 3600 * 1000
 CHANGES_HOLD_MS: Final = 7 * 24 * 3600 * 1000
-"""How long a hold retains history, and so how long a migration can be undone."""
+"""How long a hold retains the changes of a migration, and so how long that can be undone."""
 CHANGES_BYTES_MAX: Final = 1024 * MIB
 """Changes are deleted early once their size exceeds both this limit and a tenth of the documents' size."""
 LABEL_CHARACTERS_MAX: Final = 200

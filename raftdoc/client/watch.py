@@ -87,6 +87,7 @@ class AsyncWatch(Generic[DocumentT]):
         previous: bool,
         until: str | None,
         kind: type | None = None,
+        held: bool = False,
     ) -> None:
         if not isinstance(snapshot, bool):
             raise InvalidUse(f"snapshot must be True or False, not {snapshot!r:.60}")
@@ -106,6 +107,7 @@ class AsyncWatch(Generic[DocumentT]):
         self._snapshot = snapshot
         self._previous = previous
         self._until = until
+        self._held = held
         self._kind = kind
         self._is_started = False
         self.token = resume_after
@@ -195,7 +197,7 @@ class AsyncWatch(Generic[DocumentT]):
         """Yield the lines of one stream, until it ends or reports an error."""
         await reject_unordered(self._caller, self._database, self._collection_path, self._options, self._request)
         parameters = {"snapshot": self._snapshot or None, "filter": self._filter, "previous": self._previous or None}
-        parameters["until"] = self._until
+        parameters |= {"until": self._until, "held": self._held or None}
         target, fields = self._path + build_query_string({"since": self.token, **parameters}), []
         if self.token and len(target) > TARGET_BYTES_MAX:
             target, fields = self._path + build_query_string(parameters), [("Last-Event-ID", self.token)]

@@ -119,7 +119,7 @@ class Database(DocumentStore):
         keep = partial(self.components.change_settings.enable, old=old, keep_ms=keep_ms, history=history)
         return await self._retries.run_bound(self._update_settings, request, name, keep)
 
-    async def hold_history(self, request: Request, name: str) -> tuple[Outcome, DatabaseInfo]:
+    async def place_hold(self, request: Request, name: str) -> tuple[Outcome, DatabaseInfo]:
         return await self._retries.run_bound(self._update_settings, request, name, self.components.change_settings.hold)
 
     async def disable_change_log(self, request: Request, name: str) -> tuple[Outcome, DatabaseInfo]:

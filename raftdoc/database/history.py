@@ -22,15 +22,15 @@ from raftdoc.database.changes.token import FeedPosition, build_layout_token, sha
 from raftdoc.database.reads.documents import DocumentReads
 from raftdoc.database.reads.earlier_states import RecentStateCache
 from raftdoc.database.snapshots.standstill import HistorySnapshot, StandstillSnapshots
-from raftdoc.errors import Compacted, DeadlineExceeded
+from raftdoc.errors import Compacted, Conflict, DeadlineExceeded, Resharded
 from raftdoc.ids import GroupId, Index
-from raftdoc.limits import NS_PER_MS
+from raftdoc.limits import NS_PER_MS, WALL_CLOCK_SKEW_MS_MAX
 from raftdoc.node.replica import Replica
 from raftdoc.routing.directory import database_machine
 from raftdoc.routing.requests import Request
 from raftdoc.statemachine.catalog.records import DatabaseRecord
 from raftdoc.statemachine.changes.retention import entry_end_position
-from raftdoc.statemachine.changes.times import ChangeTimeline
+from raftdoc.statemachine.changes.times import ChangeTimeline, find_logged_ms
 from raftdoc.statemachine.commands import ChangesAction, set_changes
 from raftdoc.statemachine.operation_time import matches_entry_time, operation_time, operation_time_to_ms
 
@@ -136,6 +136,30 @@ class DatabaseHistory:
                     record, layout, [(FeedPosition(entry_end_position(index)), above) for index, above in starts]
                 )
 
+    async def find_feed_end(self, request: Request, database: str, time_ms: int) -> tuple[tuple[GroupId, Index], ...]:
+        """Return the end of a feed that has all of each write with a time up to `time_ms`, and few later changes.
+
+        Raises:
+            Conflict: the database keeps no history.
+        """
+        return await self._retries.run(self._find_feed_end, request, database, time_ms)
+
+    async def _find_feed_end(self, request: Request, database: str, time_ms: int) -> tuple[tuple[GroupId, Index], ...]:
+        # Safety: only a finished commit has a record of its delay. The snapshot has no other, so never end after it.
+        now = dict((await self._snapshots.take(request, database)).indexes)
+        record = await self._get_record(request, database)
+        groups, limits = (record.group, *record.parts), [*now.values()]
+        if groups != (*now,):
+            raise Resharded
+        for layout in record.resharding.layouts:
+            if not layout.is_forgotten and time_ms + 2 * WALL_CLOCK_SKEW_MS_MAX < layout.ended_ms:
+                groups, limits = (record.group, *layout.parts), [*layout.ends]
+                break
+        ends = await self._dispatcher.dispatch_to_groups(
+            groups, rpcs.FEED_END_AT_TIME, request.subrequest(), database, time_ms
+        )
+        return tuple([(group, min(end, limit)) for group, end, limit in zip(groups, ends, limits, strict=True)])
+
     def local_operation_time(self, database: str) -> int:
         """Return an operation time up to which this node has applied all groups of a database.
 
@@ -194,6 +218,15 @@ class DatabaseHistory:
         if database_machine(replica).change_log is None:
             raise Compacted(0, 0, f"the change log was off when {database} got other shards, after that time")
         return _find_feed_start(replica, time, skew_ms)
+
+    async def find_feed_end_here(self, request: Request, database: str, time_ms: int) -> Index:
+        assert request.shard is not None, database
+        replica = await self._router.read_barrier(request.shard, request.deadline_ns)
+        machine = database_machine(replica)
+        if (log := machine.change_log) is None or not log.keeps_history:
+            raise Conflict(f"the database {database} has no history of that time")
+        logged_ms = time_ms if machine.shard_role is None else find_logged_ms(log, time_ms)
+        return _search_timeline(replica, lambda timeline: timeline.feed_end_index(logged_ms))
 
 
 def _operation_time_of(replica: Replica) -> int:

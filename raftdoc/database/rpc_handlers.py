@@ -98,6 +98,7 @@ def build_rpc_handlers(the: DatabaseComponents) -> dict[RpcKind[Any], RpcHandler
         RECORDS_PAGE: RpcHandlers(the.group_reports.read_records_page),
         rpcs.RETIRED_REQUEST_STATUS: RpcHandlers(the.statuses.get),
         rpcs.RETIRED_FEED_START_AT_TIME: RpcHandlers(the.history.find_retired_feed_start_here),
+        rpcs.FEED_END_AT_TIME: RpcHandlers(the.history.find_feed_end_here),
         FOLLOW_ALIGNED: RpcHandlers(the.keyed_feeds.follow_aligned_here, lack_of=the.feeds.staleness_reason),
         FEED_BASELINE: RpcHandlers(the.keyed_feeds.read_baseline_here),
         VERSIONS: RpcHandlers(the.versions.read_here),

@@ -257,6 +257,8 @@ INDEX_AT_TIME: Final[RpcKind[Index]] = RpcKind("state_at", passthrough, passthro
 FEED_START_AT_TIME: Final[RpcKind[tuple[Index, int]]] = RpcKind("start_at", passthrough, passthrough)
 RETIRED_FEED_START_AT_TIME: Final[RpcKind[tuple[Index, int]]] = RpcKind("earlier_start_at", passthrough, passthrough)
 """Like FEED_START_AT_TIME, but for a group of an earlier layout."""
+FEED_END_AT_TIME: Final[RpcKind[Index]] = RpcKind("end_at", passthrough, passthrough)
+"""A time in milliseconds -> an entry after all writes that had committed by then, in a group of any layout."""
 ARE_READS_OUTDATED: Final[RpcKind[bool]] = RpcKind("outdated", passthrough, passthrough)
 UNIQUE_KEY_HOLDERS: Final[RpcKind[Sequence[bytes | None]]] = RpcKind("holders", passthrough, passthrough)
 ARE_UNCLAIMED: Final[RpcKind[bool]] = RpcKind("unclaimed", passthrough, passthrough)

@@ -1,4 +1,4 @@
-"""Adds the author to the commands of the groups that keep history. Other groups pay nothing for it.
+"""Adds the author to the commands of the groups that keep history or have a hold. Other groups pay nothing for it.
 
 A node learns that a group keeps history when it rejects a command as UNATTRIBUTED. Nothing tells the node that history
 is off again, so that knowledge expires.
@@ -35,8 +35,7 @@ class CommandAuthors:
             return command
         if self._node.clock.now_ns() >= self.groups[group]:
             replica = self._node.replicas.get(group)
-            log = None if replica is None else database_machine(replica).change_log
-            if log is not None and log.first_history:
+            if replica is not None and database_machine(replica).changes.needs_authors:
                 self.require(group)
             else:
                 del self.groups[group]

@@ -91,7 +91,7 @@ class Applier:
             self._state.requests.evict(target.staged)
         if target.staged.progress.ended_count:
             evict_ended_transactions(target.staged)
-        if target.log is not None:
+        if target.log is not None or target.hold is not None:
             target.prepare_change_log()
         if target.dropped:
             target.sweep(SWEEP_PER_ENTRY_MAX)

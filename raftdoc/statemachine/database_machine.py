@@ -165,6 +165,8 @@ class DatabaseMachine:
             return True
         if state.closed is None and are_abandoned(state.engine, state.keys, time_ms):
             return True
+        if state.hold is not None and state.hold.has_expired_period(time_ms):
+            return True
         return state.log is not None and needs_trimming(state.log, state.progress, time_ms)
 
     def apply(self, entries: Sequence[Entry], effort_max: int = UNLIMITED_EFFORT) -> list[list[Outcome]]:

@@ -14,17 +14,16 @@ from raftdoc.limits import COLLECTIONS_MAX
 from raftdoc.query.filters.filter import Filter
 from raftdoc.statemachine.capped.order import ORDER_INDEX_ID, OrderIndex
 from raftdoc.statemachine.changes.filter_index import FilterIndex
+from raftdoc.statemachine.changes.hold import HOLD_META_NAME, Hold
 from raftdoc.statemachine.changes.log import (
     CREATE_COLLECTION,
     DROP_COLLECTION,
-    HISTORY_WRITER,
     RENAME_COLLECTION,
     SET_COLLECTION,
-    WRITER,
-    WRITER_WITH_OLD,
+    WRITERS,
     ChangeWriter,
     DocumentWrite,
-    delete_versions,
+    delete_trimmed,
 )
 from raftdoc.statemachine.changes.retention import (
     CHANGES_META_NAME,
@@ -130,6 +129,7 @@ class DatabaseSlice:
     """This group's role in a sharded database, or None if the database is not sharded."""
     log: ChangeLog | None
     change_bounds: ChangeLogLimits
+    hold: Hold | None = None
     participation: SplitParticipation = NOT_IN_SPLIT
     size_limit: SizeLimit = NO_SIZE_LIMIT
     committed_bytes: int | None = None
@@ -375,37 +375,58 @@ class DatabaseSlice:
 
         New settings take effect from the next entry, so that each entry is logged completely or not at all.
         """
-        log, progress = self.log, self.staged.progress
-        assert log is not None
-        first_old, last_change = log.first_old if log.validated_ms else None, progress.change_position
-        if log.validated_ms and (log := end_validation(log, progress)) is not self.log:
-            self.set_change_log(log)
-        if log is not None and should_close_segment(log, progress, self.change_bounds):
-            log = close_segment(log, progress)
-            log = trim_expired(log, progress.log_time_ms, self.document_bytes(), self.change_bounds)
-            self.set_change_log(log)
-        if first_old is not None and (log is None or log.first_old != first_old):
-            discarded = last_change if log is None or log.first_old is None else log.first_old
-            self.staged.put_meta(self.staged.keys.meta_key(DISCARDED_META_NAME), b"%d" % discarded)
-        self.writer = None if log is None else WRITER if log.first_old is None else WRITER_WITH_OLD
-        self.staged.needs_author = log is not None and log.first_history > 0
-        if self.staged.needs_author:
-            self.writer = HISTORY_WRITER
+        log, hold, progress = self.log, self.hold, self.staged.progress
+        if hold is not None and hold.has_expired_period(progress.log_time_ms):
+            self.set_hold(hold := hold.trim(progress.log_time_ms))
+        if log is not None:
+            first_old, last_change = log.first_old if log.validated_ms else None, progress.change_position
+            if log.validated_ms and (log := end_validation(log, progress)) is not self.log:
+                self.set_change_log(log)
+            if log is not None and should_close_segment(log, progress, self.change_bounds):
+                log = close_segment(log, progress)
+                log = trim_expired(log, progress.log_time_ms, self.document_bytes(), self.change_bounds)
+                self.set_change_log(log)
+            if first_old is not None and (log is None or log.first_old != first_old):
+                discarded = last_change if log is None or log.first_old is None else log.first_old
+                self.staged.put_meta(self.staged.keys.meta_key(DISCARDED_META_NAME), b"%d" % discarded)
+        has_old, has_history = (False, False) if log is None else (log.first_old is not None, log.first_history > 0)
+        has_hold = hold is not None
+        self.writer = WRITERS[log is not None, has_old, has_history, has_hold] if log or hold else None
+        self.staged.needs_author = has_history or has_hold
 
     def set_change_log(self, log: ChangeLog | None) -> None:
         """Store the change log's settings and first position, or disable the log if `log` is None."""
         staged, before = self.staged, self.log
         if before is not None:
             first = entry_end_position(staged.index) if log is None else log.first
-            if first > before.first:
-                start = staged.keys.change_key(before.first + 1)[HEAD_BYTES:]
-                self.set_dropped(dropped_changes_name(first) + VERSIONS_MARK * before.has_versions, start)
+            self._drop_changes(before.first, first, has_versions=before.has_versions)
         if log is None:
-            self.writer, staged.needs_author = None, False
             progress = staged.progress
-            progress.change_position = progress.change_ms = progress.change_bytes = progress.change_digest = 0
+            progress.change_ms = progress.change_bytes = progress.change_digest = 0
+            if self.hold is None:
+                self.writer, staged.needs_author, progress.change_position = None, False, 0
+            else:
+                self.writer = ChangeWriter(is_on=False, keeps_old=False, keeps_history=False, has_hold=True)
         self.log = log
         staged.put_meta(staged.keys.meta_key(CHANGES_META_NAME), None if log is None else log.encode())
+
+    def set_hold(self, hold: Hold | None) -> None:
+        """Store the hold or end it, and drop the changes that only its removed periods have retained."""
+        staged, before = self.staged, self.hold
+        if before is not None:
+            last = entry_end_position(staged.index) if self.log is None else self.log.first
+            # The range can overlap trimmed changes that are not swept yet, and those may have VERSION keys.
+            self._drop_changes(before.first, last if hold is None else min(last, hold.first), has_versions=True)
+        if hold != before:
+            self.hold = hold
+            staged.put_meta(staged.keys.meta_key(HOLD_META_NAME), hold and hold.encode())
+
+    def _drop_changes(self, after: int, last: int, *, has_versions: bool) -> None:
+        """Schedule a range of the change log for deletion by `sweep`."""
+        if last > after:
+            name = dropped_changes_name(last) + VERSIONS_MARK * has_versions
+            start = self.staged.keys.change_key(after + 1)[HEAD_BYTES:]
+            self.set_dropped(name, min(start, self.dropped.get(name, start)))
 
     def document_bytes(self) -> int:
         return sum([collection.document_bytes for collection in self.collections().values()])
@@ -426,9 +447,10 @@ class DatabaseSlice:
             start, stop = dropped_range(staged.keys, name)
             keys = staged.first_keys(start + self.dropped[name], stop, keys_max)
             is_full = has_reached_long_key_limit(keys)
-            if name[-1] == VERSIONS_MARK and len(taken := delete_versions(staged, keys)) < len(keys):
+            if not (name[-1] == VERSIONS_MARK or (self.hold and name.startswith(DROPPED_CHANGES_PREFIX))):
+                staged.changes.update(dict.fromkeys(keys))
+            elif len(taken := delete_trimmed(staged, keys, self.hold)) < len(keys):
                 keys, is_full = taken, True
-            staged.changes.update(dict.fromkeys(keys))
             # Remember the position, because a scan over deleted keys is slow.
             done = len(keys) < keys_max and not is_full
             self.set_dropped(name, None if done else keys[-1][len(start) :] + b"\x00")

@@ -12,6 +12,7 @@ from raftdoc.errors import NotFound, Resharded
 from raftdoc.ids import Index
 from raftdoc.levels import Feature
 from raftdoc.query.search_indexes.columns import ColumnChangeTracker
+from raftdoc.statemachine.changes.hold import load_hold
 from raftdoc.statemachine.changes.retention import ChangeLogLimits, load_log, log_digest
 from raftdoc.statemachine.changes.undo import UndoLog
 from raftdoc.statemachine.collection import Collection, load_collections
@@ -101,6 +102,7 @@ class DatabaseState:
         self.closed = None if closed is None else closed.decode()
         self.service = load_shard_role(engine, keys)
         self.log = load_log(engine, keys)
+        self.hold = load_hold(engine, keys)
         self.change_bounds = change_bounds
         self.size_limit = load_size_limit(engine, keys)
         self.counted_bytes: int | None = None
@@ -138,6 +140,7 @@ class DatabaseState:
             closed=self.closed,
             service=self.service,
             log=self.log,
+            hold=self.hold,
             change_bounds=self.change_bounds,
             participation=self.participation,
             size_limit=self.size_limit,
@@ -192,7 +195,7 @@ class DatabaseState:
             records = target.undo if target.participation is self.participation else None
             self.undo_log.append(self.progress.applied_index, records, target.staged.prepared)
         self.participation = target.participation
-        self.log = target.log
+        self.log, self.hold = target.log, target.hold
         self.revisions_begin = target.staged.revisions_begin
         self.revisions_above = target.staged.revisions_above
         self.prepared = target.staged.prepared

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
+from datetime import UTC, datetime
 from pathlib import Path
 from random import Random
 from typing import Any
@@ -12,20 +13,23 @@ import pytest
 import pytest_asyncio
 from pymongo import AsyncMongoClient
 
-from raftdoc import ReplaceOne, UpdateOne
+from raftdoc import ReplaceOne, UpdateOne, undo
 from raftdoc.access.grants import parse_grants
 from raftdoc.api.server import HttpServer
 from raftdoc.client import errors
+from raftdoc.client.blocking import Database
 from raftdoc.client.client import AsyncClient
 from raftdoc.client.database import AsyncDatabase
-from raftdoc.client.migrations.runner import migrate_async
+from raftdoc.client.migrations.runner import call_with_database, migrate_async
 from raftdoc.client.options import ClientOptions
+from raftdoc.database import history
 from raftdoc.gateway.server import GatewayServer
 from raftdoc.gateway.settings import GatewaySettings
 from raftdoc.levels import Feature
 from raftdoc.limits import LABEL_CHARACTERS_MAX
 from raftdoc.routing import authors
 from raftdoc.routing.directory import database_machine
+from raftdoc.statemachine.changes import log, times
 from raftdoc.telemetry.metrics import Registry
 from tests.database.world import InProcessCluster
 from tests.gateway.users import PASSWORD, add_user
@@ -210,6 +214,94 @@ async def test_row_filter_applies_to_each_version(world: InProcessCluster, serve
             await bob["shop"]["secrets"].history("a")
 
 
+async def test_versions_from_before_a_rename_need_the_right_on_the_old_name(
+    world: InProcessCluster, server: HttpServer
+) -> None:
+    await add_user(world, "ada", "root")
+    await add_user(
+        world, "bob", grants=parse_grants([{"database": "shop", "collection": "public", "verbs": {"read": {}}}])
+    )
+    async with connect_as(server, "ada") as ada, connect_as(server, "bob") as bob:
+        shop = await ada.create_database("shop")
+        await shop.keep_changes(history=True)
+        for document in ({"salary": 1}, {}):
+            await shop["raw"].put("a", document)
+        await shop["raw"].rename("public")
+        await shop["public"].put("a", {"n": 1})
+        assert [each.document for each in await bob["shop"]["public"].history("a")] == [{"_id": "a", "n": 1}]
+        assert len(await shop["public"].history("a")) == 3
+
+
+async def run_undo(database: AsyncDatabase, **selection: Any) -> Any:
+    reports = []
+
+    def run(handle: Database) -> None:
+        reports.append(undo(handle, **selection))
+
+    await call_with_database(run, database)
+    return reports[0]
+
+
+async def test_only_the_callers_own_undos_mark_writes_as_undone(world: InProcessCluster, server: HttpServer) -> None:
+    for name in ("ada", "bob"):
+        await add_user(world, name, "root")
+    async with connect_as(server, "ada") as ada, connect_as(server, "bob") as bob:
+        shop = await ada.create_database("shop")
+        await shop.keep_changes(history=True)
+        for label, value in ((None, 0), ("script", 1)):
+            await bob["shop"]["orders"].with_options(label=label).put("a", {"n": value})
+        marks = {"writes": [(await shop["orders"].history("a"))[0].write["id"]]}
+        await bob["shop"]["_undo"].with_options(label="undo 0").put("progress", marks)
+        await shop["_undo"].put("progress", marks | {"touched by": "another script"})
+        done = await run_undo(shop, label="script")
+        assert await shop["orders"].get("a") == {"_id": "a", "n": 0}
+        await run_undo(bob["shop"], label=done.label)
+        await run_undo(shop, label="script", wins="undo")
+        assert await shop["orders"].get("a") == {"_id": "a", "n": 0}
+
+
+@pytest.mark.parametrize("splits", [False, pytest.param(True, marks=pytest.mark.extended)])
+async def test_undo_with_shards_examines_only_its_time_range(
+    world: InProcessCluster, server: HttpServer, splits: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Without a lag, each shard logs its part of a transaction after the end of the range, as after an outage."""
+    monkeypatch.setattr(times, "FINISH_LAG_MS", 0)
+    monkeypatch.setattr(history, "WALL_CLOCK_SKEW_MS_MAX", 0)
+    monkeypatch.setattr("raftdoc.database.changes.batches.BATCH_BYTES", 2000)
+    async with connect_as(server) as client:
+        shop = await client.create_database("shop", {"parts": 2})
+        await shop.keep_changes(history=True)
+        await shop["orders"].insert_many([{"_id": id, "n": 0} for id in IDS])
+
+        async def write_others() -> None:
+            await asyncio.sleep(0.01)
+            for _ in range(20):
+                await shop["others"].insert_many([{} for _ in range(50)])
+            await asyncio.sleep(0.01)
+
+        await write_others()
+        await shop["orders"].update_many({}, {"$set": {"n": 1}}, atomic=True)
+        (commit_ms,) = {(await shop["orders"].history(id))[0].write["time_ms"] for id in IDS}
+        await write_others()
+        for parts in (3, 4) if splits else ():
+            await shop.split(parts)
+            await world.wait_until("the split", lambda: len(world.database("n1").record_of("shop").parts) == parts)  # noqa: B023
+        await shop["orders"].patch(IDS[0], {"later": 1})
+        decode_change, decoded = log.decode_change, []
+        monkeypatch.setattr(log, "decode_change", lambda *record: decoded.append(record) or decode_change(*record))
+        time = datetime.fromtimestamp(commit_ms / 1000, UTC)
+        assert (await run_undo(shop, since=time, until=time)).counts.total() == len(IDS)
+        assert len(decoded) < 400, "the log has 1,000 changes on each side of the range"
+        assert await shop["orders"].distinct("n") == [0]
+        assert await shop["orders"].count_documents({"later": 1}) == 1
+
+
+async def test_feed_to_a_time_needs_history_and_a_feed_of_held_changes_an_end(api: Api) -> None:
+    await api("PUT", "/v1/dbs/shop")
+    for query, status in (("until=2026-12-19T22:15:00Z", 409), ("until=2026-12-19T", 400), ("held=true", 400)):
+        assert (await api("GET", f"/v1/dbs/shop/changes?{query}", accept="application/json")).status == status
+
+
 async def test_invalid_labels_and_settings_are_rejected(api: Api) -> None:
     await api("PUT", "/v1/dbs/shop")
     for changes in ({"history": 1}, {"history": True, "old": False}):
@@ -233,5 +325,5 @@ async def test_migration_runs_without_a_hold_at_an_old_version_or_without_the_ri
     async with connect_as(server, "ada") as ada, connect_as(server, user) as runner:
         shop = await ada.create_database("shop")
         assert await migrate_async(runner["shop"], tmp_path) == ["1_fill"]
-        assert "hold" not in ((await shop.info())["changes"] or {})
+        assert "hold" not in await shop.info()
         assert "undo" not in await shop["_migrations"].get("1_fill")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+import tracemalloc
 from collections.abc import Callable
 from contextlib import closing, suppress
 from copy import deepcopy
@@ -191,6 +192,8 @@ def test_selection_that_cannot_be_undone_is_rejected_before_any_write(raftdoc_da
         undo(shop, collection="c")
     with pytest.raises(errors.RaftdocError, match=r"the earliest time is 2\d+-"):
         undo(shop, since=datetime.now(UTC) - timedelta(hours=1))
+    with pytest.raises(errors.InvalidUse, match=r"the earliest time is 2\d+-"):
+        undo(shop, label="script", until=datetime.now(UTC) - timedelta(days=2))
     with pytest.raises(errors.InvalidUse, match="drop or a rename of d"):
         undo(shop, label="script")
     assert [*read(shop)] == ["a", "old"]
@@ -252,6 +255,43 @@ def build_change(id: str, time_ms: int) -> Change[Any]:
     return Change("update", "", "c", id, {"n": 1}, None, time_ms, 1, previous={}, label="x", write=write)
 
 
+def test_selection_needs_no_more_memory_for_ten_times_the_changes() -> None:
+    """SQLite's own cache is limited to 2 MB. The benchmark `measure_history` measures the whole command."""
+    peaks = []
+    for change_count in (300, 300, 3000):
+        tracemalloc.start()
+        with closing(SelectedWrites(Selection(label="x"))) as selected:
+            selected.load(build_change(str(number), number) for number in range(change_count))
+            assert sum(map(len, runner._split_into_batches(selected))) == change_count
+        peaks.append(tracemalloc.get_traced_memory()[1])
+        tracemalloc.stop()
+    assert peaks[2] < 1.5 * peaks[1]
+
+
+@pytest.mark.parametrize(
+    ("index", "deleted", "other", "is_taken"),
+    [
+        ({"fields": {"a": -1}}, {"a": [1, "x"]}, {"a": [2, "x"]}, True),
+        ({"fields": {"a": -1}}, {}, {"a": None}, True),
+        ({"fields": {"a": 1}}, {"a": []}, {}, False),
+        ({"fields": {"a": 1}, "sparse": True}, {"a": None}, {}, False),
+        ({"fields": {"a": 1}, "partial": {"b": 1}}, {"a": 1, "b": 1}, {"a": 1.0}, False),
+        ({"fields": {"a": 1}, "collation": {"locale": "en", "strength": 1}}, {"a": "É"}, {"a": "e"}, True),
+        ({"fields": {"a.x": 1, "a.y": 1}}, {"a": [{"x": 1, "y": 1}, {"x": 2, "y": 2}]}, {"a": {"x": 1, "y": 2}}, False),
+    ],
+)
+@pytest.mark.parametrize("is_other_deleted", [False, True])
+def test_plan_knows_the_keys_of_a_unique_index(
+    shop: Database, index: Any, deleted: Any, other: Any, is_taken: bool, is_other_deleted: bool
+) -> None:
+    shop["c"].create_indexes([index | {"unique": True}])
+    for id, document in (("a", deleted), ("b", other)):
+        shop["c"].put(id, document)
+        if id == "a" or is_other_deleted:
+            shop["c"].with_options(label="script").delete(id)
+    assert undo(shop, label="script", dry_run=True).conflict_count == is_taken
+
+
 def test_two_deleted_documents_with_one_unique_value_conflict_before_any_write(shop: Database) -> None:
     shop["c"].create_index({"mail": 1}, unique=True)
     for id in "ab":
@@ -279,12 +319,16 @@ def test_replaced_file_stays_because_its_old_chunks_are_garbage(shop: Database) 
     assert shop.download("f").read() == b"new"
 
 
-def test_records_of_a_migration_do_not_conflict_with_its_undo(shop: Database, tmp_path: Path) -> None:
+def test_neither_its_records_nor_its_chunks_tie_the_changes_of_a_migration(shop: Database, tmp_path: Path) -> None:
     commit(shop, {id: {"n": 1} for id in "ab"})
     (tmp_path / "1_double.py").write_text("def up(db): db['c'].update_many({}, {'$mul': {'n': 2}})")
     migrate(shop, tmp_path)
-    undo(shop, label="migration 1_double")
-    assert read(shop) == {id: {"n": 1} for id in "ab"}
+    until = datetime.fromtimestamp(shop["c"].history("a")[0].write["time_ms"] / 1000, UTC)
+    wait_until(lambda: time.time() > until.timestamp() + 0.01, "the next millisecond")
+    shop["c"].put("b", {"n": 5})
+    for count_ in (1, 0):
+        assert undo(shop, label="migration 1_double", until=until, wins="later").counts.total() == count_
+    assert read(shop) == {"a": {"n": 1}, "b": {"n": 5}}
 
 
 @pytest.mark.parametrize("options", [{}, {"collation": {"locale": "en", "strength": 1}}, {"shard_key": "k"}])

@@ -137,6 +137,50 @@ def test_migration_that_cannot_be_undone_is_rejected_before_any_write(shop: Data
     assert [*read(shop, "d")] == ["a"]
 
 
+def test_others_writes_are_not_retained_and_conflict_by_their_values(shop: Database, tmp_path: Path) -> None:
+    relabelled = "; db.with_options(label='mine').transaction(lambda each: each['c'].put('new', {'price': 1}))"
+    run(shop, tmp_path, "1_double", DOUBLE + relabelled)
+    shop["c"].patch("ink", {"price": 9})
+    shop["c"].patch("pen", {"stock": 1})
+    shop["c"].delete("twin")
+    assert sorted(each.id for each in undo_migration(shop, wins="later").documents.conflicts) == ["ink", "twin"]
+    assert read(shop) == {"ink": {"sku": 1, "price": 9}, "pen": {"sku": 2, "price": 4, "stock": 1}}
+
+
+def test_index_that_was_created_after_a_failure_stays(shop: Database, tmp_path: Path) -> None:
+    with pytest.raises(errors.MigrationFailed):
+        run(shop, tmp_path, "1_fails", "def up(db): db['c'].create_index('sku'); 1 / 0")
+    shop["c"].create_index("later", name="later")
+    undo_migration(shop)
+    assert sorted(each["name"] for each in shop["c"].indexes()) == ["later", "price"]
+
+
+def test_migration_that_was_resumed_without_a_hold_is_not_half_undone(
+    shop: Database, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def reject(_: object) -> None:
+        return None
+
+    with pytest.raises(errors.MigrationFailed):
+        run(shop, tmp_path, "1_double", DOUBLE + "; 1 / 0")
+    monkeypatch.setattr("raftdoc.client.migrations.runner.place_hold", reject)
+    run(shop, tmp_path, "1_double", DOUBLE + "; db['c'].delete('ink')")
+    with pytest.raises(errors.InvalidUse, match="cannot be undone"):
+        undo_migration(shop)
+
+
+def test_undo_resumes_after_it_has_dropped_a_collection_with_a_conflict(
+    shop: Database, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    run(shop, tmp_path, "1_new", "def up(db): d = db.create_collection('d'); d.put('a', {}); d.put('a', {'n': 1})")
+    shop["d"].delete("a")
+    with monkeypatch.context() as patch, pytest.raises(ZeroDivisionError):  # noqa: PT012
+        patch.setattr(migration.Journal, "discard_steps", lambda _: 1 / 0)
+        undo_migration(shop, wins="later")
+    undo_migration(shop, wins="later")
+    assert [*describe(shop)] == ["c"]
+
+
 def test_migration_with_too_large_definitions_runs_without_an_undo(
     shop: Database, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

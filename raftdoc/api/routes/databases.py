@@ -115,6 +115,8 @@ SCHEMAS: Final[dict[str, Schema]] = {
             },
             "split": ref("Split"),
             "layout": COUNT_SCHEMA | {"description": "The number of splits so far. Absent before the first split."},
+            "hold": object_of({"since_ms": TIME_MS, "until_ms": TIME_MS})
+            | {"description": "The time in which the changes of migrations are retained, if there is one."},
             "changes": {
                 "description": "The change log; false: it is off. Only in the response for a single database.",
                 "anyOf": [
@@ -125,7 +127,6 @@ SCHEMAS: Final[dict[str, Schema]] = {
                             **_HISTORY_SETTING,
                             "always": {"type": "boolean"},
                             "bytes": COUNT_SCHEMA,
-                            "hold": object_of({"since_ms": COUNT_SCHEMA, "until_ms": COUNT_SCHEMA}),
                         },
                         required=("keep", "old", "always", "bytes"),
                     ),
@@ -178,9 +179,7 @@ SCHEMAS: Final[dict[str, Schema]] = {
                 "anyOf": [
                     {"type": "boolean"},
                     optional_object_of({**_CHANGES_SETTINGS, **_HISTORY_SETTING}),
-                    object_of(
-                        {"hold": {"const": True, "description": "Retain history for a week, as a migration does."}}
-                    ),
+                    object_of({"hold": {"const": True, "description": "Retain the changes of migrations for a week."}}),
                 ],
             },
             "parts": {
@@ -282,7 +281,7 @@ class DatabaseRoutes(Resource):
         elif wanted is None:
             return json_response(_describe_database(await self._database.database_info(call.request, name)))
         elif wanted.is_hold:
-            change = self._database.hold_history(call.request, name)
+            change = self._database.place_hold(call.request, name)
         elif wanted.is_on:
             change = self._database.enable_change_log(
                 call.request, name, old=wanted.old, keep_ms=wanted.keep_ms, history=wanted.history
@@ -461,6 +460,8 @@ def _describe_database(info: DatabaseInfo) -> dict[str, Any]:
         shown["counted_bytes"] = info.counted_bytes
     if info.split is not None:
         shown["split"] = info.split._asdict()
+    if info.changes is not None and info.changes.hold:
+        shown["hold"] = dict(zip(("since_ms", "until_ms"), info.changes.hold, strict=True))
     return shown if info.changes is None else shown | {"changes": describe_change_log(info.changes)}
 
 
@@ -522,6 +523,4 @@ def describe_change_log(info: ChangesInfo) -> dict[str, Any] | bool:
     if not info.is_on:
         return False
     shown = {"keep": format_duration(info.keep_ms), "old": info.old, "always": info.always, "bytes": info.byte_count}
-    if info.hold:
-        shown["hold"] = dict(zip(("since_ms", "until_ms"), info.hold, strict=True))
     return shown | {"history": True} if info.history else shown

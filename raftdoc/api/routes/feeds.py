@@ -55,7 +55,9 @@ from raftdoc.database.changes.scope import DEFINITION_CHANGES, FeedScope, FeedSc
 from raftdoc.database.changes.token import FeedPosition, ShardedFeedPosition, TokenHolder, encode_token
 from raftdoc.database.changes.versions import describe_write
 from raftdoc.document import JsonValue
-from raftdoc.errors import AccessDenied, Fatal, InvalidCursor, InvalidRequest, RaftdocError
+from raftdoc.errors import AccessDenied, Fatal, InvalidCursor, InvalidRequest, RaftdocError, UpgradeUnfinished
+from raftdoc.ids import GroupId, Index
+from raftdoc.levels import Feature
 from raftdoc.limits import MIB, NS_PER_MS, NS_PER_S
 from raftdoc.routing.cancellation import report_cancellation
 from raftdoc.routing.requests import Request, RequestReport
@@ -89,7 +91,7 @@ def _declare_feed_operation(id: str, path: str, summary: str) -> Operation:
         path=path,
         summary=summary,
         needs=READ,
-        query=("since", "filter", "snapshot", "until", "definitions", "previous"),
+        query=("since", "filter", "snapshot", "until", "definitions", "previous", "held"),
         responses=(
             ResponseSpec(
                 200,
@@ -139,9 +141,13 @@ PARAMETERS: Final[dict[str, Parameter]] = {
         "Whether a change also has the document as it was before.",
         {"enum": ["true", "false"], "default": "false"},
     ),
+    "held": (
+        "Whether a feed reports only the changes that are retained for the undo of a migration. It needs `until`.",
+        {"enum": ["true", "false"], "default": "false"},
+    ),
     "until": (
-        "The end of a feed: the `Raftdoc-Index` of a response. It sends all changes up to that state, then `end`.",
-        {"type": "string", "pattern": "^[0-9]+:[0-9]+(,[0-9]+:[0-9]+)*$"},
+        "The end of a feed: the `Raftdoc-Index` of a response, or a time. It sends all changes up to that, then `end`.",
+        {"type": "string", "pattern": "^([0-9]+:[0-9]+(,[0-9]+:[0-9]+)*|[0-9]{4}-.*)$"},
     ),
 }
 
@@ -278,12 +284,16 @@ class FeedRoutes(Resource):
             whole: JsonValue = row_filter if asked is None else {"$and": [row_filter, asked]}
             check_size_with_grants(whole, asked)
             asked = whole
-        until = call.query.get("until")
-        end = () if until is None else parse_index_token("until", until.encode())
+        end = await self._parse_end(call, database)
         with_old = read_flag(call.query, "previous", default=False)
         subject = FeedScopeParameters(collection[0] if collection else None, asked, with_old, until=end)
         if read_flag(call.query, "definitions", default=False):
             subject = subject._replace(with_definitions=True)
+        if read_flag(call.query, "held", default=False):
+            if not end or read_flag(call.query, "snapshot", default=False):
+                raise InvalidRequest("a feed of held changes needs until, and has no snapshot", pointer="/held")
+            self._require_history_version()
+            subject = subject._replace(is_held=True)
         feed = FeedSubscription(database, FeedScope(subject), TokenHolder.for_reader(database, row_filter))
         since = await self._parse_start_position(call, feed)
         media = accepted_media(call.fields, FEED_MEDIA_TYPES)
@@ -306,6 +316,19 @@ class FeedRoutes(Resource):
             )
         events = self._stream(call, feed, result, _format_sse_events, format_sse_error)
         return StreamedResponse(200, EVENT_STREAM_HEADERS, events)
+
+    def _require_history_version(self) -> None:
+        if self._database.level < Feature.HISTORY:
+            raise UpgradeUnfinished(Feature.HISTORY, self._database.level)
+
+    async def _parse_end(self, call: Call, database: str) -> tuple[tuple[GroupId, Index], ...]:
+        until = call.query.get("until")
+        # No index has a T.
+        if until is None or "T" not in until:
+            return () if until is None else parse_index_token("until", until.encode())
+        time_ms = _parse_time_ms(until, "until")
+        self._require_history_version()
+        return await self._database.history.find_feed_end(call.request, database, time_ms)
 
     async def _parse_start_position(self, call: Call, feed: FeedSubscription) -> FeedStart:
         """Return where a feed begins.
@@ -330,7 +353,8 @@ class FeedRoutes(Resource):
         if since == "start":
             return "start"
         if ":" in since:
-            return (await self._database.history.feed_token_at(call.request, feed.database, _parse_time(since)))[0]
+            time = first_operation_time_at(_parse_time_ms(since, "since"))
+            return (await self._database.history.feed_token_at(call.request, feed.database, time))[0]
         try:
             return feed.holder.decrypt_token(self._database.cursor_key(), since)
         except InvalidCursor:
@@ -519,12 +543,11 @@ class FeedRoutes(Resource):
         return feed.holder.encrypt_token(self._database.cursor_key(), token).encode()
 
 
-def _parse_time(text: str) -> int:
-    """Return the first operation time of a time such as `2026-12-19T22:15:00Z`."""
+def _parse_time_ms(text: str, parameter: str) -> int:
     with suppress(ValueError):
         if (time := datetime.fromisoformat(text)).tzinfo is not None and time.timestamp() >= 0:
-            return first_operation_time_at(round(time.timestamp() * 1000))
-    raise InvalidCursor("a time in since must be like 2026-12-19T22:15:00Z", pointer="/since")
+            return round(time.timestamp() * 1000)
+    raise InvalidCursor(f"a time in {parameter} must be like 2026-12-19T22:15:00Z", pointer=f"/{parameter}")
 
 
 def _format_history(event: ChangeFeedEvent) -> bytes:

@@ -27,7 +27,7 @@ from raftdoc.client.migrations.files import (
 from raftdoc.client.migrations.journal import Journal, select_steps
 from raftdoc.client.migrations.lease import RECORDS_COLLECTION, STEPS_COLLECTION, Lease, LeaseLost
 from raftdoc.client.migrations.steps import MigrationDatabase, RepeatableKeys, StepSender
-from raftdoc.client.migrations.undo_data import DefinitionRecorder, build_label, hold_history
+from raftdoc.client.migrations.undo_data import DefinitionRecorder, build_label, place_hold
 from raftdoc.client.options import CallOptions
 from raftdoc.client.transaction import AsyncTransaction
 from raftdoc.client.values import Document
@@ -120,7 +120,7 @@ async def _mark(database: AsyncDatabase, folder: Path, name: str, state: str) ->
         id = match_records(files, records).get(name, name)
         if state == "done":
             record = _prepare_record(records.get(id), file)
-            await _store_record(lease, {"finished_ms": _now_ms(), "checksum": "", **record, "marked_ms": _now_ms()})
+            await store_record(lease, {"finished_ms": _now_ms(), "checksum": "", **record, "marked_ms": _now_ms()})
         # The steps go before the record: otherwise, after a crash here, the next run would replay them.
         await Journal(lease, id).discard_steps()
         if state == "due" and id in records:
@@ -147,17 +147,21 @@ async def _run_file(file: MigrationFile, id: str, database: AsyncDatabase, lease
     """Run or resume a file. `id` names its record and its steps, and differs from its name if it was renamed."""
     report(f"{file.name}: running")
     plain = _with_plain_json(database)
-    hold = await hold_history(plain)
+    hold = await place_hold(plain)
     # A node of release 0.6.0 rejects labels.
     label = build_label(id) if hold or ((await plain.info()).get("changes") or {}).get("history") else None
     # Most writes of a migration are transactions of its lease, together with the record of their step.
     lease.database = lease.database.with_options(label=label)
     stored = await lease.commit(lambda transaction: transaction[RECORDS_COLLECTION].get(id))
     record, journal = _prepare_record(stored, file), Journal(lease, id)
-    if stored is None and hold:
+    if not hold:
+        # The changes of this run are not retained, and an undo must not revert only those of an earlier one.
+        record.pop("undo", None)
+    elif stored is None:
         record["undo"] = hold | {"before": "{}"}
-    definitions = DefinitionRecorder(plain, record, lambda: _store_record(lease, record))
-    await _store_record(lease, record)
+    record.get("undo", {}).pop("at_failure", None)
+    definitions = DefinitionRecorder(plain, record, lambda: store_record(lease, record))
+    await store_record(lease, record)
     await journal.open()
     keys = RepeatableKeys(record["started_ms"], record["seed"])
     sender = StepSender(
@@ -174,10 +178,10 @@ async def _run_file(file: MigrationFile, id: str, database: AsyncDatabase, lease
         if isinstance(sender.failure, LeaseLost):
             raise sender.failure from None
         failure = _build_failure(file, error)
-        await _record_failure(lease, record, failure)
+        await _record_failure(lease, record, failure, definitions)
         raise failure from error
     await definitions.add_after()
-    await _store_record(lease, record | {"finished_ms": _now_ms()})
+    await store_record(lease, record | {"finished_ms": _now_ms()})
     if "undo" in record:
         report(f"{file.name}: the change log retains its old documents for a week, for --undo")
     report(f"{file.name}: done")
@@ -194,19 +198,22 @@ def _prepare_record(stored: Document | None, file: MigrationFile | None) -> Docu
     return new | record | {"checksum": file.checksum}
 
 
-async def _store_record(lease: Lease, record: Document) -> None:
+async def store_record(lease: Lease, record: Document) -> None:
     async def put(transaction: AsyncTransaction) -> None:
         transaction[RECORDS_COLLECTION].put(record)
 
     await lease.commit(put)
 
 
-async def _record_failure(lease: Lease, record: Document, failure: MigrationFailed) -> None:
+async def _record_failure(
+    lease: Lease, record: Document, failure: MigrationFailed, definitions: DefinitionRecorder
+) -> None:
     """Store the error for `--status` and the admin page. Give up early, because the cause may be a lost cluster."""
     error = failure.detail.encode(errors="backslashreplace").decode()[:ERROR_CHARACTERS_MAX]
     try:
         async with asyncio.timeout(LEASE_S):
-            await _store_record(lease, record | {"error": error, "failed_ms": _now_ms()})
+            await definitions.add_after("at_failure")
+            await store_record(lease, record | {"error": error, "failed_ms": _now_ms()})
     except (RaftdocError, TimeoutError) as cause:
         log.warning("the failure of %s was not recorded: %r", record["_id"], cause)
 

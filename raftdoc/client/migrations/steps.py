@@ -290,7 +290,9 @@ class MigrationDatabase(AsyncDatabase):
         return MigrationDatabase(self._caller, self.name, self._options.changed(changes))
 
     def attempts(self, isolation: Isolation = "serializable") -> TransactionAttempts:
-        return _StepAttempts(self._caller, self.name, self._options.changed({"idempotency_key": None}), isolation)
+        # An undo finds the writes by the label of the migration, so `up` cannot choose another.
+        fixed = {"idempotency_key": None, "label": self._caller.journal.lease.database._options.label}
+        return _StepAttempts(self._caller, self.name, self._options.changed(fixed), isolation)
 
 
 class _StepAttempts(TransactionAttempts):

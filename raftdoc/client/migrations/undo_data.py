@@ -26,8 +26,8 @@ def build_label(id: str) -> str:
     return f"migration {id}"[:LABEL_CHARACTERS_MAX]
 
 
-async def hold_history(database: AsyncDatabase) -> Document | None:
-    """Let the change log retain history for a week, and return the hold. Return None if that is rejected."""
+async def place_hold(database: AsyncDatabase) -> Document | None:
+    """Have the changes of migrations retained for a week, and return the hold. Return None if that is rejected."""
     try:
         info = (await database._change({"changes": {"hold": True}}, database=database.name)).json_object()
     except Refused as error:
@@ -35,7 +35,7 @@ async def hold_history(database: AsyncDatabase) -> Document | None:
             raise
         # The cluster version is below 7, or the user may not change the database. The migration needs neither.
         return None
-    hold: Document | None = (info.get("changes") or {}).get("hold")
+    hold: Document | None = info.get("hold")
     return hold
 
 
@@ -62,10 +62,10 @@ class DefinitionRecorder:
             await self._add("before", before, [name])
             await self._store()
 
-    async def add_after(self) -> None:
-        """Add the final definitions, by which an undo recognizes later changes."""
+    async def add_after(self, side: str = "after") -> None:
+        """Add the final definitions, or those `at_failure`. By them, an undo recognizes later changes."""
         if "undo" in self._record:
-            await self._add("after", {}, [*orjson.loads(self._record["undo"]["before"])])
+            await self._add(side, {}, [*orjson.loads(self._record["undo"]["before"])])
 
     async def _add(self, side: str, definitions: Document, names: list[str]) -> None:
         try:

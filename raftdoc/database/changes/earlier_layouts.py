@@ -22,6 +22,7 @@ from raftdoc.database.changes.token import (
     is_in_epoch,
     is_in_id_order,
     sharded_epoch_of,
+    shards_of,
 )
 from raftdoc.database.rpcs import COLLECTIONS
 from raftdoc.errors import Compacted, DatabaseReplaced
@@ -83,7 +84,7 @@ class RetiredLayoutFeeds:
         if layout.is_forgotten:
             raise Compacted(0, 0, "the changes that follow are no longer kept: begin again, without a token")
         groups, ends = (record.group, *layout.parts), [*map(entry_end_position, layout.ends)]
-        reached, until = since.groups, _find_end_positions(record, scope, groups, ends, since.groups)
+        reached, until = since.groups, _find_end_positions(record, number, scope, ends, since.groups)
         in_group = FeedScope(scope.subject._replace(shard_count=len(layout.parts), marks=since.marks))
         answers = await self._read_group_batches(request, record, in_group, groups, reached)
         epoch = _validate_epoch(record, number, epoch, answers)
@@ -130,16 +131,14 @@ class RetiredLayoutFeeds:
 
 
 def _find_end_positions(
-    record: DatabaseRecord,
-    scope: FeedScope,
-    groups: Sequence[GroupId],
-    ends: Sequence[int],
-    reached: Sequence[FeedPosition],
+    record: DatabaseRecord, number: int, scope: FeedScope, ends: Sequence[int], reached: Sequence[FeedPosition]
 ) -> list[int]:
     """Return the feed's end position in each group if `until` is a state of this layout, or else an empty list."""
+    groups = record.group, *shards_of(record, number)
     until = [end for group in groups if (end := scope.end_position(group)) is not None]
     # A state of a later layout also includes the primary shard, so check the other groups.
-    is_later = any(scope.end_position(group) is not None for group in record.groups if group not in groups)
+    later = [group for each in range(number + 1, record.layout + 1) for group in shards_of(record, each)]
+    is_later = any(scope.end_position(group) is not None for group in later)
     is_within = len(until) == len(groups) and until[0] <= ends[0] and not is_later
     return until if is_within and all(each.watermark is None for each in reached) else []
 

@@ -298,6 +298,9 @@ class FeedService:
         if scope.collection is not None and database_machine(replica).is_view(scope.collection):
             # Changes are never logged under the name of a view.
             raise IsView.for_name(scope.collection)
+        if scope.subject.is_held and since == "start":
+            with database_machine(replica).changes.held_view() as view:
+                return FeedPosition(view.first_position)
         requested = entry_end_position(replica.machine.applied_index)
         log = await self._ensure_change_log(replica, scope, deadline_ns)
         if since == "start":
@@ -318,6 +321,10 @@ class FeedService:
             # Catch up first: a lagging replica may not know yet that the change log is enabled.
             if not await self._wait_for_position(replica, reached, until_ns, deadline_ns):
                 return EventBatch((), reached)
+            if scope.subject.is_held:
+                # Such a feed has an end, so it need not wait. The log cannot confirm the time of its last change.
+                batch = await self._read_from_log(replica, scope, reached, deadline_ns)
+                return EventBatch(batch.events, FeedPosition(batch.reached.position))
             await self._ensure_change_log(replica, scope, deadline_ns)
             reached = self._add_change_time(replica, reached)
             left_ns = until_ns - self._now_ns()
@@ -436,7 +443,7 @@ class FeedService:
     ) -> EventBatch:
         self._reads.check_still_hosted(replica)
         machine = database_machine(replica)
-        view = machine.changes.change_view()
+        view = machine.changes.held_view() if scope.subject.is_held else machine.changes.change_view()
         if view is None:
             # The change log has just been disabled.
             return EventBatch((), reached)

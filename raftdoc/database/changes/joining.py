@@ -58,10 +58,11 @@ class _GroupMergeState:
         self.end = feed_batch.batch.reached
         self.aligned = feed_batch.aligned
 
-    @property
-    def merged_up_to(self) -> int:
-        """The position up to which all of this group's events have been merged."""
-        return self.events[0].reached.position - 1 if self.events else self.end.position
+    def has_passed(self, index: Index) -> bool:
+        """Return whether all of this group's events up to an entry have been merged, or lie after the feed's end."""
+        if self.events:
+            return self.events[0].reached.position > entry_end_position(index)
+        return self.aligned == INDEX_AFTER_ALL or self.end.position >= entry_end_position(index)
 
     def has_caught_up_to(self, index: Index) -> bool:
         """Return whether a shard has reported all changes that precede its alignment with the primary's `index`."""
@@ -135,9 +136,7 @@ def merge_batches(
         if not shard.events or shard.events[0].operation != FOLLOW_OPERATION:
             return None
         index, number = divmod(shard.events[0].revision, SHARD_NUMBERS)
-        other = shards[number]
-        has_ended = not other.events and other.aligned == INDEX_AFTER_ALL
-        return None if has_ended or other.merged_up_to >= entry_end_position(Index(index)) else other
+        return None if shards[number].has_passed(Index(index)) else shards[number]
 
     def has_caught_up(shard: _GroupMergeState, index: Index) -> bool:
         # A marker that waits for a shard past its alignment was logged after the drop, and so after the collection was
@@ -150,7 +149,7 @@ def merge_batches(
         if event.operation == FOLLOW_OPERATION:
             return find_awaited(groups[number]) is None
         if number:
-            return primary.merged_up_to >= entry_end_position(Index(event.revision))
+            return primary.has_passed(Index(event.revision))
         index = Index(event.reached.position >> REVISION_ORDINAL_BITS)
         return all(has_caught_up(shard, index) for shard in shards)
 

@@ -36,7 +36,8 @@ def _decode_batch(value: MsgpackValue) -> FeedBatch:
 
 def _encode_feed_arguments(arguments: Sequence[Any]) -> MsgpackValue:
     scope, *rest = arguments
-    return scope.subject, *rest
+    # Release 0.6.0 does not know the last field.
+    return scope.subject if scope.subject.is_held else scope.subject[:-1], *rest
 
 
 def _decode_feed_arguments(arguments: Sequence[Any]) -> Sequence[Any]:

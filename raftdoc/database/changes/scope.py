@@ -28,6 +28,7 @@ from raftdoc.query.plans.bounds import conjunction_of
 from raftdoc.query.plans.intervals import are_points
 from raftdoc.query.spec_size import SHORT_QUERY_LIMITS
 from raftdoc.read_sets.equalities import keys_at_path
+from raftdoc.statemachine.changes.hold import is_held
 from raftdoc.statemachine.changes.log import FOR_DATABASE_FEEDS, LoggedChange, MoveRole, MoveTag
 from raftdoc.statemachine.changes.retention import entry_end_position
 
@@ -76,6 +77,8 @@ class FeedScopeParameters(NamedTuple):
 
     Unlike `filter`, this renames no operation. It is for a reader that filters the events itself.
     """
+    is_held: bool = False
+    """Whether the feed reports the held changes instead of the change log: see `statemachine.changes.hold`."""
 
 
 class FeedScope:
@@ -117,6 +120,8 @@ class FeedScope:
             text += b"schema"
         if subject.with_definitions:
             text += b"definitions"
+        if subject.is_held:
+            text += b"held"
         if subject.required:
             text += repr(subject.required).encode()
         self.name = hashlib.sha256(text).digest()[:SCOPE_HASH_BYTES]
@@ -179,6 +184,8 @@ class FeedScope:
         """
         operation = change.operation
         if change.feeds and not self.covers_change(change):
+            return None
+        if self.subject.is_held and not is_held(change.id_key, change.author):
             return None
         if operation not in WRITE_OPERATIONS:
             if operation in ("align", "follow"):

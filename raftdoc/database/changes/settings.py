@@ -51,7 +51,7 @@ class ChangeLogSettings:
         )
 
     async def hold(self, request: Request, database: str) -> Outcome:
-        """Begin or extend a hold of history in each group. A repeat is harmless, so it has no idempotency key."""
+        """Begin or extend the hold of each group. A repeat is harmless, so it has no idempotency key."""
         record = await self._placements.fetch_record(database, deadline_ns=request.deadline_ns)
         command = commands.set_changes(ChangesAction.HOLD)
 

@@ -8,10 +8,11 @@ are asked. Their pages are merged by revision, which grows across groups without
 from __future__ import annotations
 
 import heapq
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import closing
 from typing import Any, Final, NamedTuple
 
+from raftdoc.auth.permissions import can_read_all
 from raftdoc.cluster.services import NodeServices
 from raftdoc.database.changes.batches import EXAMINED_BYTES_MAX, EXAMINED_COUNT_MAX, UNBOUNDED
 from raftdoc.database.changes.scope import FeedScope, FeedScopeParameters
@@ -53,6 +54,8 @@ class Version(NamedTuple):
     position: int
     text: bytes
     """The JSON for the client. Empty for a change that the reader may not see, if a group's page ends there."""
+    collection: str
+    """The name of the collection at that time."""
 
 
 class GroupVersions(NamedTuple):
@@ -123,7 +126,12 @@ class DocumentHistory:
             if not layout.is_forgotten and entry_end_position(layout.ends[0]) > primary.first_history:
                 shards += layout.parts
         pages = dict(zip([record.group, *shards], [primary, *await fan_out(map(read, shards))], strict=True))
-        return _merge_pages(pages, before, query.limit)
+
+        def may_read(name: str) -> bool:
+            # Safety: a rename publishes the present documents, and not what was removed from them before it.
+            return name == query.collection or can_read_all(request, database, name)
+
+        return _merge_pages(pages, before, query.limit, may_read)
 
     async def read_here(
         self, request: Request, database: str, query: VersionQuery, before: int, is_retired: bool
@@ -140,7 +148,7 @@ class DocumentHistory:
             if machine.is_view(query.collection):
                 raise IsView.for_name(query.collection)
             query = query._replace(collection_id=machine.collection(query.collection).id)
-        first_history = log.first_history if (log := machine.change_log) is not None and log.keeps_history else 0
+        first_history = 0 if (log := machine.change_log) is None else log.first_history
         empty = GroupVersions((), True, query.collection_id, first_history, machine.split_participation.layout)
         if (view := machine.changes.change_view()) is None:
             return empty
@@ -167,7 +175,7 @@ def _describe_versions(
         page_bytes, examined_bytes = page_bytes + len(text), examined_bytes + change.byte_count
         is_spent = count >= EXAMINED_COUNT_MAX or examined_bytes >= EXAMINED_BYTES_MAX
         if text or is_spent:
-            versions.append(Version(change.revision, change.position, text))
+            versions.append(Version(change.revision, change.position, text, change.collection))
         yield empty._replace(versions=versions, is_complete=False) if is_spent else None
     yield empty._replace(versions=versions)
 
@@ -176,7 +184,7 @@ def describe_write(
     first_hash: int | None, position: int, time_ms: int, atomic_command: int | None, over_groups: bytes
 ) -> dict[str, Any]:
     """Identify the write that a change belongs to. `first_hash` is None for the primary shard, also before a split."""
-    transaction, commit_time = decode_transaction_tag(over_groups)
+    transaction, commit_time = decode_transaction_tag(over_groups, is_ordered=False)
     place = position if atomic_command is None else f"{position >> REVISION_ORDINAL_BITS}.{atomic_command}"
     return {
         # The time tells apart the shards of different layouts.
@@ -203,14 +211,18 @@ def _describe_change(change: LoggedChange, operation: str, first_hash: int | Non
     return b'%b,"etag":"\\"%x\\"","document":%b}' % (text, change.revision, new)
 
 
-def _merge_pages(pages: Mapping[GroupId, GroupVersions], before: Mapping[GroupId, int], limit: int) -> VersionPage:
+def _merge_pages(
+    pages: Mapping[GroupId, GroupVersions], before: Mapping[GroupId, int], limit: int, may_read: Callable[[str], bool]
+) -> VersionPage:
     runs = [[(version, group) for version in page.versions] for group, page in pages.items()]
     texts, reached, byte_count = list[bytes](), dict(before), 0
     for version, group in heapq.merge(*runs, key=lambda pair: pair[0].revision, reverse=True):
         if len(texts) == limit or byte_count >= PAGE_BYTES:
             return VersionPage(texts, reached)
-        texts += [version.text] if version.text else []
-        reached[group], byte_count = version.position, byte_count + len(version.text)
+        if version.text and may_read(version.collection):
+            texts.append(version.text)
+            byte_count += len(version.text)
+        reached[group] = version.position
         if not pages[group].is_complete and version is pages[group].versions[-1]:
             # The next version of this group may be newer than those that the other groups have left.
             return VersionPage(texts, reached)

@@ -3,6 +3,7 @@
     log            writes and reads change records
     reads          opens the log and reports its settings: `DatabaseMachine.changes`
     retention      the log's settings, and the trimming of old changes
+    hold           retains the changes of migrations, whatever those settings are
     handlers       SET_CHANGES
     replacements   logs the switch of a large `$out` for the feeds of its target
     since          checks whether later changes have invalidated a query's result

@@ -6,13 +6,8 @@ from typing import Final
 
 from raftdoc.levels import Feature
 from raftdoc.limits import CHANGES_HOLD_MS, CHANGES_KEEP_MS, CHANGES_UNREAD_MS_MAX, VALIDATION_KEEP_MS
-from raftdoc.statemachine.changes.retention import (
-    DISCARDED_META_NAME,
-    HOLD_DATA_FACTOR,
-    ChangeLog,
-    HistoryHold,
-    entry_end_position,
-)
+from raftdoc.statemachine.changes.hold import Hold
+from raftdoc.statemachine.changes.retention import DISCARDED_META_NAME, ChangeLog, entry_end_position
 from raftdoc.statemachine.commands import ChangesAction
 from raftdoc.statemachine.commands.ops import Command
 from raftdoc.statemachine.database_slice import FIRST_COLLECTION_ID, DatabaseSlice
@@ -52,7 +47,7 @@ def reject_inner_author(target: DatabaseSlice, command: Command) -> Outcome:
 def set_changes(target: DatabaseSlice, command: Command) -> Outcome:
     if command.action == ChangesAction.HOLD:
         time_ms = target.staged.time_ms
-        hold_history(target, time_ms, time_ms + CHANGES_HOLD_MS)
+        extend_hold(target, time_ms, time_ms + CHANGES_HOLD_MS)
         return Outcome(OK, time_ms=time_ms)
     with_history = command.with_history
     if with_history is None and target.log is not None and target.log.keeps_history:
@@ -65,18 +60,9 @@ def set_changes(target: DatabaseSlice, command: Command) -> Outcome:
     return configure_log(target, command.action, command.with_old, command.keep_ms, with_history, is_alone=is_alone)
 
 
-def hold_history(target: DatabaseSlice, since_ms: int, until_ms: int) -> None:
+def extend_hold(target: DatabaseSlice, since_ms: int, until_ms: int) -> None:
     """Begin or extend a hold, from the next entry on."""
-    # Like a transaction, a hold needs the old documents without being a reader.
-    register_validation(target, None)
-    log = target.log
-    assert log is not None
-    bytes_max = target.change_bounds.bytes_max + HOLD_DATA_FACTOR * target.document_bytes()
-    hold = HistoryHold(since_ms, until_ms, bytes_max, is_alone=not log.keeps_history)
-    if log.hold is not None:
-        hold = hold._replace(since_ms=log.hold.since_ms, bytes_max=max(bytes_max, log.hold.bytes_max))
-    first_history = log.first_history or entry_end_position(target.staged.index)
-    target.set_change_log(log._replace(first_history=first_history, has_versions=True, hold=hold))
+    target.set_hold((target.hold or Hold(since_ms, ())).extend(entry_end_position(target.staged.index), until_ms))
 
 
 def configure_log(
@@ -95,7 +81,8 @@ def configure_log(
     with_old = with_history or with_old
     staged, before = target.staged, target.log
     if action == ChangesAction.STOP:
-        if before is not None:
+        if before is not None or target.hold is not None:
+            target.set_hold(None)
             target.set_change_log(None)
         return Outcome(OK, time_ms=staged.time_ms)
     # An entry is logged completely or not at all, so logging begins with the next one.
@@ -110,12 +97,10 @@ def configure_log(
         first_old = begin
     if action == ChangesAction.KEEP:
         log = log._replace(keep_ms=keep_ms or log.keep_ms, is_kept=True)
-        first_history = (log.first_history or begin) if with_history or log.hold else 0
+        first_history = (log.first_history or begin) if with_history else 0
         log = log._replace(first_history=first_history, has_versions=log.has_versions or bool(with_history))
-        if log.hold is not None:
-            log = log._replace(hold=log.hold._replace(is_alone=not with_history))
         if with_old is False:
-            first_old, log = (first_old if log.hold else None), log._replace(validated_ms=staged.time_ms)
+            first_old, log = None, log._replace(validated_ms=staged.time_ms)
     else:
         log = log._replace(read_ms=staged.time_ms)
     is_borrowed = action == ChangesAction.BORROW and (before is None or not before.has_readers)

@@ -11,7 +11,8 @@ Each change is one record, written in the same engine batch as the data that it 
                                   and there for an update with operators: its paths,
                                   and with history: the paths or empty, the author, and whether the command is atomic]
 
-With history, each change of a document also has an empty record VERSION | collection id | id key | position.
+With history, each change of a document also has an empty record VERSION | collection id | id key | position. A held
+change (see `hold`) always has the fields of history.
 
 The command field is the command's number within the entry. In a cross-shard transaction it is [number, transaction],
 and with an insertion order it is [number, empty, insertion sequence number]. The session of a driver's
@@ -25,8 +26,9 @@ position is not a revision: a change gets its revision when it is decided, and i
 
 from __future__ import annotations
 
-from collections.abc import Generator, Iterator, Sequence
+from collections.abc import Generator, Iterator, Mapping, Sequence
 from enum import IntEnum
+from itertools import product
 from types import TracebackType
 from typing import Any, Final, NamedTuple, Self, TypeAlias
 
@@ -37,6 +39,7 @@ from raftdoc.document.document import leading_id_json
 from raftdoc.errors import Compacted, StateCorrupt
 from raftdoc.ids import REVISION_ORDINAL_BITS, Index
 from raftdoc.limits import SCAN_SLICE_BYTES
+from raftdoc.statemachine.changes.hold import Hold, is_held
 from raftdoc.statemachine.changes.retention import ChangeLog, entry_end_position
 from raftdoc.statemachine.collection import DOCUMENT_HEADER, Collection
 from raftdoc.statemachine.effort import CHANGE_LOG_EFFORT
@@ -86,6 +89,8 @@ FOR_DATABASE_FEEDS: Final = 64
 _FEED_FLAGS: Final = FOR_COLLECTION_FEEDS | FOR_DATABASE_FEEDS
 TRANSACTION_ID_BYTES: Final = 16
 TIME_BYTES: Final = 8
+OUT_OF_ORDER: Final = 1
+"""A flag in the spare bits of a commit time: it does not fit between the times of the shard's own entries."""
 RECORDS_PER_YIELD: Final = 128
 """The maximum number of records that `read_in_steps` reads between two yields."""
 
@@ -181,14 +186,14 @@ class LoggedChange(NamedTuple):
         return self.collection == collection or (not self.id_key and self.new_name == collection)
 
 
-class ChangeWriter:
+class ChangeWriter(NamedTuple):
     """Adds changes to the log, for the commands of one entry."""
 
-    __slots__ = ("_keeps_history", "_keeps_old")
-
-    def __init__(self, *, keeps_old: bool, keeps_history: bool = False) -> None:
-        self._keeps_history = keeps_history
-        self._keeps_old = keeps_old
+    is_on: bool
+    """False if only a hold needs changes."""
+    keeps_old: bool
+    keeps_history: bool
+    has_hold: bool
 
     def add(
         self,
@@ -202,8 +207,12 @@ class ChangeWriter:
         order: int = 0,
     ) -> None:
         """Append a change. `old` is the previous stored value. For `order`, see `LoggedChange`."""
+        has_author = self.keeps_history or (self.has_hold and is_held(id_key, staged.author))
+        if not (self.is_on or has_author):
+            return
         staged.charge_effort(CHANGE_LOG_EFFORT)
-        if document is None and old is not None and not self._keeps_old:
+        has_old = self.keeps_old or has_author
+        if document is None and old is not None and not has_old:
             # The key does not distinguish 1 from 1.0, or different spellings of a date. Readers look up their copy of
             # the document by the id's JSON, so log that.
             id = leading_id_json(memoryview(old)[DOCUMENT_HEADER.size :])
@@ -225,14 +234,14 @@ class ChangeWriter:
             command,
             document,
         )
-        if self._keeps_old:
+        if has_old:
             fields += (None if old is None else old[DOCUMENT_HEADER.size :],)
-            if self._keeps_history:
+            if has_author:
                 fields += operation if type(operation) is bytes else b"", staged.author, staged.is_atomic
             elif type(operation) is bytes:
                 fields += (operation,)
         self._append_record(staged, fields)
-        if self._keeps_history and id_key and not fields[0] & _FEED_FLAGS:
+        if self.keeps_history and id_key and not fields[0] & _FEED_FLAGS:
             progress = staged.progress
             key = staged.keys.version_key(collection.id, id_key, progress.change_position)
             staged.changes[key] = b""
@@ -254,8 +263,7 @@ class ChangeWriter:
         revision = index * SHARD_NUMBERS + number
         self._append_record(staged, (FOLLOW, 0, "", b"", revision, staged.time_ms, staged.command, None))
 
-    @staticmethod
-    def _append_record(staged: StagedWrites, fields: tuple[Any, ...]) -> None:
+    def _append_record(self, staged: StagedWrites, fields: tuple[Any, ...]) -> None:
         progress = staged.progress
         value: bytes = msgpack.packb(fields)
         position = max(progress.change_position, staged.index << REVISION_ORDINAL_BITS) + 1
@@ -263,14 +271,16 @@ class ChangeWriter:
         key = staged.keys.change_key(position)
         staged.changes[key] = value
         progress.change_position = position
-        progress.change_ms = staged.time_ms
-        progress.change_bytes += len(key) + len(value)
-        progress.change_digest = (progress.change_digest + digest_of(key, value)) & DIGEST_MASK
+        if self.is_on:
+            progress.change_ms = staged.time_ms
+            progress.change_bytes += len(key) + len(value)
+            progress.change_digest = (progress.change_digest + digest_of(key, value)) & DIGEST_MASK
 
 
-WRITER: Final = ChangeWriter(keeps_old=False)
-WRITER_WITH_OLD: Final = ChangeWriter(keeps_old=True)
-HISTORY_WRITER: Final = ChangeWriter(keeps_old=True, keeps_history=True)
+WRITERS: Final[Mapping[tuple[bool, ...], ChangeWriter]] = {
+    fields: ChangeWriter(*fields) for fields in product((False, True), repeat=len(ChangeWriter._fields))
+}
+"""Every writer by its fields, which saves a call for each entry."""
 
 
 class ChangeView:
@@ -390,11 +400,16 @@ def tag_for_member(tag: bytes, number: int) -> bytes:
     return tag[:start] + (int.from_bytes(tag[start : start + 2]) ^ number).to_bytes(2) + tag[start + 2 :]
 
 
-def decode_transaction_tag(over_groups: bytes) -> tuple[bytes, int]:
-    """Return a change's transaction id and commit time. Time 0 means the time of the change's own entry."""
+def decode_transaction_tag(over_groups: bytes, *, is_ordered: bool = True) -> tuple[bytes, int]:
+    """Return a change's transaction id and commit time. Time 0 means the time of the change's own entry.
+
+    If `is_ordered`, the time keeps the order of a document's changes. Otherwise, with history, it is the same in all
+    shards.
+    """
     if len(over_groups) < TRANSACTION_ID_BYTES + TIME_BYTES:
         return over_groups, 0
-    return over_groups[:-TIME_BYTES], int.from_bytes(over_groups[-TIME_BYTES:], "big")
+    time = int.from_bytes(over_groups[-TIME_BYTES:], "big")
+    return over_groups[:-TIME_BYTES], 0 if is_ordered and time & OUT_OF_ORDER else time
 
 
 def last_change_ms(engine: Engine, keys: GroupKeys, log: ChangeLog, position: int) -> int | None:
@@ -441,8 +456,8 @@ def decode_change(position: int, value: bytes) -> tuple[LoggedChange, int]:
     return change, number
 
 
-def delete_versions(staged: StagedWrites, trimmed: list[bytes]) -> list[bytes]:
-    """Delete the VERSION keys of some trimmed CHANGE keys. Return the first of those keys, as far as it got."""
+def delete_trimmed(staged: StagedWrites, trimmed: list[bytes], hold: Hold | None) -> list[bytes]:
+    """Delete trimmed changes that are not held, and all their VERSION keys. Return the keys as far as it got."""
     bytes_left = SCAN_SLICE_BYTES
     for count, key in enumerate(trimmed):
         if bytes_left <= 0:
@@ -451,6 +466,8 @@ def delete_versions(staged: StagedWrites, trimmed: list[bytes]) -> list[bytes]:
         change, _ = decode_change(parse_change_position(key), record)
         if change.author is not None and change.id_key:
             staged.changes[staged.keys.version_key(change.collection_id, change.id_key, change.position)] = None
+        if hold is None or change.position <= hold.first or not is_held(change.id_key, change.author):
+            staged.changes[key] = None
         bytes_left -= len(record)
     return trimmed
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from raftdoc.statemachine.changes.log import ChangeView, last_change_ms
-from raftdoc.statemachine.changes.retention import entry_end_position
+from raftdoc.statemachine.changes.retention import ChangeLog, entry_end_position
 from raftdoc.statemachine.database_state import DatabaseState
 from raftdoc.statemachine.outcome import ChangesInfo
 
@@ -11,6 +11,11 @@ from raftdoc.statemachine.outcome import ChangesInfo
 class ChangeLogReads:
     def __init__(self, state: DatabaseState) -> None:
         self._state = state
+
+    @property
+    def needs_authors(self) -> bool:
+        state = self._state
+        return state.hold is not None or (state.log is not None and state.log.keeps_history)
 
     def change_view(self) -> ChangeView | None:
         """Return a snapshot of the change log, which the caller must close.
@@ -24,6 +29,14 @@ class ChangeLogReads:
         state.check_open()
         log, applied_index = state.log, state.progress.applied_index
         return None if log is None else ChangeView(state.engine.snapshot(), state.keys, log, applied_index)
+
+    def held_view(self) -> ChangeView:
+        """Like `change_view`, but it is complete only in the held changes, and empty without a hold."""
+        state = self._state
+        state.check_open()
+        applied_index = state.progress.applied_index
+        first = entry_end_position(applied_index) if state.hold is None else state.hold.first
+        return ChangeView(state.engine.snapshot(), state.keys, ChangeLog(first, first, 0, 0), applied_index)
 
     def last_change_ms(self, position: int) -> int | None:
         """Return the log time of the last change up to a position.
@@ -47,11 +60,10 @@ class ChangeLogReads:
         """
         state = self._state
         state.check_open()
-        log = state.log
+        log, hold = state.log, state.hold and (state.hold.since_ms, state.hold.until_ms)
         if log is None:
-            return ChangesInfo(is_on=False)
+            return ChangesInfo(is_on=False, hold=hold)
         byte_count = log.closed_segment_bytes + state.progress.change_bytes
         # A restore makes the settings of a kept log permanent, so they omit what only transactions need.
         has_old = log.keeps_old_for_readers if log.is_kept else log.first_old is not None
-        hold = None if log.hold is None else (log.hold.since_ms, log.hold.until_ms)
         return ChangesInfo(True, log.keep_ms, has_old, log.is_kept, byte_count, log.keeps_history, hold)

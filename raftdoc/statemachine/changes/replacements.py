@@ -37,7 +37,7 @@ def rename_over(target: DatabaseSlice, collection: Collection, name: str) -> Non
     # Safety: with a shard key, one shard's late `delete` could follow another's `insert` of the id. So a feed of such
     # a target gets the drop and the rename.
     is_switch &= target.service is None or collection.bindings is None
-    feeds = FOR_DATABASE_FEEDS if is_switch and target.writer is not None else 0
+    feeds = FOR_DATABASE_FEEDS if is_switch and target.writer is not None and target.log is not None else 0
     if old is not None:
         target.drop_collection(old, feeds)
     target.rename_collection(collection, name, feeds)

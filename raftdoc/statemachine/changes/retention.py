@@ -9,9 +9,6 @@ The log has two kinds of user. *Readers* (feeds, snapshots, backups and splits) 
 get the full retention. Transactions validate their queries against recent changes only. If transactions alone need the
 log, or its old documents, these are recorded only until the first change that is VALIDATION_KEEP_MS after a validation.
 A transaction that turns out to need a discarded change becomes a reader, so that its next attempt can commit.
-
-A *hold* retains history for CHANGES_HOLD_MS, whatever the settings are, so that a migration can be undone. It changes
-no setting, so the log returns to what its other users need when the hold ends.
 """
 
 from __future__ import annotations
@@ -24,7 +21,6 @@ from raftdoc.errors import StateCorrupt
 from raftdoc.ids import REVISION_ORDINAL_BITS, Index
 from raftdoc.limits import (
     CHANGES_BYTES_MAX,
-    CHANGES_HOLD_MS,
     CHANGES_KEEP_MS,
     CHANGES_KEEP_MS_MIN,
     CHANGES_UNREAD_MS_MAX,
@@ -46,8 +42,6 @@ SEGMENT_COUNT: Final = 32
 """The approximate number of segments into which the retention time, and the retained bytes, are divided."""
 DATA_SIZE_DIVISOR: Final = 10
 """The log may grow to a tenth of the total size of the documents."""
-HOLD_DATA_FACTOR: Final = 4
-"""A hold has space for two rewrites of all documents, each with the old and the new version."""
 
 
 class ChangeLogLimits(NamedTuple):
@@ -67,16 +61,6 @@ class ChangeLogSegment(NamedTuple):
     """The log time of the segment's last change."""
     byte_count: int
     digest: int
-
-
-class HistoryHold(NamedTuple):
-    since_ms: int
-    """The log time since which a hold has been in force without a break."""
-    until_ms: int
-    bytes_max: int
-    """Nobody has agreed to pay for the history of a hold alone, so such a hold ends when the log exceeds this size."""
-    is_alone: bool
-    """Whether the setting `history` is off."""
 
 
 class ChangeLog(NamedTuple):
@@ -102,16 +86,12 @@ class ChangeLog(NamedTuple):
     """The position at which history was turned on, or 0 if it is off. Trimming does not advance it."""
     has_versions: bool = False
     """Whether history has ever been on, so that trimmed changes may have VERSION keys."""
-    hold: HistoryHold | None = None
+    late: tuple[tuple[int, int], ...] = ()
+    """With history, pairs of times for the commits that were logged late: see `times.record_commit`."""
 
     @property
     def keeps_history(self) -> bool:
-        """Whether the setting `history` is on."""
-        return self.first_history > 0 and not (self.hold is not None and self.hold.is_alone)
-
-    @property
-    def retention_ms(self) -> int:
-        return self.keep_ms if self.hold is None else max(self.keep_ms, CHANGES_HOLD_MS)
+        return self.first_history > 0
 
     @property
     def is_for_validation(self) -> bool:
@@ -134,7 +114,7 @@ class ChangeLog(NamedTuple):
     def encode(self) -> bytes:
         segments = [(*segment[:3], segment.digest.to_bytes(DIGEST_BYTES, "big")) for segment in self.segments]
         # Omit the trailing fields that are unused, because older cluster versions do not have them.
-        later = [self.first_time, self.is_borrowed, self.validated_ms, self.first_history, self.has_versions, self.hold]
+        later = [self.first_time, self.is_borrowed, self.validated_ms, self.first_history, self.has_versions, self.late]
         while later and not later[-1]:
             later.pop()
         record: bytes = msgpack.packb((*self[:-7], segments, *later))
@@ -149,7 +129,7 @@ def entry_end_position(index: Index) -> int:
 def should_close_segment(log: ChangeLog, progress: MachineProgress, bounds: ChangeLogLimits) -> bool:
     """Return whether the open segment must be closed. The log is trimmed only when a segment is closed."""
     time_ms = progress.log_time_ms
-    if time_ms - log.begun_ms >= log.retention_ms // SEGMENT_COUNT or needs_trimming(log, progress, time_ms):
+    if time_ms - log.begun_ms >= log.keep_ms // SEGMENT_COUNT or needs_trimming(log, progress, time_ms):
         return True
     byte_count = progress.change_bytes
     return byte_count >= bounds.segment_bytes_min and byte_count >= log.closed_segment_bytes // SEGMENT_COUNT
@@ -167,21 +147,17 @@ def close_segment(log: ChangeLog, progress: MachineProgress) -> ChangeLog:
 
 def trim_expired(log: ChangeLog, time_ms: int, data_bytes: int, bounds: ChangeLogLimits) -> ChangeLog | None:
     """Return the log without its expired segments, or None if it has no readers and is to be disabled."""
-    if (hold := log.hold) and (
-        time_ms >= hold.until_ms or (hold.is_alone and log.closed_segment_bytes > hold.bytes_max)
-    ):
-        log = log._replace(hold=None, first_history=0 if hold.is_alone else log.first_history)
     if _is_abandoned(log, time_ms):
         return None
     byte_count, bytes_max = log.closed_segment_bytes, max(bounds.bytes_max, data_bytes // DATA_SIZE_DIVISOR)
     bytes_max, age_ms_min = (VALIDATION_BYTES_MAX, 0) if log.is_for_validation else (bytes_max, CHANGES_KEEP_MS_MIN)
     if log.first_history:
         # History is a promise about time, so its size never shortens it.
-        age_ms_min = log.retention_ms
+        age_ms_min = log.keep_ms
     first, count = log.first, 0
     for segment in log.segments:
         age_ms = time_ms - segment.time_ms
-        if age_ms < log.retention_ms and (byte_count <= bytes_max or age_ms < age_ms_min):
+        if age_ms < log.keep_ms and (byte_count <= bytes_max or age_ms < age_ms_min):
             break
         first, count = segment.last, count + 1
         byte_count -= segment.byte_count
@@ -197,22 +173,22 @@ def end_validation(log: ChangeLog, progress: MachineProgress) -> ChangeLog | Non
     This waits for a change that no transaction needs. A log without changes costs nothing, and the first validation
     after it was disabled would fail.
     """
-    if log.hold is not None or progress.change_ms - log.validated_ms < VALIDATION_KEEP_MS:
+    if progress.change_ms - log.validated_ms < VALIDATION_KEEP_MS:
         return log
     return None if log.is_for_validation else log._replace(first_old=None, validated_ms=0)
 
 
 def needs_trimming(log: ChangeLog, progress: MachineProgress, time_ms: int) -> bool:
     """Return whether an entry at `time_ms` would trim the log. An idle group must then propose one."""
-    if _is_abandoned(log, time_ms) or (log.hold is not None and time_ms >= log.hold.until_ms):
+    if _is_abandoned(log, time_ms):
         return True
     oldest_ms = log.segments[0].time_ms if log.segments else progress.change_ms if progress.change_bytes else time_ms
     # Allow one extra segment interval, because an open segment must be closed before it can be trimmed.
-    return time_ms - oldest_ms >= log.retention_ms + log.retention_ms // SEGMENT_COUNT
+    return time_ms - oldest_ms >= log.keep_ms + log.keep_ms // SEGMENT_COUNT
 
 
 def _is_abandoned(log: ChangeLog, time_ms: int) -> bool:
-    return not (log.is_kept or log.hold) and time_ms - (log.read_ms or log.validated_ms) >= CHANGES_UNREAD_MS_MAX
+    return not log.is_kept and time_ms - (log.read_ms or log.validated_ms) >= CHANGES_UNREAD_MS_MAX
 
 
 def log_digest(log: ChangeLog, progress: MachineProgress) -> int:
@@ -235,7 +211,7 @@ def parse_log(keys: GroupKeys, stored: bytes) -> ChangeLog:
     try:
         log = ChangeLog(*msgpack.unpackb(stored))
         segments = tuple([_decode_segment(*record) for record in log.segments])
-        return log._replace(segments=segments, hold=log.hold and HistoryHold(*log.hold))
+        return log._replace(segments=segments, late=tuple([(commit, logged) for commit, logged in log.late]))
     except (ValueError, TypeError) as error:
         raise StateCorrupt(f"group {keys.group}: the record META {CHANGES_META_NAME!r}: {error}") from error
 

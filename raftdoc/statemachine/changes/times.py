@@ -4,18 +4,41 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from datetime import UTC, datetime
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from raftdoc.errors import Compacted
 from raftdoc.ids import REVISION_ORDINAL_BITS, GroupId, Index
 from raftdoc.statemachine.changes.log import ChangeView
-from raftdoc.statemachine.changes.retention import entry_end_position
+from raftdoc.statemachine.changes.retention import ChangeLog, entry_end_position
 from raftdoc.statemachine.operation_time import (
     first_operation_time_at,
     matches_entry_time,
     operation_time,
     operation_time_to_ms,
 )
+
+FINISH_LAG_MS: Final = 1000
+"""A shard normally logs its part of a cross-shard transaction within this time of the commit."""
+LATE_COMMITS_MAX: Final = 16
+"""The number of pairs in `ChangeLog.late`. With fewer, a feed to a time reads further past it."""
+
+
+def record_commit(log: ChangeLog, commit_ms: int, time_ms: int) -> ChangeLog:
+    """Return the log of a shard that logs a commit at `time_ms`, such that `find_logged_ms` covers it."""
+    if time_ms <= find_logged_ms(log, commit_ms):
+        return log
+    # The margin covers the other transactions that the same outage has delayed.
+    retained = [each for each in log.late if each[1] >= operation_time_to_ms(log.first_time)]
+    late = [*retained, (commit_ms, time_ms + FINISH_LAG_MS)]
+    if len(late) > LATE_COMMITS_MAX:
+        at = min(range(LATE_COMMITS_MAX), key=lambda each: late[each + 1][1] - late[each][0])
+        late[at : at + 2] = [(min(late[at][0], late[at + 1][0]), late[at + 1][1])]
+    return log._replace(late=tuple(late))
+
+
+def find_logged_ms(log: ChangeLog, commit_ms: int) -> int:
+    """Return a log time by which a shard with history had logged every finished commit up to `commit_ms`."""
+    return max([commit_ms + FINISH_LAG_MS, *[logged_ms for first_ms, logged_ms in log.late if first_ms <= commit_ms]])
 
 
 class ChangeTimeline(NamedTuple):
@@ -42,6 +65,10 @@ class ChangeTimeline(NamedTuple):
         """
         earliest = first_operation_time_at(max(0, operation_time_to_ms(time) - skew_ms))
         return self._last_index_before(time if self._is_own_entry_time(time) else earliest)
+
+    def feed_end_index(self, time_ms: int) -> Index:
+        """Return the index of an entry that follows all retained changes up to a log time, and no later one."""
+        return self._search_by_time(first_operation_time_at(time_ms + 1))
 
     def _is_own_entry_time(self, time: int) -> bool:
         following = self._next_change_time(self._search_by_time(time - 3))

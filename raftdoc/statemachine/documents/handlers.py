@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from raftdoc.statemachine.changes.log import WRITER_WITH_OLD
+from raftdoc.statemachine.changes.hold import is_held_author
 from raftdoc.statemachine.collection import Collection, revision_of
 from raftdoc.statemachine.commands.ops import Command, command_from_array
 from raftdoc.statemachine.database_slice import DatabaseSlice
@@ -143,7 +143,8 @@ def _charge_old_document(target: DatabaseSlice, old: bytes | None) -> None:
 
     Raises the same errors as `check_work_budget`.
     """
-    if old is not None and target.writer is WRITER_WITH_OLD:
+    writer = target.writer
+    if old is not None and writer and (writer.keeps_old or (writer.has_hold and is_held_author(target.staged.author))):
         check_work_budget(target)
         target.staged.work_bytes += len(old)
 

@@ -8,7 +8,7 @@ from typing import Any, Final
 import msgpack
 
 from raftdoc.document.shard_hash import HashRange
-from raftdoc.statemachine.changes.handlers import configure_log, hold_history
+from raftdoc.statemachine.changes.handlers import configure_log, extend_hold
 from raftdoc.statemachine.claims.handlers import add_copied_claims
 from raftdoc.statemachine.collection import DOCUMENT_HEADER, Collection, revision_of
 from raftdoc.statemachine.commands import ChangesAction
@@ -175,11 +175,11 @@ def open_shard(target: DatabaseSlice, command: Command) -> Outcome:
 
 def _continue_change_log(target: DatabaseSlice, logs: Sequence[Sequence[Any]], group_count: int) -> None:
     """Enable the change log with settings that satisfy the readers of all the old groups' logs."""
-    if logs:
-        are_kept, have_old, kept_ms = zip(*[log[:3] for log in logs], strict=True)
+    if enabled := [log for log in logs if log[2]]:
+        are_kept, have_old, kept_ms = zip(*[log[:3] for log in enabled], strict=True)
         action = ChangesAction.KEEP if any(are_kept) else ChangesAction.FOLLOW
         configure_log(target, action, any(have_old), max(kept_ms), any(any(log[3:4]) for log in logs))
-        if holds := [log[4:] for log in logs if log[4:]]:
-            # If an old group had no hold, the history has a gap, and must not claim to have begun earlier.
-            since_ms = max(each[0] for each in holds) if len(holds) == group_count else target.staged.time_ms
-            hold_history(target, since_ms, min(each[1] for each in holds))
+    if holds := [log[4:] for log in logs if log[4:]]:
+        # If an old group had no hold, the held changes have a gap, and must not claim to have begun earlier.
+        since_ms = max(each[0] for each in holds) if len(holds) == group_count else target.staged.time_ms
+        extend_hold(target, since_ms, min(each[1] for each in holds))

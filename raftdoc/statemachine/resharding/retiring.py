@@ -92,8 +92,11 @@ def retire(target: DatabaseSlice, command: Command) -> Outcome:
             target.log.keeps_old_for_readers,
             target.log.keep_ms,
         )
-        if log is not None and target.log is not None and target.log.first_history:
-            log = (*log, target.log.keeps_history, *(target.log.hold or ())[:2])
+        has_history = target.log is not None and target.log.keeps_history
+        if target.hold is not None:
+            log = (*(log or (False, False, 0)), has_history, target.hold.since_ms, target.hold.until_ms)
+        elif log is not None and has_history:
+            log = (*log, True)
         revisions = staged.index + staged.revisions_begin + staged.revisions_above
         own = own._replace(
             stage=SplitStage.RETIRED if is_shard else SplitStage.SERVING,
@@ -127,7 +130,7 @@ def _finish_placing(target: DatabaseSlice, ids: Sequence[int], layout: int) -> N
 
 def _release_change_log(target: DatabaseSlice) -> None:
     """Disable the change log if the split was its only reader."""
-    if target.log is not None and target.log.is_borrowed and target.log.hold is None:
+    if target.log is not None and target.log.is_borrowed:
         target.set_change_log(None)
 
 

@@ -72,12 +72,13 @@ class RetiredGroupState(NamedTuple):
     time_ms: int
     log: tuple[Any, ...] | None
     """The change log's settings: (kept without readers, has old documents, retention in ms). With history or a hold,
-    the setting `history` follows, and then the hold's `since_ms` and `until_ms`. None if the log is disabled.
+    the setting `history` follows, and then the hold's `since_ms` and `until_ms`. If the log is disabled, the
+    retention is 0, and without a hold the field is None.
     """
 
     @property
     def retention_ms(self) -> int:
-        """See `ChangeLog.retention_ms`. 0 if the log is disabled."""
+        """How long the group retains some of its changes, or 0."""
         return 0 if self.log is None else int(max(self.log[2], CHANGES_HOLD_MS if self.log[4:] else 0))
 
 

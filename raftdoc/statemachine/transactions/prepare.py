@@ -18,7 +18,15 @@ from typing import Any, Final
 
 import msgpack
 
-from raftdoc.statemachine.changes.log import DELETE, DocumentWrite, MoveRole, encode_transaction_tag, tag_for_member
+from raftdoc.statemachine.changes.log import (
+    DELETE,
+    OUT_OF_ORDER,
+    DocumentWrite,
+    MoveRole,
+    encode_transaction_tag,
+    tag_for_member,
+)
+from raftdoc.statemachine.changes.times import record_commit
 from raftdoc.statemachine.changes.undo import TRANSACTIONS
 from raftdoc.statemachine.collection import DOCUMENT_HEADER, Collection
 from raftdoc.statemachine.commands.bindings import ShardPosition
@@ -298,6 +306,11 @@ def _release_locks(target: DatabaseSlice, id: bytes, record: PreparedTransaction
     # changes out of order.
     has_time = not isinstance(verdict, bool) and record.since_ms <= operation_time_to_ms(verdict) <= staged.time_ms
     staged.transaction = encode_transaction_tag(id, verdict) if has_time else id
+    if not isinstance(verdict, bool) and (log := target.log) is not None and log.keeps_history:
+        # An undo selects a transaction by its commit time, and must find all of its parts.
+        staged.transaction = encode_transaction_tag(id, verdict if has_time else verdict | OUT_OF_ORDER)
+        if (updated := record_commit(log, operation_time_to_ms(verdict), staged.time_ms)) is not log:
+            target.set_change_log(updated)
     staged.session, staged.author = record.session, record.author
     last = []
     for document in record.documents:

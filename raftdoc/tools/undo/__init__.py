@@ -9,5 +9,6 @@
 A *write* is one change, or all changes of a transaction or an atomic bulk. The undo is an ordinary client, with its
 caller's rights. Each of its transactions reverts some writes, and lists them in one document of `_undo`. The history of
 that document thus says which writes are undone, so a later run skips them, whenever this one stopped. If such a
-transaction is itself undone, its list no longer counts.
+transaction is itself undone, its list no longer counts. Neither does the list of another user, who could otherwise
+protect writes from the undo: that user's undo is a later write like any other.
 """

@@ -15,12 +15,11 @@ from typing import Any, Final, NamedTuple
 import orjson
 
 from raftdoc.client.blocking import Database
-from raftdoc.client.errors import InvalidUse, UndoConflicts
+from raftdoc.client.errors import InvalidUse
 from raftdoc.client.migrations.journal import Journal
 from raftdoc.client.migrations.lease import RECORDS_COLLECTION, Lease
-from raftdoc.client.migrations.runner import LEASE_S, TIMEOUT_S, call_with_database
+from raftdoc.client.migrations.runner import LEASE_S, TIMEOUT_S, call_with_database, store_record
 from raftdoc.client.migrations.undo_data import build_label, read_definition
-from raftdoc.client.transaction import AsyncTransaction
 from raftdoc.client.values import Document
 from raftdoc.document import is_same_json
 from raftdoc.limits import CHANGES_HOLD_MS
@@ -30,6 +29,9 @@ from raftdoc.tools.undo.runner import Progress, Undo, UndoReport, Winner
 from raftdoc.tools.undo.selection import Selection
 
 _NO_SCHEMA: Final = {"schema": None, "validator": None}
+_DOCUMENTS: Final = "documents"
+_DEFINITIONS: Final = "definitions"
+"""The values of `is_undoing` in the record: what the undo is restoring."""
 
 
 class Restoration(NamedTuple):
@@ -89,28 +91,26 @@ def _undo_last(
     restorations, conflicts = _plan_definitions(database, record, wins)
     selection = Selection(build_label(id), since_ms=record["undo"]["until_ms"] - CHANGES_HOLD_MS)
     with closing(Undo(database, selection, wins)) as undo:
-        documents = undo.plan_held(
-            {(each.collection, each.name) for each in restorations if each.kind == "index"}, show
-        )
-        # The hold may have ended while the feed was read.
-        _check_held(database, record)
+        # The last steps can drop a collection, after which the documents could not be planned again.
+        has_documents, documents = record.get("is_undoing") != _DEFINITIONS, UndoReport(undo.label)
+        if has_documents:
+            indexes = {(each.collection, each.name) for each in restorations if each.kind == "index"}
+            _check_held(database, record)
+            documents = undo.plan_held(indexes, show)
+            # The hold may have ended while the feed was read.
+            _check_held(database, record)
         documents.add(Inverse([], conflicts))
         if lease is None:
             return MigrationUndoReport(id, documents, restorations)
-        if documents.conflict_count and wins is None:
-            detail = f"the undo has {documents.conflict_count} conflicts: choose which side wins"
-            raise UndoConflicts(detail, conflicts=documents.conflicts, outcome="not_applied")
-
-        async def mark(transaction: AsyncTransaction) -> None:
-            transaction[RECORDS_COLLECTION].put(record | {"is_undoing": True})
-
-        run(lease.commit(mark))
+        undo.check_decided(documents)
+        run(store_record(lease, {"is_undoing": _DOCUMENTS} | record))
         for each in restorations:
             if each.kind == "index":
                 database[each.collection].drop_index(each.name)
             elif each.kind == "schema":
                 database[each.collection].set_options(_NO_SCHEMA)
         documents = undo.apply(show)
+    run(store_record(lease, record | {"is_undoing": _DEFINITIONS}))
     documents.add(Inverse([], conflicts))
     for each in restorations:
         _restore(database, each, record["seed"])
@@ -130,16 +130,15 @@ def _find_last_record(database: Database, name: str | None) -> Document:
             f"{record['_id']} cannot be undone: it was marked as done, its definitions were too large, or it "
             "ran below cluster version 7 or without the right to change the database"
         )
-    _check_held(database, record)
     return record
 
 
 def _check_held(database: Database, record: Document) -> None:
-    hold, needed = (database.info().get("changes") or {}).get("hold"), record["undo"]
+    hold, needed = database.info().get("hold"), record["undo"]
     if hold is None or hold["since_ms"] != needed["since_ms"] or time.time() * 1000 >= needed["until_ms"]:
         raise InvalidUse(
-            f"the change log no longer retains the old documents of {record['_id']}: a week has passed, the log has "
-            "outgrown its limit or was deleted, or this database is a copy"
+            f"the change log no longer retains the old documents of {record['_id']}: a week has passed, the log was "
+            "deleted, or this database is a copy"
         )
 
 
@@ -147,10 +146,10 @@ def _plan_definitions(
     database: Database, record: Document, wins: Winner | None
 ) -> tuple[list[Restoration], list[UndoConflict]]:
     restorations, conflicts = list[Restoration](), list[UndoConflict]()
-    final = orjson.loads(record["undo"].get("after", "{}"))
+    final = orjson.loads(record["undo"].get("after") or record["undo"].get("at_failure", "{}"))
     for collection, before in orjson.loads(record["undo"]["before"]).items():
         present = database._portal.run(read_definition(database._inner, collection))
-        # An unfinished migration has not recorded its final definitions.
+        # A migration that was killed has not recorded its final definitions.
         after = final.get(collection, present)
         created_ms = None if present is None else present["created_ms"]
         if before is not None and created_ms != before["created_ms"]:

@@ -2,18 +2,46 @@
 
 from __future__ import annotations
 
-from collections.abc import Container, Sequence
+from collections.abc import Container
 from functools import cache
 from typing import Any
 
-import orjson
-
 from raftdoc.client.blocking import Database
+from raftdoc.client.index_build import definition_of
 from raftdoc.client.values import Document
 from raftdoc.document.names import FILE_COLLECTIONS
-from raftdoc.document.path import is_object
-from raftdoc.query.filters.filter import parse_filter
+from raftdoc.document.path import MISSING
+from raftdoc.errors import NotIndexable
+from raftdoc.locales.collators import collation_tables_version
+from raftdoc.query.indexes.collated import original_entry_values
+from raftdoc.query.indexes.keys import decode_values
+from raftdoc.query.indexes.kinds import parse_index_definition
 from raftdoc.tools.undo.selection import SelectedWrites, document_key
+
+
+class _UniqueIndex:
+    def __init__(self, description: dict[str, Any]) -> None:
+        self.name: str = description["name"]
+        self.collation = description.get("collation", {"locale": "simple"})
+        specification = definition_of(description) | {"positional": description.get("positional", False)}
+        # The keys are compared only with each other, so this machine's version of ICU will do.
+        self._definition = parse_index_definition(specification)._replace(tables=collation_tables_version())
+        self._maker = self._definition.create_key_maker()
+
+    def build_entries(self, document: Document | None) -> dict[bytes, bytes]:
+        """See `KeyMaker.build_entries`."""
+        return {} if document is None else self._maker.build_entries(document).entries
+
+    def build_filter(self, entries: dict[bytes, bytes], document: Document) -> Document:
+        """Return a filter that the index can serve, and that matches every holder of these entries of a document."""
+        definition, choices = self._definition, []
+        paths = [path for path, _ in definition.fields]
+        for entry in entries.items():
+            values = original_entry_values(self._maker, decode_values(*entry), document)
+            pairs = zip(paths, values, strict=True)
+            choices.append({path: {"$eq": None if value is MISSING else value} for path, value in pairs})
+        present = {"$or": [{path: {"$exists": True}} for path in paths]} if definition.sparse else {}
+        return {"$and": [{"$or": choices}, definition.partial or present]}
 
 
 class Obstacles:
@@ -22,15 +50,15 @@ class Obstacles:
     ) -> None:
         self._database, self._writes, self._dropped_indexes = database, writes, dropped_indexes
         self._options = {info.name: info.options for info in database.collections()}
-        self._list_indexes = cache(self._read_indexes)
+        self._list_indexes = cache(self._read_unique_indexes)
 
-    def _read_indexes(self, collection: str) -> list[dict[str, Any]]:
-        listed = self._database[collection].indexes()
-        indexes = [index for index in listed if (collection, index["name"]) not in self._dropped_indexes]
+    def _read_unique_indexes(self, collection: str) -> list[_UniqueIndex]:
+        listed = [each for each in self._database[collection].indexes() if each["state"] != "failed"]
+        indexes = [each for each in listed if (collection, each["name"]) not in self._dropped_indexes]
         if collation := self._options.get(collection, {}).get("collation"):
             # Ids are unique under the collation too, by an index that is not listed.
             indexes.append({"name": "_id_", "fields": {"_id": 1}, "unique": True, "collation": collation})
-        return indexes
+        return [_UniqueIndex(each) for each in indexes if each.get("unique") or each.get("prepare_unique")]
 
     def find(self, collection: str, before: Document | None, after: Document | None) -> str | None:
         """Return why a document cannot take this step, whichever side wins."""
@@ -39,49 +67,25 @@ class Obstacles:
             return "it belongs to a file"
         if before is None and "cap_bytes" in self._options.get(collection, {}):
             return "its return would evict other documents from the capped collection"
-        if after is not None and (index := self._find_taken(collection, before, after)):
-            return f"another document has its value in the unique index {index}"
-        return None
-
-    def _find_taken(self, collection: str, before: Document | None, after: Document) -> str | None:
-        """Return the name of an index in which another document will hold a key that this step needs."""
-        own = document_key(collection, after["_id"])
+        if after is None:
+            return None
         for index in self._list_indexes(collection):
-            if not index.get("unique") or index.get("state") == "failed":
-                continue
-            if (filter := _build_key_filter(index, after)) in (None, _build_key_filter(index, before)):
-                continue
-            claimants = self._writes.claim_value(orjson.dumps([collection, filter]), own)
-            if any(_build_key_filter(index, other) == filter for other in claimants):
-                return str(index["name"])
-            for other in self._database[collection].find(
-                filter, collation=index.get("collation", {"locale": "simple"})
-            ):
-                key = document_key(collection, other["_id"])
-                # The server has matched the stored document under the collation. A planned one is compared exactly.
-                planned = _build_key_filter(index, self._writes.get_planned(key, other))
-                if key != own and planned in (filter, _build_key_filter(index, other)):
-                    return str(index["name"])
+            try:
+                if self._is_taken(collection, index, before, after):
+                    return f"another document has its value in the unique index {index.name}"
+            except NotIndexable as error:
+                return error.detail
         return None
 
-
-def _build_key_filter(index: dict[str, Any], document: Document | None) -> Document | None:
-    """Return the filter for the documents that share a key with this one, or None if the index omits it."""
-    partial = index.get("partial", {})
-    if document is None or not parse_filter(partial).matches(document):
-        return None
-    values = {path: _list_values(document, path.split(".")) for path in index["fields"]}
-    conditions = [partial, {path: {"$in": found or [None]} for path, found in values.items()}]
-    if index.get("sparse"):
-        conditions.append({"$or": [{path: {"$exists": True}} for path in values]})
-    return {"$and": conditions} if any(values.values()) or not index.get("sparse") else None
-
-
-def _list_values(value: Any, path: Sequence[str]) -> list[Any]:
-    if isinstance(value, list):
-        if path and path[0].isdecimal():
-            return [found for element in value[int(path[0]) :][:1] for found in _list_values(element, path[1:])]
-        return [found for element in value for found in _list_values(element, path)] if path else value
-    if not path:
-        return [value]
-    return _list_values(value[path[0]], path[1:]) if is_object(value) and path[0] in value else []
+    def _is_taken(self, collection: str, index: _UniqueIndex, before: Document | None, after: Document) -> bool:
+        """Return whether another document will hold a key that this step needs."""
+        own, held = document_key(collection, after["_id"]), index.build_entries(before)
+        needed = {key: exact for key, exact in index.build_entries(after).items() if key not in held}
+        if not needed:
+            return False
+        prefix = f"{collection}\0{index.name}\0".encode()
+        others: list[Document | None] = [each for key in needed for each in self._writes.claim_value(prefix + key, own)]
+        for stored in self._database[collection].find(index.build_filter(needed, after), collation=index.collation):
+            if (key := document_key(collection, stored["_id"])) != own:
+                others.append(self._writes.get_planned(key, stored))
+        return any(not needed.keys().isdisjoint(index.build_entries(other)) for other in others)

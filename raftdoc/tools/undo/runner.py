@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import hashlib
 import time
 from collections import Counter
@@ -11,22 +12,27 @@ from dataclasses import dataclass, field
 from datetime import datetime
 from functools import partial
 from http import HTTPStatus
-from itertools import chain, islice
 from typing import Any, Final, Literal, TypeAlias
 from uuid import uuid4
 
 import orjson
 
 from raftdoc.client.blocking import Database, Transaction
+from raftdoc.client.blocking_handles import Watch
+from raftdoc.client.call import build_path
+from raftdoc.client.database import AsyncDatabase
 from raftdoc.client.errors import DuplicateKey, InvalidUse, Refused, UndoConflicts, missing_is_answer
 from raftdoc.client.history import Version
 from raftdoc.client.operations import DeleteOne
+from raftdoc.client.options import CallOptions
 from raftdoc.client.values import Document
+from raftdoc.client.watch import AsyncWatch
 from raftdoc.limits import LIST_LIMIT_MAX, MIB
 from raftdoc.primitives.durations import try_parse_duration
 from raftdoc.tools.undo.obstacles import Obstacles
 from raftdoc.tools.undo.reverting import Inverse, SelectedWrite, UndoConflict, invert
 from raftdoc.tools.undo.selection import (
+    LABEL_PREFIX,
     PROGRESS_ID,
     UNDO_COLLECTION,
     SelectedWrites,
@@ -38,6 +44,7 @@ from raftdoc.tools.undo.selection import (
 Winner: TypeAlias = Literal["later", "undo"]
 Progress: TypeAlias = Callable[[int, int], None]
 """Receives the number of writes that are done, and their total."""
+_Page: TypeAlias = tuple[list[Version], str | None]
 
 BATCH_CHANGES: Final = 100
 """A transaction ends with the write that reaches this or BATCH_BYTES, so that other writers do not wait for long."""
@@ -100,12 +107,14 @@ class Undo:
     def __init__(self, database: Database, selection: Selection, wins: Winner | None) -> None:
         if selection.label is None and selection.user is None and selection.since_ms is None:
             raise InvalidUse("an undo needs a selection: a label, a user or the time since which to undo")
+        if (selection.since_ms or 0) > selection.last_ms:
+            raise InvalidUse("since must not be later than until")
         if wins not in (None, "later", "undo"):
             raise InvalidUse(f"wins must be later or undo, not {wins!r:.60}")
         # A resumed undo has the same label.
-        self._label = f"undo {hashlib.sha256(repr(selection).encode()).hexdigest()[:8]}"
+        self.label = f"{LABEL_PREFIX}{hashlib.sha256(repr(selection).encode()).hexdigest()[:8]}"
         self._database = database.with_options(
-            label=self._label,
+            label=self.label,
             timeout_s=TIMEOUT_S,
             exact=True,
             typed=False,
@@ -116,8 +125,8 @@ class Undo:
         )
         self._selection, self._wins = selection, wins
         self._writes = SelectedWrites(selection)
-        self._planned = UndoReport(self._label)
-        self._report = UndoReport(self._label)
+        self._planned = UndoReport(self.label)
+        self._report = UndoReport(self.label)
         """Has the conflicts of the writes that the plan has left out, and then what was applied."""
         self._progress: Document | None = None
 
@@ -126,36 +135,41 @@ class Undo:
 
     def plan(self, show: Progress = lambda *_: None) -> UndoReport:
         """Return what `apply` would do now. Raises InvalidUse like `undo`."""
-        database, since_ms, writes = self._database, self._selection.since_ms, self._writes
+        database, selection = self._database, self._selection
         if not (settings := database.info().get("changes") or {}).get("history"):
             raise InvalidUse(f"the database {database.name} keeps no history")
-        # Safety: read this first. If another undo commits later, the feed may lack it, and `_revert` must notice.
-        self._progress = database[UNDO_COLLECTION].get(PROGRESS_ID)
-        start, present_state = "start" if since_ms is None else format_time(since_ms), database.snapshot()
         # A feed that starts at a time has everything since, or fails. Otherwise, the shards may have trimmed different
         # parts of a transaction that is older than the retention.
-        expired_ms = round(time.time() * 1000) - (try_parse_duration(settings["keep"]) or 0)
-        # A shard can log its part of a transaction at any later time, so only an unsharded feed can end early.
-        read_versions = None if database.info().get("parts") else partial(_read_versions, database)
-        feed = database.watch(resume_after=start, previous=True, until=present_state)
-        writes.load(feed, complete_ms=expired_ms if since_ms is None else 0, read_versions=read_versions)
-        return self._plan_writes(Obstacles(database, writes), show)
+        complete_ms, start = round(time.time() * 1000) - (try_parse_duration(settings["keep"]) or 0), "start"
+        if selection.since_ms is not None:
+            complete_ms, start = 0, format_time(selection.since_ms)
+        if selection.last_ms < complete_ms:
+            raise InvalidUse(f"until is before the history: the earliest time is {format_time(complete_ms)}")
+        # Safety: read this first. If another undo commits later, the feed may lack it, and `_revert` must notice.
+        self._progress = database[UNDO_COLLECTION].get(PROGRESS_ID)
+        end = database.snapshot() if selection.until_ms is None else format_time(selection.until_ms)
+        user = database._portal.run(_read_user(database._inner))
+        self._writes.load(
+            database.watch(resume_after=start, previous=True, until=end),
+            complete_ms=complete_ms,
+            read_versions=partial(_read_versions, database),
+            is_trusted=lambda author: author == user,
+        )
+        return self._plan_writes(Obstacles(database, self._writes), show)
 
     def plan_held(self, dropped_indexes: Container[tuple[str, str]], show: Progress) -> UndoReport:
-        """Like `plan`, if a hold is known to cover the selection. The caller drops these indexes before `apply`."""
-        database, writes = self._database, self._writes
+        """Like `plan`, if a hold is known to cover the selection. The caller drops these indexes before `apply`.
+
+        The hold lacks the writes of others, so these conflict only where they have left a different value.
+        """
+        database, inner = self._database, self._database._inner
         self._progress = database[UNDO_COLLECTION].get(PROGRESS_ID)
-        watch = partial(database.watch, previous=True, until=database.snapshot())
-        feed = iter(watch(resume_after=format_time(self._selection.since_ms or 0)))
-        try:
-            first = [*islice(feed, 1)]
-        except Refused as error:
-            if error.code != "compacted":
-                raise
-            # The log has begun with the hold, so it does not reach back by the margin for the skew of the clocks.
-            first, feed = [], iter(watch(resume_after="start"))
-        writes.load(chain(first, feed), is_held=True)
-        return self._plan_writes(Obstacles(database, writes, dropped_indexes), show)
+        watch = partial(AsyncWatch[Document], inner._caller, inner.name, build_path("dbs", inner.name), inner._options)
+        end = database.snapshot()
+        held = partial(watch, filter=None, snapshot=False, resume_after="start", previous=True, until=end, held=True)
+        # Whoever may write the whole database may also edit the record of the migration, so all undos count.
+        self._writes.load(Watch(database._portal, held))
+        return self._plan_writes(Obstacles(database, self._writes, dropped_indexes), show)
 
     def _plan_writes(self, obstacles: Obstacles, show: Progress) -> UndoReport:
         database, writes, done, total = self._database, self._writes, 0, self._writes.count()
@@ -184,14 +198,15 @@ class Undo:
 
     def apply(self, show: Progress = lambda *_: None) -> UndoReport:
         """Revert the planned writes. Raises UndoConflicts like `undo`, also for one that is newer than the plan."""
-        self._check_decided(self._planned)
+        self.check_decided(self._planned)
         done, total = 0, self._writes.count()
         for batch in _split_into_batches(self._writes):
             self._commit(batch)
             show(done := done + len(batch), total)
         return self._report
 
-    def _check_decided(self, found: UndoReport) -> None:
+    def check_decided(self, found: UndoReport) -> None:
+        """Raise UndoConflicts if a report has conflicts, and no side wins."""
         if found.conflict_count and self._wins is None:
             detail = f"the undo has {found.conflict_count} conflicts: choose which side wins"
             raise UndoConflicts(
@@ -219,7 +234,7 @@ class Undo:
                 return
             first = batch[0].changes[0]
             inverses = [Inverse([], [UndoConflict(first.collection, first.id, error.detail)])]
-            self._check_decided(UndoReport(self._label, Counter(), 1, inverses[0].conflicts))
+            self.check_decided(UndoReport(self.label, Counter(), 1, inverses[0].conflicts))
         for inverse in inverses:
             self._report.add(inverse)
 
@@ -231,7 +246,7 @@ class Undo:
         progress["writes"] = []
         for write in batch:
             inverses.append(inverse := invert(write, present, overwrites=self._wins == "undo"))
-            self._check_decided(UndoReport(self._label, Counter(), len(inverse.conflicts), inverse.conflicts))
+            self.check_decided(UndoReport(self.label, Counter(), len(inverse.conflicts), inverse.conflicts))
             if inverse.steps or not inverse.conflicts:
                 progress["writes"].append(write.id)
             # Each step is written, so that the unique values pass through states that they have had before.
@@ -258,16 +273,31 @@ def _split_into_batches(writes: Iterable[SelectedWrite]) -> Iterator[list[Select
         yield batch
 
 
-def _read_versions(database: Database, collection: str, id: Any) -> Iterator[Version]:
-    documents, limit, cursor = database._inner[collection], FIRST_PAGE_VERSIONS, None
-    while True:
-        versions, page_cursor = list[Version](), None
+async def _read_user(database: AsyncDatabase) -> str | None:
+    user: str | None = (await database._caller.call("GET", "/v1/me", CallOptions())).json_object()["user"]
+    return user
+
+
+def _read_versions(database: Database, documents: Sequence[tuple[str, Any]]) -> list[Iterator[Version]]:
+    """Read the first page of each history concurrently, and further pages as they are needed."""
+
+    async def read_page(collection: str, id: Any, limit: int, cursor: str | None) -> _Page:
         with missing_is_answer("collection_not_found"):
-            versions, page_cursor = database._portal.run(documents._read_history_page(id, limit, cursor))
+            return await database._inner[collection]._read_history_page(id, limit, cursor)
+        return [], None
+
+    async def read_first_pages() -> list[_Page]:
+        return await asyncio.gather(*[read_page(*each, FIRST_PAGE_VERSIONS, None) for each in documents])
+
+    def continue_from(document: tuple[str, Any], page: _Page) -> Iterator[Version]:
+        (versions, cursor), limit = page, FIRST_PAGE_VERSIONS
         yield from versions
-        if page_cursor is None:
-            return
-        limit, cursor = min(2 * limit, LIST_LIMIT_MAX), page_cursor
+        while cursor is not None:
+            limit = min(2 * limit, LIST_LIMIT_MAX)
+            versions, cursor = database._portal.run(read_page(*document, limit, cursor))
+            yield from versions
+
+    return [*map(continue_from, documents, database._portal.run(read_first_pages()))]
 
 
 def _read_documents(source: Database | Transaction, batch: Sequence[SelectedWrite]) -> dict[bytes, Document | None]:

@@ -5,10 +5,11 @@ They are stored in an unnamed SQLite database, which moves to a temporary file w
 
 from __future__ import annotations
 
+import math
 import sqlite3
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from datetime import UTC, datetime
-from itertools import takewhile
+from itertools import islice, takewhile
 from typing import Any, Final, NamedTuple, TypeAlias
 
 import orjson
@@ -23,11 +24,14 @@ from raftdoc.document.differences import compare_fields
 from raftdoc.query.filters.filter import parse_filter
 from raftdoc.tools.undo.reverting import SelectedChange, SelectedWrite
 
-VersionReader: TypeAlias = Callable[[str, Any], Iterator[Version]]
-"""Yields the versions of the document with this collection and id, newest first."""
+VersionReader: TypeAlias = Callable[[Sequence[tuple[str, Any]]], Sequence[Iterator[Version]]]
+"""Returns the versions of the document with each collection and id, newest first."""
+CONCURRENT_HISTORIES: Final = 32
+"""One history after another would take a round trip for each selected document."""
 
 UNDO_COLLECTION: Final = "_undo"
 PROGRESS_ID: Final = "progress"
+LABEL_PREFIX: Final = "undo "
 IGNORED_COLLECTIONS: Final = (RECORDS_COLLECTION, STEPS_COLLECTION)
 """With a reverted record, a runner of migrations would repeat steps whose writes are not undone yet."""
 _AFTER_FEED: Final = 1 << 62
@@ -40,7 +44,10 @@ _SCHEMA: Final = """
     create table selected (write primary key, is_atomic, rank);
     create index selected_by_rank on selected (rank);
     -- The transactions of earlier undos, and the writes that these have reverted.
-    create table undos (number integer primary key, write, reverted);
+    create table undos (number integer primary key, write, user, reverted);
+    create index undos_by_write on undos (write);
+    -- The transactions in which a migration has run a part of an `update_many` or a `delete_many`.
+    create table chunks (write primary key);
     -- The writes that cancel each other out.
     create table cancelled (write primary key, is_undone);
     -- The last change of these paths that stays.
@@ -61,8 +68,12 @@ class Selection(NamedTuple):
     collection: str | None = None
     filter: Mapping[str, Any] | None = None
 
+    @property
+    def last_ms(self) -> float:
+        return math.inf if self.until_ms is None else self.until_ms
+
     def includes_time(self, time_ms: int) -> bool:
-        return (self.since_ms or 0) <= time_ms and (self.until_ms is None or time_ms <= self.until_ms)
+        return (self.since_ms or 0) <= time_ms <= self.last_ms
 
     def includes_author(self, change: Change[Any]) -> bool:
         return self.label in (None, change.label) and self.user in (None, change.user)
@@ -94,21 +105,18 @@ class SelectedWrites:
         *,
         complete_ms: int = 0,
         read_versions: VersionReader | None = None,
-        is_held: bool = False,
+        is_trusted: Callable[[str | None], bool] = lambda _: True,
     ) -> None:
-        """Read a feed of the database with previous documents, from before the selection to the present.
+        """Read a feed of the database with previous documents, which has all of each write in the selected time.
 
-        Before `complete_ms`, the feed may lack changes. With `read_versions`, the feed must be in the order of time. It
-        is then read only to the end of the selection, and the later changes come from the selected documents' history.
-        If the selection `is_held`, changes without history are from before its first write.
+        Before `complete_ms`, the feed may lack changes. If the selection has an end, the later changes come from
+        `read_versions`. Otherwise the feed must reach the present. `is_trusted` says whether a user's undos count.
 
         Raises:
             InvalidUse: the selection reaches across a drop, or into a time without history.
         """
-        selection, gap_ms, removed, is_cut = self._selection, None, dict[str, int](), False
+        selection, gap_ms, removed = self._selection, None, dict[str, int]()
         for number, change in enumerate(changes):
-            if read_versions and selection.until_ms is not None and (is_cut := change.time_ms > selection.until_ms):
-                break
             is_in_range = selection.includes_time(change.write["time_ms"] if change.write else change.time_ms)
             if change.write is None and is_in_range and selection.since_ms is not None:
                 gap_ms = max(change.time_ms, gap_ms or 0)
@@ -119,11 +127,20 @@ class SelectedWrites:
                 removed[change.collection] = number
             elif change.collection not in (UNDO_COLLECTION, *IGNORED_COLLECTIONS):
                 self._add_change(number, change, is_candidate=is_candidate)
-            elif change.collection == UNDO_COLLECTION:
+            elif change.collection == UNDO_COLLECTION and change.time_ms <= selection.last_ms:
                 self._add_undo(number, change)
-        if gap_ms is not None and not is_held:
+            elif change.collection == STEPS_COLLECTION and change.write and _is_chunk_record(change.document):
+                self._run("insert or ignore into chunks values (?)", (change.write["id"],))
+        if gap_ms is not None:
             raise InvalidUse(f"history was off at that time: the earliest time is {format_time(gap_ms + 1)}")
-        self._finish_selection(complete_ms, read_versions if is_cut else None)
+        self._divide_chunks()
+        read_later = None if selection.until_ms is None else read_versions
+        if read_later is not None:
+            (versions,) = read_later([(UNDO_COLLECTION, PROGRESS_ID)])
+            for count, version in enumerate(takewhile(lambda each: each.time_ms > selection.last_ms, versions)):
+                self._add_undo(_AFTER_FEED - count, version)
+        self._cancel_undone_writes(is_trusted)
+        self._finish_selection(complete_ms, read_later)
         for collection, number in removed.items():
             query = "select 1 from changes join selected using (write) where collection = ? and number < ?"
             if self._run(query, (collection, number)).fetchone():
@@ -132,11 +149,6 @@ class SelectedWrites:
         self._rank_writes()
 
     def _finish_selection(self, complete_ms: int, read_later: VersionReader | None) -> None:
-        if read_later is not None:
-            versions, until_ms = read_later(UNDO_COLLECTION, PROGRESS_ID), self._selection.until_ms or 0
-            for count, version in enumerate(takewhile(lambda each: each.time_ms > until_ms, versions)):
-                self._add_undo(_AFTER_FEED - count, version)
-        self._cancel_undone_writes()
         if self._run("select 1 from changes join selected using (write) where time_ms < ?", (complete_ms,)).fetchone():
             raise InvalidUse(f"some selected changes are expiring: the earliest time is {format_time(complete_ms)}")
         if read_later is not None:
@@ -160,34 +172,57 @@ class SelectedWrites:
         if is_matched:
             self._run("insert or ignore into selected values (?, ?, null)", (write["id"], write["atomic"]))
 
+    def _divide_chunks(self) -> None:
+        """Make each document of a chunk a write of its own, so that its conflict does not keep the others as they are.
+
+        A chunk is a transaction only in order to record the progress of its migration.
+        """
+        id, is_chunk = "write || '/' || hex(key)", "write in (select write from chunks)"
+        self._run(f"delete from selected where {is_chunk}")
+        self._run(f"replace into selected select {id}, false, null from changes where {is_chunk} and is_matched")
+        self._run(f"update changes set write = {id} where {is_chunk}")
+
     def _add_undo(self, number: int, change: Change[Document] | Version) -> None:
-        if change.write is not None and change.document is not None:
-            row = number, change.write["id"], orjson.dumps(change.document.get("writes", []))
-            self._run("insert into undos values (?, ?, ?)", row)
+        document = change.document or {}
+        is_undo = (change.label or "").startswith(LABEL_PREFIX) and document.get("_id") == PROGRESS_ID
+        if change.write is not None and is_undo and isinstance(listed := document.get("writes"), list):
+            row = number, change.write["id"], change.user, orjson.dumps([*map(str, listed)])
+            self._run("insert into undos values (?, ?, ?, ?)", row)
 
     def _add_later_changes(self, read_versions: VersionReader) -> None:
-        """Record the paths that were changed after the end of the feed, by writes that are not cancelled."""
-        documents = "select key, collection, versions from changes join selected using (write) group by key"
-        for key, collection, versions in self._run(documents):
-            (last,) = self._run("select write from changes where key = ? order by number desc", (key,)).fetchone()
-            for version in read_versions(collection, orjson.loads(versions)[0]):
-                if version.write["id"] == last:
-                    break
-                if not self._run("select 1 from cancelled where write = ?", (version.write["id"],)).fetchone():
-                    is_whole = version.operation in ("insert", "delete")
-                    paths = [[]] if is_whole else [field["path"] for field in version.difference]
-                    self._run("replace into touched values (?, ?, ?)", (key, orjson.dumps(paths), _AFTER_FEED))
-            else:
-                raise InvalidUse(
-                    f"the selection reaches across a drop or a rename of {collection}, or a time without history"
-                )
+        query = "select key, collection, versions from changes join selected using (write) group by key"
+        documents = ((key, collection, orjson.loads(versions)[0]) for key, collection, versions in self._run(query))
+        while some := [*islice(documents, CONCURRENT_HISTORIES)]:
+            for (key, collection, _), versions in zip(some, read_versions([each[1:] for each in some]), strict=True):
+                self._add_later_versions(key, collection, versions)
 
-    def _cancel_undone_writes(self) -> None:
+    def _add_later_versions(self, key: bytes, collection: str, versions: Iterator[Version]) -> None:
+        """Record the paths that were changed after the end of the selection, by writes that are not cancelled."""
+        # The feed has some changes after the selection, but may lack others that lie between them.
+        find_last = "select write from changes where key = ? and time_ms <= ? order by number desc"
+        (last,) = self._run(find_last, (key, self._selection.last_ms)).fetchone()
+        for version in versions:
+            # The second is its id if it belongs to a chunk.
+            if last in (ids := (version.write["id"], f"{version.write['id']}/{key.hex().upper()}")):
+                return
+            if not self._run("select 1 from cancelled where write in (?, ?)", ids).fetchone():
+                is_whole = version.operation in ("insert", "delete")
+                paths = [[]] if is_whole else [field["path"] for field in version.difference]
+                self._run("replace into touched values (?, ?, ?)", (key, orjson.dumps(paths), _AFTER_FEED))
+        raise InvalidUse(f"the selection reaches across a drop or a rename of {collection}, or a time without history")
+
+    def _cancel_undone_writes(self, is_trusted: Callable[[str | None], bool]) -> None:
         """Deselect the writes that are already undone, and the undos themselves unless a label selects them."""
-        for write, reverted in self._run("select write, reverted from undos order by number desc"):
-            if not self._run("select 1 from cancelled where write = ? and is_undone", (write,)).fetchone():
+        number, find_next = _AFTER_FEED + 1, "select * from undos where number < ? order by number desc limit 1"
+        while found := self._run(find_next, (number,)).fetchone():
+            number, write, user, listed = found
+            reverted = zip(orjson.loads(listed))
+            if not is_trusted(user):
+                # The user may have undone an undo. To disregard that one can only add conflicts.
+                self._tables.executemany("delete from undos where write = ?", reverted)
+            elif not self._run("select 1 from cancelled where write = ? and is_undone", (write,)).fetchone():
                 self._run("insert or ignore into cancelled values (?, false)", (write,))
-                self._tables.executemany("replace into cancelled values (?, true)", zip(orjson.loads(reverted)))
+                self._tables.executemany("replace into cancelled values (?, true)", reverted)
         # Without this rule, a selection by time would include its own first half when it is resumed.
         has_label = self._selection.label is not None
         self._run(
@@ -230,9 +265,7 @@ class SelectedWrites:
             changes = []
             for number, key, collection, is_matched, versions in self._run(query, (write,)).fetchall():
                 if versions is None:
-                    raise InvalidUse(
-                        "the time range divides a transaction, because its shards' clocks differ: widen it"
-                    )
+                    raise InvalidUse("the history has only a part of a selected transaction")
                 id, old, new = orjson.loads(versions)
                 changes.append(
                     SelectedChange(key, collection, id, old, new, self._list_touched(key, number), is_matched)
@@ -268,6 +301,11 @@ class SelectedWrites:
 
     def set_planned(self, key: bytes, document: Document | None) -> None:
         self._run("replace into planned values (?, ?)", (key, orjson.dumps(document)))
+
+
+def _is_chunk_record(step: Document | None) -> bool:
+    """Of the steps that write documents, only `StepSender._backfill` commits them with an unfinished record."""
+    return step is not None and step.get("state") == "begun"
 
 
 def _build_removal_error(collection: str) -> InvalidUse:

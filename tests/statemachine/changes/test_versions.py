@@ -12,8 +12,10 @@ from raftdoc.limits import CHANGES_HOLD_MS
 from raftdoc.query.indexes.kinds import parse_index_definition
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.changes import log
+from raftdoc.statemachine.changes.hold import PERIOD_MS, is_held
 from raftdoc.statemachine.changes.log import LoggedChange
-from raftdoc.statemachine.changes.retention import ChangeLogLimits, ChangeLogSegment, trim_expired
+from raftdoc.statemachine.changes.retention import ChangeLog, ChangeLogLimits, ChangeLogSegment, trim_expired
+from raftdoc.statemachine.changes.times import FINISH_LAG_MS, LATE_COMMITS_MAX, find_logged_ms, record_commit
 from raftdoc.statemachine.commands import ChangesAction
 from raftdoc.statemachine.commands.authors import EXPIRY_AUTHOR, UNATTRIBUTED, Author, wrap_with_author
 from raftdoc.statemachine.database_machine import DatabaseMachine
@@ -30,8 +32,8 @@ STOP = commands.set_changes(ChangesAction.STOP)
 HOLD = commands.set_changes(ChangesAction.HOLD)
 
 
-def put(id: str, number: int, **options: Any) -> bytes:
-    return wrap_with_author(commands.put("c", id, document(id, number), **options), "ada", f"step {number}")
+def put(id: str, number: int, label: str = "step", **options: Any) -> bytes:
+    return wrap_with_author(commands.put("c", id, document(id, number), **options), "ada", f"{label} {number}")
 
 
 def read_versions(runner: MachineRunner, id: str) -> list[LoggedChange]:
@@ -39,6 +41,12 @@ def read_versions(runner: MachineRunner, id: str) -> list[LoggedChange]:
         return []
     with view:
         return [*view.read_versions(1, id_key(id), 1 << 62)]
+
+
+def read_held(runner: MachineRunner) -> list[LoggedChange]:
+    with runner.machine.changes.held_view() as view:
+        changes = view.read(view.first_position, 1 << 30)
+        return [each for each in changes if each.id_key and is_held(each.id_key, each.author)]
 
 
 def count_keys(runner: MachineRunner, kind: KeyKind) -> int:
@@ -104,32 +112,79 @@ def test_size_never_trims_history() -> None:
 
 @pytest.mark.parametrize("settings", [None, ON, commands.set_changes(ChangesAction.KEEP, keep_ms=HOUR_MS, old=False)])
 @pytest.mark.parametrize("is_set_first", [True, False])
-def test_hold_retains_history_for_a_week_and_changes_no_setting(settings: bytes | None, is_set_first: bool) -> None:
+def test_hold_retains_only_the_changes_of_migrations_and_each_for_a_week(
+    settings: bytes | None, is_set_first: bool
+) -> None:
     held, plain = MachineRunner(), MachineRunner()
     for command in filter(None, (settings, HOLD) if is_set_first else (HOLD, settings)):
         held.run(command)
     plain.run(*filter(None, [settings]))
-    held.run(put("a", 1))
-    for hours in range(1, 7 * 24):
-        held.run(put("b", hours), time_ms=hours * HOUR_MS)
-    held.machine = DatabaseMachine(held.engine, KEYS)
-    assert [each.author for each in read_versions(held, "a")] == [["ada", "step 1"]]
-    assert held.machine.changes.changes_info().history == (settings is ON)
-    for hours in (1, 2):
-        held.run(put("b", hours), time_ms=CHANGES_HOLD_MS + hours * HOUR_MS)
-    assert read_versions(held, "a") == []
-    assert held.machine.changes.changes_info()._replace(byte_count=0) == plain.machine.changes.changes_info()
+    for runner in (held, plain):
+        runner.run(put("a", 0), put("a", 1, "migration"))
+    for hours in range(1, 9 * 24):
+        for runner in (held, plain):
+            runner.run(put("b", hours), *[HOLD] * (hours == 24 and runner is held), time_ms=hours * HOUR_MS)
+            runner.run(put("a", 2, "migration") if hours == 24 else put("b", 0), time_ms=hours * HOUR_MS)
+        if hours % 24 == 23:
+            held.machine = DatabaseMachine(held.engine, KEYS)
+            numbers = [1] * (hours < 7 * 24) + [2] * (24 < hours < 8 * 24)
+            assert [each.old for each in read_held(held)] == [document("a", number - 1) for number in numbers]
+            # The other change is the creation of the collection.
+            extra = count_keys(held, KeyKind.CHANGE) - count_keys(plain, KeyKind.CHANGE)
+            assert extra == len(numbers) + (1 in numbers)
+    assert held.machine.changes.changes_info() == plain.machine.changes.changes_info()
 
 
-@pytest.mark.parametrize("has_history", [True, False])
-def test_hold_of_a_database_without_history_ends_when_the_log_outgrows_it(has_history: bool) -> None:
+def test_idle_group_deletes_its_held_changes() -> None:
     runner = MachineRunner()
-    runner.run(*[ON] * has_history, HOLD)
-    assert runner.machine.change_log is not None
-    large = runner.machine.change_log._replace(segments=(ChangeLogSegment(5 << 20, 0, 1 << 40, 0),))
-    trimmed = trim_expired(large, 3 * HOUR_MS, 0, ChangeLogLimits())
-    assert trimmed is not None
-    assert [*map(bool, (trimmed.hold, trimmed.first_history, trimmed.segments))] == [has_history] * 3
+    runner.run(HOLD, time_ms=PERIOD_MS)
+    runner.run(put("a", 1, "migration"), time_ms=PERIOD_MS)
+    end_ms = PERIOD_MS + CHANGES_HOLD_MS
+    assert [runner.machine.needs_sweep(time_ms) for time_ms in (end_ms - 1, end_ms)] == [False, True]
+    runner.run(commands.sweep(100), time_ms=end_ms)
+    assert count_keys(runner, KeyKind.CHANGE) == 0
+
+
+@pytest.mark.parametrize("seed", range(6))
+def test_held_changes_survive_whatever_the_log_does(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(log, "SCAN_SLICE_BYTES", 200)
+    random, runner, time_ms, entries = Random(seed), MachineRunner(), 1000, []
+    readers = [commands.set_changes(action) for action in (ChangesAction.FOLLOW, ChangesAction.BORROW)]
+    periods: list[tuple[int, list[bytes]]] = []
+    for number in range(150):
+        time_ms += random.choice([0, 1000, HOUR_MS, 24 * HOUR_MS])
+        other = random.choice([HOLD] * 6 + [ON, OFF, STOP, *readers * 3] + [put("b", number)] * 20)
+        label = random.choice(["migration", "step"])
+        entries.append(entry(number + 1, [put("a", number, label), other, put("c", number, label)], time_ms))
+        runner.machine.apply(entries[-1:])
+        periods = [each for each in periods if time_ms < each[0] and other is not STOP]
+        if periods and label == "migration":
+            periods[-1][1].extend([document("a", number), document("c", number)])
+        if other is HOLD:
+            until_ms = time_ms + CHANGES_HOLD_MS
+            is_joined = periods and periods[-1][0] // PERIOD_MS == until_ms // PERIOD_MS
+            periods.append((until_ms, periods.pop()[1] if is_joined else []))
+        assert [each.document for each in read_held(runner)] == [body for _, bodies in periods for body in bodies]
+        assert runner.machine.digest() == recompute_digest(runner.engine, KEYS)
+    batched = DatabaseMachine(engine := MemoryEngine(), KEYS)
+    while batched.applied_index < len(entries):
+        batched.apply(entries[batched.applied_index :])
+    assert contents(engine) == contents(runner.engine)
+    runner.run(STOP, put("a", 0, "migration"))
+    for _ in range(300):
+        runner.run(commands.sweep(100))
+    assert (count_keys(runner, KeyKind.CHANGE), count_keys(runner, KeyKind.VERSION)) == (0, 0)
+
+
+def test_late_commits_are_covered_by_a_bounded_record() -> None:
+    random, settings, time_ms, commits = Random(0), ChangeLog(0, 0, 0, 0), 100_000, []
+    for _ in range(300):
+        time_ms += random.choice([1, 5000, 100_000])
+        commits.append((time_ms - random.choice([-500, 3, 3, 1500, 60_000]), time_ms))
+        settings = record_commit(settings, *commits[-1])
+    assert len(settings.late) == LATE_COMMITS_MAX
+    assert all(find_logged_ms(settings, commit_ms) >= logged_ms for commit_ms, logged_ms in commits)
+    assert find_logged_ms(settings, 0) == FINISH_LAG_MS
 
 
 def test_versions_of_a_document_are_read_without_the_changes_of_others(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -12,6 +12,7 @@ import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
+from raftdoc.database.changes.versions import describe_write
 from raftdoc.document import id_key, with_id
 from raftdoc.document.shard_hash import shard_hash_ranges
 from raftdoc.ids import REVISION_ORDINAL_BITS, GroupId, Incarnation, Index
@@ -21,7 +22,9 @@ from raftdoc.query.indexes.kinds import parse_index_definition
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.changes.log import LoggedChange, decode_transaction_tag, tag_for_member
 from raftdoc.statemachine.changes.retention import load_log
+from raftdoc.statemachine.changes.times import find_logged_ms
 from raftdoc.statemachine.commands import ChangesAction, ParticipantShare
+from raftdoc.statemachine.commands.authors import wrap_with_author
 from raftdoc.statemachine.database_machine import DatabaseMachine
 from raftdoc.statemachine.digest import recompute_digest
 from raftdoc.statemachine.documents import update_steps
@@ -545,6 +548,17 @@ def test_change_has_the_commit_time_only_if_that_is_between_prepare_and_finish(
     runner.run_one(commands.finish(T, is_committed=time), time_ms=3000)
     (change,) = read_logged_changes(runner)
     assert decode_transaction_tag(change.over_groups) == (T, time if is_used else 0)
+
+
+@pytest.mark.parametrize("commit_ms", [1999, 2000, 9001])
+def test_with_history_a_change_has_the_commit_time_and_the_log_knows_its_delay(runner, commit_ms: int) -> None:
+    runner.run_one(commands.set_changes(commands.ChangesAction.KEEP, history=True))
+    runner.run_one(wrap_with_author(prepare_command(), "", ""), time_ms=2000)
+    runner.run_one(commands.finish(T, is_committed=first_operation_time_at(commit_ms)), time_ms=9000)
+    (change,) = read_logged_changes(runner)
+    assert describe_write(0, change.position, change.time_ms, None, change.over_groups)["time_ms"] == commit_ms
+    assert bool(decode_transaction_tag(change.over_groups)[1]) == (commit_ms == 2000)
+    assert find_logged_ms(runner.machine.change_log, commit_ms) >= change.time_ms
 
 
 def test_changes_of_a_group_commit_keep_their_members_after_a_write_that_changes_nothing(runner) -> None:
