@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from random import Random
 from typing import Any
 
 import bson
@@ -13,6 +14,7 @@ from hypothesis import strategies as st
 from raftdoc.document import encode_json
 from raftdoc.errors import InvalidDocument
 from raftdoc.gateway.codec import layouts
+from raftdoc.gateway.codec.cache import ENTRY_OVERHEAD_BYTES, BsonCache
 from raftdoc.gateway.codec.converter import BsonBatchConverter
 from raftdoc.gateway.codec.encoding import CHUNK_BYTES, build_document_array, encode_array
 from raftdoc.gateway.codec.values import decode_to_bson_values
@@ -117,3 +119,41 @@ async def test_a_batch_of_any_size_equals_the_plain_encoding(count: int, size: i
     batch = await BsonBatchConverter(parser).convert(texts, NEVER_NS)
     assert encode_cursor_response(batch) == encode_cursor_response([*map(decode_to_bson_values, texts)])
     parser.close()
+
+
+async def test_a_batch_is_the_same_whichever_of_its_documents_are_cached() -> None:
+    random, parser = Random(1), InputParser(lambda: 0)
+    converter = BsonBatchConverter(parser)
+    texts = [encode_json({"_id": {"$numberLong": str(number)}, "text": "x" * number}) for number in range(300)]
+    for number in range(200):
+        batch = random.choices(texts, k=random.randrange(8))
+        converted = converter.try_convert_inline(batch) if number % 2 else await converter.convert(batch, NEVER_NS)
+        assert converted == encode_array(batch)
+    parser.close()
+
+
+def count_cache_hits(cache: BsonCache, numbers: range) -> int:
+    """Read one batch through the cache, and return the number of hits."""
+    texts = [encode_json({"_id": number}) for number in numbers]
+    if (found := cache.look_up(texts, sum(map(len, texts)))) is None:
+        return 0
+    missed = [text for text, document in zip(texts, found, strict=True) if not document]
+    assert cache.fill_in(texts, found, encode_array(missed)) == encode_array(texts)
+    return len(texts) - len(missed)
+
+
+def test_scans_leave_hot_documents_in_the_cache() -> None:
+    cache = BsonCache(100 * ENTRY_OVERHEAD_BYTES)
+    assert [count_cache_hits(cache, range(20)) for _ in range(3)] == [0, 0, 20]
+    assert not any(count_cache_hits(cache, range(start, start + 10)) for start in [*range(1000, 1200, 10)] * 3)
+    assert count_cache_hits(cache, range(20)) == 20
+
+
+def test_a_full_cache_evicts_the_least_recently_used_documents() -> None:
+    cache = BsonCache(100 * ENTRY_OVERHEAD_BYTES)
+    for start in range(10, 500, 10):
+        for _ in range(3):
+            count_cache_hits(cache, range(10))
+            count_cache_hits(cache, range(start, start + 10))
+        assert cache.byte_count <= 100 * ENTRY_OVERHEAD_BYTES
+    assert [count_cache_hits(cache, range(start, start + 10)) for start in (0, 10, 490)] == [10, 0, 10]

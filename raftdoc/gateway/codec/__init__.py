@@ -9,7 +9,8 @@
     layouts       replaces tagged scalars without walking the documents
     encoding      encodes many JSON documents as BSON in one call
     buckets       packs the measurements of a time series into MongoDB's buckets, and unpacks them
-    converter     builds a response batch, on the event loop or in a thread
+    cache         retains the BSON of frequently returned documents
+    converter     builds a response batch: from the cache, on the event loop, or in a thread
 
 See `values` for the supported BSON types and how each is stored.
 """

@@ -20,8 +20,8 @@ from raftdoc.errors import Compacted, IsView, NotFound
 from raftdoc.errors.mongo_codes import BAD_VALUE, FAILED_TO_PARSE, INVALID_NAMESPACE, INVALID_OPTIONS, TYPE_MISMATCH
 from raftdoc.gateway.change_streams.streams import CHANGE_STREAM_STAGE, ChangeStream
 from raftdoc.gateway.codec.converter import BsonBatchConverter
-from raftdoc.gateway.codec.documents import INLINE_CONVERSION_BYTES_MAX, encode_values
-from raftdoc.gateway.codec.encoding import DocumentArray, encode_array
+from raftdoc.gateway.codec.documents import encode_values
+from raftdoc.gateway.codec.encoding import DocumentArray
 from raftdoc.gateway.commands.batches import (
     CursorDependencies,
     FindBatchSource,
@@ -194,8 +194,9 @@ class ReadCommands:
         found = self._database.find_by_key(command.request, command.database, collection, normal)
         if found is None:
             return self._start_find(command, collection, filter_, projection, limit)
-        if isinstance(found, list) and (not found or len(found[0].body) <= INLINE_CONVERSION_BYTES_MAX):
-            batch: list[Any] | DocumentArray = encode_array([found[0].body]) if found else []
+        if isinstance(found, list) and (
+            (batch := self._converter.try_convert_inline((found[0].body,) if found else ())) is not None
+        ):
             return _build_single_batch_response(command.namespace(collection), batch)
         return self._finish_find_by_key(command, collection, filter_, limit, found)
 
