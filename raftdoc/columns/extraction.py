@@ -21,6 +21,7 @@ from raftdoc.columns.steps import ColumnarUnsupported, NumberArray, Pausable
 from raftdoc.document.bulky_fields import WIDE_DOCUMENT_BYTES, shorten_document
 from raftdoc.document.json_writer import encode_json
 from raftdoc.document.member_search import decode_named_fields
+from raftdoc.document.members import NAMES_CHARS_MAX
 from raftdoc.document.path import MISSING
 from raftdoc.limits import KIB, MIB
 from raftdoc.primitives.type_tags import TAGS
@@ -89,6 +90,11 @@ def _value_type(shape: _FieldTree) -> Any:
     return single | GenericAlias(list, single | list)
 
 
+def _get_decoder(shape: _FieldTree) -> msgspec.json.Decoder[Any]:
+    # A query may have a name of megabytes, which the cache must not retain.
+    return (_build_decoder if len(repr(shape)) <= NAMES_CHARS_MAX else _build_decoder.__wrapped__)(shape)
+
+
 @lru_cache(maxsize=64)
 def _build_decoder(shape: _FieldTree) -> msgspec.json.Decoder[Any]:
     return msgspec.json.Decoder(_build_struct_type(shape))
@@ -99,7 +105,7 @@ class _Extractor:
 
     def __init__(self, needs: Mapping[str, NeededPaths]) -> None:
         self._needs = needs
-        self._decoder = _build_decoder(_build_field_tree(needs))
+        self._decoder = _get_decoder(_build_field_tree(needs))
         self._structs: list[Any] = []
         self._waiting_bytes = 0
         self._chunks: dict[str, list[Column]] = {name: [] for name in needs}
@@ -127,7 +133,7 @@ class _Extractor:
             self._structs += self._decoder.decode_lines(text)
         except msgspec.ValidationError:
             # A path leads into a tagged value. From now on, decode each top-level field whole.
-            self._decoder = _build_decoder(tuple([(name, ()) for name in self._needs]))
+            self._decoder = _get_decoder(tuple([(name, ()) for name in self._needs]))
             self._structs += self._decoder.decode_lines(text)
         self._waiting_bytes += len(text)
         if len(self._structs) >= CHUNK_ROWS or self._waiting_bytes >= CHUNK_BYTES:

@@ -7,13 +7,15 @@ from __future__ import annotations
 
 from collections.abc import Callable, Set
 from functools import lru_cache
-from typing import Any, Final, TypedDict
+from typing import Any, Final, TypeAlias, TypedDict
 
 import msgspec
 import orjson
 
 from raftdoc.document.bulky_fields import WIDE_DOCUMENT_BYTES
 from raftdoc.document.member_search import decode_named_fields
+
+FieldsDecoder: TypeAlias = Callable[[list[bytes]], list[dict[str, Any]]]
 
 DECODED_TOGETHER_MIN: Final = 4
 """Fewer documents are decoded sooner one by one, unless the decoder for their fields has been built already."""
@@ -28,9 +30,15 @@ def decode_fields(documents: list[bytes], names: Set[str]) -> list[dict[str, Any
     """Decode documents (canonical JSON). Each result has all fields in `names` that exist, and no other may be read."""
     if max(map(len, documents), default=0) > WIDE_DOCUMENT_BYTES:
         return [decode_named_fields(document, names) for document in documents]
-    if not can_build_decoder(names):
-        return [*map(orjson.loads, documents)]
-    return build_fields_decoder(frozenset(names))(b"\n".join(documents))
+    return choose_fields_decoder(names)(documents)
+
+
+def choose_fields_decoder(names: Set[str] | None) -> FieldsDecoder:
+    """Return `decode_fields` for documents that are not wide. If `names` is None, it decodes all fields."""
+    if names is None or not can_build_decoder(names):
+        return lambda documents: [*map(orjson.loads, documents)]
+    decode_lines = build_fields_decoder(frozenset(names))
+    return lambda documents: decode_lines(b"\n".join(documents))
 
 
 def can_build_decoder(names: Set[str]) -> bool:

@@ -17,6 +17,11 @@ SOURCES_MAX = 1024
 """The number of compiled sources that are cached. Compiling one costs as much as several small queries."""
 
 
+def indent(lines: Sequence[str], depth: int = 1) -> list[str]:
+    """Return lines of source as the body of a block, or of `depth` nested blocks."""
+    return [f"{'    ' * depth}{line}" for line in lines]
+
+
 def compile_function(lines: Sequence[str], namespace: Mapping[str, object]) -> Callable[..., Any]:
     """Return the function that `lines` define. The first line is its `def`, and `namespace` has its free variables.
 

@@ -164,6 +164,20 @@ class DocumentReader(PlannerStatistics, Protocol):
         """
         ...
 
+    def read_id_keys(
+        self,
+        index: IndexDefinition,
+        ranges: Sequence[tuple[bytes, bytes | None]],
+        count: int,
+        after: tuple[bytes, bytes] | None,
+        reverse: bool,
+    ) -> tuple[list[bytes], int, IndexEntry | None]:
+        """Like `read_entries`, but return only the id keys, which is faster.
+
+        Also return the last entry, if there is one and the ranges may have more.
+        """
+        ...
+
     def get_entries(self, index: IndexDefinition, ranges: Sequence[tuple[bytes, bytes | None]]) -> list[IndexEntry]:
         """Return the entries of a unique index in some ranges, each of which is one whole key."""
         ...

@@ -37,8 +37,8 @@ from raftdoc.statemachine.digest import VerifiedCollection, collection_ranges, v
 from raftdoc.statemachine.disk_reads import find_uncached_documents
 from raftdoc.statemachine.indexes.estimate import EstimateCache
 from raftdoc.statemachine.indexes.holders import find_index_key_holder
-from raftdoc.statemachine.indexes.reads import IndexView, get_entries, read_entries
-from raftdoc.statemachine.indexes.records import IndexInfo
+from raftdoc.statemachine.indexes.reads import IndexView, get_entries, parse_entries, parse_id_keys, read_stored_entries
+from raftdoc.statemachine.indexes.records import IndexInfo, parse_entry
 from raftdoc.statemachine.outcome import CollectionInfo, StoredDocument
 from raftdoc.statemachine.resharding.inventory import encode_inventory
 from raftdoc.statemachine.shards.service import LOG_SETTINGS, Distribution, ShardRole, distribution_of
@@ -383,12 +383,23 @@ class CollectionReader:
         """Return the first `count` entries of an index, even if queries may not use it, as with a hidden one."""
         stored = self._collection.find_index_by_id(index.id)
         assert stored is not None, index.name
-        return read_entries(stored, self._snapshot, [(b"", None)], count, None, False)[0]
+        return parse_entries(stored, self._snapshot.read_ranges(stored.prefix, [(b"", None)], count, False)[0])
 
     def read_entries(
         self, index: IndexDefinition, ranges: KeyRanges, count: int, after: tuple[bytes, bytes] | None, reverse: bool
     ) -> tuple[list[IndexEntry], int]:
-        return read_entries(self._by_id[index.id], self._snapshot, ranges, count, after, reverse)
+        stored = self._by_id[index.id]
+        pairs, finished_count = read_stored_entries(stored, self._snapshot, ranges, count, after, reverse)
+        return parse_entries(stored, pairs), finished_count
+
+    def read_id_keys(
+        self, index: IndexDefinition, ranges: KeyRanges, count: int, after: tuple[bytes, bytes] | None, reverse: bool
+    ) -> tuple[list[bytes], int, IndexEntry | None]:
+        stored = self._by_id[index.id]
+        pairs, finished_count = read_stored_entries(stored, self._snapshot, ranges, count, after, reverse)
+        # Only a read that has not finished can be continued.
+        last = parse_entry(stored, *pairs[-1]) if pairs and finished_count < len(ranges) else None
+        return parse_id_keys(stored, pairs), finished_count, last
 
     def get_entries(self, index: IndexDefinition, ranges: KeyRanges) -> list[IndexEntry]:
         return get_entries(self._by_id[index.id], self._snapshot, ranges)

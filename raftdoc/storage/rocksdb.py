@@ -374,7 +374,7 @@ class RocksSnapshot:
 
     def read_ranges(self, prefix: bytes, ranges: KeyRanges, count: int, reverse: bool) -> RangesRead:
         found: list[tuple[bytes, bytes]] = []
-        iterator, left = None, count
+        iterator, key, left = None, None, count
         for number, (first, end) in enumerate(ranges):
             start, stop = prefix + first, prefix_stop(prefix) if end is None else prefix + end
             if reverse and (end is None or len(prefix) < PREFIX_BYTES):
@@ -385,7 +385,10 @@ class RocksSnapshot:
             if iterator is None or len(prefix) < PREFIX_BYTES:
                 iterator = self._take_iterator(start, stop, 0 if reverse else count, reverse=reverse)
                 get_key, get_value, step = iterator.key, iterator.value, iterator.prev if reverse else iterator.next
-            key = self._seek(iterator, stop if reverse else start, reverse)
+                key = self._seek(iterator, stop if reverse else start, reverse)
+            elif key is not None and (key > stop if reverse else key < start):
+                # Otherwise the iterator has already passed the gap between the ranges, or all keys.
+                key = self._seek(iterator, stop if reverse else start, reverse)
             if key is None:
                 continue
             if key == stop and reverse:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from functools import cache
 from itertools import product
 from random import Random
 from typing import Any
@@ -12,6 +13,7 @@ import pytest
 
 from raftdoc.document.bulky_fields import WIDE_DOCUMENT_BYTES
 from raftdoc.query.context import EvaluationContext
+from raftdoc.query.filters import selector
 from raftdoc.query.filters.filter import parse_filter
 from raftdoc.query.plans import execute, fetch
 from raftdoc.query.reads import find
@@ -61,8 +63,9 @@ def test_filling_pages_in_batches_changes_no_page(monkeypatch: pytest.MonkeyPatc
     database.insert("c", documents)
     database.add_index("c", {"fields": {"rank": 1}})
     projections = ({}, {"projection": {"odd": 1, "in.b": 1}}, {"projection": {"_id": 0, "in.a": 0}, "skip": 3})
-    for projection, direction, limit, bytes_max in product(projections, (1, -1), (2, 17, 100), (900, 10**6)):
-        body = {"filter": filter_, "sort": {"_id": direction}, "limit": limit, **projection}
+    sorts = {"_id": 1}, {"_id": -1}, {"rank": 1}
+    for projection, sort, limit, bytes_max in product(projections, sorts, (2, 17, 100), (900, 10**6)):
+        body = {"filter": filter_, "sort": sort, "limit": limit, **projection}
         with monkeypatch.context() as patch:
             match_one_by_one(patch)
             expected = read_pages(database, body, bytes_max)
@@ -106,7 +109,7 @@ def test_field_with_a_non_ascii_name_is_found_in_a_batch(use: str) -> None:
     assert [*map(orjson.loads, page.documents)] == expected
 
 
-SCALARS = [None, True, False, 0, 1, 1.0, 2.5, 2**53 + 1, float(2**53), "", "1", "b"]
+SCALARS = [None, True, False, 0, 1, 1.0, 2.5, 2**53 + 1, float(2**53), "", "1", "b", 'é"\n', "é\u2028"]
 TAGGED = [{"$numberLong": "1"}, {"$numberDecimal": "2.5"}, {"$numberDouble": "NaN"}, {"$date": "2024-01-01T00:00:00Z"}]
 
 
@@ -130,7 +133,10 @@ def draw_condition(random: Random) -> Any:
     return {path: {"$not": condition} if random.random() < 0.2 else condition}
 
 
-def test_a_generated_loop_selects_the_documents_that_the_general_predicate_matches() -> None:
+def test_a_generated_loop_selects_the_documents_that_the_general_predicate_matches(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(selector, "TESTED_BEFORE_COMPILING", 0)
     random = Random(1)
     documents = [draw_object(random, 3) for _ in range(150)]
     bodies = [*map(orjson.dumps, documents)]
@@ -139,3 +145,32 @@ def test_a_generated_loop_selects_the_documents_that_the_general_predicate_match
         filter = parse_filter(spec)
         expected = [at for at, document in enumerate(documents) if filter.matches(document)]
         assert filter.bind_stored(None).select(bodies)[0] == expected, spec
+
+
+@pytest.mark.parametrize("is_unique", [False, True])
+def test_scanning_only_id_keys_changes_no_page(monkeypatch: pytest.MonkeyPatch, is_unique: bool) -> None:
+    random, database = Random(2), InProcessDatabase()
+    documents = [
+        {"_id": "i" * (n % 5) + str(n), "a": n % 4, "b": "x" * n, "c": random.choice("uv")} for n in range(200)
+    ]
+    database.insert("c", documents)
+    database.add_index("c", {"fields": {"a": 1, "b": -1}, "unique": is_unique})
+    for _ in range(60):
+        filter_ = {"a": random.choice([1, {"$in": [0, 2, 3]}, {"$gt": 0}]), **random.choice([{}, {"c": "u"}])}
+        sort = random.choice([{"a": 1, "b": -1}, {"a": -1, "b": 1}])
+        body = {"filter": filter_, "sort": sort, "limit": random.choice([1, 9, 70]), "skip": random.choice([0, 1, 30])}
+        query = READ_KINDS["find"][0](body, is_last_page=random.random() < 0.5).query
+        with monkeypatch.context() as patch:
+            patch.setattr(execute, "_needs_only_id_keys", lambda _: False)
+            match_one_by_one(patch)
+            expected = database.read("find", query, body, "c", EvaluationContext())
+        assert database.read("find", query, body, "c", EvaluationContext())[:2] == expected[:2], body
+
+
+def test_a_loop_is_compiled_only_after_its_form_has_tested_many_documents(monkeypatch: pytest.MonkeyPatch) -> None:
+    compiled, compile_function = [], selector.compile_function
+    monkeypatch.setattr(selector, "compile_function", lambda *args: compiled.append(args) or compile_function(*args))
+    monkeypatch.setattr(selector, "_get_loop", cache(selector.SelectorLoop))
+    for number in range(1, selector.TESTED_BEFORE_COMPILING + 2):
+        assert parse_filter({"a": number}).bind_stored(None).select([b'{"a":%d}' % number])[0] == [0]
+        assert len(compiled) == (number >= selector.TESTED_BEFORE_COMPILING)

@@ -20,7 +20,7 @@ DOCUMENT_BYTES_MAX: Final = 64 * KIB
 """The maximum size of a cached JSON text. A few larger documents would evict all the others."""
 BATCH_DOCUMENTS_MAX: Final = 2000
 BATCH_BYTES_MAX: Final = 1 * MIB
-"""The largest batch that uses the cache, which takes about 2 ms on the event loop. A larger one is treated as a scan."""
+"""The largest batch that uses the cache, which takes about 2 ms on the event loop. A larger one counts as a scan."""
 ENTRY_OVERHEAD_BYTES: Final = 512
 """Twice the real overhead of an entry. Overcharging keeps the hash table small enough to resize quickly."""
 

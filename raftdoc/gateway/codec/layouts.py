@@ -22,7 +22,7 @@ from bson.int64 import Int64
 
 from raftdoc.document.tagged import OBJECT_ID_DIGITS, UTC_TIME_PATTERN, tag_of
 from raftdoc.gateway.codec.values import BSON_CONVERTERS_BY_TAG, encode_plain_decimal
-from raftdoc.primitives.generated import compile_function
+from raftdoc.primitives.generated import compile_function, indent
 from raftdoc.primitives.type_tags import DATE_TAG, DECIMAL_TAG, LONG_TAG, OBJECT_ID_TAG, TAGS
 
 Path: TypeAlias = tuple[str | None, ...]
@@ -162,7 +162,7 @@ def _iter_paths(holder: dict[str, Any] | list[Any], path: Path) -> Iterator[Path
 
 def _compile_paths(paths: Sequence[Path]) -> Callable[[list[Any], int], int]:
     names: dict[str, str] = {}
-    body = _indent(_indent(_visit_source(paths, 0, names)))
+    body = indent(_visit_source(paths, 0, names), 2)
     lines = ["def replace_known(documents, count):", "    for value0 in documents:", *body, "    return count"]
     return compile_function(lines, _HELPERS | names)
 
@@ -187,14 +187,10 @@ def _visit_source(paths: Sequence[Path], depth: int, names: dict[str, str]) -> l
             ]
         for kind in ("dict", "list"):
             if inner := [rest for rest in rests if len(rest) > 1 and (rest[0] is None) == (kind == "list")]:
-                branches += [f"elif type({value}) is {kind}:", *_indent(_visit_source(inner, depth + 1, names))]
+                branches += [f"elif type({value}) is {kind}:", *indent(_visit_source(inner, depth + 1, names))]
         branches[0] = branches[0].removeprefix("el")
         if name is None:
-            lines += [f"for {step}, {value} in enumerate({holder}):", *_indent(branches)]
+            lines += [f"for {step}, {value} in enumerate({holder}):", *indent(branches)]
         else:
             lines += [f"{value} = {holder}.get({step})", *branches]
     return lines
-
-
-def _indent(lines: list[str]) -> list[str]:
-    return [f"    {line}" for line in lines]

@@ -150,6 +150,11 @@ class TypeIs:
     path: Path
     aliases: frozenset[str]
 
+    @property
+    def is_array_test(self) -> bool:
+        """Whether it matches only arrays. The normal form of a `$expr` has its negation beside each comparison."""
+        return self.aliases == {"array"}
+
 
 @dataclass(frozen=True, slots=True)
 class Regex:

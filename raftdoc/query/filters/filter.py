@@ -10,13 +10,14 @@ from __future__ import annotations
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace
-from typing import Final
+from itertools import compress, count, repeat
+from typing import Final, TypeAlias
 
 import orjson
 
 from raftdoc.document.bulky_fields import WIDE_DOCUMENT_BYTES
 from raftdoc.document.member_search import try_decode_named_fields
-from raftdoc.document.members import DECODED_TOGETHER_MIN, decode_fields
+from raftdoc.document.members import DECODED_TOGETHER_MIN, FieldsDecoder, choose_fields_decoder
 from raftdoc.document.path import MISSING, Path, ValueOrMissing
 from raftdoc.document.pieces import decode_json
 from raftdoc.document.value import JsonValue
@@ -45,8 +46,14 @@ from raftdoc.query.filters.fields import fields_of_filter, iter_conjuncts
 from raftdoc.query.filters.matcher import Predicate, compile_filter
 from raftdoc.query.filters.parser import FilterParser
 from raftdoc.query.filters.position import ArrayPositions, CountCallback, find_positions, position_at
-from raftdoc.query.filters.selector import Selector, build_selector
+from raftdoc.query.filters.selector import Selector, build_selector, find_required_text
 from raftdoc.query.spec_size import LONG_QUERY_LIMITS, SizeLimits, check_spec_size
+
+DecodedDocuments: TypeAlias = list[dict[str, JsonValue]] | dict[int, dict[str, JsonValue]]
+"""Documents by their position in a batch."""
+
+USELESS_SEARCH_DOCUMENTS_MIN: Final = 8
+"""Fewer documents do not show that most have the required text."""
 
 
 def parse_filter(
@@ -77,13 +84,16 @@ def parse_filter(
 class BoundFilter:
     """A filter for one run over stored documents. One thread may use it at a time."""
 
-    __slots__ = ("_context", "_node", "_predicate", "_selector", "can_select", "filter")
+    __slots__ = ("_context", "_decode", "_node", "_predicate", "_required", "_selector", "can_select", "filter")
 
     def __init__(self, filter: Filter, node: FilterNode, context: EvaluationContext | None) -> None:
         """Only `node` is tested, which is the filter's root or a part of it."""
         self.filter, self._node, self._context = filter, node, context
         self._predicate: Predicate | None = None
         self._selector: Selector | None = None
+        self._decode: FieldsDecoder | None = None
+        self._required: bytes | None = None
+        """What `find_required_text` has returned, until searching for it turns out to reject few documents."""
         self.can_select = not filter.uses_expressions and filter.fields is not None
         """Whether the filter reads known fields, and testing a document early or twice has no effect."""
 
@@ -98,23 +108,36 @@ class BoundFilter:
         """See `Filter.match_stored`."""
         return self.filter.match_stored(body, self.matches)
 
-    def select(self, bodies: list[bytes]) -> tuple[list[int] | None, list[dict[str, JsonValue]] | None]:
+    def select(self, bodies: list[bytes]) -> tuple[list[int] | None, DecodedDocuments | None]:
         """Return the positions of the short documents that match, and the documents if they were decoded whole.
 
         The positions are None if the caller has to test the documents one by one.
         """
-        names = self.filter.fields
-        if names is None or not self.can_select:
+        if not self.can_select:
             return None, None
-        whole = [*map(orjson.loads, bodies)] if len(bodies) < DECODED_TOGETHER_MIN else None
         if self._selector is None:
-            self._selector = build_selector(self._node)
-        select, operands = self._selector
+            self._selector, self._required = build_selector(self._node), find_required_text(self._node)
+        positions = None
+        if self._required is not None:
+            # Searching a document costs a fifth as much as decoding and testing it.
+            positions = [*compress(count(), map(bytes.count, bodies, repeat(self._required)))]
+            if len(positions) > max(USELESS_SEARCH_DOCUMENTS_MIN, len(bodies) * 4 // 5):
+                self._required = None
+            bodies = [*map(bodies.__getitem__, positions)]
+        if is_whole := len(bodies) < DECODED_TOGETHER_MIN:
+            documents = [*map(orjson.loads, bodies)]
+        else:
+            self._decode = self._decode or choose_fields_decoder(self.filter.fields)
+            documents = self._decode(bodies)
+        loop, operands = self._selector
         try:
-            return select(decode_fields(bodies, names) if whole is None else whole, self.matches, *operands), whole
+            found = loop.select(documents, self.matches, *operands)
         except QueryOverBudget:
             # A whole document has a larger test budget than its fields, and the query may end before this document.
             return None, None
+        if positions is None:
+            return found, documents if is_whole else None
+        return [*map(positions.__getitem__, found)], dict(zip(positions, documents, strict=True)) if is_whole else None
 
 
 class Filter:

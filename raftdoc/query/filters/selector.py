@@ -20,22 +20,23 @@ The source depends only on the *forms* of the conditions. Their names and values
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable
 from functools import lru_cache
+from itertools import compress, count
 from typing import Any, Final, NamedTuple, TypeAlias
 
 from raftdoc.document.path import MISSING
 from raftdoc.document.types import RANK_NULL
-from raftdoc.primitives.generated import SOURCES_MAX, compile_function
+from raftdoc.primitives.generated import SOURCES_MAX, compile_function, indent
 from raftdoc.query.filters.ast import Compare, Exists, FilterNode, In, Not, TypeIs
 from raftdoc.query.filters.fields import iter_conjuncts
-
-Selector: TypeAlias = tuple[Callable[..., list[int]], list[Any]]
-"""A function and its last arguments. The first two are the documents and the general predicate."""
 
 CONDITIONS_MAX: Final = 6
 PATH_NAMES_MAX: Final = 4
 """Other conditions are left to the general predicate, which bounds the time for compiling a loop."""
+TESTED_BEFORE_COMPILING: Final = 256
+"""Compiling a loop costs about as much as it saves on this many documents. Many forms never get that far."""
 
 _NUMBERS: Final = frozenset({int, float})
 _TYPES_COMPARED_WITH: Final = {int: _NUMBERS, float: _NUMBERS, str: frozenset({str}), bool: frozenset({bool})}
@@ -43,7 +44,8 @@ _HASHED_TYPES: Final = _NUMBERS | {str}
 """The types whose values are their own keys in `In.value_sets`."""
 _SCALARS: Final = _HASHED_TYPES | {bool}
 _SCALARS_AND_NULL: Final = _SCALARS | {type(None)}
-_ARRAY_ALIAS: Final = frozenset({"array"})
+_UNESCAPED_PATTERN: Final = re.compile(r'[^"\\\x00-\x1f\x7f\ud800-\udfff]{0,256}')
+"""Matches the short strings that JSON writes as they are."""
 
 
 class _Test(NamedTuple):
@@ -69,6 +71,27 @@ _Form: TypeAlias = tuple[_Test, bool, int]
 """A test, whether it is negated, and the length of its path."""
 
 
+class SelectorLoop:
+    """The loop of all filters with the same forms. Threads may share it: a lost update only delays its compilation."""
+
+    def __init__(self, forms: tuple[_Form, ...], is_whole: bool) -> None:
+        self._forms, self._is_whole, self._tested_count = forms, is_whole, 0
+        self.select: Callable[..., list[int]] = self._select_or_compile
+        """Takes the documents, the general predicate and the operands. Returns the positions of the matches."""
+
+    def _select_or_compile(self, documents: list[Any], matches: Callable[[Any], bool], *operands: Any) -> list[int]:
+        self._tested_count += len(documents)
+        if self._tested_count < TESTED_BEFORE_COMPILING:
+            return [*compress(count(), map(matches, documents))]
+        self.select = _compile_loop(self._forms, is_whole=self._is_whole)
+        return self.select(documents, matches, *operands)
+
+
+Selector: TypeAlias = tuple[SelectorLoop, list[Any]]
+"""A loop and its operands."""
+_get_loop: Final = lru_cache(SOURCES_MAX)(SelectorLoop)
+
+
 def build_selector(root: FilterNode) -> Selector:
     """Return the loop for a filter without expressions, whose conditions may therefore be tested in any order."""
     forms: list[_Form] = []
@@ -86,7 +109,7 @@ def build_selector(root: FilterNode) -> Selector:
             test, types = _IS_LISTED_OR_NULL if RANK_NULL in ranks else _IS_LISTED, _HASHED_TYPES
         elif type(node) is Exists:
             test, types = _EXISTS, _SCALARS_AND_NULL
-        elif type(node) is TypeIs and node.aliases == _ARRAY_ALIAS:
+        elif type(node) is TypeIs and node.is_array_test:
             test, types = _IS_ARRAY, _SCALARS
         else:
             continue
@@ -94,10 +117,24 @@ def build_selector(root: FilterNode) -> Selector:
         if len(node.path) <= PATH_NAMES_MAX and "$" not in "".join(node.path):
             forms.append((test, node is not whole, len(node.path)))
             operands += *node.path, types, value
-    return _compile_loop(tuple(forms), is_whole=len(forms) == len(nodes)), operands
+    return _get_loop(tuple(forms), len(forms) == len(nodes)), operands
 
 
-@lru_cache(SOURCES_MAX)
+def find_required_text(root: FilterNode) -> bytes | None:
+    """Return bytes that the JSON of every matching document contains, or None if no such bytes are known.
+
+    Only a string has just one spelling. Numbers and tagged scalars are compared by value, but stored as written.
+
+    Source: Palkar, Abuzaid, Bailis and Zaharia, "Filter Before You Parse".
+    """
+    longest = None
+    for node in iter_conjuncts(root):
+        is_string_equality = type(node) is Compare and node.op == "$eq" and type(text := node.value) is str
+        if is_string_equality and _UNESCAPED_PATTERN.fullmatch(text) and len(text) >= len(longest or ""):
+            longest = text
+    return None if longest is None else f'"{longest}"'.encode()
+
+
 def _compile_loop(forms: tuple[_Form, ...], *, is_whole: bool) -> Callable[..., list[int]]:
     """`is_whole` means that the filter has no other conditions."""
     parameters, body = ["documents", "matches"], []
@@ -124,7 +161,7 @@ def _compile_loop(forms: tuple[_Form, ...], *, is_whole: bool) -> Callable[..., 
         f"def select({', '.join(parameters)}):",
         "    positions = []",
         "    for at, document in enumerate(documents):",
-        *[f"        {line}" for line in body],
+        *indent(body, 2),
         "    return positions",
     ]
     return compile_function(lines, {"MISSING": MISSING})

@@ -83,32 +83,20 @@ class ShapedFilter(Filter):
             self._root = _bind_values(self._template.root, iter(self.values))
         return self._root
 
-    _position_root = root
+    @property
+    def _position_root(self) -> FilterNode:  # type: ignore[override]  # as above
+        node: Any = self.root
+        shape: Any = self._template.root
+        while shape is not self._template.unrestricted_root:
+            node, shape = node.children[-1], shape.children[-1]
+        return node  # type: ignore[no-any-return]
 
     def restrict_to(self, outer: Filter | None) -> Filter:
-        return _RestrictedFilter(self, outer) if type(outer) is ShapedFilter else super().restrict_to(outer)
-
-
-class _RestrictedFilter(ShapedFilter):
-    """The conjunction of a request's filter and a row filter. Users whose row filters have one shape share its plan."""
-
-    __slots__ = ("_outer", "_own")
-
-    def __init__(self, own: ShapedFilter, outer: ShapedFilter) -> None:
-        self._own, self._outer, self._root, self._idle = own, outer, None, []
-        self._fields = (own.fields | outer.fields,)  # type: ignore[operator]  # a shaped filter has fields
-        self.spec, self.is_brief, self.condition_count = None, False, own.condition_count + outer.condition_count
-        self.shape, self.values = (outer.shape, "restricts", own.shape), outer.values + own.values
-
-    @property
-    def root(self) -> FilterNode:  # type: ignore[override]  # as in the base class
-        if self._root is None:
-            self._root = And((self._outer.root, self._own.root))
-        return self._root
-
-    @property
-    def _position_root(self) -> FilterNode:  # type: ignore[override]  # as in the base class
-        return self._own._position_root
+        if type(outer) is not ShapedFilter:
+            return super().restrict_to(outer)
+        # Users whose row filters have one shape share the plan.
+        template, shape = self._template.restrict_to(outer._template), (outer.shape, "restricts", self.shape)
+        return ShapedFilter(template, shape, outer.values + self.values, None, False)
 
 
 class _Template(NamedTuple):

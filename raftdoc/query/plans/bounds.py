@@ -109,7 +109,7 @@ def negation_of(node: FilterNode) -> Conjunction:
     """Return the condition for the documents that a node does not match, if the node restricts only one path."""
     if isinstance(node, Exists):
         return conjunction_of(Not(node))
-    if isinstance(node, TypeIs) and node.aliases == {"array"}:
+    if isinstance(node, TypeIs) and node.is_array_test:
         # It holds for all entries of an index that has no arrays on this path.
         return Conjunction((PathCondition(node.path, (FULL_INTERVAL,), True, False),), True)
     conditions, is_whole = conjunction_of(node)

@@ -478,9 +478,13 @@ def _build_template(plan: Plan, shape: QueryShape, sources: dict[int, tuple[int,
     if len(branches) < len(plan.branches):
         return None
     equalities, bounded = list[tuple[int, bool]](), list[_FieldTemplate]()
+    # A test for "not an array" accompanies each comparison of a `$expr`, and narrows no range. Safety: go by the node,
+    # because another condition, such as `$not: {$gt: true}`, may have the full interval for only some values.
+    negated = {at: node.child for at, node in enumerate(shape.nodes) if type(node) is Not}
+    array_guards = {at for at, node in negated.items() if type(node) is TypeIs and node.is_array_test}
     for field, bounding in zip(plan.fields, plan.bounding_conditions, strict=False):
         own = tuple([sources[id(each)] for each in bounding])
-        own = tuple([(at, n) for at, n in own if n is None or not _excludes_only_arrays(shape.nodes[at])]) or own
+        own = tuple([(at, n) for at, n in own if n is None or at not in array_guards]) or own
         forms = [_describe_plain(shape.leaves[at]) if number is None else None for at, number in own]
         if not bounded and forms == ["$eq"]:
             equalities.append((own[0][0], field.is_descending))
@@ -493,11 +497,6 @@ def _build_template(plan: Plan, shape: QueryShape, sources: dict[int, tuple[int,
             bounded.append(_FieldTemplate(own, field.is_descending, count, are_values, operators))
     ranges = () if plan.bounding_conditions else plan.ranges
     return _PlanTemplate(index, tuple(equalities), tuple(bounded), ranges, _FIELDS_AFTER_RANGES(plan), tuple(branches))
-
-
-def _excludes_only_arrays(node: FilterNode) -> bool:
-    """Return whether a node is the test that accompanies each comparison of a `$expr`. It narrows no range."""
-    return type(node) is Not and type(node.child) is TypeIs and node.child.aliases == {"array"}
 
 
 def _choice_of(plan: Plan) -> _IndexChoice | None:

@@ -59,16 +59,7 @@ class EntryScan:
         index, left = self._plan.index, len(ranges)
         are_keys = ranges is self._plan.ranges and after is None and self._plan.has_unique_points
         while left:
-            if self._wanted > 0:
-                size = min(self._wanted, CHUNK_SIZE_MAX)
-                self._wanted -= size
-            else:
-                size = self._size
-                # If the caller stops after a few matches, half of the last chunk is fetched in vain. Growing by a
-                # constant step balances that waste against the cost of the chunks.
-                self._size = min(size + (CHUNK_COST_DOCUMENTS if self._is_limited else size), CHUNK_SIZE_MAX)
-            # A range costs a seek even if it is empty, so a chunk has no more ranges than entries.
-            window = ranges[max(0, left - size) : left][::-1] if reverse else ranges[-left : len(ranges) - left + size]
+            size, window = self._choose_next_read(ranges, left, reverse)
             if self._edge is not None:
                 window, are_keys = _clip_each(window, self._edge, reverse), False  # type: ignore[unreachable]  # `seek_to` runs during a yield
             if index is None:
@@ -83,6 +74,42 @@ class EntryScan:
                 yield self.filter_entries(read, reverse=reverse)
             elif left:
                 yield read
+
+    def iter_id_keys(self) -> Iterator[list[bytes]]:
+        """Yield only the id keys of all entries, in chunks. The plan must have an index, and no key filter."""
+        index, ranges, reverse = self._plan.index, self._plan.ranges, self._plan.reverse
+        assert index is not None, self._plan.name
+        left, after = len(ranges), None
+        while left:
+            size, window = self._choose_next_read(ranges, left, reverse)
+            id_keys, finished_count, last = self._reader.read_id_keys(index, window, size, after, reverse)
+            left -= finished_count
+            self._counters.keys_examined += len(id_keys)
+            if last is not None:
+                after = last[:2]
+                self._record_last_key(last[0])
+            if id_keys or left:
+                yield id_keys
+
+    def _choose_next_read(self, ranges: Sequence[KeyRange], left: int, reverse: bool) -> tuple[int, Sequence[KeyRange]]:
+        """Return the size of the next chunk, and its ranges in the order of reading. `left` ranges are unfinished."""
+        if self._wanted > 0:
+            size = min(self._wanted, CHUNK_SIZE_MAX)
+            self._wanted -= size
+        else:
+            size = self._size
+            # If the caller stops after a few matches, half of the last chunk is fetched in vain. Growing by a
+            # constant step balances that waste against the cost of the chunks.
+            self._size = min(size + (CHUNK_COST_DOCUMENTS if self._is_limited else size), CHUNK_SIZE_MAX)
+        # A range costs a seek even if it is empty, so a chunk has no more ranges than entries.
+        return size, ranges[max(0, left - size) : left][::-1] if reverse else ranges[-left : len(ranges) - left + size]
+
+    def _record_last_key(self, value_key: bytes) -> None:
+        self.last_key = value_key
+        if len(value_key) > LARGE_DOCUMENT_BYTES:
+            # The neighbouring keys are probably long too.
+            self._counters.budget.on_loop = False
+            self._size, self._wanted = 2, 0
 
     def _read_ids(
         self, ranges: Sequence[KeyRange], count: int, after: tuple[bytes, bytes] | None, reverse: bool
@@ -100,11 +127,7 @@ class EntryScan:
     def filter_entries(self, read: list[IndexEntry], *, reverse: bool) -> list[IndexEntry]:
         """Count entries that were just read, at least one, and return those that pass the key filter."""
         self._counters.keys_examined += len(read)
-        self.last_key = read[-1].value_key
-        if len(self.last_key) > LARGE_DOCUMENT_BYTES:
-            # The neighbouring keys are probably long too.
-            self._counters.budget.on_loop = False
-            self._size, self._wanted = 2, 0
+        self._record_last_key(read[-1].value_key)
         test = self._test
         if test is None:
             return read

@@ -87,19 +87,22 @@ class RowSkipper:
     last_row: MatchedRow | None = None
     """The last skipped row that was fetched. It may have metadata that the stored document lacks."""
 
-    def skip_entries(self, chunks: EntryChunks) -> EntryChunks:
-        """Yield the entries that are not skipped."""
+    def skip_entries(self, chunks: Iterator[list[Any]]) -> Iterator[list[Any]]:
+        """Yield the entries, or the id keys, that are not skipped."""
         for chunk in chunks:
-            count = min(self.left, len(chunk))
-            if count:
-                self.left, self.last_id_key = self.left - count, chunk[count - 1].id_key
+            if count := min(self.left, len(chunk)):
+                self.skip_through(chunk[count - 1], count)
             yield chunk[count:]
+
+    def skip_through(self, last: bytes | IndexEntry, count: int) -> None:
+        """Record that `count` more rows were skipped. `last` is the id key or the entry of the last one."""
+        self.left, self.last_id_key = self.left - count, last if isinstance(last, bytes) else last.id_key
 
     def skip_batches(self, batches: Iterator[Batch]) -> Iterator[Batch]:
         """Yield the id keys and the documents that are not skipped."""
         for keys, bodies in batches:
             if count := min(self.left, len(keys)):
-                self.left, self.last_id_key = self.left - count, keys[count - 1]
+                self.skip_through(keys[count - 1], count)
             yield keys[count:], bodies[count:]
 
     def skip_rows(self, rows: Rows) -> Rows:
@@ -137,7 +140,7 @@ def run_plan(
     """Yield the rows of a plan after a position, in its order. Without a predicate, every document matches.
 
     `row_count` is the number of rows that the caller probably needs. The caller has to pass the rows through
-    `skip.skip_rows`. The first documents may go to `sink` instead.
+    `skip.skip_rows`. The first documents may go to `sink` instead. With a sink, a row's position may have only its id.
 
     Raises:
         QueryOverBudget: there are too many documents.
@@ -145,6 +148,13 @@ def run_plan(
     """
     if skip is not None and skip.left > SKIPPED_KEYS_PER_READ // 4 and after is None and _can_skip_by_keys(plan):
         return _run_after_skipping_keys(plan, reader, counters, row_count, skip, sink)
+    if sink is not None and after is None and _needs_only_id_keys(plan):
+        counters.begin_plan(plan)
+        if row_count is not None and sink.capacity + (skip.left if skip else 0) < row_count:
+            # The sink leaves the last row to the caller, and one more entry shows whether there are more rows.
+            row_count += 1
+        id_keys = EntryScan(plan, reader, counters, row_count).iter_id_keys()
+        return fetch_matching_rows(id_keys, plan, reader, predicate, counters, skip, sink, id_key_of=None)
     if plan.index is not None or plan.branches:
         chunks = iter_plan_entries(plan, reader, counters, after, row_count)
         return fetch_matching_rows(chunks, plan, reader, predicate, counters, skip, sink)
@@ -158,10 +168,14 @@ def run_plan(
 
 def _can_skip_by_keys(plan: Plan) -> bool:
     """Return whether each index key in the ranges is one row, and the rows are in the order of the keys."""
-    is_in_key_order = (
-        plan.order is not None and plan.order.groups == "read" and plan.run_count == 1 and not plan.reverse
-    )
-    return plan.index is not None and plan.is_exact and plan.has_one_entry_per_document and is_in_key_order
+    is_ascending = plan.is_in_key_order and not plan.reverse
+    return plan.index is not None and plan.is_exact and plan.has_one_entry_per_document and is_ascending
+
+
+def _needs_only_id_keys(plan: Plan) -> bool:
+    """Return whether a plan scans an index, and neither tests, sorts nor returns the values in its entries."""
+    is_scan = plan.index is not None and plan.is_in_key_order and not plan.has_unique_points
+    return is_scan and plan.key_filter is None and not plan.is_covered
 
 
 def _run_after_skipping_keys(
@@ -215,22 +229,24 @@ def iter_plan_entries(
 
 
 def fetch_matching_rows(
-    chunks: EntryChunks,
+    chunks: Iterator[list[Any]],
     plan: Plan,
     reader: DocumentReader,
     predicate: BoundFilter | None,
     counters: QueryCounters,
     skip: RowSkipper | None = None,
     sink: DocumentSink | None = None,
+    *,
+    id_key_of: Callable[[Any], bytes] | None = _ENTRY_ID_KEY,
 ) -> Rows:
-    """Fetch the documents of a plan's entries, and yield those that match."""
+    """Fetch the documents of a plan's entries, and yield those that match. See also `fetch_batches`."""
     if not plan.needs_predicate:
         predicate = None
         chunks = skip.skip_entries(chunks) if skip is not None and skip.left else chunks
     if plan.is_covered:
         batches = _fetch_unless_covered(chunks, plan, reader, counters)
     else:
-        batches = fetch_batches(chunks, _ENTRY_ID_KEY, reader, counters.budget)
+        batches = fetch_batches(chunks, id_key_of, reader, counters.budget)
     return _match_batches(batches, plan, reader, predicate, counters, skip, sink)
 
 
@@ -259,13 +275,16 @@ def _match_batches(
         matches: Sequence[int] | None = None
         documents = None
         # A limit on the examined documents must stop the query at the exact one.
-        if counters.documents_max is None and all(bodies) and max(map(len, bodies), default=0) <= WIDE_DOCUMENT_BYTES:
+        if bodies and counters.documents_max is None and all(bodies) and max(map(len, bodies)) <= WIDE_DOCUMENT_BYTES:
             matches, documents = (range(len(bodies)), None) if predicate is None else predicate.select(bodies)
         if matches is None:
             yield from _match_each(items, bodies, plan, reader, predicate, counters)
         else:
             counted = 0
-            if matches and sink is not None and sink.capacity > 0 and (skip is None or not skip.left):
+            if matches and sink is not None and skip is not None and (count := min(skip.left, len(matches))):
+                skip.skip_through(items[matches[count - 1]], count)
+                matches = matches[count:]
+            if matches and sink is not None and sink.capacity > 0:
                 taken = matches[: sink.capacity]
                 chosen = bodies[: len(taken)] if predicate is None else [bodies[at] for at in taken]
                 if sink.try_add_batch(chosen):
@@ -323,11 +342,12 @@ def _pause_after(item: bytes | IndexEntry, counters: QueryCounters) -> Rows:
 
 
 def _position_of(item: Any, plan: Plan) -> CursorPosition:
-    """Return the position of an id key that a scan has read, or of an index entry."""
-    if plan.index is not None:
-        return new_tuple(CursorPosition, ("r" if plan.reverse else "i", plan.index.id, item[0], item[1]))
-    kind = "q" if plan.reverse else "p"
-    return new_tuple(CursorPosition, (kind, 0, b"", item) if type(item) is bytes else (kind, 0, item[0], item[1]))
+    """Return the position of an id key, or of an index entry."""
+    if type(item) is bytes:
+        return new_tuple(CursorPosition, ("q" if plan.reverse else "p", 0, b"", item))
+    if plan.index is None:
+        return new_tuple(CursorPosition, ("q" if plan.reverse else "p", 0, item[0], item[1]))
+    return new_tuple(CursorPosition, ("r" if plan.reverse else "i", plan.index.id, item[0], item[1]))
 
 
 def _fetch_document(reader: DocumentReader, id_key: bytes) -> bytes:

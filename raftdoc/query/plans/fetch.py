@@ -29,20 +29,27 @@ LONG_SCAN_BATCH_BYTES: Final = 24 * KIB
 
 
 def fetch_batches(
-    chunks: Iterable[Sequence[T]], id_key_of: Callable[[T], bytes], reader: DocumentReader, budget: QueryBudget
+    chunks: Iterable[Sequence[Any]],
+    id_key_of: Callable[[Any], bytes] | None,
+    reader: DocumentReader,
+    budget: QueryBudget,
 ) -> Iterator[Batch]:
-    """Yield the items with their documents, or with None. Pause for a prefetch if those are on a slow disk."""
+    """Yield the items with their documents, or with None. Pause for a prefetch if those are on a slow disk.
+
+    Without `id_key_of`, the items are the id keys.
+    """
     for chunk in chunks:
-        items, id_keys = chunk, [*map(id_key_of, chunk)]
-        if not id_keys:
+        if not chunk:
             yield EMPTY_BATCH
-        elif (uncached := reader.find_uncached(id_keys)) is not None:
+            continue
+        items, id_keys = chunk, chunk if id_key_of is None else [*map(id_key_of, chunk)]
+        if (uncached := reader.find_uncached(id_keys)) is not None:
             budget.uncached = uncached
             yield EMPTY_BATCH
-        while id_keys:
-            bodies = reader.get_first(id_keys)
-            yield items[: len(bodies)], bodies
-            items, id_keys = items[len(bodies) :], id_keys[len(bodies) :]
+        while (count := len(bodies := reader.get_first(id_keys))) < len(items):
+            yield items[:count], bodies
+            items, id_keys = items[count:], id_keys[count:]
+        yield items, bodies
 
 
 def fetch_each(
@@ -57,7 +64,7 @@ def fetch_existing(
     id_keys: Iterable[bytes], first_count: int, reader: DocumentReader, budget: QueryBudget
 ) -> Iterator[Batch]:
     """Yield the ids that have a document, and the documents. The first batch looks up at most `first_count` ids."""
-    for keys, bodies in fetch_batches(split_into_chunks(id_keys, first_count), bytes, reader, budget):
+    for keys, bodies in fetch_batches(split_into_chunks(id_keys, first_count), None, reader, budget):
         if None in bodies:
             yield [key for key, body in zip(keys, bodies, strict=True) if body], [*filter(None, bodies)]
         else:

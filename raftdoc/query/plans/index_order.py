@@ -50,9 +50,9 @@ def ordered_entries(
     all.
     """
     # One more entry shows whether there are more rows.
-    wanted, order = None if row_count is None else row_count + 1, plan.order
+    wanted = None if row_count is None else row_count + 1
     if after is None:
-        if order is not None and order.groups == "read" and plan.run_count == 1 and not plan.branches:
+        if plan.is_in_key_order:
             return EntryScan(plan, reader, counters, wanted).iter_chunks(plan.ranges, reverse=plan.reverse)
         if (few := _try_sort_few_entries(plan, reader, counters)) is not None:
             return iter((few,))

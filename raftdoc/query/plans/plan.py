@@ -107,6 +107,11 @@ class Plan:
         return self.are_points and (self.index is None or self.index.unique)
 
     @property
+    def is_in_key_order(self) -> bool:
+        """Whether one scan of the ranges gives the promised order, without a merge or a sort of ties."""
+        return self.order is not None and self.order.groups == "read" and self.run_count == 1 and not self.branches
+
+    @property
     def is_primary_scan(self) -> bool:
         """Whether the documents themselves are read."""
         return self.index is None and not self.branches

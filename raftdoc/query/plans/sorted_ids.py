@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import heapq
 from collections.abc import Callable, Generator, Iterator
-from itertools import groupby, islice
+from itertools import groupby, islice, repeat
+from operator import itemgetter
 from typing import Final
 
 from raftdoc.query.plans.entries import CHUNK_SIZE_MAX, EntryChunks
@@ -30,7 +31,8 @@ def sort_entries_by_id(
     while True:
         runs, last = yield from _collect_first_ids(read(), after, count, descending=descending)
         ids = _merge_unique(runs, descending=descending)
-        while chunk := [IndexEntry(prefix, key, ID_ONLY_MARKER) for key in islice(ids, CHUNK_SIZE_MAX)]:
+        entries = map(tuple.__new__, repeat(IndexEntry), zip(repeat(prefix), ids, repeat(ID_ONLY_MARKER)))
+        while chunk := [*islice(entries, CHUNK_SIZE_MAX)]:
             yield chunk
         if last is None:
             return
@@ -66,4 +68,4 @@ def _collect_first_ids(
 def _merge_unique(runs: list[list[bytes]], *, descending: bool) -> Iterator[bytes]:
     """Merge sorted runs and drop duplicates, which occur because a document with an array has several entries."""
     ids = runs[0] if len(runs) == 1 else heapq.merge(*runs, reverse=descending)
-    return (key for key, _ in groupby(ids))
+    return map(itemgetter(0), groupby(ids))

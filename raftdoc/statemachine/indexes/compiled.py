@@ -20,7 +20,7 @@ from raftdoc.document.json_writer import encode_json
 from raftdoc.document.key import BYTE_INVERSION_TABLE, DATE_KEY, NUMBER_KEY
 from raftdoc.document.path import MISSING, Path
 from raftdoc.document.types import KEY_DATE, KEY_NUMBER
-from raftdoc.primitives.generated import SOURCES_MAX, compile_function
+from raftdoc.primitives.generated import SOURCES_MAX, compile_function, indent
 from raftdoc.primitives.type_tags import DATE_TAG, OBJECT_ID_TAG
 from raftdoc.query.indexes.keys import EMPTY_ARRAY, ascending_field_key, needs_exact_value
 from raftdoc.query.indexes.ordered import OrderedKeyMaker
@@ -150,18 +150,20 @@ def _compile(
         body += [
             "array, entries = document, {}",
             *[f"array = array.get(name{in_array[0]}_{at}) if type(array) is dict else None" for at in range(depth)],
-            *_block(f"if type(array) is not list or len(array) > {SMALL_ENTRIES_MAX}:", skip),
+            f"if type(array) is not list or len(array) > {SMALL_ENTRIES_MAX}:",
+            *indent(skip),
             "charge(len(array))",
             # If several elements have the same key, the first one is stored, as in the key maker.
-            *_block("for element in array or [EMPTY_ARRAY]:", [*element, *entry, "entries.setdefault(key, value)"]),
-            *_block("else:", ["made.add(entries)"]),
+            "for element in array or [EMPTY_ARRAY]:",
+            *indent([*element, *entry, "entries.setdefault(key, value)"]),
+            "else: made.add(entries)",
         ]
     else:
         body += [*entry, "made.single[key] = value", "made.count += 1"]
-    lines = ["skipped = []", *_block("for at in positions:", body), "return skipped"]
+    lines = ["skipped = []", "for at in positions:", *indent(body), "return skipped"]
     names = {f"name{number}_{at}": name for number in numbers for at, name in enumerate(paths[number])}
     header = "def add_entries(made, prefix, id_keys, documents, positions, charge):"
-    return compile_function(_block(header, lines), _NAMESPACE | names)
+    return compile_function([header, *indent(lines)], _NAMESPACE | names)
 
 
 def _generate_field(number: int, depths: range, on_array: list[str], is_descending: bool) -> list[str]:
@@ -175,7 +177,7 @@ def _generate_field(number: int, depths: range, on_array: list[str], is_descendi
         otherwise = "MISSING" if at == depths[0] else "value# if type(value#) is list else MISSING"
         nested = f"value#.get(name#_{at}, MISSING) if type(value#) is dict else {otherwise}"
         lines.append(f"value# = {nested if at else 'document.get(name#_0, MISSING)'}")
-    lines += ["kind = type(value#)", *(_block("if kind is list:", on_array) if depths else []), *_ENCODE_FIELD]
+    lines += ["kind = type(value#)", *(["if kind is list:", *indent(on_array)] if depths else []), *_ENCODE_FIELD]
     lines += ["key# = key#.translate(INVERSION)"] if is_descending else []
     return [line.replace("#", str(number)) for line in lines]
 
@@ -188,15 +190,12 @@ def _generate_entry(numbers: range, on_long_key: list[str], *, is_sparse: bool, 
 
     exact = join(" ", "() if value# is MISSING else ((),) if value# is EMPTY_ARRAY else (value#,),")
     return [
-        *(_block(f"if {join(' and ', 'value# is MISSING')}:", ["continue"]) if is_sparse else []),
+        *([f"if {join(' and ', 'value# is MISSING')}: continue"] if is_sparse else []),
         f"value_key = {join(' + ', 'key#')}",
-        *_block(f"if len(value_key) > {SHORT_KEY_BYTES}:", on_long_key),
+        f"if len(value_key) > {SHORT_KEY_BYTES}:",
+        *indent(on_long_key),
         "key, value = prefix + value_key, pack_length(len(id_key)) + id_key"
         if is_unique
         else "key, value = prefix + value_key + id_key, pack_length(len(value_key))",
-        *_block(f"if {join(' or ', 'is_lossy#')}:", [f"value += encode_json(({exact}))"]),
+        f"if {join(' or ', 'is_lossy#')}: value += encode_json(({exact}))",
     ]
-
-
-def _block(header: str, lines: list[str]) -> list[str]:
-    return [header, *[f"    {line}" for line in lines]]

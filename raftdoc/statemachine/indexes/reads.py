@@ -1,7 +1,7 @@
 """Reads indexes: ranges of entries, the running builds, and the next step of each build.
 
-    entries, finished_count = read_entries(index, snapshot, [(start, stop)], 100, None, False)
-    for entry in entries:
+    pairs, finished_count = read_stored_entries(index, snapshot, [(start, stop)], 100, None, False)
+    for entry in parse_entries(index, pairs):
         entry.id_key, decode_values(entry.value_key, entry.exact)
 
 Bounds sort like value keys (`query.indexes.keys`): each is a whole value key, or the key of its first few fields. To
@@ -22,7 +22,7 @@ from raftdoc.query.reader import IndexEntry
 from raftdoc.statemachine.collection import Collection
 from raftdoc.statemachine.indexes.estimate import estimate_entry_count
 from raftdoc.statemachine.indexes.records import BEYOND_ALL_KEYS, LENGTH_MASK, CollectionIndex, cohort_of
-from raftdoc.storage.engine import Engine, EngineSnapshot, KeyRanges
+from raftdoc.storage.engine import Engine, EngineSnapshot, KeyRanges, RangesRead
 from raftdoc.storage.keyspace import prefix_stop
 
 
@@ -68,7 +68,7 @@ class IndexView:
         pairs = snapshot.skip_scan(
             *self._key_range(*bounds), count, lambda key: prefix_successor(leading_field_keys(key, field_count, offset))
         )
-        return _parse_entries(self._index, pairs)
+        return parse_entries(self._index, pairs)
 
     def estimate_count(self, engine: Engine, start: bytes = b"", stop: bytes | None = None) -> int:
         """Return the number of entries with start <= value key < stop. Small numbers are exact, others estimated."""
@@ -82,31 +82,30 @@ class IndexView:
         return prefix + start, prefix_stop(prefix) if stop is None else prefix + stop
 
 
-def read_entries(
+def read_stored_entries(
     index: CollectionIndex,
     snapshot: EngineSnapshot,
     ranges: KeyRanges,
     count: int,
     after: tuple[bytes, bytes] | None,
     reverse: bool,
-) -> tuple[list[IndexEntry], int]:
-    """See `DocumentReader.read_entries`."""
+) -> RangesRead:
+    """Like `DocumentReader.read_entries`, but return the entries as they are stored."""
     if after is not None:
         place = index.encode_entry(*after, b"")[0].removeprefix(index.prefix)
         ranges = [clip_range(bounds, place if reverse else place + b"\0", reverse) for bounds in ranges]
-    pairs, finished_count = snapshot.read_ranges(index.prefix, ranges, count, reverse)
-    return _parse_entries(index, pairs), finished_count
+    return snapshot.read_ranges(index.prefix, ranges, count, reverse)
 
 
 def get_entries(index: CollectionIndex, snapshot: EngineSnapshot, ranges: KeyRanges) -> list[IndexEntry]:
     """See `DocumentReader.get_entries`."""
     prefix = index.prefix
     keys = [prefix + start for start, _ in ranges]
-    return _parse_entries(index, filter(itemgetter(1), zip(keys, snapshot.get_many(keys), strict=True)))
+    return parse_entries(index, filter(itemgetter(1), zip(keys, snapshot.get_many(keys), strict=True)))
 
 
-def _parse_entries(index: CollectionIndex, pairs: Iterable[tuple[bytes, Any]]) -> list[IndexEntry]:
-    # An inlined version of `parse_entry`, for speed: a query may read every entry in a range.
+def parse_entries(index: CollectionIndex, pairs: Iterable[tuple[bytes, Any]]) -> list[IndexEntry]:
+    """Apply `parse_entry` to many entries. It is inlined, because a query may read every entry in a range."""
     length, new, entries = len(index.prefix), tuple.__new__, []
     if index.definition.unique:
         for key, value in pairs:
@@ -117,6 +116,14 @@ def _parse_entries(index: CollectionIndex, pairs: Iterable[tuple[bytes, Any]]) -
             split = -((len(key) - length - (value[0] << 8 | value[1])) & LENGTH_MASK)
             entries.append(new(IndexEntry, (key[length:split], key[split:], value[2:])))
     return entries
+
+
+def parse_id_keys(index: CollectionIndex, pairs: Iterable[tuple[bytes, bytes]]) -> list[bytes]:
+    """Return only the id keys of `parse_entries`, in a third of its time."""
+    if index.definition.unique:
+        return [value[2 : 2 + (value[0] << 8 | value[1])] for _, value in pairs]
+    length = len(index.prefix)
+    return [key[-((len(key) - length - (value[0] << 8 | value[1])) & LENGTH_MASK) :] for key, value in pairs]
 
 
 def list_running_builds(collections: Iterable[Collection]) -> list[IndexBuild]:
