@@ -18,7 +18,7 @@ from raftdoc.locales.collators import collation_tables_version
 from raftdoc.query.aggregate import parse_pipeline
 from raftdoc.query.context import EvaluationContext
 from raftdoc.query.filters.filter import Filter, parse_filter
-from raftdoc.query.filters.shapes import try_parse_by_shape
+from raftdoc.query.filters.shapes import ShapedFilter, prepare_filter, try_parse_by_shape
 from raftdoc.query.plans import cache, planner
 from raftdoc.query.plans.cache import PlanCache, PlanReuse
 from raftdoc.query.prepared_cache import ENTRIES_MAX, get_slot
@@ -383,3 +383,14 @@ def test_no_cache_retains_a_long_field_name(option: str) -> None:
     del body
     gc.collect()
     assert sys.getrefcount(name) == reference_count
+
+
+def test_a_restricted_shaped_filter_has_the_trees_of_a_restricted_parsed_one() -> None:
+    specs = {"a": {"$gt": 1}, "b": "x"}, {"owner": {"$in": ["u", "v"]}}, {"c": 2, "d": 3}
+    shaped, parsed = (
+        parse(specs[0]).restrict_to(parse(specs[1])).restrict_to(parse(specs[2]))
+        for parse in (prepare_filter, parse_filter)
+    )
+    assert type(shaped) is ShapedFilter
+    assert (shaped.root, shaped.unrestricted_root) == (parsed.root, parsed.unrestricted_root)
+    assert (shaped.fields, shaped.condition_count) == (parsed.fields, parsed.condition_count)
