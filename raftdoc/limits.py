@@ -348,6 +348,12 @@ PROPOSALS_WAITING_MAX: Final = 50_000
 APPLY_SLICE_MS: Final = 2
 APPLY_REST_MS: Final = 20
 """How long a replica batches committed entries before it applies them, if no request is waiting for it."""
+SATURATED_APPLY_REST_MS: Final = 100
+"""The same on a saturated node. With many shards, a group may get only one entry in APPLY_REST_MS, and the fixed cost
+of a batch is then a third of the time for apply.
+"""
+STALE_READS_EXPECTED_MS: Final = 10_000
+"""For this long after a stale read, a replica takes only the short rest, because the rest adds to its staleness."""
 DIGEST_INTERVAL_ENTRIES: Final = 1024
 """Replicas compare their states each time they have applied this many entries."""
 APPLY_FETCH_KEYS: Final = 32

@@ -39,6 +39,9 @@ def build_rpc_handlers(the: DatabaseComponents) -> dict[RpcKind[Any], RpcHandler
 
         return handle
 
+    def lookup_handlers(look_up: Handler) -> RpcHandlers:
+        return RpcHandlers(look_up, for_peer=partial(the.reads.run_under_lease, look_up))
+
     return {
         # On a database, sharded or not
         rpcs.GET: RpcHandlers(the.reads.get_here, the.sharded.get, for_peer=the.reads.get),
@@ -68,8 +71,8 @@ def build_rpc_handlers(the: DatabaseComponents) -> dict[RpcKind[Any], RpcHandler
             with_route(the.results.query_here), for_peer=with_route(the.results.query_for_peer)
         ),
         rpcs.QUERY_SHARES: RpcHandlers(the.sharded_queries.run_shares_here),
-        rpcs.PROBE_IDS: RpcHandlers(the.reads.probe_ids_here),
-        rpcs.LOOK_UP_BINDINGS: RpcHandlers(the.reads.look_up_bindings_here),
+        rpcs.PROBE_IDS: lookup_handlers(the.reads.probe_ids_here),
+        rpcs.LOOK_UP_BINDINGS: lookup_handlers(the.reads.look_up_bindings_here),
         rpcs.ARE_READS_OUTDATED: RpcHandlers(the.precommit_checks.is_any_outdated_here),
         rpcs.UNIQUE_KEY_HOLDERS: RpcHandlers(the.precommit_checks.find_key_holders_here),
         rpcs.ARE_UNCLAIMED: RpcHandlers(the.precommit_checks.are_unclaimed_here),
@@ -85,7 +88,7 @@ def build_rpc_handlers(the: DatabaseComponents) -> dict[RpcKind[Any], RpcHandler
         rpcs.RELEASE_PINS: RpcHandlers(the.snapshots.holds.release_pins),
         GROUP_SIZE: RpcHandlers(the.size_quotas.get_group_size),
         rpcs.WAIT_FOR_UNLOCK: RpcHandlers(the.transaction_janitor.wait_for_unlock_here),
-        FIND_CLAIM: RpcHandlers(the.sharded_search.find_claim_here),
+        FIND_CLAIM: lookup_handlers(the.sharded_search.find_claim_here),
         SEARCH_SHARD: RpcHandlers(the.sharded_search.search_here),
         wait_rpcs.RESERVE_DOCUMENTS: RpcHandlers(the.previous_release_waits.reserve),
         wait_rpcs.RELEASE_DOCUMENTS: RpcHandlers(the.previous_release_waits.release),

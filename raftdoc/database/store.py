@@ -294,7 +294,7 @@ class DocumentStore:
 
     def get_by_unique(
         self, request: Request, database: str, collection: str, filter: Mapping[str, JsonValue]
-    ) -> list[StoredDocument] | None:
+    ) -> KeyLookup:
         """See `DocumentReads.get_by_unique`."""
         return self._reads.get_by_unique(
             request, database, collection, filter, self._queries.index_uses, self.components.sharded_search.guess_owner

@@ -23,7 +23,15 @@ from functools import partial
 from typing import Final, NamedTuple
 
 from raftdoc.ids import GroupId, Index, NodeId
-from raftdoc.limits import APPLY_SLICE_MS, KIB, LOG_LOOP_WRITE_BYTES_MAX, NS_PER_MS, NS_PER_US, WALL_CLOCK_SKEW_MS_MAX
+from raftdoc.limits import (
+    APPLY_SLICE_MS,
+    KIB,
+    LOG_LOOP_WRITE_BYTES_MAX,
+    NS_PER_MS,
+    NS_PER_US,
+    SATURATED_APPLY_REST_MS,
+    WALL_CLOCK_SKEW_MS_MAX,
+)
 from raftdoc.node.fairness import ROUND_NS
 from raftdoc.node.log_writer import LogWriteTicket, Persister, build_persist_record
 from raftdoc.node.node import Node
@@ -258,6 +266,8 @@ class CycleRunner:
         tenants = node.tenants
         started_ns = tenants.cpu_ns()
         has_more = replica.apply_until(until_ns, now_ns, node.clock.now_ns, effort_max)
+        if node.admission.saturated_ticks and not replica.to_apply and now_ns >= replica.stays_fresh_until_ns:
+            replica.rests_until_ns = now_ns + SATURATED_APPLY_REST_MS * NS_PER_MS
         if (tenant := tenants.by_group.get(replica.group)) is not None:
             tenant.charge(tenants.cpu_ns() - started_ns + (replica.applied_bytes - before_bytes) * LOG_COST_NS_PER_BYTE)
         if replica.applied_entries != before:

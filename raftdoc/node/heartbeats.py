@@ -15,7 +15,7 @@ from typing import Any, TypeAlias
 from raftdoc.ids import BootId, GroupId, NodeId, Term
 from raftdoc.node.replica import Replica
 from raftdoc.raft.messages import AppendEntries, AppendResponse, HeartbeatResponse
-from raftdoc.wire.messages import HeartbeatBatch, HeartbeatResponseBatch, ReadRound
+from raftdoc.wire.messages import ClockReading, HeartbeatBatch, HeartbeatResponseBatch, ReadRound
 
 GroupHeartbeat: TypeAlias = tuple[GroupId, AppendEntries]
 GroupHeartbeatResponse: TypeAlias = tuple[GroupId, HeartbeatResponse]
@@ -69,16 +69,17 @@ def split_heartbeat_responses(message: HeartbeatResponseBatch) -> Iterator[Group
 def try_record_late_ack(
     replicas: Mapping[GroupId, Replica], peer: NodeId, items: list[tuple[GroupId, Any]], read_ns: Callable[[], int]
 ) -> bool:
-    """Record a frame if it is just an acknowledgement that no request waits for. Return whether it was.
+    """Record a frame if it has only acknowledgements that no request waits for. Return whether it does.
 
     All acknowledgements from the slower followers are of this kind.
 
-    Such a frame need not start a cycle. `read_ns` reads the clock, to measure the acknowledgement's latency.
+    Such a frame need not start a cycle. `read_ns` reads the clock, to measure the acknowledgements' latency.
     """
-    if len(items) != 1:
-        return False
-    ((group, message),) = items
-    if type(message) is not AppendResponse:
-        return False
-    replica = replicas.get(group)
-    return replica is not None and replica.core.try_defer_ack(peer, message, read_ns())
+    for group, message in items:
+        if type(message) is AppendResponse:
+            replica = replicas.get(group)
+            if replica is None or not replica.core.try_defer_ack(peer, message, read_ns()):
+                return False
+        elif type(message) is not ClockReading:
+            return False
+    return True

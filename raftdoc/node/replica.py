@@ -111,6 +111,8 @@ class Replica:
     """The last role that was logged. The core repeats its role in every pre-vote round, but it is logged only once."""
     rests_until_ns: int = 0
     """After catching up, the replica batches new entries until this time, unless a request is waiting."""
+    stays_fresh_until_ns: int = 0
+    """Stale reads are expected until this time, so the rest stays short even if the node is saturated."""
     is_busy: bool = False
     """True if the engine rejected the last apply. The next tick retries."""
     is_working_out: bool = False

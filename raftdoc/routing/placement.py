@@ -119,20 +119,28 @@ class PlacementResolver:
         return self._directory.group_replica(self._choose_group(record, distribution, id))
 
     def local_holder(self, request: Request, database: str, collection: str, id: DocumentId) -> Replica | None:
-        """Like `local_replica`, but with a shard key, follow the binding in this node's replica of the id's home.
-
-        Safety: that replica may lag, so the result is good only for a read that a later check confirms.
-        """
-        if (shard_key := self.shard_key(database, collection)) is None:
+        """Like `local_replica`, but with a shard key, return the replica of `guess_shard`."""
+        if request.shard is not None or (shard_key := self.shard_key(database, collection)) is None:
             return self.local_replica(request, database, collection, id)
+        group = self.guess_shard(request, database, collection, shard_key, id)
+        return None if group is None else self._directory.group_replica(group)
+
+    def guess_shard(
+        self, request: Request, database: str, collection: str, shard_key: str, id: DocumentId
+    ) -> GroupId | None:
+        """Return the shard to which this node's replica of an id's home binds it, or None.
+
+        Safety: that replica may lag. A document that is found in the shard is the only one with its id, but a miss
+        proves nothing.
+        """
         record, key = self._directory.database_record(database), id_key(id)
         if record is None or not record.parts or (request.bound_to or record).group != record.group:
             return None
-        if (home := self._directory.group_replica(self._choose_group(record, DEFAULT_DISTRIBUTION, id))) is not None:
+        if (home := self._directory.group_replica(record.parts[shard_of(hash_of(key), len(record.parts))])) is not None:
             with suppress(Moved, NotFound, Resharded):
                 found = database_machine(home).read_bindings(Route(collection, shard_key, {key: None}))
                 if (bound := parse_binding(found.bindings[key])) is not None:
-                    return self._directory.group_replica(record.parts[shard_of_place(bound.place, len(record.parts))])
+                    return record.parts[shard_of_place(bound.place, len(record.parts))]
         return None
 
     def find_shard(self, database: str, collection: str, id_key: bytes, known: bytes | Filter | None) -> GroupId | None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from types import MappingProxyType, SimpleNamespace
 from typing import Any
 
-from raftdoc.ids import BootId, GroupId, Index, NodeId, Term
+from raftdoc.ids import CATALOG_GROUP, BootId, GroupId, Index, NodeId, Term
 from raftdoc.node.clock import SystemClock
 from raftdoc.node.cluster_clock import ClusterClock
 from raftdoc.node.heartbeats import (
@@ -15,13 +15,16 @@ from raftdoc.node.heartbeats import (
     coalesce_heartbeats,
     split_heartbeat_responses,
     try_heartbeats_fast_path,
+    try_record_late_ack,
 )
 from raftdoc.node.outbox import Outbox
 from raftdoc.raft.messages import AppendEntries, HeartbeatResponse
 from raftdoc.transport.transport import Lane
-from raftdoc.wire.messages import HeartbeatBatch, HeartbeatResponseBatch
+from raftdoc.wire.messages import ClockReading, HeartbeatBatch, HeartbeatResponseBatch
+from tests.node.replicas import make_replica
+from tests.raft.lone import SingleCore
 
-N2 = NodeId("n2")
+N2, N3 = NodeId("n2"), NodeId("n3")
 NOBODY = MappingProxyType[GroupId, Any]({})
 NO_RELAYS = SimpleNamespace(routes={})
 
@@ -91,3 +94,19 @@ def test_single_heartbeat_is_sent_without_coalescing() -> None:
     outbox.send()
     outbox.send()
     assert frames.sent == [(Lane.HEARTBEAT, [beat(1)])]
+
+
+def test_frame_starts_no_cycle_if_all_its_acknowledgements_are_late() -> None:
+    replicas, frame = {}, list[tuple[GroupId, Any]]([(CATALOG_GROUP, ClockReading(1))])
+    for group in map(GroupId, (1, 2, 3)):
+        lone = SingleCore().elect()
+        lone.propose()
+        lone.persist()
+        if group < 3:
+            lone.ack_from(N2, 2)
+        replicas[group] = make_replica(lone, group)
+        frame.append((group, lone.ack(2)))
+    assert try_record_late_ack(replicas, N3, frame[:3], lambda: 0)
+    # The acknowledgement of the last group commits its entry.
+    assert not try_record_late_ack(replicas, N3, frame, lambda: 0)
+    assert not try_record_late_ack(replicas, N3, [*frame[:3], beat(1)], lambda: 0)

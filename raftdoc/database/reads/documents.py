@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping, Sequence
 from contextlib import ExitStack, closing, suppress
 from functools import partial
 from typing import Any, Final, NamedTuple, TypeAlias, TypeVar, cast
@@ -30,7 +30,7 @@ from raftdoc.errors import (
     StalenessNotMet,
 )
 from raftdoc.ids import CATALOG_GROUP, GroupId, Index
-from raftdoc.limits import KIB, LIST_BYTES_MAX, NS_PER_MS, NS_PER_US
+from raftdoc.limits import KIB, LIST_BYTES_MAX, NS_PER_MS, NS_PER_US, STALE_READS_EXPECTED_MS
 from raftdoc.node.node import Node
 from raftdoc.node.replica import READ_COST_US, Replica
 from raftdoc.platform.threads import wait_despite_cancellation
@@ -43,7 +43,7 @@ from raftdoc.query.reads.requests import AggregateQuery
 from raftdoc.query.sharded.share import ShardResponse
 from raftdoc.routing.directory import ClusterDirectory, database_machine
 from raftdoc.routing.dispatcher import RpcDispatcher
-from raftdoc.routing.fast_path import MaybeAwaitable, maybe_await
+from raftdoc.routing.fast_path import MaybeAwaitable, maybe_await, start_eagerly
 from raftdoc.routing.placement import PlacementResolver
 from raftdoc.routing.requests import UNKNOWN_AGE_MS, Request
 from raftdoc.routing.router import Router
@@ -67,6 +67,7 @@ CommitResolver: TypeAlias = Callable[[Request, Replica, Sequence[bytes]], Awaita
 SlowPathGetter: TypeAlias = Callable[[Request, str, str, DocumentId], Awaitable[StoredDocument | None]]
 OwnerGuesser: TypeAlias = Callable[[str, str, Any], Replica | None]
 T = TypeVar("T", bound=DatabaseReader | Draft)
+U = TypeVar("U")
 
 PIN_ATTEMPTS_MAX: Final = 2
 """How often `pin_view` tries the applied state before it falls back to a draft, which is slower to read."""
@@ -94,6 +95,11 @@ def check_layout(request: Request, replica: Replica) -> None:
         raise Resharded
     if own.stage == SplitStage.FILLING:
         raise NoLeader(f"this node does not have all documents of group {replica.group} yet", retry_after_ms=100)
+
+
+def _is_plain_read(request: Request) -> bool:
+    """Return whether a lease or a read barrier is all that a read needs."""
+    return request.consistency == "linearizable" and not (request.min_index or request.bound_to)
 
 
 class DocumentReads:
@@ -129,14 +135,15 @@ class DocumentReads:
         Raises:
             NotFound: the database or the collection does not exist.
         """
-        replica = self._directory.database_replica(database) or self._placements.local_replica(
+        if not _is_plain_read(request) or (request.caller and request.caller.rights.may_hide(database, collection)):
+            return self.get_later(request, database, collection, id)
+        replica = self._directory.database_replica(database) or self._placements.local_holder(
             request, database, collection, id
         )
-        is_plain = request.consistency == "linearizable" and not (request.min_index or request.bound_to)
-        if replica is None or not is_plain or (request.caller and request.caller.rights.may_hide(database, collection)):
+        if replica is None:
             return self.get_later(request, database, collection, id)
         if not replica.is_leader:
-            if request.barriers is not None or self._directory.is_lagging_read_replica(replica):
+            if not self._may_ask_follower(request, replica):
                 return self.get_later(request, database, collection, id)
             return self._get_from_follower(request, replica, database, collection, id)
         machine, key = database_machine(replica), id_key(id)
@@ -191,14 +198,20 @@ class DocumentReads:
         filter: Mapping[str, JsonValue],
         uses: IndexUsageTracker,
         guess_owner: OwnerGuesser,
-    ) -> list[StoredDocument] | None:
-        """Fast path for an equality query on all fields of a unique index, on a leader with a lease.
+        confirmed: Replica | None = None,
+    ) -> MaybeAwaitable[list[StoredDocument] | None]:
+        """Fast path for an equality query on all fields of a unique index, under a lease or at a follower.
 
         Return the matching documents, or None if the fast path does not apply and the caller must run the query.
+        `confirmed` is a replica that has just passed a read barrier for the request.
         """
         whole, caller = self._directory.database_replica(database), request.caller
         replica = whole or (None if request.needs_token else guess_owner(database, collection, filter))
-        if replica is None or not replica.is_leader or (caller and caller.rights.may_hide(database, collection)):
+        if (
+            replica is None
+            or confirmed not in (None, replica)
+            or (caller and caller.rights.may_hide(database, collection))
+        ):
             return None
         machine = database_machine(replica)
         is_readable = (
@@ -211,13 +224,39 @@ class DocumentReads:
             return None
         if lookup.id_key and machine.find_uncached_documents(collection, (lookup.id_key,)):
             return None
+        if confirmed is None and not replica.is_leader:
+            again = partial(self.get_by_unique, request, database, collection, filter, uses, guess_owner)
+            is_plain = _is_plain_read(request) and self._may_ask_follower(request, replica)
+            return self._repeat_after_barrier(request, database, replica.group, again) if is_plain else None
         document = None if lookup.id_key is None else machine.get(collection, lookup.id_key)
         # If an index entry has no document, leave it to the query to report that.
-        if (document is None) != (lookup.id_key is None) or not self._confirm_lease_read(request, replica):
+        if (document is None) != (lookup.id_key is None):
+            return None
+        if confirmed is not None:
+            self._record_read(request, replica)
+        elif not self._confirm_lease_read(request, replica):
             return None
         self._count_documents(replica.group, request.caller, document is not None)
         uses.record_use((replica.group, lookup.epoch, lookup.index_name))
         return [] if document is None else [document]
+
+    async def _repeat_after_barrier(
+        self,
+        request: Request,
+        database: str,
+        group: GroupId,
+        look_up: Callable[[Replica], MaybeAwaitable[list[StoredDocument] | None]],
+    ) -> list[StoredDocument] | None:
+        try:
+            replica = await self._router.read_barrier_for(request, group)
+            self._directory.check_not_renamed(group, database)
+        except (NotFound, NotHosted):
+            return None
+        return await maybe_await(look_up(replica))
+
+    def _may_ask_follower(self, request: Request, replica: Replica) -> bool:
+        """Return whether a fast path may wait for a read barrier on a local follower."""
+        return request.barriers is None and not self._directory.is_lagging_read_replica(replica)
 
     def try_get_leader_machine(
         self, request: Request, database: str, collection: str, read: PreparedRead[Any]
@@ -290,6 +329,15 @@ class DocumentReads:
         if document is None or row_filter is None or await self.matches_row_filter(row_filter, document):
             return document
         return None
+
+    def run_under_lease(
+        self, look_up: Callable[..., Coroutine[Any, None, U]], request: Request, *arguments: Any
+    ) -> MaybeAwaitable[U]:
+        """Fast path of a peer's lookup that waits for nothing but a read barrier. Under a lease, it needs no task."""
+        replica = None if request.shard is None else self._directory.group_replica(request.shard)
+        if replica is None or not _is_plain_read(request) or not self._confirm_lease_read(request, replica):
+            return look_up(request, *arguments)
+        return start_eagerly(look_up(request._replace(barriers={replica.group: replica}), *arguments))
 
     async def look_up_bindings_here(
         self, request: Request, database: str, fields: Sequence[Any], key: Sequence[Any] | None
@@ -515,6 +563,7 @@ class DocumentReads:
             if record.parts or record.resharding.split is not None:
                 is_stale, request.report.staleness_ms = False, 0
         if is_stale:
+            replica.stays_fresh_until_ns = self._now_ns() + STALE_READS_EXPECTED_MS * NS_PER_MS
             if replica.woke_ns is not None or replica.core.is_quiescent:
                 await self._refresh_staleness(request, replica)
             self.check_still_hosted(replica)

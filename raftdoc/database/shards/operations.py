@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Sequence
+from contextlib import suppress
 from itertools import chain
 from typing import Any
 
@@ -23,6 +24,7 @@ from raftdoc.document import DocumentId, id_key
 from raftdoc.document.shard_hash import place_of_hash, shard_hash_ranges, shard_of_place
 from raftdoc.errors import (
     KeyExpired,
+    Moved,
     NotFound,
     RaftdocError,
     Resharded,
@@ -63,6 +65,12 @@ class ShardedOperations:
     ) -> StoredDocument | None:
         """Follow an id's binding. The document is absent only if that has not changed while its shards were read."""
         key, known = id_key(id), None
+        is_current = request.consistency == "linearizable" and request.snapshot is None and not request.at
+        if is_current and (guess := self._placements.guess_shard(request, database, collection, shard_key, id)):
+            with suppress(Moved, NotFound):
+                stored = await self._dispatcher.dispatch_to_group(guess, rpcs.GET, request, database, collection, id)
+                if stored is not None:
+                    return stored
 
         def get_at(place: int) -> Awaitable[StoredDocument | None]:
             routed = request._replace(routes=(found.route._replace(bindings={}, place=place),))
@@ -76,7 +84,7 @@ class ShardedOperations:
             for place in (bound.place, bound.target):
                 if place is not None and (stored := await get_at(place)) is not None:
                     return stored
-            if request.consistency != "linearizable" or request.snapshot is not None or request.at:
+            if not is_current:
                 # The home's state may be earlier or later than that of the other shards.
                 places = [place_of_hash(span.lo) for span in shard_hash_ranges(len(found.shards))]
                 return next(filter(None, await fan_out(map(get_at, places))), None)

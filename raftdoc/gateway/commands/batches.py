@@ -78,11 +78,11 @@ class FindBatchSource:
         limit: int,
         *,
         is_single: bool,
-        started: MaybeAwaitable[FindResult] | None = None,
+        started: MaybeAwaitable[FindResult | None] = None,
     ) -> None:
         """`names` is the pair of the database name and the collection name.
 
-        `started` is the first page, if a fast path has already begun to read it.
+        `started` is the first page, if the caller has already begun to read it.
         """
         self._started = started
         self._database, self._converter, self._cursors = sources

@@ -252,6 +252,8 @@ class ReadCommands:
         if size.batch != 0:
             paging = find_paging(request.query, limit or NO_LIMIT, is_single=size.is_single)
             started = self._start_query(command, collection, request, answers.make_find_work, paging)
+            if started is None and not command.is_in_transaction:
+                return self._continue_find(command, collection, request, size, paging)
         if type(started) is FindResult and started.rest is None:
             is_last = started.after is None or size.is_single or len(started.documents) == limit
             if is_last and (batch := self._converter.try_convert_inline(started.documents)) is not None:
@@ -260,6 +262,13 @@ class ReadCommands:
             # A later page may have to see buffered writes, for which the request must state its collation.
             return self._find(command, collection, filter_, projection, limit)
         return self._open_find_cursor(command, collection, request, size, started)
+
+    async def _continue_find(
+        self, command: MongoCommand, name: str, request: ReadRequest[FindQuery], size: _FindSize, paging: Paging | None
+    ) -> Body:
+        """Run a find that has missed the fast path, as most do in a large cluster, without trying that again."""
+        page = self.run_query(command, command.database, name, request, answers.make_find_work, paging, has_missed=True)
+        return await self._open_find_cursor(command, name, request, size, page)
 
     def _can_start_inline(self, command: MongoCommand) -> bool:
         """Return whether a read can be parsed on the event loop, and needs no lookup before it runs."""
@@ -310,7 +319,7 @@ class ReadCommands:
         collection: str,
         request: ReadRequest[FindQuery],
         find_size: _FindSize,
-        started: MaybeAwaitable[FindResult] | None = None,
+        started: MaybeAwaitable[FindResult | None] = None,
     ) -> Body:
         limit, size, first, is_single = find_size.limit, find_size.batch, find_size.first, find_size.is_single
         namespace = command.namespace(collection)
@@ -378,20 +387,24 @@ class ReadCommands:
         work: Callable[[Q], ReadWork[T]],
         paging: Paging | None = None,
         search: TransactionQueryState | None = None,
+        *,
+        has_missed: bool = False,
     ) -> T | None:
-        """Run a query and return its result, or None if the collection or the database does not exist."""
+        """Run a query and return its result, or None if the collection or the database does not exist.
+
+        `has_missed` says that the caller has just tried the fast path.
+        """
         transaction = self._transactions.get_for_running_command(command)
         asked = PreparedRead.from_request(request, work)
         if paging is not None:
             asked = asked.with_paging(paging)
         try:
             if transaction is None:
-                started = self._database.query_fast_path(command.request, database, collection, asked, max_time_ms=None)
+                target = command.request, database, collection, asked
+                started = None if has_missed else self._database.query_fast_path(*target, max_time_ms=None)
                 if started is not None:
                     return await maybe_await(started)
-                return await self._database.run_without_views(
-                    command.request, database, collection, asked, max_time_ms=None
-                )
+                return await self._database.run_without_views(*target, max_time_ms=None)
             return await self._reader_of(transaction).query(
                 command.request, collection, search or TransactionQueryState(request), asked
             )

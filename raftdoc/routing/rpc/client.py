@@ -120,7 +120,8 @@ class RpcClient:
         request_id = self._next_id
         waiting = PendingRpc(peer, group, self._loop.create_future(), is_write=is_write, is_patient=is_patient)
         self._waiting[request_id] = waiting
-        self._feeds.take(user, is_patient)
+        if is_patient:
+            self._feeds.take(user, 1)
         self._sent_count.take(group, 1)
         self._sent_bytes.take(group, len(operation))
         left_ms = left_ns // NS_PER_MS
@@ -140,7 +141,8 @@ class RpcClient:
             timer.cancel()
             if departure is not None:
                 departure.remove_done_callback(on_departure)
-            self._feeds.release(user, is_patient)
+            if is_patient:
+                self._feeds.release(user, 1)
             self._sent_count.release(group, 1)
             self._sent_bytes.release(group, len(operation))
             self._remove_pending(request_id, waiting)

@@ -1,4 +1,4 @@
-"""The fast paths of reads apply only at a leader with a lease, and return what the general path returns."""
+"""The fast paths of reads apply only under a lease or after a read barrier, and return what the general path returns."""
 
 from __future__ import annotations
 
@@ -101,9 +101,9 @@ async def test_fast_paths_of_reads_return_what_the_general_paths_return(
             reads = world.database(node).components.reads
             found, expected = await run_both_paths(reads.get, reads.get_later, id)
             assert found == expected, (node, id)
-        for value in 0, 1, 1.0, 2, "a", True:
+        for node, value in product(world.ids, [0, 1, 1.0, 2, "a", True]):
             request, work = world.request()._replace(caller=caller), prepare_query("find", {"filter": {"u": value}})
-            found = leader.get_by_unique(request, "shop", "c", {"u": value})
+            found = await maybe_await(world.database(node).get_by_unique(request, "shop", "c", {"u": value}))
             assert (found is None) == (row_filter is not None)
             expected = await leader.run_query(request, "shop", "c", work, max_time_ms=None)
             assert found is None or [each.body for each in found] == list(expected.documents), value

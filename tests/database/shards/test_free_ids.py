@@ -25,6 +25,7 @@ from raftdoc.errors import DeadlineExceeded, DuplicateKey, NotFound, RaftdocErro
 from raftdoc.levels import CLUSTER_VERSION_MAX
 from raftdoc.routing.bindings import IdBinder
 from raftdoc.routing.dispatcher import RpcDispatcher
+from raftdoc.routing.placement import PlacementResolver
 from raftdoc.statemachine.documents.update_steps import ChangeKind, encode_change
 from tests.benchmarks.measure_free_ids import measure_state
 from tests.database.shards.keyed import (
@@ -162,6 +163,8 @@ async def test_takeover_fails_if_the_binding_was_granted_again(desk: Desk, monke
 
 async def test_read_by_id_follows_a_document_that_moves_meanwhile(desk: Desk, monkeypatch: pytest.MonkeyPatch) -> None:
     await desk.insert(X, A)
+    # A node without a replica of the id's home has to look the id up.
+    monkeypatch.setattr(PlacementResolver, "guess_shard", lambda *_: None)
     pause_after(monkeypatch, DocumentLocator, "locate_reads", lambda: move(desk, B))
     assert await desk.get(X) == {"_id": X, "tenant": B}
 
