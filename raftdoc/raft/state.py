@@ -18,6 +18,10 @@ from raftdoc.raft.snapshots import LogReset, SnapshotMeta
 
 APPLY_BYTES_MAX = 1 << 20
 """The most payload bytes that one Ready hands out to be applied. At most two such batches are outstanding."""
+APPENDED_BYTES_MAX = 128 * 1024
+"""Up to this size, further entries join the outstanding batch. Otherwise a follower that delays applying would get only
+two small entries, and could never apply more of them together.
+"""
 STEP_DOWN_BACKOFF_TIMEOUTS = 3
 """The extra election timeouts that a leader waits after stepping down for lack of a quorum. The other nodes need two to
 elect a leader, and one more after a split vote.
@@ -44,6 +48,7 @@ class RaftState:
     """The core's mutable state. The role handlers change it, and `take_ready` collects their output."""
 
     __slots__ = (
+        "_appended_bytes",
         "_emitted_before",
         "_entries",
         "_failed_reads",
@@ -118,11 +123,12 @@ class RaftState:
         self.heard_ns = NEVER_NS
         """When the last message from a leader arrived. The clock is read after the frame is received."""
         self.durable_index = restored.last_index
-        self.applied_index = restored.applied_index
-        self.emitted_index = self._emitted_before = restored.applied_index
+        self.emitted_index = self._emitted_before = self.applied_index = restored.applied_index
         """The last index handed out to be applied, and its value before the latest batch. The next batch waits until
         the applied index reaches that earlier value.
         """
+        # The size of the entries handed out after the first batch, since everything was last applied.
+        self._appended_bytes = 0
         # P11: the commit index on disk is a hint. It is not trusted beyond the log, nor below what was applied.
         self.commit_index = Index(max(restored.applied_index, min(restored.hard_state.commit, restored.last_index)))
         self._uncommitted_configuration = self._find_uncommitted_configuration()
@@ -477,5 +483,11 @@ class RaftState:
         if not self._can_emit_entries():
             return []
         entries = self.log.entries(Index(self.emitted_index + 1), self.last_applicable_index(), APPLY_BYTES_MAX)
-        self._emitted_before, self.emitted_index = self.emitted_index, entries[-1].index
+        if self.applied_index >= self.emitted_index:
+            self._appended_bytes = 0
+        else:
+            self._appended_bytes += sum([len(entry.payload) for entry in entries])
+            if self._appended_bytes > APPENDED_BYTES_MAX:
+                self._emitted_before = self.emitted_index
+        self.emitted_index = entries[-1].index
         return entries

@@ -203,12 +203,12 @@ def test_p7_leader_applies_what_followers_committed_only_after_its_own_fsync() -
     assert [applied.index for applied in node.applied] == [index]
 
 
-def slow_follower(count: int, **changes: object) -> tuple[SingleCore, list[Entry]]:
+def slow_follower(count: int, entry_bytes: int = 1 << 18, **changes: object) -> tuple[SingleCore, list[Entry]]:
     """Return a follower that never reports entries as applied, and the entries that it emitted for applying."""
     node = SingleCore(**changes)  # type: ignore[arg-type]
     handed: list[Entry] = []
     for index in range(1, count + 1):
-        new = (entry(index, 1, b"x" * (1 << 18)),)
+        new = (entry(index, 1, b"x" * entry_bytes),)
         node.core.step(N2, node.heartbeat(1, new=new, prev=(index - 1, min(index - 1, 1)), commit=index), node.now_ns)
         while node.core.has_ready():
             ready = node.core.take_ready()
@@ -228,6 +228,11 @@ def test_entries_emitted_for_applying_are_bounded_while_none_are_applied() -> No
         assert node.core.has_ready()
         handed += node.core.take_ready().entries
     assert [entry.index for entry in handed] == list(range(1, 41))
+
+
+def test_small_entries_are_emitted_although_earlier_ones_are_unapplied() -> None:
+    _, handed = slow_follower(40, entry_bytes=1000)
+    assert len(handed) == 40
 
 
 def test_committed_durable_entries_are_evicted_from_memory_even_if_unapplied() -> None:

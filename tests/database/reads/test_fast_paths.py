@@ -1,4 +1,4 @@
-"""The fast paths of reads apply only under a lease or after a read barrier, and return what the general path returns."""
+"""The fast paths of reads need a lease or a read barrier, and return what the general path returns."""
 
 from __future__ import annotations
 
