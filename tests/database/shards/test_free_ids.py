@@ -444,5 +444,5 @@ async def test_binding_stays_while_a_retry_may_need_it() -> None:
 
 @pytest.mark.long
 async def test_deleted_documents_leave_only_the_floors_and_totals_of_their_key() -> None:
-    (plain, _), (keyed, _) = await measure_state({}, 4000), await measure_state(KEYED, 4000)
-    assert keyed <= plain + 512
+    plain, keyed = await measure_state({}, 4000), await measure_state(KEYED, 4000)
+    assert keyed.live_bytes <= plain.live_bytes + 512
