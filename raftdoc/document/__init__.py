@@ -54,6 +54,7 @@ from raftdoc.document.document import (
     ParsedDocument,
     can_be_id,
     check_id,
+    decode_id_key,
     document_from_value,
     encode_value,
     format_id,

@@ -21,7 +21,7 @@ import orjson
 from raftdoc.document.bson_size import bson_size
 from raftdoc.document.field_names import RESERVED_TYPE_NAMES, STREAM_MARKER_NAMES, find_dollar_name
 from raftdoc.document.json_writer import encode_json, encode_json_trimmed
-from raftdoc.document.key import ascending_key, encode_key
+from raftdoc.document.key import ascending_key, decode_key, encode_key
 from raftdoc.document.number_forms import with_plain_longs, with_stored_numbers
 from raftdoc.document.pieces import SINGLE_DECODE_BYTES_MAX, decode_json
 from raftdoc.document.replay import RESERVED_NAMES, UNTAGGED_SUFFIX, tag_at_version
@@ -312,6 +312,11 @@ def id_json(document: bytes) -> bytes:
 def id_key(id: DocumentId) -> bytes:
     """Return the storage key for an id. Ids that are equal by value, such as 1 and 1.0, have the same key."""
     return ascending_key(None if id is NULL_ID else id)
+
+
+def decode_id_key(key: bytes) -> DocumentId:
+    """Return an id that has this storage key. The key does not show whether the id was 1 or 1.0."""
+    return check_id(decode_key(key)[0])
 
 
 def format_id(id: DocumentId) -> str:

@@ -12,7 +12,7 @@ from contextlib import suppress
 from raftdoc.database.interactive.unique_values import UniqueIndexSet, split_unique_value
 from raftdoc.database.reads.queries import rejected_write_position
 from raftdoc.database.store import DocumentStore, get_document_or_none
-from raftdoc.document import DocumentId, check_id, decode_key, format_id, id_key, id_to_json_value
+from raftdoc.document import check_id, decode_id_key, format_id, id_key, id_to_json_value
 from raftdoc.document.pieces import decode_json
 from raftdoc.errors import AccessDenied, DuplicateKey, NotFound, RaftdocError
 from raftdoc.levels import Feature
@@ -119,7 +119,7 @@ class _ValueCheck:
 
     async def _read_documents(self, fields: Command, keys: Sequence[bytes]) -> dict[bytes, bytes]:
         """Return the documents after some writes. Safety: read as the caller, because the error quotes their values."""
-        ids, documents = [id_to_json_value(_decode_id(key)) for key in keys], dict[bytes, bytes]()
+        ids, documents = [id_to_json_value(decode_id_key(key)) for key in keys], dict[bytes, bytes]()
         body = {"filter": {"_id": {"$in": ids}}, "collation": {"locale": "simple"}, "limit": LIST_LIMIT_MAX}
         read = parse_find(body)._replace(pending=reencode_transaction(fields))
         while True:
@@ -138,7 +138,7 @@ class _ValueCheck:
             return True
         # The lookup does not wait for a committed transaction that releases the value, but a read does.
         own = self._store.build_internal_request(self._request)
-        stored = await get_document_or_none(self._store, own, self._database, self._name, _decode_id(holder))
+        stored = await get_document_or_none(self._store, own, self._database, self._name, decode_id_key(holder))
         return stored is not None and value in await self._list_values(stored.body)
 
     async def _list_values(self, document: bytes) -> Sequence[bytes]:
@@ -146,10 +146,6 @@ class _ValueCheck:
 
     def _build_error(self, value: bytes, key: bytes, document: bytes, position: int) -> DuplicateKey:
         error = self._unique.build_duplicate_error(value, document)
-        what = f"pending write {position + 1}, document {format_id(_decode_id(key))} of {self._name}"
+        what = f"pending write {position + 1}, document {format_id(decode_id_key(key))} of {self._name}"
         error.detail, error.pointer = f"{what}: {error.detail}", f"/pending/{position}"
         return error
-
-
-def _decode_id(key: bytes) -> DocumentId:
-    return check_id(decode_key(key)[0])

@@ -26,8 +26,7 @@ from raftdoc.database.interactive.write_set import BufferedWrite, WriteSet
 from raftdoc.database.reads.queries import rejected_write_position
 from raftdoc.database.statements.commits import TransactionWrite
 from raftdoc.database.store import DocumentStore
-from raftdoc.document import DocumentId, check_id
-from raftdoc.document.key import decode_key
+from raftdoc.document import DocumentId, decode_id_key
 from raftdoc.document.path import MISSING, is_object
 from raftdoc.document.pieces import decode_json
 from raftdoc.document.shard_keys import read_shard_value
@@ -291,7 +290,7 @@ class WriteChecks:
     async def _check_holder(self, unique: UniqueIndexSet, key: bytes, value: bytes) -> None:
         """Raise a write conflict if a stored document, even a hidden one, has taken a value since the snapshot."""
         if (snapshot := self._transaction.snapshot) is not None:
-            own, id = self._database.build_internal_request(self._request), check_id(decode_key(key)[0])
+            own, id = self._database.build_internal_request(self._request), decode_id_key(key)
             with translate_snapshot_errors():
                 then = await snapshot.peek(own, self._collection, id)
             if value not in unique.compute_delta(None, then).taken:

@@ -25,8 +25,7 @@ from raftdoc.database.reads.earlier_states import RecentStateCache
 from raftdoc.database.reads.memory_breaker import MemoryCircuitBreaker, may_use_much_memory
 from raftdoc.database.reads.pinned_snapshots import PINNED_BY_PREVIOUS_RELEASE, PinnedState
 from raftdoc.database.reads.sole_shard import confine_joins, find_permitted_shard
-from raftdoc.document import JsonValue, check_id, format_id
-from raftdoc.document.key import decode_key
+from raftdoc.document import JsonValue, decode_id_key, format_id
 from raftdoc.document.tagged import date_value
 from raftdoc.errors import Compacted, DeadlineExceeded, DefaultCollation, DuplicateKey, Fatal, OnePartOnly, RaftdocError
 from raftdoc.ids import GroupId
@@ -569,7 +568,7 @@ def _pending_writes_error(pending: bytes, outcome: Outcome, numbers: Sequence[in
         return error_from_code(outcome.code, {}, outcome.data)
     fields = decode(pending)
     collection, step = fields.writes[position]
-    names = {"collection": fields.collections[collection], "document": format_id(check_id(decode_key(step[1])[0]))}
+    names = {"collection": fields.collections[collection], "document": format_id(decode_id_key(step[1]))}
     position = position if numbers is None else numbers[position]
     error = error_for_item(outcome, "pending write", position, names)
     error.pointer = f"/pending/{position}"

@@ -7,8 +7,7 @@ from typing import Any, Final, NamedTuple, TypeVar
 
 from raftdoc.database.reads.queries import QueryRunner, rejected_write_position
 from raftdoc.database.writes.locator import DocumentLocator, LocatedIds, expose_inserted_fields, may_change_field
-from raftdoc.document import DocumentId, check_id, format_id
-from raftdoc.document.key import decode_key
+from raftdoc.document import DocumentId, decode_id_key, decode_key, format_id
 from raftdoc.document.shard_hash import shard_of_value
 from raftdoc.document.shard_keys import read_shard_value
 from raftdoc.document.value import id_from_stored_value
@@ -147,7 +146,7 @@ def _reject_misplaced_writes(
             outcome = Outcome(InvalidRequest.code, data=reason)
         else:
             continue
-        names = {"collection": fields.collections[number], "document": format_id(check_id(decode_key(key)[0]))}
+        names = {"collection": fields.collections[number], "document": format_id(decode_id_key(key))}
         error = error_for_item(outcome, "pending write", position, names)
         error.pointer = f"/pending/{position}"
         raise error

@@ -20,8 +20,7 @@ from raftdoc.database.snapshots.standstill import Snapshot
 from raftdoc.database.statements.commits import TransactionCheck, TransactionRead
 from raftdoc.database.transactions.transactions import restrict_check_to_rights
 from raftdoc.database.writes.locator import DocumentLocator
-from raftdoc.document import DocumentId, check_id, encode_json
-from raftdoc.document.key import decode_key
+from raftdoc.document import DocumentId, decode_id_key, encode_json
 from raftdoc.document.path import MISSING
 from raftdoc.document.shard_hash import hash_of, shard_of
 from raftdoc.document.shard_keys import read_shard_value
@@ -181,7 +180,7 @@ class PrecommitChecks:
                 lookup = machine.look_up_unique(collection, key) if len(key) == len(names) else None
                 if lookup is not None and lookup.id_key is not None:
                     self._queries.index_uses.record_use((group, lookup.epoch, lookup.index_name))
-                    return check_id(decode_key(lookup.id_key)[0])
+                    return decode_id_key(lookup.id_key)
         return None
 
     async def dry_run_locally(

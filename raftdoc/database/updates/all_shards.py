@@ -30,7 +30,7 @@ from raftdoc.database.updates.task import UpdateTask
 from raftdoc.database.updates.updates import UpdateService
 from raftdoc.database.writes.primary_shard import PrimaryShard
 from raftdoc.database.writes.writes import CommandWriter
-from raftdoc.document import DocumentId, JsonValue, check_id, decode_key, id_key, id_to_json_value
+from raftdoc.document import JsonValue, check_id, decode_id_key, id_key, id_to_json_value
 from raftdoc.document.pieces import decode_json
 from raftdoc.errors import DeadlineExceeded, Moved, NotFound, PreconditionFailed, RaftdocError, TooLarge
 from raftdoc.ids import GroupId
@@ -132,7 +132,11 @@ class _Search(UpdateTargetSearch):
         return found, keys[-1] if start + count < len(self._keys) else self._listed_to
 
     async def reread_matches(self, keys: list[bytes], bytes_max: int) -> tuple[list[MatchedDocument], list[bytes]]:
-        own, ids, plan = self._dispatcher.internal_subrequest(self._loop.request), [*map(_decode_id, keys)], self._plan
+        own, ids, plan = (
+            self._dispatcher.internal_subrequest(self._loop.request),
+            [*map(decode_id_key, keys)],
+            self._plan,
+        )
         get = self._dispatcher.dispatch
         stored = await fan_out(get(rpcs.GET, own.fork(), self._database, self._collection, id) for id in ids)
         # Safety: match after reading. If the commit finds the same revision, that is the version that has matched.
@@ -179,7 +183,7 @@ class _Search(UpdateTargetSearch):
 
     async def _select_matches(self, keys: Sequence[bytes]) -> list[bytes]:
         """Return those id keys whose documents match."""
-        ids = [id_to_json_value(_decode_id(key)) for key in keys]
+        ids = [id_to_json_value(decode_id_key(key)) for key in keys]
         found = await self._list_all({"$and": [self._plan.spec.filter, {"_id": {"$in": ids}}]}, IDS_MAX)
         # Under a collation, other ids may be equal to these.
         return sorted({*found}.intersection(keys))
@@ -267,7 +271,7 @@ class _Task(UpdateTask):
         """Commit the steps up to the first rejected one. That and the rest count as changed, and are read again."""
         database, name, changes = self.loop.database, self._collection, self.plan.changes_used_by(steps)
         items = [
-            BulkItem(_decode_id(step[1]), step, None if (at := change_position_of(step)) is None else changes[at], 0)
+            BulkItem(decode_id_key(step[1]), step, None if (at := change_position_of(step)) is None else changes[at], 0)
             for step in steps
         ]
         writes, skipped, attempt = [TransactionWrite(name, item) for item in items], list[StepResult](), 0
@@ -302,9 +306,5 @@ class _Task(UpdateTask):
                 skipped = [first, *[STALE] * (len(writes) - 1)]
 
 
-def _decode_id(key: bytes) -> DocumentId:
-    return check_id(decode_key(key)[0])
-
-
 def _build_stub(key: bytes) -> MatchedDocument:
-    return MatchedDocument(key, 0, b"", document={"_id": id_to_json_value(_decode_id(key))})
+    return MatchedDocument(key, 0, b"", document={"_id": id_to_json_value(decode_id_key(key))})

@@ -40,8 +40,7 @@ from raftdoc.database.waits.reservation import DocumentReservation
 from raftdoc.database.writes.predecessors import PreSplitAttempt, PreSplitKeyLookup, remainder_key
 from raftdoc.database.writes.primary_shard import PrimaryShard
 from raftdoc.database.writes.writes import CommandWriter
-from raftdoc.document import check_id, id_to_json_value
-from raftdoc.document.key import decode_key
+from raftdoc.document import decode_id_key, id_to_json_value
 from raftdoc.document.shard_hash import shard_hash_ranges
 from raftdoc.errors import TRANSIENT_ERRORS, RaftdocError, Resharded, suppress_missing
 from raftdoc.ids import GroupId
@@ -279,7 +278,7 @@ class SplitAwareUpdates:
                 error = error_from_code(
                     code, {"collection": collection}, redact_reason(request, database, collection, code, reason)
                 )
-                changed.errors.append(RejectedUpdate(check_id(decode_key(key)[0]), error))
+                changed.errors.append(RejectedUpdate(decode_id_key(key), error))
         upserts = spec.upsert and not changed.matched and changed.upserted_id is None
         if upserts or any(share.keys or not share.is_last for share in shares):
             rest = spec._replace(upsert=upserts)

@@ -23,7 +23,7 @@ from raftdoc.database.waits.lines import WriterLines
 from raftdoc.database.waits.turns import TURN_NS_MAX
 from raftdoc.database.waits.writers import Waits
 from raftdoc.database.writes.writes import CommandWriter
-from raftdoc.document import DocumentId, check_id, decode_key
+from raftdoc.document import DocumentId, decode_id_key
 from raftdoc.document.pieces import SINGLE_DECODE_BYTES_MAX
 from raftdoc.errors import NotFound, PreconditionFailed, RaftdocError
 from raftdoc.routing.requests import Request
@@ -73,7 +73,7 @@ class DocumentModification(NamedTuple):
     ) -> DocumentModification:
         """Return the modification that executes one step of an update by filter."""
         spec = plan.spec
-        document = check_id(decode_key(step[1])[0]) if spec.upsert else spec.named
+        document = decode_id_key(step[1]) if spec.upsert else spec.named
         return cls(collection, document, step, plan.changes_used_by([step]), spec.answer, spec.bytes_max, aim, search)
 
 

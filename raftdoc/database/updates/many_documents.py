@@ -28,7 +28,7 @@ from raftdoc.database.updates.search import Batch, CollectionReplaced, CommandLi
 from raftdoc.database.updates.task import IMPOSSIBLE_REVISION, UpdateTask, step_or_raise
 from raftdoc.database.waits.lines import WriterLines
 from raftdoc.database.writes.bulk import chunk_key
-from raftdoc.document import DocumentId, check_id, decode_key, id_key
+from raftdoc.document import DocumentId, decode_id_key, id_key
 from raftdoc.document.json_writer import encode_json
 from raftdoc.errors import DuplicateKey, InvalidRequest, NotFound, PreconditionFailed, RaftdocError, Resharded, TooLarge
 from raftdoc.limits import ATOMIC_BATCH_BYTES_MAX, COMMAND_BYTES_MAX, MIB, NS_PER_S
@@ -327,7 +327,7 @@ class MultiUpdate:
     def _id_for_key(self, key: bytes) -> DocumentId:
         """Return an id as it appears in its document, if known. A key does not distinguish 1 from 1.0."""
         found = self._found.get(key)
-        return check_id(decode_key(key)[0]) if found is None else found.id
+        return decode_id_key(key) if found is None else found.id
 
     def _adopt_recorded_counts(self, recorded: ResumeState) -> None:
         """Adopt the first attempt's counts before this chunk, as it may have seen different documents."""
@@ -338,7 +338,7 @@ class MultiUpdate:
         changed.matched, changed.modified, changed.refused = recorded.matched, recorded.modified, recorded.refused
         if recorded.refusal is not None and not changed.errors:
             key, code, reason = recorded.refusal
-            changed.errors.append(RejectedUpdate(check_id(decode_key(key)[0]), self._build_error(code, reason)))
+            changed.errors.append(RejectedUpdate(decode_id_key(key), self._build_error(code, reason)))
 
     def _count_rejected(self, refused: Sequence[RejectedUpdate]) -> None:
         changed = self._changed

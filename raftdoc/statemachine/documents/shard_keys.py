@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Any, Final
 
-from raftdoc.document import check_id, decode_key, format_id
+from raftdoc.document import decode_id_key, format_id
 from raftdoc.document.shard_hash import place_of
 from raftdoc.document.shard_keys import read_shard_value
 from raftdoc.errors import DuplicateKey, InvalidDocument, InvalidRequest, UpdateRefused
@@ -47,7 +47,7 @@ def check_shard_key(
         return
     staged.charge_effort(len(document) // PARSED_BYTES_PER_US)
     if (value := read_shard_value(document, field)) is None:
-        name = format_id(check_id(decode_key(id_key)[0]))
+        name = format_id(decode_id_key(id_key))
         raise _build_rejection(target, InvalidDocument.code, f"in document {name}, {_describe_valid_values(field)}")
     if collection.bindings is None or service is None or target.is_draft:
         return
