@@ -239,6 +239,8 @@ class Feature:
     """A binding can be replaced, so an id is free once no document has it, and the value of a shard key can change."""
     LOCAL_UNIQUE_KEYS: Final = 7
     """A unique index that contains the shard key is checked in the shard of the value, and stores no claims."""
+    PREPARED_BATCHES: Final = 7
+    """The writes of a PREPARE, and deletes with a filter, can be applied as a batch, whose effort may differ."""
     TIMED_TOKENS: Final = 7
     """The resume token of a change stream has its time and its scope."""
     HISTORY: Final = 7

@@ -71,6 +71,7 @@ def build_rpc_handlers(the: DatabaseComponents) -> dict[RpcKind[Any], RpcHandler
             with_route(the.results.query_here), for_peer=with_route(the.results.query_for_peer)
         ),
         rpcs.QUERY_SHARES: RpcHandlers(the.sharded_queries.run_shares_here),
+        rpcs.GET_MANY: RpcHandlers(the.reads.get_many_here),
         rpcs.PROBE_IDS: lookup_handlers(the.reads.probe_ids_here),
         rpcs.LOOK_UP_BINDINGS: lookup_handlers(the.reads.look_up_bindings_here),
         rpcs.ARE_READS_OUTDATED: RpcHandlers(the.precommit_checks.is_any_outdated_here),

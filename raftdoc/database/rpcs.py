@@ -2,6 +2,7 @@
 
     kind                      arguments, after the database -> result
     GET                       collection, id -> the document, or None
+    GET_MANY                  collection, id keys, a budget -> the documents that a shard has, until they exceed it
     QUERY                     collection, the read, max_time_ms -> documents or values
     SHARD_QUERY               the route to one shard, and the arguments of QUERY -> its result
     QUERY_SHARES              collection, the read, its distribution, the shards and their terms
@@ -191,6 +192,9 @@ GET: Final[RpcKind[StoredDocument | None]] = RpcKind(
     encode_arguments=lambda arguments: (arguments[0], id_to_json_value(arguments[1])),
     decode_arguments=lambda arguments: (arguments[0], id_from_stored_value(tuples_to_lists(arguments[1]))),
     has_routes=True,
+)
+GET_MANY: Final[RpcKind[list[StoredDocument | None]]] = RpcKind(
+    "get_many", passthrough, lambda value: [each and StoredDocument(*each) for each in value]
 )
 LOOK_UP_BINDINGS: Final[RpcKind[tuple[Route, str | None]]] = RpcKind(
     "bindings", passthrough, lambda value: (Route(*value[0]), value[1])

@@ -108,8 +108,8 @@ SHARD_KEY_FAULTS = (
     _fault(
         "an update that each shard runs although it moves documents",
         "raftdoc.database.updates.sharded",
-        "if distribution.shard_key is not None and self._placements.has_free_ids:",
-        "if False:",
+        "if self._placements.has_free_ids and await",
+        "if False and await",
         test=FREE + "update_of_many_changes_a_document_once_that_another_client_moves",
     ),
     _fault(

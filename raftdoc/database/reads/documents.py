@@ -330,6 +330,20 @@ class DocumentReads:
             return document
         return None
 
+    async def get_many_here(
+        self, request: Request, database: str, collection: str, id_keys: Sequence[bytes], bytes_max: int
+    ) -> list[StoredDocument | None]:
+        """Return documents for an internal request, or None for those that are not here. Stop beyond `bytes_max`."""
+        if uncached := self.find_uncached_documents(request, database, collection, id_keys):
+            await self.prefetch(uncached)
+        await self.read_barrier(request, database)
+        documents = []
+        for key in id_keys:
+            documents.append(stored := self.get_local_document(request, database, collection, key))
+            if stored is not None and (bytes_max := bytes_max - len(stored.body)) < 0:
+                break
+        return documents
+
     def run_under_lease(
         self, look_up: Callable[..., Coroutine[Any, None, U]], request: Request, *arguments: Any
     ) -> MaybeAwaitable[U]:

@@ -68,15 +68,22 @@ def restrict_items_to_rights(
     ]
 
 
-def encode_items(chunk: Sequence[BulkItem]) -> tuple[list[WriteStep], list[EncodedChange]]:
-    """Return the steps and changes of a command. Each step refers to the position of its own change."""
+def encode_items(
+    chunk: Sequence[BulkItem], *, shares_changes: bool = False
+) -> tuple[list[WriteStep], list[EncodedChange]]:
+    """Return the steps and changes of a command. Each step refers to the position of its own change.
+
+    With `shares_changes`, consecutive equal changes have one position, so their steps can be applied as a batch. The
+    pending writes of a read must not share, because the caller's rights restrict each of their changes separately.
+    """
     steps: list[WriteStep] = []
     changes: list[EncodedChange] = []
     for item in chunk:
         step = item.step
         if item.change is not None:
             assert step[0] in (StepKind.UPDATE, StepKind.DELETE), step
-            step = (*step[:3], len(changes), *step[4:])
-            changes.append(item.change)
+            if not (shares_changes and changes and changes[-1] == item.change):
+                changes.append(item.change)
+            step = (*step[:3], len(changes) - 1, *step[4:])
         steps.append(step)
     return steps, changes

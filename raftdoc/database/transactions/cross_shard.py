@@ -64,6 +64,7 @@ from raftdoc.routing.requests import Request
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.catalog.records import DatabaseRecord
 from raftdoc.statemachine.commands import ParticipantShare
+from raftdoc.statemachine.commands.bindings import Places
 from raftdoc.statemachine.commands.inspection import DocumentWrite
 from raftdoc.statemachine.documents.update_steps import StepResult, creates_document, encode_results, error_to_reason
 from raftdoc.statemachine.outcome import Outcome
@@ -122,6 +123,7 @@ class CrossShardTransactions:
         skips_missing: bool = False,
         session: bytes = b"",
         key_scope: KeyScope = "primary",
+        places: Places | None = None,
     ) -> Outcome:
         """Commit a transaction and return its outcome. A rejection refers to positions in the request.
 
@@ -130,6 +132,9 @@ class CrossShardTransactions:
 
         `skipped` has the results of the last writes, if those were already rejected or deferred. They are not sent, and
         their results are recorded under the key with the others. For the other options, see `ParticipantShare`.
+
+        `places` replaces the lookup of all ids, if they are in one collection: see `DocumentLocator.locate_seen`. It
+        needs `undecided`, with which no home has to learn that the primary shard decides.
 
         Raises:
             TooLarge: a group's share is too large for one command.
@@ -141,7 +146,7 @@ class CrossShardTransactions:
         while True:
             record = await self._placements.fetch_record(database, deadline_ns=request.deadline_ns)
             participants, located = await self._divide_by_group(
-                request, database, checks, writes[: -len(skipped)] if skipped else writes
+                request, database, checks, writes[: -len(skipped)] if skipped else writes, places
             )
             if key_scope == "all_groups":
                 await self._fence_shards(request, record)
@@ -432,7 +437,12 @@ class CrossShardTransactions:
         return TwoPhaseDecision(outcome, {group: outcome})
 
     async def _divide_by_group(
-        self, request: Request, database: str, checks: Sequence[TransactionCheck], writes: Sequence[TransactionWrite]
+        self,
+        request: Request,
+        database: str,
+        checks: Sequence[TransactionCheck],
+        writes: Sequence[TransactionWrite],
+        places: Places | None,
     ) -> tuple[dict[GroupId, ParticipantShare], list[LocatedIds]]:
         """Return the checks and writes of each group, and how the ids of collections with a shard key were located."""
         # Safety: there is no `await` before this point, so all checks and writes use the same placement.
@@ -447,10 +457,12 @@ class CrossShardTransactions:
         }
         located = []
         if keyed := [name for name, layout in layouts.items() if layout.distribution.shard_key]:
-            found = await fan_out(self._locate(request, database, name, checks, writes) for name in sorted(keyed))
+            found = await fan_out(
+                self._locate(request, database, name, checks, writes, places) for name in sorted(keyed)
+            )
             if None in found:
                 # This node has just learned that a collection is distributed in another way.
-                return await self._divide_by_group(request, database, checks, writes)
+                return await self._divide_by_group(request, database, checks, writes, None)
             located = [each for each in found if each is not None]
         for each in located:
             layouts[each.route.collection] = layouts[each.route.collection]._replace(group_of=each.group_of)
@@ -468,6 +480,7 @@ class CrossShardTransactions:
         collection: str,
         checks: Sequence[TransactionCheck],
         writes: Sequence[TransactionWrite],
+        places: Places | None,
     ) -> LocatedIds | None:
         """Locate a transaction's ids in one collection. Return None if that turns out to have no shard key."""
         items = [item for name, item in writes if name == collection]
@@ -477,6 +490,8 @@ class CrossShardTransactions:
         async def locate() -> LocatedIds | None:
             if (shard_key := self._placements.shard_key(database, collection)) is None:
                 return None
+            if places is not None:
+                return await self._primary.locator.locate_seen(request, database, collection, shard_key, places)
             steps = (expose_inserted_fields(item.step, item.change) for item in items)
             uses = await self._queries.run_in_thread_if_large(byte_count, list_id_uses, shard_key, steps, checked)
             return await self._primary.locator.locate_writes(request, database, collection, shard_key, uses)
@@ -597,7 +612,7 @@ def _build_participant(
     checks: Mapping[int, tuple[str, Check]], writes: Sequence[TransactionWrite], written: Sequence[int]
 ) -> ParticipantShare:
     """Build a group's share from these checks, keyed by position, and the writes at the positions in `written`."""
-    steps, changes = encode_items([writes[position].item for position in written])
+    steps, changes = encode_items([writes[position].item for position in written], shares_changes=True)
     return ParticipantShare(
         list(checks.values()),
         [(writes[position].collection, step) for position, step in zip(written, steps, strict=True)],

@@ -6,7 +6,7 @@
     cross_shard     changes the first match, in whichever shard it is
     shard_search    searches all shards for that match
     sharded         sends any other update of a sharded database to its shards, and combines their results
-    all_shards      changes many documents in several shards in id order, if they may move or must change atomically
+    all_shards      changes many documents in several shards in id order, if that order or atomicity matters
     keyed           the value of a shard key to which an update is confined; no I/O
     updates         runs in one group; chooses among a change by id, of the first match, and of all matches
     search          finds the documents in one group

@@ -1,15 +1,18 @@
 """Runs a multi-document update over all shards at once, in id order, as one group would.
 
-If each shard changed its own documents, one that moves meanwhile could be changed twice, or not at all. Here a query
-of one snapshot lists each range of ids, and each chunk is a transaction that the primary shard records like a chunk of
-its own. So `MultiUpdate` and `AtomicUpdate` need only another search, and another way to write.
+If each shard changed its own documents, one that any client moves meanwhile could be changed twice, or not at all, and
+chance would decide which document gets a unique value. Here a query of one snapshot lists each range of ids with their
+places, and each chunk is a transaction that the primary shard records like a chunk of its own. So `MultiUpdate` and
+`AtomicUpdate` need only another search, and another way to write.
 """
 
 from __future__ import annotations
 
 from bisect import bisect_right
+from collections import Counter
 from collections.abc import Mapping, Sequence
-from typing import Final
+from itertools import takewhile
+from typing import Any, Final
 
 from raftdoc.auth.permissions import redact_outcome
 from raftdoc.cluster.services import NodeServices
@@ -24,17 +27,18 @@ from raftdoc.database.statements.progress import ResumeState, operation_id
 from raftdoc.database.statements.results import FilterUpdateResult
 from raftdoc.database.transactions.cross_shard import CrossShardTransactions
 from raftdoc.database.updates.loop import UpdateLoop
-from raftdoc.database.updates.many_documents import AtomicUpdate, MultiUpdate
+from raftdoc.database.updates.many_documents import CHUNK_RESULT_BYTES, AtomicUpdate, MultiUpdate
 from raftdoc.database.updates.search import NO_LIMIT, Batch, CollectionReplaced, CommandLimits, UpdateTargetSearch
-from raftdoc.database.updates.task import UpdateTask
+from raftdoc.database.updates.task import IMPOSSIBLE_REVISION, UpdateTask
 from raftdoc.database.updates.updates import UpdateService
 from raftdoc.database.writes.primary_shard import PrimaryShard
 from raftdoc.database.writes.writes import CommandWriter
 from raftdoc.document import JsonValue, check_id, decode_id_key, id_key, id_to_json_value
 from raftdoc.document.pieces import decode_json
+from raftdoc.document.shard_hash import place_of_hash, shard_of_place
 from raftdoc.errors import DeadlineExceeded, Moved, NotFound, PreconditionFailed, RaftdocError, TooLarge
 from raftdoc.ids import GroupId
-from raftdoc.limits import KIB, LIST_LIMIT_MAX
+from raftdoc.limits import KIB, LIST_LIMIT_MAX, MIB
 from raftdoc.query.plans.position_token import CursorPosition
 from raftdoc.query.reads.answers import make_find_work
 from raftdoc.query.reads.find import FindQuery
@@ -47,21 +51,31 @@ from raftdoc.routing.requests import Request
 from raftdoc.statemachine.documents.searches import SearchCheck
 from raftdoc.statemachine.documents.update_steps import (
     ATOMIC_STEPS_MAX,
+    STEPS_MAX,
     BulkMode,
     StepResult,
     WriteStep,
     change_position_of,
 )
 from raftdoc.statemachine.documents.updates import STALE
-from raftdoc.statemachine.outcome import Idempotency, Outcome
+from raftdoc.statemachine.idempotency.records import is_chunk
+from raftdoc.statemachine.outcome import Idempotency, Outcome, StoredDocument
+from raftdoc.statemachine.transactions.decide import is_commit_decision
 from raftdoc.statemachine.transactions.handlers import RESUME_PREFIX
 
 IDS_MAX: Final = 1_000_000
-"""The most matches of a filter that cannot be read in id order, such as `$near`. Their ids take about 100 MiB."""
+"""The most matches of a filter that cannot be read in id order, such as `$near`. Their ids take about 200 MiB."""
 PAGE_IDS_MAX: Final = LIST_LIMIT_MAX
 WINDOW_IDS_MAX: Final = 2000
 WINDOW_BYTES_MAX: Final = 256 * KIB
 """The size of a range of ids that a slow search tests in one step. The ids become a part of the filter."""
+SCALE_MIN: Final = 1 / 16
+SCALE_MAX: Final = 8
+"""The bounds of a chunk's size, relative to a chunk of one group. It doubles while all steps succeed, so that the
+shards get full commands. A failed step halves it, because the steps after that one are prepared again.
+"""
+READ_BYTES_MAX: Final = MIB
+"""The size of the documents that one RPC returns from a shard."""
 ALL_IDS: Final[Mapping[str, JsonValue]] = {"projection": {"_id": 1}, "collation": {"locale": "simple"}}
 
 
@@ -98,6 +112,11 @@ class AllShardUpdates:
         return changed
 
 
+def is_chunk_of_all_shards(outcome: Outcome) -> bool:
+    """Return whether an outcome in the primary shard is from `AllShardUpdates`."""
+    return is_chunk(outcome) and is_commit_decision(outcome.data)
+
+
 class _Search(UpdateTargetSearch):
     def __init__(self, service: AllShardUpdates, loop: UpdateLoop, plan: UpdatePlan, primary: GroupId) -> None:
         super().__init__(service.queries, service.reads, loop, plan)
@@ -108,6 +127,10 @@ class _Search(UpdateTargetSearch):
         self._listed_to: bytes | None = None
         """The id key up to which `_keys` has all matches, or None if no more follow."""
         self._is_slow = False
+        self._placements = service.services.placements
+        self.places: dict[bytes, int] = {}
+        """Where the queries have seen the matches, by id key. A document may have moved since."""
+        self.scale = 1.0
 
     async def next_batch(self, after: bytes | None, bounds: CommandLimits) -> Batch:
         own = self._dispatcher.internal_subrequest(self._loop.request)
@@ -120,35 +143,75 @@ class _Search(UpdateTargetSearch):
         if self._keys is None or (self._listed_to is not None and self._listed_to <= (after or b"")):
             if not bounds.search_ns:
                 return [], after or b""
+            self.places.clear()
             self._keys, self._listed_to = await self._list_next_matches(after or b"", bounds.search_ns)
             self.total += len(self._keys)
-        start, count = bisect_right(self._keys, after or b""), bounds.documents
-        if not self._plan.spec.atomic:
-            size = self._service.services.placements.mean_document_bytes(self._database, self._collection)
-            count = max(1, min(count, bounds.document_bytes // max(1, size)))
-        keys = self._keys[start : start + count]
-        # The commit of a guarded step evaluates the filter itself.
-        found = [*map(_build_stub, keys)] if self._is_guarded else (await self.reread_matches(keys, NO_LIMIT))[0]
-        return found, keys[-1] if start + count < len(self._keys) else self._listed_to
+        start = bisect_right(self._keys, after or b"")
+        keys = self._keys[start : start + max(1, int(bounds.documents * self.scale))]
+        keys = keys if self._plan.spec.atomic else self._limit_chunk(keys, bounds)
+        return await self._load_matches(keys), keys[-1] if start + len(keys) < len(self._keys) else self._listed_to
+
+    def _limit_chunk(self, keys: list[bytes], bounds: CommandLimits) -> list[bytes]:
+        """Return the first id keys, so that no shard's share exceeds the bounds, and one record holds all the keys."""
+        size = max(1, self._placements.mean_document_bytes(self._database, self._collection))
+        share_max, count_max = min(bounds.documents, bounds.document_bytes // size), CHUNK_RESULT_BYTES // size
+        shard_count, shares = len(self._placements.shard_groups(self._database, self._collection)), Counter[int]()
+        key_bytes = 0
+        for count, key in enumerate(keys):
+            shares[shard := shard_of_place(self.places[key], shard_count)] += 1
+            key_bytes += len(key)
+            if count and (shares[shard] > share_max or count >= count_max or key_bytes > bounds.key_bytes):
+                return keys[:count]
+        return keys
 
     async def reread_matches(self, keys: list[bytes], bytes_max: int) -> tuple[list[MatchedDocument], list[bytes]]:
-        own, ids, plan = (
-            self._dispatcher.internal_subrequest(self._loop.request),
-            [*map(decode_id_key, keys)],
-            self._plan,
-        )
-        get = self._dispatcher.dispatch
-        stored = await fan_out(get(rpcs.GET, own.fork(), self._database, self._collection, id) for id in ids)
-        # Safety: match after reading. If the commit finds the same revision, that is the version that has matched.
-        matching = {*await self._select_matches(keys)}
+        count = int(STEPS_MAX * self.scale)
+        return await self._load_matches(await self._select_matches(keys[:count])), keys[count:]
+
+    async def _load_matches(self, keys: list[bytes]) -> list[MatchedDocument]:
+        """Return the documents that a query has just listed, except those that no longer match."""
+        if self._is_guarded:
+            # The commit of a guarded step evaluates the filter itself.
+            return [*map(_build_stub, keys)]
+        plan, stored = self._plan, await self._read_documents(keys)
         found = [
-            MatchedDocument(key, each.revision, each.body, plan.estimate_effort(each.body))
-            for key, each in zip(keys, stored, strict=True)
-            if each is not None and key in matching
+            MatchedDocument(key, each.revision, each.body, plan.estimate_effort(each.body)) for key, each in stored
         ]
-        # The query has applied the collation to the caller's grants too, and the plan does not.
-        is_exact = not plan.spec.is_collated or plan.spec.own_filter is None
-        return [each for each in found if is_exact or plan.matches(each.document)], []
+        # Safety: match after reading. If the commit finds the same revision, that is the version that has matched.
+        if plan.filter.text is not None:
+            matching = {*await self._select_matches(keys)}
+            return [each for each in found if each.key in matching]
+        byte_count = sum([each.size for each in found])
+        return await self._queries.run_in_thread_if_large(
+            byte_count, self._keep_matches, found, is_brief=plan.is_filter_cheap
+        )
+
+    def _keep_matches(self, found: list[MatchedDocument]) -> list[MatchedDocument]:
+        matches = []
+        for each in found:
+            if self._plan.matches(each.document):
+                matches.append(each)
+            self._plan.count_and_should_yield()
+            self._check_deadline()
+        return matches
+
+    async def _read_documents(self, keys: list[bytes]) -> list[tuple[bytes, StoredDocument]]:
+        """Read documents from the shards where they were seen, and by id those that a shard does not return."""
+        own, target = self._dispatcher.internal_subrequest(self._loop.request), (self._database, self._collection)
+        groups, shares = self._placements.shard_groups(*target), dict[GroupId, list[bytes]]()
+        for key in keys:
+            shares.setdefault(groups[shard_of_place(self.places[key], len(groups))], []).append(key)
+        answers = await fan_out(
+            self._dispatcher.dispatch_to_group(group, rpcs.GET_MANY, own, *target, share, READ_BYTES_MAX)
+            for group, share in shares.items()
+        )
+        stored: dict[bytes, StoredDocument | None] = {}
+        for share, documents in zip(shares.values(), answers, strict=True):
+            stored |= zip(share, documents, strict=False)
+        missing = [key for key in keys if stored.get(key) is None]
+        gets = (self._dispatcher.dispatch(rpcs.GET, own.fork(), *target, decode_id_key(key)) for key in missing)
+        stored |= zip(missing, await fan_out(gets), strict=True)
+        return [(key, each) for key in keys if (each := stored[key]) is not None]
 
     async def build_steps(self, found: Sequence[MatchedDocument], bytes_max: int) -> list[WriteStep | RaftdocError]:
         if self._is_guarded:
@@ -162,9 +225,9 @@ class _Search(UpdateTargetSearch):
     async def _list_next_matches(self, after: bytes, search_ns: int) -> tuple[list[bytes], bytes | None]:
         """Return the id keys of the next matches, and the id key up to which they are complete, or None at the end."""
         spec = self._plan.spec
-        read = self._parse_search(spec.filter, PAGE_IDS_MAX)
+        read = self._parse_search(None, PAGE_IDS_MAX)
         if spec.atomic or read.query.sort is not None:
-            return await self._list_all(spec.filter, ATOMIC_STEPS_MAX if spec.atomic else IDS_MAX), None
+            return await self._list_all(None, ATOMIC_STEPS_MAX if spec.atomic else IDS_MAX), None
         if not self._is_slow:
             left_ns = self._loop.request.deadline_ns - self._reads.now_ns()
             try:
@@ -174,22 +237,22 @@ class _Search(UpdateTargetSearch):
         if self._is_slow:
             # A query has no partial result, so no retry would get further. Search a bounded range of ids instead.
             window = parse_find({**ALL_IDS, "limit": WINDOW_IDS_MAX}, bytes_max=WINDOW_BYTES_MAX)
-            candidates, end = await self._query_after(window, after, NO_LIMIT, skips_covered=False)
+            candidates, end = await self._query_after(window, after, NO_LIMIT, lists_matches=False)
             keys = await self._select_matches(candidates)
         if end is not None and self._stop is None:
             last = parse_find({**ALL_IDS, "sort": {"_id": -1}, "limit": 1})
-            self._stop = max((await self._query(last, skips_covered=False))[0], default=b"")
+            self._stop = max((await self._query(last, lists_matches=False))[0], default=b"")
         return keys, None if end is None or end >= (self._stop or b"") else end
 
     async def _select_matches(self, keys: Sequence[bytes]) -> list[bytes]:
         """Return those id keys whose documents match."""
         ids = [id_to_json_value(decode_id_key(key)) for key in keys]
-        found = await self._list_all({"$and": [self._plan.spec.filter, {"_id": {"$in": ids}}]}, IDS_MAX)
+        found = await self._list_all(ids, IDS_MAX)
         # Under a collation, other ids may be equal to these.
         return sorted({*found}.intersection(keys))
 
-    async def _list_all(self, filter: JsonValue, count_max: int) -> list[bytes]:
-        read, keys = self._parse_search(filter, LIST_LIMIT_MAX, sort={"_id": 1}), set[bytes]()
+    async def _list_all(self, ids: list[JsonValue] | None, count_max: int) -> list[bytes]:
+        read, keys = self._parse_search(ids, LIST_LIMIT_MAX, sort={"_id": 1}), set[bytes]()
         while True:
             found, position = await self._query(read)
             keys.update(found)
@@ -200,25 +263,32 @@ class _Search(UpdateTargetSearch):
                 return sorted(keys)
             read = read._replace(query=resume_query_after(read.query, position))
 
-    def _parse_search(self, filter: JsonValue, limit: int, **body: JsonValue) -> ReadRequest[FindQuery]:
-        spec = self._plan.spec
-        body |= {"filter": filter} if spec.covered else {"filter": filter, "projection": {"_id": 1}}
-        body |= {} if spec.collation is None else {"collation": spec.collation}
-        return parse_find({**body, "limit": limit})
+    def _parse_search(self, ids: list[JsonValue] | None, limit: int, **options: JsonValue) -> ReadRequest[FindQuery]:
+        """Return a query for the matches, optionally among some ids. It reads only the fields that place them."""
+        body = self._plan.to_find_body() | options | {"limit": limit}
+        if ids is not None:
+            body["filter"] = {"$and": [body["filter"], {"_id": {"$in": ids}}]}
+        if not self._plan.spec.covered:
+            path = self._placements.shard_key(self._database, self._collection) or "_id"
+            body["projection"] = {"_id": 1} if path.startswith("_id.") else {"_id": 1, path: 1}
+        return parse_find(body)
 
     async def _query_after(
-        self, read: ReadRequest[FindQuery], after: bytes, duration_ns: int, *, skips_covered: bool = True
+        self, read: ReadRequest[FindQuery], after: bytes, duration_ns: int, *, lists_matches: bool = True
     ) -> tuple[list[bytes], bytes | None]:
         """Return the page of an unsorted query that follows an id key, and the id key at which it ends."""
         # Without a cursor, a single shard could respond in the order of an index. No id key begins with a zero byte.
         read = read._replace(query=resume_query_after(read.query, CursorPosition("p", 0, b"", after or b"\0")))
-        keys, position = await self._query(read, duration_ns, skips_covered=skips_covered)
+        keys, position = await self._query(read, duration_ns, lists_matches=lists_matches)
         return keys, position and position.id_key
 
     async def _query(
-        self, read: ReadRequest[FindQuery], duration_ns: int = NO_LIMIT, *, skips_covered: bool = True
+        self, read: ReadRequest[FindQuery], duration_ns: int = NO_LIMIT, *, lists_matches: bool = True
     ) -> tuple[list[bytes], CursorPosition | None]:
-        """Return the id keys of a page, without those that were changed before a split, and its cursor."""
+        """Return the id keys of a page, and its cursor.
+
+        If the query `lists_matches`, record their places, and leave out those that were changed before a split.
+        """
         own = self._dispatcher.internal_subrequest(self._loop.request)
         own = own._replace(
             deadline_ns=min(own.deadline_ns, self._reads.now_ns() + duration_ns), now_ms=self._plan.now_ms
@@ -227,11 +297,14 @@ class _Search(UpdateTargetSearch):
         page = await self._dispatcher.dispatch(rpcs.QUERY, own, self._database, self._collection, work, None)
         if own.report.work is not None:
             self._loop.request.report.add_costs(own.report.work)
-        covered = self._plan.spec.covered if skips_covered else ()
+        covered = self._plan.spec.covered if lists_matches else ()
+        distribution = self._placements.distribution(self._database, self._collection)
         async for text in iter_cooperatively(page.documents):
             key = id_key(check_id(decode_json(text)["_id"]))
             if not any(earlier.contains(key, text) for earlier in covered):
                 keys.append(key)
+            if lists_matches:
+                self.places[key] = place_of_hash(distribution.hash_of(key, text))
         return keys, page.after
 
     async def has_recorded_outcome(self, key: str) -> bool:
@@ -254,6 +327,7 @@ class _Task(UpdateTask):
     def __init__(self, service: AllShardUpdates, loop: UpdateLoop, plan: UpdatePlan, search: _Search) -> None:
         super().__init__(loop, plan, search, service.writes)
         self._service = service
+        self._search = search
 
     async def write_command(self, command: bytes) -> Outcome:
         request = self.loop.request
@@ -274,7 +348,9 @@ class _Task(UpdateTask):
             BulkItem(decode_id_key(step[1]), step, None if (at := change_position_of(step)) is None else changes[at], 0)
             for step in steps
         ]
-        writes, skipped, attempt = [TransactionWrite(name, item) for item in items], list[StepResult](), 0
+        writes, attempt = [TransactionWrite(name, item) for item in items], 0
+        skipped = [STALE for _ in takewhile(lambda step: step[2] == IMPOSSIBLE_REVISION, reversed(steps))]
+        scale = min(2 * self._search.scale, SCALE_MAX)
         while True:
             request = self.loop.request.fork()._replace(idempotency=key)
             outcome = await self._service.transactions.commit(
@@ -287,23 +363,33 @@ class _Task(UpdateTask):
                 undecided=REJECTION_CODES,
                 skipped=skipped,
                 skips_missing=mode != BulkMode.ATOMIC,
+                places=None if attempt else self._search.places,
             )
             self.loop.request.report.merge(request.report)
             reason = {} if outcome.is_ok or outcome.replayed else dict(outcome.data or {})
             if outcome.code == PreconditionFailed.code and not reason:
-                # A document was sent to the wrong shard, and this node has learned the distribution by now.
+                # A document has moved, or this node has only now learned the distribution.
                 await self._service.services.router.back_off(attempt, request.deadline_ns, Moved())
                 attempt += 1
             elif "position" not in reason or mode == BulkMode.ATOMIC:
+                if mode != BulkMode.ATOMIC:
+                    self._search.scale = scale
                 names, ids = {"database": database, "collection": name}, [item.id for item in items]
                 return check_items_outcome(redact_outcome(request, database, name, outcome), names, ids)
-            elif position := reason.pop("position"):
-                # Safety: the locks are released, so the rejection is final only if no step precedes it.
-                skipped = [STALE] * (len(writes) - position)
             else:
-                first = StepResult(outcome.code, 0, 0, reason or None)
-                writes = writes if mode == BulkMode.UNORDERED or mode.should_continue(first.code) else writes[:1]
-                skipped = [first, *[STALE] * (len(writes) - 1)]
+                scale = max(self._search.scale / 2, SCALE_MIN)
+                writes, skipped = _skip_from_failure(writes, outcome.code, reason, mode)
+
+
+def _skip_from_failure(
+    writes: list[TransactionWrite], code: str, reason: dict[str, Any], mode: BulkMode
+) -> tuple[list[TransactionWrite], list[StepResult]]:
+    """Return the writes of the next attempt after one has failed, and the results of the last ones, which it skips."""
+    if position := reason.pop("position"):
+        # Safety: the locks are released, so the rejection is final only if no step precedes it.
+        return writes, [STALE] * (len(writes) - position)
+    writes = writes if mode == BulkMode.UNORDERED or mode.should_continue(code) else writes[:1]
+    return writes, [StepResult(code, 0, 0, reason or None), *[STALE] * (len(writes) - 1)]
 
 
 def _build_stub(key: bytes) -> MatchedDocument:

@@ -31,7 +31,7 @@ from raftdoc.database.statements.results import (
     build_all_rejected_error,
     build_single_result,
 )
-from raftdoc.database.updates.all_shards import AllShardUpdates
+from raftdoc.database.updates.all_shards import AllShardUpdates, is_chunk_of_all_shards
 from raftdoc.database.updates.cross_shard import ShardedSingleUpdates
 from raftdoc.database.updates.rpcs import CHANGE_BY_FILTER
 from raftdoc.database.updates.targets import TARGETS_MAX, LostTargets, build_shared_ticket, step_key
@@ -52,7 +52,6 @@ from raftdoc.statemachine.documents.update_steps import STALE_MATCH_CODES, StepF
 from raftdoc.statemachine.idempotency.records import is_chunk
 from raftdoc.statemachine.outcome import OK, Outcome
 from raftdoc.statemachine.shards.service import distribution_in_layout, is_key_registration
-from raftdoc.statemachine.transactions.decide import is_commit_decision
 
 
 class SplitAwareUpdates:
@@ -192,7 +191,7 @@ class SplitAwareUpdates:
         ):
             return await self._dispatcher.dispatch_once(CHANGE_BY_FILTER, request, database, collection, spec)
         assert request.idempotency is not None
-        if not spec.atomic and is_chunk(earlier.status.outcome) and is_commit_decision(earlier.status.outcome.data):
+        if not spec.atomic and is_chunk_of_all_shards(earlier.status.outcome):
             # Safety: the attempt may have begun after the split, and still be running. Only its own keys exclude it.
             changed = await self._all_shards.change(request, database, collection, spec)
             if changed.matched or not spec.upsert:

@@ -1,6 +1,6 @@
-"""Decides which value of a shard key an update by filter is confined to. No I/O.
+"""Decides which value of a shard key an update by filter is confined to, and which fields it may change. No I/O.
 
-The result depends only on the request as its caller sent it, so all attempts go to one shard. A row filter does not
+The value depends only on the request as its caller sent it, so all attempts go to one shard. A row filter does not
 count, because the caller's grants can change between two attempts.
 """
 
@@ -12,8 +12,10 @@ from raftdoc.document import encode_json
 from raftdoc.document.shard_hash import place_of
 from raftdoc.document.shard_keys import encode_shard_value, find_shard_value
 from raftdoc.document.value import JsonValue
+from raftdoc.query.filters.fields import fields_of_filter
 from raftdoc.query.filters.named import extract_listed_ids
 from raftdoc.query.filters.normal import normalize_filter
+from raftdoc.query.indexes.definition import IndexDefinition
 from raftdoc.query.values.collation import contains_string
 from raftdoc.statemachine.documents.update_steps import ChangeKind
 from raftdoc.statemachine.shards.bindings import IdUse
@@ -43,8 +45,16 @@ def find_id_use(spec: UpdateSpec, shard_key: str) -> IdUse:
     return IdUse(_place_of_value(value) if is_replacement or value is not None else None)
 
 
-def may_change_key(spec: UpdateSpec, shard_key: str) -> bool:
-    return not spec.is_delete and may_change_field((ChangeKind.UPDATE, encode_json(spec.update), None, None), shard_key)
+def may_change_path(spec: UpdateSpec, path: str) -> bool:
+    return not spec.is_delete and may_change_field((ChangeKind.UPDATE, encode_json(spec.update), None, None), path)
+
+
+def may_change_unique_value(spec: UpdateSpec, index: IndexDefinition) -> bool:
+    """Return whether an update may change the keys of a document in an index that rejects duplicates."""
+    if not index.rejects_duplicates:
+        return False
+    tested = frozenset() if index.partial_root is None else fields_of_filter(index.partial_root)
+    return tested is None or any(may_change_path(spec, path) for path in (*dict(index.fields), *tested))
 
 
 def _place_of_value(value: JsonValue) -> int | None:

@@ -8,6 +8,7 @@ from contextlib import suppress
 from functools import partial
 
 from raftdoc.cluster.services import NodeServices
+from raftdoc.database.rpcs import INDEXES
 from raftdoc.database.statements.plan import UpdateSpec
 from raftdoc.database.statements.progress import ResumeState, decode_progress, encode_progress, operation_id
 from raftdoc.database.statements.results import (
@@ -16,8 +17,14 @@ from raftdoc.database.statements.results import (
     add_changed_count,
     build_all_rejected_error,
 )
-from raftdoc.database.updates.all_shards import AllShardUpdates
-from raftdoc.database.updates.keyed import find_filter_place, find_id_use, is_keyed_change, may_change_key
+from raftdoc.database.updates.all_shards import AllShardUpdates, is_chunk_of_all_shards
+from raftdoc.database.updates.keyed import (
+    find_filter_place,
+    find_id_use,
+    is_keyed_change,
+    may_change_path,
+    may_change_unique_value,
+)
 from raftdoc.database.updates.rpcs import CHANGE_BY_FILTER
 from raftdoc.database.writes.bulk import choose_reported_error
 from raftdoc.database.writes.primary_shard import PrimaryShard
@@ -31,6 +38,7 @@ from raftdoc.errors import (
     OnePartOnly,
     RaftdocError,
     Resharded,
+    suppress_missing,
 )
 from raftdoc.ids import GroupId
 from raftdoc.query.filters.filter import parse_filter
@@ -116,19 +124,10 @@ class ShardedUpdates:
     async def _change_many(
         self, request: Request, database: str, collection: str, spec: UpdateSpec
     ) -> FilterUpdateResult:
-        """Make every shard change its own documents. With an idempotency key, each shard records its progress.
-
-        With several shards, the insert of an upsert is left to the caller. The key's registration records that one
-        document is expected.
-
-        Raises:
-            Conflict: the request has a key, and its collection was replaced before any document was changed.
-        """
+        """Change all matches of a filter. With several shards, the insert of an upsert is left to the caller."""
         if self._is_keyed_change(database, collection, spec):
             return await self.change(request, database, collection, spec)
-        deadline_ns = request.deadline_ns
-        groups = self._groups_of(database, collection)
-        if len(groups) == 1:
+        if len(groups := self._groups_of(database, collection)) == 1:
             try:
                 return await self._dispatcher.dispatch_to_group(
                     groups[0], CHANGE_BY_FILTER, request, database, collection, spec
@@ -137,26 +136,39 @@ class ShardedUpdates:
                 # The collection may in fact be sharded. The primary shard does not report `moved` if it has registered
                 # the key for the shards.
                 await self._primary.refresh_collection(request, database, collection, creates=False)
-                groups = self._groups_of(database, collection)
-                if len(groups) == 1:
+                if len(self._groups_of(database, collection)) == 1:
                     raise
+        return await self._change_in_shards(request, database, collection, spec)
+
+    async def _change_in_shards(
+        self, request: Request, database: str, collection: str, spec: UpdateSpec
+    ) -> FilterUpdateResult:
+        """Make every shard change its own documents, unless their order matters.
+
+        With an idempotency key, each shard records its progress. The key's registration records whether an upsert
+        expects one document.
+
+        Raises:
+            Conflict: the request has a key, and its collection was replaced before any document was changed.
+        """
+        deadline_ns = request.deadline_ns
+        groups = self._groups_of(database, collection)
         distribution = self._placements.distribution(database, collection)
         asked = self._find_named_shards(groups, distribution, spec)
         request.record_scatter(collection, len(asked), len(groups), distribution)
-        if distribution.shard_key is not None and self._placements.has_free_ids:
+        if self._placements.has_free_ids and await self._needs_id_order(request, database, collection, spec, asked):
+            return await self._all_shards.change(request, database, collection, spec)
+        whole = MultiCommandRequest(len(asked), int(spec.upsert), is_ordered=False)
+        try:
+            key_record = await self._primary.register_key_for_shares(
+                request, database, collection, whole, distribution, must_exist=True
+            )
+        except KeyExpired:
+            # An earlier attempt may have run in id order, because it knew a unique index that this one does not.
             earlier = await self._primary.get_key_status(request, database)
-            # An attempt from before the upgrade may have left the change to the shards. Only they can continue it.
-            is_divided = earlier is not None and is_key_registration(earlier.outcome.data)
-            if not is_divided or may_change_key(spec, distribution.shard_key):
-                return await self._all_shards.change(request, database, collection, spec)
-        key_record = await self._primary.register_key_for_shares(
-            request,
-            database,
-            collection,
-            MultiCommandRequest(len(asked), int(spec.upsert), is_ordered=False),
-            distribution,
-            must_exist=True,
-        )
+            if earlier is None or not is_chunk_of_all_shards(earlier.outcome):
+                raise
+            return await self._all_shards.change(request, database, collection, spec)
         # Safety: look the record up before the change. Afterwards the name may be gone, and that error would wrongly
         # report that nothing was applied.
         record = await self._placements.fetch_record(database, deadline_ns=deadline_ns)
@@ -210,6 +222,32 @@ class ShardedUpdates:
         if request.idempotency is not None:
             changed.operation = operation_id(record.group, request.idempotency.key)
         return changed
+
+    async def _needs_id_order(
+        self, request: Request, database: str, collection: str, spec: UpdateSpec, shards: Sequence[GroupId]
+    ) -> bool:
+        """Return whether a change could have another result than in one group, if each shard did its own share."""
+        shard_key = self._placements.shard_key(database, collection)
+        if shard_key is not None and may_change_path(spec, shard_key):
+            return True
+        if shard_key is None and (
+            len(shards) < 2 or not await self._may_take_values(request, database, collection, spec)
+        ):
+            return False
+        # An attempt from before an upgrade or a new index may have left it to the shards. Only they can continue it.
+        earlier = await self._primary.get_key_status(request, database)
+        return earlier is None or not is_key_registration(earlier.outcome.data)
+
+    async def _may_take_values(self, request: Request, database: str, collection: str, spec: UpdateSpec) -> bool:
+        """Return whether an update may give documents values of a unique index, for which they could compete."""
+        if spec.is_delete:
+            return False
+        record = await self._placements.fetch_record(database, deadline_ns=request.deadline_ns)
+        # A stale list needs no read barrier. If it lacks a new index, that still rejects every duplicate.
+        own, statuses = self._dispatcher.internal_subrequest(request)._replace(consistency="stale"), []
+        with suppress_missing("collection"):
+            statuses = await self._dispatcher.dispatch_to_group(record.group, INDEXES, own, database, collection)
+        return any(may_change_unique_value(spec, each.info.definition) for each in statuses)
 
     def _find_named_shards(self, groups: list[GroupId], distribution: Distribution, spec: UpdateSpec) -> list[GroupId]:
         """Return the shards that can have the documents of a change.

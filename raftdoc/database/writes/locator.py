@@ -96,6 +96,16 @@ class DocumentLocator:
         formers = self._find_formers(record, request.idempotency, named.values()) if named else ()
         return LocatedIds(record.parts, with_permits(route, bindings), places, recorded, bindings, formers)
 
+    async def locate_seen(
+        self, request: Request, database: str, collection: str, shard_key: str, places: Places
+    ) -> LocatedIds:
+        """Send ids to the places where a query has seen their documents.
+
+        A shard needs no permit for a document that it has. For any other, it has the router look up the binding.
+        """
+        shards = (await self._get_record(request, database)).parts
+        return LocatedIds(shards, Route(collection, shard_key, {}), places, {}, {})
+
     def _find_formers(
         self, record: DatabaseRecord, key: Idempotency | None, bindings: Iterable[Binding | None]
     ) -> list[GroupId]:

@@ -9,12 +9,12 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Sequence
 from itertools import compress, repeat
 from operator import ne
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, TypeAlias
 
 from raftdoc.errors import RaftdocError
 from raftdoc.levels import Feature
 from raftdoc.limits import APPLY_FETCH_KEYS, MIB
-from raftdoc.statemachine.changes.log import DELETE, INSERT, UPDATE, Operation
+from raftdoc.statemachine.changes.log import DELETE, INSERT, UPDATE, DocumentWrite, Operation
 from raftdoc.statemachine.collection import DOCUMENT_FORMAT, DOCUMENT_HEADER, Collection, revision_of, strip_headers
 from raftdoc.statemachine.database_slice import DatabaseSlice
 from raftdoc.statemachine.documents.shard_keys import has_valid_shard_keys
@@ -31,6 +31,9 @@ BATCH_DOCUMENTS_MIN: Final = 4
 BATCH_WORK_BYTES_MAX: Final = MIB
 """The most that a batch of updates or deletes reads or writes. It is below the work limit of every command."""
 
+_LoggedWrite: TypeAlias = tuple[Operation, bytes, int, bytes | None, bytes | None, int]
+"""The operation, the id key, the revision, the new document, the old stored value and the sequence number."""
+
 
 class _Targets(NamedTuple):
     """The stored documents that a batch changes, as parallel lists."""
@@ -44,7 +47,7 @@ class _Targets(NamedTuple):
 def try_apply_batch(
     target: DatabaseSlice, name: str, steps: Sequence[WriteStep], get_change: Callable[[int], ParsedChange]
 ) -> list[StepResult] | None:
-    """Apply steps that are all inserts, all updates or all unfiltered deletes. Return their results, or None.
+    """Apply steps that are all inserts, all updates or all deletes. Return their results, or None.
 
     `get_change` returns the command's change at a position.
     """
@@ -53,7 +56,7 @@ def try_apply_batch(
     if collection is None or not _can_batch(target, collection, len(steps)):
         return None
     if StepKind.DELETE in kinds:
-        return _try_delete_batch(target, collection, steps)
+        return _try_delete_batch(target, collection, steps, get_change)
     if StepKind.UPDATE in kinds or StepKind.UPDATED in kinds:
         return _try_update_batch(target, collection, steps, get_change)
     if StepKind.INSERT not in kinds:
@@ -86,9 +89,7 @@ def try_create_batch(
     collection.add_many_to_totals(count, byte_count, digest_of_all(keys, values))
     numbers = [0] * count if collection.order is None else collection.order.add_many(staged, id_keys)
     target.record_undo_batch(collection.name, id_keys, [None] * count, numbers)
-    if target.writer is not None:
-        for id_key, revision, document, number in zip(id_keys, revisions, documents, numbers, strict=True):
-            target.writer.add(staged, INSERT, collection, id_key, revision, document, None, number)
+    _log_writes(target, collection, zip(repeat(INSERT), id_keys, revisions, documents, repeat(None), numbers))
     return revisions
 
 
@@ -160,19 +161,25 @@ def _replace_documents(
     if order is not None and (target.writer is not None or target.undo is not None):
         numbers = [order.sequence_number_of(staged, id_key) for id_key in old.id_keys]
     target.record_undo_batch(collection.name, old.id_keys, old.stored, numbers)
-    if target.writer is not None:
-        changes = zip(old.id_keys, revisions, documents, old.stored, operations, numbers, strict=True)
-        for id_key, revision, document, stored, operation, number in changes:
-            target.writer.add(staged, operation, collection, id_key, revision, document, stored, number)
+    _log_writes(
+        target, collection, zip(operations, old.id_keys, revisions, documents, old.stored, numbers, strict=True)
+    )
     return revisions
 
 
 def _try_delete_batch(
-    target: DatabaseSlice, collection: Collection, steps: Sequence[WriteStep]
+    target: DatabaseSlice, collection: Collection, steps: Sequence[WriteStep], get_change: Callable[[int], ParsedChange]
 ) -> list[StepResult] | None:
-    staged, count = target.staged, len(steps)
-    old = _read_targets(staged, collection, steps) if all(step[3] == NO_CHANGE for step in steps) else None
-    if old is None or not try_remove_batch(staged, collection, old.id_keys, old.bodies):
+    """Apply deletes that all have the same filter, or none."""
+    staged, count, (guard, *others) = target.staged, len(steps), {step[3] for step in steps}
+    is_supported = guard == NO_CHANGE or staged.progress.feature_level >= Feature.PREPARED_BATCHES
+    old = _read_targets(staged, collection, steps) if is_supported and not others else None
+    try:
+        if old is None or (guard != NO_CHANGE and not all(map(get_change(guard).matches_json, old.bodies))):
+            return None
+    except RaftdocError:
+        return None
+    if not try_remove_batch(staged, collection, old.id_keys, old.bodies):
         return None
     id_keys, keys, stored, bodies = old
     revisions = _allocate_revisions(staged, count)
@@ -182,14 +189,26 @@ def _try_delete_batch(
     order = collection.order
     numbers = [0] * count if order is None else [order.remove(staged, id_key) for id_key in id_keys]
     target.record_undo_batch(collection.name, id_keys, stored, numbers)
-    if target.writer is not None:
-        for id_key, revision, value, number in zip(id_keys, revisions, stored, numbers, strict=True):
-            target.writer.add(staged, DELETE, collection, id_key, revision, None, value, number)
+    _log_writes(target, collection, zip(repeat(DELETE), id_keys, revisions, repeat(None), stored, numbers))
     return [StepResult(OK, int(StepFlag.MODIFIED))] * count
 
 
+def _log_writes(target: DatabaseSlice, collection: Collection, writes: Iterable[_LoggedWrite]) -> None:
+    """Add writes to the change log, and to those that a prepared transaction collects."""
+    writer, written = target.writer, target.written
+    if writer is None and written is None:
+        return
+    for operation, id_key, revision, document, stored, number in writes:
+        if written is not None:
+            written.append(DocumentWrite(revision, operation, collection.name, id_key, document))
+        if writer is not None:
+            writer.add(target.staged, operation, collection, id_key, revision, document, stored, number)
+
+
 def _can_batch(target: DatabaseSlice, collection: Collection, count: int) -> bool:
-    if collection.is_capped or collection.is_view or target.written is not None:
+    if collection.is_capped or collection.is_view:
+        return False
+    if target.written is not None and target.staged.progress.feature_level < Feature.PREPARED_BATCHES:
         return False
     return count >= BATCH_DOCUMENTS_MIN and target.guards is None and has_index_budget(target.staged)
 

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from itertools import count
 from typing import Any
 
 import orjson
+import pytest
 
 from raftdoc.database.changes.scope import FeedScope, FeedScopeParameters
 from raftdoc.database.changes.token import encode_token
@@ -17,7 +18,7 @@ from raftdoc.database.statements.plan import UpdateSpec
 from raftdoc.database.statements.results import FilterUpdateResult
 from raftdoc.database.store import get_document_or_none
 from raftdoc.document import id_key
-from raftdoc.errors import Moved
+from raftdoc.errors import Moved, RaftdocError
 from raftdoc.ids import CATALOG_GROUP
 from raftdoc.limits import DOCUMENT_BYTES_MAX
 from raftdoc.query.reads.answers import make_find_work
@@ -72,6 +73,19 @@ def with_fresh_key(world: InProcessCluster) -> Callable[[], Request]:
     """Return a function that builds each attempt of one request with a generated idempotency key."""
     key = world.database(next(iter(world.processes))).components.router.new_idempotency_key(CATALOG_GROUP)
     return lambda: world.request(timeout_ms=30_000)._replace(idempotency=key, is_key_fresh=True)
+
+
+def pause_after(monkeypatch: pytest.MonkeyPatch, owner: type, name: str, act: Callable[[], Awaitable[object]]) -> None:
+    """Run `act` once, when the next call of a method has finished."""
+    method = getattr(owner, name)
+
+    async def call_then_act(*arguments: Any, **options: Any) -> Any:
+        monkeypatch.setattr(owner, name, method)
+        result = await method(*arguments, **options)
+        await act()
+        return result
+
+    monkeypatch.setattr(owner, name, call_then_act)
 
 
 class Desk:
@@ -147,6 +161,18 @@ class Desk:
 
     async def options(self) -> dict[str, Any]:
         return (await self.store.collection_info(*self.target)).options
+
+
+async def run_step(step: Callable[[Desk], Awaitable[object]], desk: Desk) -> object:
+    """Return the result of a step without its revisions and times, or the code of its error."""
+    try:
+        result = await step(desk)
+    except RaftdocError as error:
+        return error.code
+    if isinstance(result, FilterUpdateResult):
+        errors = [(each.id, each.error.code) for each in result.errors]
+        return result.matched, result.modified, result.upserted_id, result.document, result.refused, errors
+    return result
 
 
 class FeedMirror:

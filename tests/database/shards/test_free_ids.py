@@ -38,6 +38,7 @@ from tests.database.shards.keyed import (
     find_values,
     increment_item,
     insert_item,
+    pause_after,
     with_fresh_key,
 )
 from tests.database.virtual_time import let_pass
@@ -67,19 +68,6 @@ async def reinsert(desk: Desk, tenant: str) -> None:
     with suppress(NotFound):
         await desk.delete(X)
     await desk.insert(X, tenant, n=document["n"])
-
-
-def pause_after(monkeypatch: pytest.MonkeyPatch, owner: type, name: str, act: Callable[[], Awaitable[object]]) -> None:
-    """Run `act` once, when the next call of a method has finished."""
-    method = getattr(owner, name)
-
-    async def call_then_act(*arguments: Any, **options: Any) -> Any:
-        monkeypatch.setattr(owner, name, method)
-        result = await method(*arguments, **options)
-        await act()
-        return result
-
-    monkeypatch.setattr(owner, name, call_then_act)
 
 
 WRITES_BY_ID: list[Act] = [

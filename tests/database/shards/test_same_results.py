@@ -13,9 +13,8 @@ import orjson
 import pytest
 
 from raftdoc.database.statements.items import BulkItem
-from raftdoc.database.statements.results import FilterUpdateResult
 from raftdoc.document import id_key
-from raftdoc.errors import Conflict, RaftdocError
+from raftdoc.errors import Conflict
 from raftdoc.statemachine.documents.update_steps import (
     BulkMode,
     ChangeKind,
@@ -33,6 +32,7 @@ from tests.database.shards.keyed import (
     delete_item,
     increment_item,
     insert_item,
+    run_step,
     ticket,
     with_fresh_key,
 )
@@ -113,18 +113,6 @@ def draw_step(random: Random) -> tuple[str, Step]:
         f"read pending {items, filter}": lambda desk: desk.find_with_pending(items, filter),
     }
     return random.choice([*steps.items()])
-
-
-async def run_step(step: Step, desk: Desk) -> object:
-    """Return the result of a step without its revisions and times, or the code of its error."""
-    try:
-        result = await step(desk)
-    except RaftdocError as error:
-        return error.code
-    if isinstance(result, FilterUpdateResult):
-        errors = [(each.id, each.error.code) for each in result.errors]
-        return result.matched, result.modified, result.upserted_id, result.document, result.refused, errors
-    return result
 
 
 async def reshard(random: Random, desk: Desk) -> None:
