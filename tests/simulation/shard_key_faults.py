@@ -113,6 +113,13 @@ SHARD_KEY_FAULTS = (
         test=FREE + "update_of_many_changes_a_document_once_that_another_client_moves",
     ),
     _fault(
+        "an update of a unique field that each shard runs",
+        "raftdoc.database.updates.keyed",
+        "if not index.rejects_duplicates:",
+        "if True:",
+        test="database/shards/test_ordered_updates.py::test_lowest_id_gets_a_unique_value_that_all_matches_want",
+    ),
+    _fault(
         "a sweep that removes the way to an idempotency record",
         "raftdoc.database.shards.sweeper",
         " + self._retention_ms * any(each.has_records for each in results)",

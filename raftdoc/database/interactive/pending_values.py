@@ -10,11 +10,12 @@ from collections.abc import Sequence
 from contextlib import suppress
 
 from raftdoc.database.interactive.unique_values import UniqueIndexSet, split_unique_value
+from raftdoc.database.interactive.write_checks import fetch_indexes
 from raftdoc.database.reads.queries import rejected_write_position
 from raftdoc.database.store import DocumentStore, get_document_or_none
 from raftdoc.document import check_id, decode_id_key, format_id, id_key, id_to_json_value
 from raftdoc.document.pieces import decode_json
-from raftdoc.errors import AccessDenied, DuplicateKey, NotFound, RaftdocError
+from raftdoc.errors import AccessDenied, DuplicateKey, RaftdocError
 from raftdoc.levels import Feature
 from raftdoc.limits import LIST_LIMIT_MAX
 from raftdoc.query.reads.answers import make_find_work
@@ -59,17 +60,14 @@ async def check_pending_values(store: DocumentStore, request: Request, database:
 async def _fetch_unique_indexes(
     store: DocumentStore, request: Request, database: str, name: str
 ) -> UniqueIndexSet | None:
-    own = store.build_internal_request(request)._replace(shard=store.primary_shard_of(database))
-    with suppress(NotFound):
-        # Fast path: the local replica shows that there is none, without an RPC.
-        for step in (own._replace(consistency="stale"), own):
-            statuses = await store.list_indexes_with_hidden(step, database, name)
-            # Other indexes that reject duplicates may already have some, which a write is allowed to keep.
-            ready = [index for each in statuses if (index := each.info.definition).unique and index.state == "ready"]
-            if not ready:
-                return None
-        return UniqueIndexSet((index, None) for index in ready)
-    return None
+    own = store.build_internal_request(request)
+    # Fast path: the local replica shows that there is none, without an RPC.
+    for step in (own._replace(consistency="stale"), own):
+        # Other indexes that reject duplicates may already have some, which a write is allowed to keep.
+        indexes = await fetch_indexes(store, step, database, name)
+        if not (ready := [index for index in indexes if index.unique and index.state == "ready"]):
+            return None
+    return UniqueIndexSet((index, None) for index in ready)
 
 
 class _ValueCheck:

@@ -33,6 +33,7 @@ from raftdoc.document.shard_keys import read_shard_value
 from raftdoc.errors import DuplicateKey, NotFound, RaftdocError
 from raftdoc.ids import GroupId
 from raftdoc.node.parser import InputParser
+from raftdoc.query.indexes.definition import IndexDefinition
 from raftdoc.query.plans.inline_cost import LARGE_DOCUMENT_BYTES
 from raftdoc.query.reads.answers import make_get_many_work
 from raftdoc.query.reads.prepared import PreparedRead
@@ -57,6 +58,16 @@ class RejectedWrite(NamedTuple):
     position: int
     """The position of the failed write among the writes that are being added."""
     error: RaftdocError
+
+
+async def fetch_indexes(
+    store: DocumentStore, request: Request, database: str, collection: str, shard: GroupId | None = None
+) -> list[IndexDefinition]:
+    """Return the indexes of a collection, if it exists. Every shard knows all of them, so only one is queried."""
+    request = request._replace(shard=shard or store.primary_shard_of(database))
+    with suppress(NotFound):
+        return [each.info.definition for each in await store.list_indexes_with_hidden(request, database, collection)]
+    return []
 
 
 class WriteChecks:
@@ -170,12 +181,10 @@ class WriteChecks:
         return led.group if led else shard
 
     async def _fetch_unique_indexes(self, shard: GroupId | None) -> UniqueIndexSet:
-        step, statuses = self._request.subrequest(), []
-        # Every shard knows all indexes, so query only the one that the write depends on anyway.
-        step = step._replace(shard=shard or self._database.primary_shard_of(self._name))
-        with suppress(NotFound):
-            statuses = await self._database.list_indexes_with_hidden(step, self._name, self._collection)
-        return UniqueIndexSet((each.info.definition, None) for each in statuses)
+        step = self._request.subrequest()
+        return UniqueIndexSet(
+            (index, None) for index in await fetch_indexes(self._database, step, self._name, self._collection, shard)
+        )
 
     async def _compute_moves(self, unique: UniqueIndexSet, changed: Set[str] | None) -> None:
         def compute() -> None:

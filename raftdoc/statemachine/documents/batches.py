@@ -208,7 +208,9 @@ def _log_writes(target: DatabaseSlice, collection: Collection, writes: Iterable[
 def _can_batch(target: DatabaseSlice, collection: Collection, count: int) -> bool:
     if collection.is_capped or collection.is_view:
         return False
-    if target.written is not None and target.staged.progress.feature_level < Feature.PREPARED_BATCHES:
+    # A vote reports the unique keys of each step, so a prepared command with a ledger is applied step by step.
+    may_prepare = target.ledger is None and target.staged.progress.feature_level >= Feature.PREPARED_BATCHES
+    if target.written is not None and not may_prepare:
         return False
     return count >= BATCH_DOCUMENTS_MIN and target.guards is None and has_index_budget(target.staged)
 
