@@ -97,11 +97,6 @@ def check_layout(request: Request, replica: Replica) -> None:
         raise NoLeader(f"this node does not have all documents of group {replica.group} yet", retry_after_ms=100)
 
 
-def _is_plain_read(request: Request) -> bool:
-    """Return whether a lease or a read barrier is all that a read needs."""
-    return request.consistency == "linearizable" and not (request.min_index or request.bound_to)
-
-
 class DocumentReads:
     def __init__(
         self,
@@ -135,7 +130,8 @@ class DocumentReads:
         Raises:
             NotFound: the database or the collection does not exist.
         """
-        if not _is_plain_read(request) or (request.caller and request.caller.rights.may_hide(database, collection)):
+        is_plain = request.consistency == "linearizable" and not (request.min_index or request.bound_to)
+        if not is_plain or (request.caller and request.caller.rights.may_hide(database, collection)):
             return self.get_later(request, database, collection, id)
         replica = self._directory.database_replica(database) or self._placements.local_holder(
             request, database, collection, id
@@ -226,8 +222,8 @@ class DocumentReads:
             return None
         if confirmed is None and not replica.is_leader:
             again = partial(self.get_by_unique, request, database, collection, filter, uses, guess_owner)
-            is_plain = _is_plain_read(request) and self._may_ask_follower(request, replica)
-            return self._repeat_after_barrier(request, database, replica.group, again) if is_plain else None
+            may_wait = self._may_ask_follower(request, replica)
+            return self._repeat_after_barrier(request, database, replica.group, again) if may_wait else None
         document = None if lookup.id_key is None else machine.get(collection, lookup.id_key)
         # If an index entry has no document, leave it to the query to report that.
         if (document is None) != (lookup.id_key is None):
@@ -256,6 +252,8 @@ class DocumentReads:
 
     def _may_ask_follower(self, request: Request, replica: Replica) -> bool:
         """Return whether a fast path may wait for a read barrier on a local follower."""
+        if request.consistency != "linearizable" or request.min_index or request.bound_to:
+            return False
         return request.barriers is None and not self._directory.is_lagging_read_replica(replica)
 
     def try_get_leader_machine(
@@ -349,7 +347,7 @@ class DocumentReads:
     ) -> MaybeAwaitable[U]:
         """Fast path of a peer's lookup that waits for nothing but a read barrier. Under a lease, it needs no task."""
         replica = None if request.shard is None else self._directory.group_replica(request.shard)
-        if replica is None or not _is_plain_read(request) or not self._confirm_lease_read(request, replica):
+        if replica is None or request.consistency != "linearizable" or not self._confirm_lease_read(request, replica):
             return look_up(request, *arguments)
         return start_eagerly(look_up(request._replace(barriers={replica.group: replica}), *arguments))
 
