@@ -113,8 +113,8 @@ __all__ = [
     "migrate_async",
     "open_async",
 ]
-"""`open` is left out because `from raftdoc import *` would shadow Python's built-in function. So is `undo`, which
-needs the packages of the server.
+"""`open` is not exported, because `from raftdoc import *` would shadow Python's built-in function. `undo` is not
+exported, because it needs the server's packages.
 """
 _OPERATIONS_MODULE: Final = "raftdoc.client.operations"
 

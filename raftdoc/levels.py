@@ -208,7 +208,7 @@ class Feature:
     SCHEMA_PARTS: Final = 7
     """Grants can have the verbs `define` and `alter`, and there are the built-in roles `readWrite` and `dbAdmin`."""
     USER_DATABASES: Final = 7
-    """A user records the database in which a driver has created it."""
+    """A user's record stores the database in which a MongoDB driver created the user."""
     POSITIONAL_INDEXES: Final = 7
     """A new index on a path such as `a.0.b` has no null entry for the objects in `a` that lack a field named `0`."""
     PRECOMPUTED_STEPS: Final = 7
@@ -216,15 +216,15 @@ class Feature:
     COLLATED_VALIDATORS: Final = 7
     """A validator compares strings under the default collation of its collection."""
     SORTED_META: Final = 7
-    """A time series can store the fields of its meta field in the order of their names, and a new one does."""
+    """A time series can store the subfields of its meta field sorted by name. New time series do so."""
     TENANT_USERS: Final = 7
-    """If an issuer admits any tenant, the name of a user has its tenant."""
+    """If an issuer admits any tenant, the names of its users include the tenant."""
     ERASED_FAILURES: Final = 7
     """A sweep can erase the failure messages of indexes, which quote documents."""
     COLLATED_CHANGES: Final = 7
     """The conditions and operators of a write by id follow the default collation of its collection."""
     COMPUTED_UPDATES: Final = 7
-    """Every node accepts a line that stores the computed result of an update, so a dry run may return one."""
+    """Every node accepts a transaction write that holds an update's computed result, so a dry run may return one."""
     STATEMENT_TIMES: Final = 7
     """The writes of a driver's transaction carry the times of its statements, for validators and grants."""
     CLOCK_SNAPSHOTS: Final = 7
@@ -234,14 +234,14 @@ class Feature:
     COMMIT_BY_READ_INDEX: Final = 7
     """A follower commits up to its read index, so the leader sends no heartbeat with the response."""
     WAIT_TABLES: Final = 7
-    """A writer takes its holds on another node by age, and an open transaction keeps them until it ends."""
+    """A writer's holds on another node are granted by age, and an open transaction keeps its holds until it ends."""
     FREE_IDS: Final = 7
-    """A binding can be replaced, so an id is free once no document has it, and the value of a shard key can change."""
+    """An id can be rebound to another shard. So a deleted document's id is free, and a shard key value can change."""
     LOCAL_UNIQUE_KEYS: Final = 7
     """A unique index that contains the shard key is checked in the shard of the value, and stores no claims."""
     PREPARED_BATCHES: Final = 7
     """The writes of a PREPARE, and deletes with a filter, can be applied as a batch, whose effort may differ."""
     TIMED_TOKENS: Final = 7
-    """The resume token of a change stream has its time and its scope."""
+    """The resume token of a change stream includes the cluster time and the stream's database and collection."""
     HISTORY: Final = 7
     """A database can keep history: its change log names the author of each change, and is indexed by document."""

@@ -223,9 +223,12 @@ INDEX_STEP_DOCUMENTS_MAX: Final = 400
 INDEX_STEP_BYTES_MAX: Final = 128 * KIB
 """One step of an index build is applied without yielding, and takes about 3 ms."""
 INDEX_LONG_STEP_DOCUMENTS_MAX: Final = 3000
-"""While no client writes, a build takes long steps, which a thread of the leader computes for all replicas."""
+"""The most documents in a long step of an index build.
+
+A build takes long steps while no client writes. The leader computes them in a thread, for all replicas.
+"""
 INDEX_STEPS_IN_FLIGHT_MAX: Final = 3
-"""The first write of a client may have to wait for this many long steps, of about 4 ms each."""
+"""The most long steps in flight. A client's first write may have to wait for all of them, at about 4 ms each."""
 INDEX_STEPS_IN_FLIGHT_MAX_BUSY: Final = 8
 """Maximum build steps in flight while clients write. They run in the same cycles as client writes: 3 ms in total."""
 INDEX_STEP_DOCUMENTS_MAX_BUSY: Final = 52
@@ -295,7 +298,7 @@ CHANGES_HOLD_MS: Final = 7 * 24 * 3600 * 1000
 CHANGES_BYTES_MAX: Final = 1024 * MIB
 """Changes are deleted early once their size exceeds both this limit and a tenth of the documents' size."""
 LABEL_CHARACTERS_MAX: Final = 200
-"""The label of a write is stored with each change that it makes."""
+"""The maximum length of a write's label. It is small because the label is stored with every change of the write."""
 CHANGES_UNREAD_MS_MAX: Final = 7 * 24 * 3600 * 1000
 """A change log that nobody has read for this long is disabled."""
 VALIDATION_KEEP_MS: Final = 15 * 60 * 1000
@@ -488,7 +491,7 @@ FLUSH_KEYS: Final = 100_000
 A limit in log bytes would not be enough: an indexed document changes many keys with few bytes.
 """
 FLUSH_PRECOMPUTED_DIVISOR: Final = 3
-"""This many precomputed entries of an index build count as one key towards FLUSH_KEYS: they replay that much faster.
+"""Precomputed index entries replay this many times faster than other keys, so they count less towards FLUSH_KEYS.
 
 Fewer flushes mean fewer compactions, which would take a sixth of a build's CPU time.
 """

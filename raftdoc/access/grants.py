@@ -50,7 +50,7 @@ class Verb(StrEnum):
     UPDATE = "update"
     DELETE = "delete"
     SCHEMA = "schema"
-    """`define` and `alter`, and also sharding, configuring, renaming and restoring a database."""
+    """Includes `define` and `alter`, and also allows sharding, configuring, renaming and restoring a database."""
     DEFINE = "define"
     """Creating a database, and creating, renaming and dropping collections and indexes."""
     ALTER = "alter"

@@ -92,7 +92,7 @@ class Issuer(NamedTuple):
         )
 
     def to_fields(self) -> tuple[Any, ...]:
-        """Return the fields to store. If the newer ones have their defaults, they are those of cluster version 5."""
+        """Return the fields to store: only the fields of cluster version 5 if all newer fields have their defaults."""
         older = self[:VERSION_5_FIELD_COUNT]
         return older if Issuer(*older) == self else self
 
@@ -105,9 +105,9 @@ class Issuer(NamedTuple):
         return any(_matches_url(each, url, tenant) for each in self.urls)
 
     def may_sign_for(self, key: PublicKey, url: str, tenant: object) -> bool:
-        """Return whether a key may sign a token with these claims `iss` and `tid`.
+        """Return whether a key may sign a token whose `iss` claim is `url` and whose `tid` claim is `tenant`.
 
-        Entra ID has one key set for all tenants, in which a key's `issuer` limits it to some of them. A key that
+        Entra ID has one key set for all tenants, and a key's `issuer` field limits the key to some tenants. A key that
         discovery has found for this issuer's first URL is valid for its other URLs too, because they share their keys.
         """
         scope = orjson.loads(key.jwk).get("issuer")
@@ -115,7 +115,10 @@ class Issuer(NamedTuple):
         return scope is None or is_shared or _matches_url(scope, url, tenant)
 
     def is_banned(self, subject: str) -> bool:
-        """`subject` is a user's name without the issuer. A ban without a tenant applies in all tenants."""
+        """Return whether a user is banned. `subject` is the user's name without the issuer.
+
+        A ban that names no tenant applies in all tenants.
+        """
         banned, has_tenants = self.banned or (), any(TENANT_PLACEHOLDER in url for url in self.urls)
         names = (subject, subject.partition(":")[2]) if has_tenants else (subject,)
         return any(banned[(position := bisect_left(banned, name)) : position + 1] == (name,) for name in names)
@@ -144,7 +147,8 @@ class Issuer(NamedTuple):
 def _matches_url(pattern: str, url: str, tenant: object) -> bool:
     if TENANT_PLACEHOLDER not in pattern:
         return url == pattern
-    # Safety: a colon ends the tenant in a user's name.
+    # Safety: reject a tenant that contains a colon. User names have the form `ISSUER:TENANT:SUBJECT`, so two different
+    # users could otherwise get the same name.
     return isinstance(tenant, str) and ":" not in tenant and url == pattern.replace(TENANT_PLACEHOLDER, tenant)
 
 

@@ -32,7 +32,9 @@ _DATABASE_ROLES: Final[Mapping[str, tuple[Verb, ...]]] = MappingProxyType(
 )
 """The built-in roles that can be restricted to one database."""
 MONGO_ROLE_PREFIXES: Final = ("readWrite@", "dbAdmin@")
-"""These roles exist only with a database or a pattern, because a cluster may have custom roles with the bare names."""
+"""MongoDB's roles are built in only with a suffix, as in `readWrite@shop`, because a cluster may already have a custom
+role named `readWrite` or `dbAdmin`.
+"""
 
 
 def _unfiltered_verbs(*verbs: Verb) -> Mapping[Verb, None]:

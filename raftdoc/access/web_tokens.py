@@ -28,7 +28,7 @@ KEY_ALGORITHMS: Final[Mapping[str, tuple[str, ...]]] = MappingProxyType(
 )
 """The accepted algorithms, by the type and curve of the key. There is no `none`, and no HMAC."""
 ALGORITHM_ALIASES: Final[Mapping[str, str]] = MappingProxyType({"Ed25519": "EdDSA"})
-"""RFC 9864 has renamed `EdDSA`. Stored keys have the old name, so a token or a key with the new one is translated."""
+"""RFC 9864 renamed `EdDSA` to `Ed25519`. Stored keys use the old name, so the new name is translated to the old."""
 ALGORITHMS: Final = tuple([algorithm for algorithms in KEY_ALGORITHMS.values() for algorithm in algorithms])
 
 CLOCK_LEEWAY_MS: Final = 30_000
@@ -94,7 +94,8 @@ def parse_web_token(text: str, now_ms: int) -> WebToken:
     # Not every provider gives these tokens their own type. Their events are named by URIs (RFC 8417).
     if isinstance(events := claims.get("events"), dict) and any(":" in name for name in events):
         raise _invalid("claim events shows that it reports a logout or another event, and is not meant for a login")
-    # Clerk issues tokens before the user has finished a required step, such as replacing a leaked password.
+    # Reject a pending session. The identity provider Clerk issues such tokens before the user has finished a required
+    # step, such as replacing a leaked password.
     if claims.get("sts") == "pending":
         raise _invalid("session is pending (sts): its user has not finished logging in")
     issuer, subject, party = claims.get("iss"), claims.get("sub"), claims.get("azp", claims.get("client_id"))

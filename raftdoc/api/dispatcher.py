@@ -548,7 +548,7 @@ class Dispatcher:
         if is_unwanted and call.message.header.codings:
             return self._accept_request_after(call, route, partial(wait_for_body_start, call, self._now_ns))
         if route.has_database and waits_for_continue(call):
-            # Only check that the database exists. The handler decides which one the request is bound to.
+            # Only check that the database exists, and discard the bound request: the handler binds it later.
             database = validate_database_name(call.parameters[0])
             return self._accept_request_after(
                 call, route, partial(self._database.bind_to_database, call.request, database)
@@ -656,7 +656,7 @@ class Dispatcher:
         If the client is waiting for 100 Continue, or its body is large or malformed, respond immediately and close the
         connection.
         """
-        # The fields are empty if the header was rejected, and then it may have had an Expect.
+        # If the header was rejected, `call.fields` is empty and cannot show an Expect, so don't wait for the body.
         length = call.message.header.length if call.fields else None
         if length is not None and length <= self._body_bytes_max and b"expect" not in call.fields:
             with contextlib.suppress(RaftdocError):

@@ -68,7 +68,7 @@ from raftdoc.statemachine.outcome import Outcome
 DISK_CHECK_INTERVAL_MS: Final = 2_000
 """While a node waits to apply a change locally, it checks at this interval whether its disk has stalled."""
 EXTERNAL_DATABASE: Final = "$external"
-"""For drivers, the database of users who have no password, and log in with a certificate."""
+"""The database that MongoDB drivers name for users who log in with a certificate instead of a password."""
 _USER_NAME_PATTERN: Final = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.@+-]{0,119}")
 
 Record = TypeVar("Record")
@@ -94,7 +94,7 @@ class UserChange(NamedTuple):
     grants: tuple[Grant, ...] | None = None
     quota: QuotaChange | None = None
     database: str = ""
-    """See `UserRecord.database`. If empty, it is left unchanged."""
+    """See `UserRecord.database`. An empty string leaves the user's stored database unchanged."""
 
 
 class Accounts:

@@ -106,11 +106,11 @@ def _parse_row_filter(request: Request, database: str, collection: str) -> Filte
     filter_ = grant_filter_of(request, Verb.READ, database, collection)
     if filter_ is None:
         return None
-    # A filter for chunks lists the files of one request, so it can be long and is not worth sharing.
+    # Don't cache the filter for file chunks: it lists the files of one request, so it can be long and is rarely reused.
     if follows_files(request, Verb.READ, database, collection):
         return parse_filter(filter_)
     parsed, shaped = parse_grant_filter(encode_json(filter_)), try_parse_by_shape(filter_)
-    # With a shape, a query finds its cached plan without a look at the conditions.
+    # Prefer the shaped filter, with which a query finds its cached plan without inspecting the conditions.
     return shaped if type(shaped) is ShapedFilter else parsed
 
 
@@ -133,8 +133,8 @@ def restrict_to_writable(
 ) -> JsonValue:
     """Restrict the filter of an update or a delete to the documents that the caller may change in that way.
 
-    A filter that names an id also selects a document that the caller may only read, so that apply denies the write
-    instead of finding nothing.
+    A filter that names an id also selects a document that the caller may only read, so that the write fails with a
+    denial instead of matching nothing.
 
     `reveals` means that the response includes the document, so the caller also needs the right to read it. That right
     is also needed if the filter tests more than the id, because the caller could infer content from what matches.
@@ -217,7 +217,8 @@ def restrict_to_readable(request: Request, database: str, collection: str, chang
         # The write guards already hide the chunks of the files that the caller may not read.
         granted = request.caller.rights.get_granted_permit(Verb.READ, database, collection)
         readable = {} if isinstance(granted, AllDocuments) else granted
-    # Safety: in a COLLATED_UPDATE, conditions that equal the row filter would be compared under the collation.
+    # Safety: a COLLATED_UPDATE is restricted even if its conditions already include the row filter, because those
+    # conditions are evaluated under the collation and may match hidden documents.
     if kind != ChangeKind.COLLATED_UPDATE and includes_grant_filter(guard, readable):
         return change
     # The double negation matches the same documents, but does not bind an element to the positional `$`.
@@ -226,9 +227,9 @@ def restrict_to_readable(request: Request, database: str, collection: str, chang
 
 
 def add_write_guards(request: Request, database: str, command: bytes) -> bytes:
-    """Return the command with guards that enforce the caller's write filters and its limit of a document's size.
+    """Return the command with guards that enforce the caller's write filters and document size limit.
 
-    If the command stores the request's `$$NOW`, a guard carries that for validators.
+    If the command stores the request's `$$NOW`, a guard also carries that time, for validators to use.
 
     Raises:
         AccessDenied: the caller may not write to one of the command's collections.
@@ -278,7 +279,7 @@ def should_validate_schema(request: Request, database: str, collection: str) -> 
     """Return whether a write must satisfy the collection's schema.
 
     Raises:
-        AccessDenied: the request asks to bypass the schema, but its caller may not remove it.
+        AccessDenied: the request asks to bypass the schema, but its caller has no right to remove the schema.
     """
     if not request.validates:
         grant_filter_of(request, Verb.ALTER, database, collection)
@@ -309,10 +310,10 @@ def authorize_writes(request: Request, database: str, pending: bytes) -> bytes:
 
 
 def keep_documents_hidden(request: Request, database: str, pending: bytes, read: Container[str] | None) -> bytes:
-    """Return pending writes that fail if they would reveal a hidden document in one of the collections of a read.
+    """Restrict a transaction's pending writes so that they fail instead of revealing a hidden document to a read.
 
-    Safety: the caller need not commit them, so it would see the document without leaving a trace. `read` is None if the
-    read may use any collection.
+    Safety: the caller could otherwise update a hidden document, read the result, and abort without leaving a trace.
+    `read` holds the collections that the read uses, or is None if it may use any collection.
     """
     fields = decode(pending)
     changes = [*fields.changes]
@@ -327,7 +328,7 @@ def keep_documents_hidden(request: Request, database: str, pending: bytes, read:
     if not revealed:
         return pending
     for name, step, position in writes:
-        # Only the first write of a document matters. A later one sees what the transaction itself has stored.
+        # Restrict only the first write of each document. Later writes see what the transaction itself has stored.
         if (name, step[1]) in revealed and position is not None:
             changes[position] = restrict_to_readable(request, database, name, changes[position])
         revealed.discard((name, step[1]))

@@ -85,7 +85,7 @@ def _parse_key(jwk: object) -> PublicKey:
         raise ValueError(str(error)) from None
     if kind == "RSA" and loaded.key.key_size not in RSA_BITS:
         raise ValueError(f"it has {loaded.key.key_size} bits, but must have {RSA_BITS[0]} to {RSA_BITS[-1]}")
-    # Signed URLs name their key by its digest, which releases up to 0.6.0 computed without the issuer.
+    # Leave `issuer` out of the digest, as 0.6.0 did, because existing signed URLs name their key by that digest.
     digest = sha256(encode_json({name: value for name, value in public.items() if name != "issuer"})).hexdigest()
     return PublicKey(digest[:32], public.get("kid"), algorithms, encoded)
 
@@ -93,7 +93,8 @@ def _parse_key(jwk: object) -> PublicKey:
 def find_signing_key(token: str, algorithm: str, keys: Sequence[PublicKey]) -> PublicKey | None:
     """Return the key that has signed a token, or None. All keys must be meant for the algorithm.
 
-    `parse_web_token` has checked the header, in which PyJWT would reject the names of `ALGORITHM_ALIASES`.
+    Only the signature is verified here, because PyJWT would reject a header that names one of `ALGORITHM_ALIASES`.
+    `parse_web_token` has already checked the header.
     """
     signed, _, signature = token.encode().rpartition(b".")
     for key in keys:

@@ -117,7 +117,7 @@ def _parse_mark(text: str) -> tuple[str, str]:
 
 
 def _make_project_importable(folder: Path) -> None:
-    """Put the current folder on the module path, as `python -m` does, and the root of the package around `folder`."""
+    """Add the current folder to `sys.path`, as `python -m` does, and also the root of the package around `folder`."""
     sys.path.insert(0, "")
     sys.path += [str(each) for each in folder.resolve().parents if not (each / "__init__.py").exists()][:1]
 

@@ -43,7 +43,8 @@ def add_parser(commands: Subparsers) -> None:
     parser.add_argument("database", type=parse_database_argument, metavar="DATABASE")
     parser.add_argument("--label", metavar="TEXT", help="only changes with this label")
     parser.add_argument("--by", metavar="USER", help="only changes by this user")
-    # A duration such as 2h is not accepted: a resumed undo would miss the oldest changes, which it reverts last.
+    # --since takes no relative time such as 2h. The start would move when an undo is resumed, so the undo would miss
+    # the oldest changes, which it reverts last.
     parser.add_argument("--since", metavar="TIME", type=parse_timestamp_ms, help="only changes from this time on")
     parser.add_argument("--until", metavar="TIME", type=parse_timestamp_ms, help="only changes up to this time")
     parser.add_argument("--collection", metavar="NAME", help="only changes in this collection")
@@ -110,5 +111,5 @@ def print_report(report: UndoReport, title: str) -> None:
     if report.conflict_count:
         print(f"{format_count(report.conflict_count, 'conflict')}:")
     for collection, id, reason in report.conflicts:
-        # A reason can quote the name of a field, which must not control the terminal.
+        # Escape the reason: it can quote a field name, which could contain terminal control characters.
         print(f"  {collection} {json_line(id)}: {json_line(reason)[1:-1]}")

@@ -1,7 +1,7 @@
 """`Client`, the blocking form of `AsyncClient`.
 
-Many programs import `Client` in a run that never connects, such as one with `--help`. So asyncio, TLS and the
-connections are imported when a client is created, and the handles with its first database.
+Programs often import `Client` but never connect, for example when run with `--help`. So asyncio, TLS and the
+connections are imported when a client is created, and the handle classes when its first database is opened.
 """
 
 from __future__ import annotations

@@ -217,7 +217,7 @@ def _iter_stream(portal: Portal, items: AsyncGenerator[T, None]) -> Generator[T,
         while (item := portal.run(_next_or_none(items))) is not None:
             yield item
     finally:
-        # The stream may never end by itself, so leaving the loop must end it.
+        # Close the generator when the caller leaves the loop, because the stream may never end by itself.
         portal.leave(_close_async_generator(items))
 
 
@@ -293,7 +293,7 @@ class Collection(PymongoHintsMixin, Generic[DocumentT]):
         return Collection(self._portal, self._portal.run(self._inner.rename(name, drop_target=drop_target)))
 
     if TYPE_CHECKING:
-        # `make_blocking` cannot pass overloads on.
+        # The overloads are repeated here because `make_blocking` cannot preserve them for type checkers.
         @overload
         def insert_one(self: StoresIds[IdT_co], document: DocumentT) -> InsertOneResult[IdT_co]: ...
         @overload

@@ -74,7 +74,7 @@ def explicit_schema_of(kind: type) -> Schema:
 async def create_collection(
     send: SendRequest, database: str, collection: str, given: Mapping[str, Any], options: CallOptions
 ) -> None:
-    """Create a collection. A schema that a write has since derived does not make a repeated call a conflict."""
+    """Create a collection. Repeating the call is not a conflict, even if a write has derived a schema in between."""
     path = build_path("dbs", database, "collections", collection)
     try:
         await send("PUT", path, options, database=database, is_write=True, body=encode(given, typed=options.typed))

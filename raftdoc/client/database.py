@@ -274,9 +274,9 @@ class AsyncDatabase(PymongoHintsMixin):
     ) -> None:
         """Set how long the database retains its change log for `watch` and transactions, even without readers.
 
-        `keep` is a duration such as `"7d"` or `"12h"`. True leaves the duration unchanged, and False deletes the
-        log. With `old`, the log also stores each document as it was before the change. With `history`, it stores that
-        and the author, for `AsyncCollection.history`.
+        `keep` is a duration such as `"7d"` or `"12h"`. True leaves the duration unchanged, and False deletes the log.
+        With `old`, the log also stores each document as it was before the change. With `history`, the log stores both
+        the old document and the author, for `AsyncCollection.history`.
         """
         settings: dict[str, Any] = {} if isinstance(keep, bool) else {"keep": keep}
         if old is not None:

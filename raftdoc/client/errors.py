@@ -12,7 +12,7 @@
     ├── OutcomeUnknown                  the write may or may not have happened: look up `idempotency_key`
     ├── DeadlineExceeded                the call's deadline passed; a write did not happen, unless `outcome` says so
     ├── BulkWriteError                  some operations of a bulk failed: `results` has one entry for each
-    ├── UndoConflicts                   an undo has `conflicts`, and neither side was said to win
+    ├── UndoConflicts                   an undo has `conflicts`, and `wins` was not given
     ├── MigrationFailed                 a migration has raised an exception, or its files are wrong: `file`, `line`
     ├── IndexNotReady                   an index was created, but is not usable: `index` says why
     └── Refused                         a node responded with an error
@@ -29,8 +29,8 @@
 `outcome` reports what happened to a write: `applied`, `not_applied` or `unknown`. It is always reliable. Pickling
 preserves all attributes of an exception.
 
-`raftdoc.errors` has the errors that a node raises internally, and a program may well import from there. So each class
-here also derives from its namesake there, and an error response also derives from the class of its code.
+Programs may also catch the classes of `raftdoc.errors`, which a node raises internally. So each class here derives from
+the class of the same name in that package, and an error response also derives from the class for its error code.
 """
 
 from __future__ import annotations
@@ -191,11 +191,11 @@ class MigrationFailed(RaftdocError):
 
 
 class UndoConflicts(RaftdocError):
-    """An undo has stopped, because later writes stand in its way and neither side was said to win."""
+    """An undo stopped because it conflicts with later writes, and `wins` was not given to resolve the conflicts."""
 
     code = "undo_conflicts"
     conflicts: Sequence[Any] = ()
-    """The first thousand, each with its `collection`, `id` and `reason`."""
+    """The first 1,000 conflicts, each with its `collection`, `id` and `reason`."""
 
 
 class Refused(RaftdocError):

@@ -25,14 +25,15 @@ class Version:
     document: Document | None
     """The document after the change, or None if it was deleted."""
     previous: Document | None
-    """After `delete` or `leave`, the document before it."""
+    """For a `delete` or a `leave`, the document as it was before the change."""
     difference: list[dict[str, Any]]
-    """After `update` or `replace`, each changed field: its `path` as a list of names, its `old` and its `new` value.
+    """For an `update` or a `replace`, the changed fields. Each has its `path` as a list of names, its `old` and its
+    `new` value.
 
-    A side on which the field does not exist is omitted.
+    `old` is omitted for an added field, and `new` for a removed field.
     """
     write: dict[str, Any]
-    """The same as the `write` of this change in a feed."""
+    """The write that made this change, in the same form as `Change.write` in a change feed."""
 
 
 def parse_version(fields: dict[str, Any], options: CallOptions) -> Version:

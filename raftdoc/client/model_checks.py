@@ -1,8 +1,8 @@
-"""Rejects a write that its class would not read back as it was given.
+"""Rejects a write if the model class would not read the same values back.
 
 Each document, and each value that an update stores, is encoded, read back and compared before it is sent. So the
-guarantee does not depend on a list of supported types. Only differences that lose nothing pass: a time is cut to
-milliseconds, and a field with a single type may be given in another spelling, such as a tuple for a list.
+guarantee does not depend on a list of supported types. Only harmless differences are accepted: a time is truncated to
+milliseconds, and a field with a single type may be given an equivalent value, such as a tuple for a list.
 """
 
 from __future__ import annotations
@@ -35,12 +35,12 @@ class _Difference(NamedTuple):
 
     @property
     def changes_class(self) -> bool:
-        """Whether the value has one of the field's types, but is read as another."""
+        """Whether the given value has one of the field's declared types, but is read back as a different type."""
         is_declared = is_model(type(self.given)) or any(each.accepts(self.given) for each in self.field.types)
         return is_declared and type(self.given) is not type(self.read)
 
     def to_error(self) -> InvalidUse:
-        # The values can be secrets, so the message has only their types.
+        # The message names only the types, because the values may be secrets.
         given, read = type(self.given).__name__, type(self.read).__name__
         cause = "its validators and serializers must undo each other"
         if given != read:
@@ -58,10 +58,10 @@ def validate_document(kind: type | None, document: Document, source: object = No
 def validate_encoded(kind: type | None, text: bytes, source: object = None, id: Any = None) -> bytes:
     """Return the JSON of a document, after checking that the class could read it back.
 
-    `source` is the object or the dict from which it was built, and `id` its id, if known.
+    `source` is the object or the dict from which `text` was encoded, and `id` is the document's id, if known.
 
     Raises:
-        InvalidUse: it does not fit the class, or would be read as a different object.
+        InvalidUse: the document does not fit the class, or would be read as a different object.
     """
     if kind is None:
         return text
@@ -75,9 +75,9 @@ def validate_encoded(kind: type | None, text: bytes, source: object = None, id: 
     read = _read_back(kind, stored)
     if isinstance(source, kind):
         if (own := declared_class_of(source)) is not kind:
-            # A document is stored with the fields of its own class, and a collection of that class can read it.
+            # The object is of a subclass, and is stored with the subclass's fields. So read it back as that subclass.
             read = _read_back(own, decode_typed(orjson.loads(text)) | {"_id": stored["_id"]})
-        # An id of None is replaced by a generated one.
+        # Don't compare an id of None, because the insert replaces it with a generated id.
         id_name = id_field_name(own)
         pairs = [each for each in pair_fields(source, read) or () if each[0] != id_name or each[1] is not None]
         if found := _first_difference(find_field(own, ()), pairs):
@@ -93,14 +93,14 @@ def _read_back(kind: type, stored: Document) -> Any:
 
 
 def store_checked(field: Field, value: Any) -> Any:
-    """Return the stored form of a value that an update writes. It passes the field's validators, as in a constructor.
+    """Return the stored form of a value that an update writes, after running the field's validators on it.
 
     Raises:
-        InvalidUse: the class would not read it back.
+        InvalidUse: the class would not read the value back.
     """
     stored, read, found = _round_trip(field, value)
     if found and not found.changes_class:
-        # A validator has parsed or normalized the value. Its result must be stable.
+        # A validator has parsed or normalized the value. Store its result, if that survives a round trip unchanged.
         stored, _, found = _round_trip(field, read)
     if found:
         raise found.to_error()
@@ -118,13 +118,13 @@ def _round_trip(field: Field, value: Any) -> tuple[Any, Any, _Difference | None]
 
 def _first_difference(parent: Field, parts: Iterable[tuple[str, Any, Any]]) -> _Difference | None:
     for name, given, read in parts:
-        # Fast path for the usual fields.
+        # Fast path: equal values of the same simple type need no further check.
         if (kind := type(given)) is type(read) and kind in _COMPARABLE_TYPES and _is_equal(given, read):
             continue
         try:
             field = parent.part(name) if name else parent
         except InvalidUse:
-            # The class does not describe the inside of a value that a validator has built.
+            # The class declares no type for this part, because a validator built the enclosing value. Accept any type.
             field = Field(parent.model, (*parent.path, name), [StoredType(Any)], parent.is_in_pydantic)
         if found := _find_difference(field, given, read):
             return found
@@ -160,12 +160,13 @@ def _is_equal(given: Any, read: Any) -> bool:
 
 
 def _is_equivalent(field: Field, given: Any, read: Any) -> bool:
-    """Return whether two unequal values have one stored form, and are not different members of the field's union."""
+    """Return whether two unequal values are stored identically, and are not different members of the field's union."""
     kinds = {each.kind for each in field.types if each.accepts(given) or each.accepts(read)}
     if type(given) is not type(read) and len(kinds) > 1 and Any not in kinds:
         return False
     try:
         return encode(field.store_plain(given), typed=True) == encode(field.store_plain(read), typed=True)
     except (InvalidUse, TypeError, ValueError):
-        # Only the field's serializer can store these objects. Their class may not define equality.
+        # Only the field's serializer can encode these objects. Accept them if their class does not define equality,
+        # because then two instances are always unequal.
         return type(given) is type(read) and not any("__eq__" in vars(each) for each in type(given).__mro__[:-1])

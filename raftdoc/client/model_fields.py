@@ -43,7 +43,7 @@ WITHOUT_CLASS: Final = "use the collection without the class"
 
 _ANY: Final = StoredType(Any)
 _ORDERED_KINDS: Final = frozenset({Any, dict, *CORE_SCALARS.values()} - {bytes})
-"""The cluster compares these as Python does. It compares binary data by length first."""
+"""The types that the cluster orders as Python does. `bytes` is excluded: the cluster orders binary data by length."""
 _NUMBERS: Final = (-10, -2, 0, 2, 9, 10, 100, 256)
 _ORDER_SAMPLES: Final[dict[Any, list[Any]]] = {
     **{kind: [*map(kind, _NUMBERS)] for kind in (int, float, Decimal, datetime.timedelta)},
@@ -56,17 +56,20 @@ _ORDER_SAMPLES: Final[dict[Any, list[Any]]] = {
         for hours in _NUMBERS
     ],
 }
-"""Ascending values whose order is lost by the usual mistakes: digits as strings, local times, encodings and ciphers."""
+"""Ascending sample values that test whether a serializer preserves order.
+
+They catch the usual ways to lose it: numbers as strings, local times, encodings and encryption.
+"""
 
 
 @dataclass(frozen=True, eq=False)
 class Field:
-    """What a class declares for one path."""
+    """The types that a model class declares for the field at one path."""
 
     model: type
     path: FieldPath
     declared: list[StoredType]
-    """There are several types if the path leads through a union."""
+    """The declared types of the field. There are several if the path leads through a union."""
     is_in_pydantic: bool
 
     def __str__(self) -> str:
@@ -85,7 +88,7 @@ class Field:
 
     @cached_property
     def kinds(self) -> set[Any]:
-        """The classes of the compared values that are stored without a serializer."""
+        """The Python classes of the `compared` types that have no custom serializer."""
         return {each.kind for each in self.compared if not each.serialize}
 
     @cached_property
@@ -94,7 +97,7 @@ class Field:
 
     @cached_property
     def is_ordered(self) -> bool:
-        """Whether the stored values have the order of the attributes."""
+        """Whether the stored values sort in the same order as the Python values."""
         return all(self._keeps_order(each) for each in self.compared if not _is_array(each))
 
     def require_order(self) -> None:
@@ -109,11 +112,11 @@ class Field:
             kind = declared.kind
             is_scalar = any(each in _ORDERED_KINDS for each in getattr(kind, "__mro__", ())) or is_object_id(kind)
             return is_scalar or is_model(kind) or issubclass(kind, Enum)
-        # A serializer is arbitrary code, so samples are the only evidence.
+        # A serializer is arbitrary code, so test on sample values whether it preserves order.
         verdicts = []
         for kind in {each.kind for each in _unserialized(declared)} - {NoneType}:
             is_enum = issubclass(kind, Enum)
-            # The serializer can reject a type that only a constructor takes.
+            # Skip a type that the serializer rejects: the class may accept that type only as constructor input.
             with suppress(InvalidUse, TypeError):
                 samples = sorted(kind, key=lambda each: each.value) if is_enum else _ORDER_SAMPLES.get(kind, ())
                 stored = [self.store_plain(self._dump(declared, each)) for each in samples]
@@ -121,7 +124,7 @@ class Field:
         return bool(verdicts) and all(verdicts)
 
     def store(self, value: Any) -> Any:
-        """Return a value in the form in which this field stores it. The names in a dict are checked too."""
+        """Convert a value to the form in which this field stores it. The keys of a dict are also checked."""
         for declared in self.serialized:
             if declared.accepts(value):
                 return self.store_plain(self._serialize_once(declared, value))
@@ -160,7 +163,7 @@ class Field:
         return dumped
 
     def read(self, stored: Any, default: Any) -> Any:
-        """Return the attribute for a stored value, or `default` if a validator needs the other fields to decide.
+        """Convert a stored value to its Python value. Return `default` if a validator needs the other fields.
 
         Raises:
             TypeError, ValueError: the value is invalid.
@@ -179,23 +182,23 @@ class Field:
         raise errors[0]
 
     def _read_if_valid(self, declared: StoredType, value: Any) -> Any:
-        """Take a value for a stored one, and return its attribute. Return the value itself if that fails."""
+        """Treat `value` as a stored value, and convert it to its Python value. Return it unchanged if it is invalid."""
         with suppress(TypeError, ValueError):
             return (self if declared in self.types else self.part(ELEMENT)).read(self.store_plain(value), value)
         return value
 
     def _serialize_input(self, value: Any) -> Any:
-        """Convert a value of another type than the field's. It is a stored value, or one that a constructor takes."""
+        """Serialize a value whose type is not the field's: an already stored value, or input for the constructor."""
         for declared in self.serialized:
             if declared.accepts(attribute := self._read_if_valid(declared, value)):
                 return self._dump(declared, attribute)
         return value
 
     def _serialize_once(self, declared: StoredType, value: Any) -> Any:
-        """Serialize an attribute's value, or a value from `model_dump` that has the same type.
+        """Serialize a value, unless it is already serialized, as a value from `model_dump` is.
 
         Raises:
-            InvalidUse: the two would be stored differently, and the class cannot tell which this is.
+            InvalidUse: it is unclear whether the value is already serialized, and the stored result depends on that.
         """
         dump, read = partial(self._dump, declared), partial(self._read_if_valid, declared)
         try:
@@ -203,14 +206,15 @@ class Field:
         except InvalidUse:
             return dump(read(value))
         try:
-            # No value is serialized twice if the serializer rejects its own result, or leaves it as it is.
+            # Serializing twice is impossible or harmless if the serializer rejects its own output or leaves it
+            # unchanged.
             if not declared.accepts(dumped) or dump(dumped) == dumped:
                 return dumped
         except InvalidUse:
             return dumped
         attribute = read(value)
         if attribute == value or value != dump(attribute) == dump(attribute):
-            # The serializer cannot have produced this value.
+            # The serializer cannot have produced this value, so the value is not serialized yet.
             if read(dumped) == value:
                 return dumped
         elif read(attribute) == attribute:
@@ -251,7 +255,7 @@ def _is_array(declared: StoredType) -> bool:
 
 
 def _parts_of(parent: StoredType, name: str) -> list[StoredType]:
-    """Return the types of what `name` can select in a value."""
+    """Return the possible types of the field or element `name` within a value of type `parent`."""
     is_position = name.isdigit() or name.startswith("$")
     if not is_position and _is_array(parent):
         elements = [each for element in _parts_of(parent, ELEMENT) for each in element.alternatives]
@@ -268,7 +272,10 @@ def _parts_of(parent: StoredType, name: str) -> list[StoredType]:
 
 
 def _through_serializer(parent: StoredType, container: StoredType, name: str, part: StoredType) -> StoredType:
-    """Return the type of a part of a value that has a serializer. The part is converted within a value of its own."""
+    """Return the type of a field or element whose parent has a serializer.
+
+    To convert such a part, wrap it in a parent that contains nothing else, and convert that parent.
+    """
     key = 0 if container.kind is list else name
 
     def convert(whole: Any, value: Any) -> Any:
@@ -296,7 +303,7 @@ def store_constant(value: Any, *, is_in_pydantic: bool) -> Any:
 
 
 def to_generated_id(kind: type | None, id: str | None) -> Any:
-    """Return a generated id in the type that the class has for it. None means that the cluster generates a string.
+    """Convert a generated id to the class's id type. An `id` of None means that the cluster generates a string.
 
     Raises:
         InvalidUse: the class needs a UUID or an ObjectId, and `id` is None.

@@ -63,7 +63,7 @@ def _split(parent: FieldPath, path: str) -> FieldPath:
 
 @lru_cache(CLASS_CACHE_SIZE)
 def _converted_fields(kind: type) -> dict[str, Field]:
-    """Return the fields that the encoder alone would not store as the class does, under each name that they have."""
+    """Return the fields that need the class's own conversion before encoding, keyed by each of their names."""
     classes, id_name = type_of(kind).alternatives, id_field_name(kind)
     names = {own: stored for each in classes for stored, own in each.attributes.items() if stored != id_name}
     for name in {name for each in classes for name in each.parts} - {ELEMENT}:
@@ -123,7 +123,7 @@ def resolve_path(kind: type | None, path: Any) -> Any:
 
 
 def resolve_fields(kind: type | None, fields: Any) -> Any:
-    """Resolve the fields of an index or a sort. The name of a `$meta` score is not a field."""
+    """Resolve the field names of an index or a sort. A key whose value is `{"$meta": ...}` is left unchanged."""
     if kind is None or not isinstance(fields, Mapping):
         return fields
     return {path if isinstance(way, Mapping) else resolve_path(kind, path): way for path, way in fields.items()}
@@ -151,7 +151,7 @@ def _resolve_direction(field: Field, direction: Any) -> Any:
 
 
 def _resolve_bound(field: Field, stored: Any) -> Any:
-    """Check that the stored form of a value can be compared with the field for order."""
+    """Check that a stored value can be the bound of a range condition on the field."""
     field.require_order()
     is_duration = datetime.timedelta in field.kinds
     if is_duration and isinstance(stored, str) and str not in field.kinds:
@@ -219,21 +219,21 @@ def _resolve_condition(kind: type, path: FieldPath, condition: Any) -> Any:
 
 
 def _is_whole_set(field: Field, value: Any) -> bool:
-    # `$all` does not look into an array that is selected by its position.
+    # Exclude an array that is selected by its position, because `$all` does not look into such an array.
     is_plain = not field.path[-1].isdigit() and not any(each.serialize for each in field.types)
     return is_plain and isinstance(value, set | frozenset) and len(value) > 1
 
 
 def _resolve_equality(field: Field, value: Any) -> Any:
     stored = _resolve_value(field, value)
-    # Updates and earlier releases store the elements of a set in any order.
+    # Match a set regardless of order, because updates and earlier releases store its elements in any order.
     return {"$all": stored, "$size": len(stored)} if _is_whole_set(field, value) else stored
 
 
 def _resolve_value(field: Field, value: Any) -> Any:
     is_only_duration = field.kinds - {NoneType, list} == {datetime.timedelta} and not field.serialized
     if is_only_duration and isinstance(value, str | int | float | Decimal):
-        # Only a timedelta matches both the seconds and the string of an earlier release.
+        # Require a timedelta, because only a timedelta matches both stored forms: seconds, and 0.6.0's ISO string.
         raise InvalidUse(f"{field} is a duration: compare it with a timedelta, not with a string or a number")
     if not isinstance(value, re.Pattern):
         return field.store_for_comparison(value)
@@ -255,7 +255,7 @@ def _is_constant(expression: Any) -> bool:
 
 
 def _resolve_comparisons(kind: type, expression: Any, *, allows_unknown: bool = False) -> Any:
-    """Convert the constants in an expression. One that is compared with a field is converted as for that field."""
+    """Convert the constants in an expression. A constant that is compared with a field gets the field's stored form."""
     resolve = partial(_resolve_comparisons, kind, allows_unknown=allows_unknown)
     if isinstance(expression, list | tuple):
         return [*map(resolve, expression)]
@@ -352,7 +352,7 @@ def _check_move(source: Field, target: Field, operation: str) -> None:
 
 
 def _check_arithmetic(field: Field, operator: str, operand: Any) -> None:
-    """Check what can be known without the stored value. The schema checks the result, if the collection has one."""
+    """Check an arithmetic operator against the field's type. The collection's schema, if any, checks the result."""
     if field.serialized and field.store(operand) != operand:
         _reject_serialized(field, operator)
     if operator == "$inc" and isinstance(operand, int | float | Decimal) and Decimal(str(operand)).is_finite():
@@ -372,7 +372,8 @@ def _resolve_update_pipeline(kind: type, stages: Sequence[Any]) -> Any:
             if name == "$unset":
                 unset_later += operand if isinstance(operand, list) else [operand]
             elif name in ("$set", "$addFields") and isinstance(operand, dict):
-                # An expression may read a temporary field, or one that the class no longer has.
+                # Allow unknown fields: an expression may read a temporary field, or a field that the class no longer
+                # has.
                 operand.update(_resolve_comparisons(kind, given[name], allows_unknown=True))
                 for path in [each for each in given[name] if each not in unset_later]:
                     field = find_field(kind, _split((), _rename_id(kind, path)))
@@ -392,7 +393,7 @@ def _rebuilds_document(stage: str, operand: Any) -> bool:
 
 
 def _resolve_assignment(field: Field, expression: Any, unserialized: Any) -> Any:
-    """Resolve what a pipeline sets a field to. The cluster cannot run a serializer on a value that it computes."""
+    """Resolve the expression that a pipeline assigns to a field. The cluster cannot serialize computed values."""
     if not _has_serializer(field):
         return unserialized
     if expression == "$$REMOVE":
@@ -449,7 +450,7 @@ def _find_pointed_field(kind: type, pointer: str) -> Field:
 
 
 def _resolve_merge(field: Field, patch: Any) -> Any:
-    """In a merge patch, a dict has only the fields that change, and None removes a field."""
+    """Resolve a merge patch, in which a dict lists only the fields that change, and None removes a field."""
     if not isinstance(patch, Mapping) or is_operator_condition(patch):
         return None if patch is None else store_checked(field, patch)
     members = {to_stored_key(name): each for name, each in require_single_values(patch).items()}

@@ -96,7 +96,7 @@ def _branches_of(schema: Schema) -> list[Schema]:
 class _SchemaBuilder:
     def __init__(self) -> None:
         self.definitions: dict[str, Schema] = {}
-        """The schemas of pydantic's classes. Under their names, `widen_schema` can match two versions of each."""
+        """The schemas of pydantic classes, by name. `widen_schema` uses the names to pair old and new versions."""
         self._names: dict[type, str] = {}
 
     def build(self, declared: StoredType, outer: tuple[StoredType, ...]) -> Schema:
@@ -144,7 +144,7 @@ def _scalar_schema(declared: StoredType) -> Schema:
 
 
 def _constraint_keywords(declared: StoredType) -> Schema:
-    """Return the keywords for the constraints that the cluster evaluates exactly as Python does."""
+    """Return the JSON Schema keywords for the constraints that the cluster evaluates exactly as Python does."""
     given = declared.constraints
     if declared.kind not in (int, float, Decimal):
         lengths = _LENGTH_KEYWORDS.get(declared.kind, {}).items()

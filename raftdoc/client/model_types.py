@@ -27,7 +27,7 @@ CoreSchema: TypeAlias = Mapping[str, Any]
 Conversion: TypeAlias = Callable[[Any], Any]
 
 ELEMENT: Final = "$"
-"""In a path, any element of an array or any value of a dict."""
+"""The path component that stands for any element of an array, or any value of a dict."""
 UNION_TYPES: Final = (Union, UnionType)
 SEQUENCE_TYPES: Final[dict[Any, Any]] = {
     **{kind: kind for kind in (list, tuple, set, frozenset, deque)},
@@ -57,24 +57,24 @@ class StoredType:
     """The type of a field, of an element or of a whole document."""
 
     kind: Any
-    """The class of the values. Every array has `list`, and every mapping `dict`. It can also be `Union` or `Any`."""
+    """The Python class of the values: `list` for all arrays, `dict` for all mappings. May also be `Union` or `Any`."""
     parts: dict[str, StoredType] = field(default_factory=dict)
-    """The types of the fields by their stored names, and under `ELEMENT` the type of all other parts."""
+    """The type of each field, by stored name. The key `ELEMENT` holds the type of array elements and other fields."""
     choices: list[StoredType] = field(default_factory=list)
     """The members of a union."""
     attributes: dict[str, str] = field(default_factory=dict)
-    """For each stored name that the class writes, the name of its attribute."""
+    """Maps each stored name that the class writes to the name of the Python attribute."""
     required: list[str] = field(default_factory=list)
     constraints: CoreSchema = field(default_factory=dict)
-    """Bounds and permitted values, under the names that they have in a core schema."""
+    """Bounds and permitted values, keyed as in pydantic's core schema."""
     hint: Any = Any
-    """The type hint, outside of pydantic."""
+    """The type hint. Only set for types that pydantic does not validate."""
     validate: Conversion | None = None
-    """Builds a value from its stored form, within pydantic."""
+    """Converts a stored value to its Python value. Only set for types that pydantic validates."""
     has_validator: bool = False
-    """Whether code of the program sees the stored form before pydantic does."""
+    """Whether a custom validator receives the stored value before pydantic validates it."""
     serialize: Conversion | None = None
-    """The custom serializer. The other attributes then describe its input."""
+    """The custom serializer, if any. With one, the other attributes describe the serializer's input."""
     serialized: StoredType | None = None
     """The type that `serialize` declares for its result."""
 
@@ -86,7 +86,7 @@ class StoredType:
         return [each for choice in self.choices for each in choice.alternatives]
 
     def accepts(self, value: Any) -> bool:
-        """Return whether a value has this type, ignoring its parts and the constraints."""
+        """Return whether a value has this type, without checking its fields, its elements or the constraints."""
         if self.kind is Union:
             return any(each.accepts(value) for each in self.choices)
         return isinstance(value, _ACCEPTED_CLASSES.get(self.kind, self.kind))
@@ -168,7 +168,7 @@ def is_stored_by_alias(kind: Any) -> bool:
 
 
 def _from_hint(hint: Any, known: dict[Any, StoredType]) -> StoredType:
-    """`known` has the dataclasses and aliases that were begun, because they can be recursive."""
+    """Translate a type hint. `known` caches the dataclasses and aliases seen so far, which may be recursive."""
     if (inner := unwrap_hint(hint)) is not hint:
         if hint not in known:
             known[hint] = StoredType(Any)
@@ -214,7 +214,7 @@ def _core_schema_of(kind: Any) -> CoreSchema:
 
 
 def _iter_schemas(value: Any) -> Iterator[CoreSchema]:
-    """Yield the core schemas within one, without following references."""
+    """Yield all core schemas that are nested in `value`, without following references."""
     if isinstance(value, dict) and isinstance(value.get("type"), str):
         yield value
         value = [each for name, each in value.items() if name not in ("default", "metadata")]
@@ -268,7 +268,8 @@ class _CoreTranslator:
         built.constraints = {**built.constraints, **schema.get("metadata", {}).get("pydantic_js_updates", {})}
         is_indivisible = any(map(_has_custom_serializer, self._iter_unnamed_parts(schema)))
         if is_indivisible or _has_custom_serializer(schema):
-            # After a mere warning, pydantic would leave a value that does not fit the positions unserialized.
+            # Make a type mismatch an error for dict keys and tuple positions. By default, pydantic only warns and
+            # leaves the value unserialized.
             serializer, warnings = self._compile("SchemaSerializer", schema), "error" if is_indivisible else False
             built.serialize = lambda value: _dump(serializer(), value, by_alias=self._by_alias, warnings=warnings)
             declared = schema.get("serialization", {}).get("return_schema")
@@ -284,7 +285,7 @@ class _CoreTranslator:
         return cache(partial(getattr(import_module("pydantic_core"), name), whole, self._config))
 
     def _iter_unnamed_parts(self, schema: CoreSchema) -> Iterator[CoreSchema]:
-        """Yield the schemas of dict keys and tuple positions. A serializer there applies only with the whole value."""
+        """Yield the schemas of dict keys and tuple positions, whose serializers can only run on the whole container."""
         is_fixed = schema["type"] in ("tuple", "named-tuple", "call") and schema.get("variadic_item_index") != 0
         for each in _iter_schemas(schema if is_fixed else schema.get("keys_schema")):
             yield self._definitions.get(each.get("schema_ref", ""), each)
@@ -293,7 +294,8 @@ class _CoreTranslator:
         match schema:
             case {"type": "definition-ref", "schema_ref": name}:
                 if name not in self._referenced:
-                    # A union of one member stands in for the type while that is being translated.
+                    # A type can refer to itself, so register a placeholder first: a union whose only member is added
+                    # below.
                     self._referenced[name] = reference = StoredType(Union)
                     reference.choices.append(self.translate(self._definitions[name]))
                 return self._referenced[name]
@@ -306,7 +308,7 @@ class _CoreTranslator:
             case {"choices": choices}:
                 given = choices.values() if isinstance(choices, dict) else choices
                 members = [self.translate(each[0] if isinstance(each, tuple) else each) for each in given]
-                # A secret is stored as the value that it holds, which is the other member of its union.
+                # Drop a secret type from the union: a secret is stored as its plain value, which is the other member.
                 return _union([each for each in members if not hasattr(each.kind, "get_secret_value")] or members)
             case {"type": "literal", "expected": values}:
                 return _one_of(values)
@@ -375,7 +377,7 @@ class _CoreTranslator:
 
 def _translate_scalar(schema: CoreSchema) -> StoredType:
     if schema["type"] == "function-plain":
-        # A class that defines its own schema validates with its constructor, or with a class method.
+        # Infer the type from the validator. A class that defines its own schema uses its constructor or a class method.
         kind = getattr(function := schema["function"]["function"], "__self__", function)
         return StoredType(kind if isinstance(kind, type) and not is_model(kind) else Any)
     return StoredType(CORE_SCALARS.get(schema["type"], Any if schema["type"] == "any" else object), constraints=schema)
@@ -396,7 +398,8 @@ def _has_custom_serializer(schema: CoreSchema) -> bool:
     serialization = schema.get("serialization", {})
     if serialization.get("when_used", "always").startswith("json") or "function" not in serialization:
         return bool(schema["type"] == "json")
-    # pydantic's own functions leave paths, URLs, secrets and containers as they are. Only its encodings do not.
+    # pydantic's built-in serializers leave paths, URLs, secrets and containers unchanged. Only those with an encoder,
+    # such as Base64, count as custom.
     function = serialization["function"]
     is_own = getattr(function, "__module__", "").startswith("pydantic.")
     return not is_own or hasattr(getattr(function, "__self__", None), "encoder")

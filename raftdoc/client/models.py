@@ -103,7 +103,7 @@ def to_stored_value(value: Any, other: Callable[[Any], Any] = lambda value: valu
         case list() | tuple() | deque():
             return [each if type(each) in _STORED_TYPES else to_stored_value(each, other) for each in value]
         case set() | frozenset():
-            # The order of iteration differs between processes, and equal sets must be stored alike.
+            # Sort the elements so that equal sets are stored identically: iteration order differs between processes.
             return sorted([to_stored_value(each, other) for each in value], key=repr)
         case int() | float():
             return encode_number(value)
@@ -145,7 +145,7 @@ def _attribute_names(kind: type) -> list[str]:
 
 
 def add_unknown_fields(value: Any, dumped: Any, name: str = "") -> None:
-    """Add the unknown fields of the objects within a value to pydantic's dump of that value, which is a field `name`.
+    """Add the unknown fields of the objects in `value` to `dumped`, pydantic's dump of it. `name` is for errors.
 
     Raises:
         InvalidUse: pydantic has dumped an object as one of its base classes.
@@ -166,7 +166,7 @@ def add_unknown_fields(value: Any, dumped: Any, name: str = "") -> None:
                     dumped[key] = member
             for key, attribute in layout.computed_names.items():
                 if key in dumped:
-                    # The document that was read had this field. Its old value would contradict the other fields.
+                    # Recompute a computed field that the stored document had, because its old value may be out of date.
                     dumped[key] = value.__pydantic_serializer__.to_python(value, include={attribute}).popitem()[1]
     elif isinstance(dumped, dict | list | tuple | deque) and isinstance(value, Mapping | abc.Sequence):
         parts = [each.values() if isinstance(each, Mapping) else each for each in (value, dumped)]
@@ -198,7 +198,7 @@ def pair_fields(one: Any, other: Any) -> list[tuple[str, Any, Any]] | None:
 
 
 def _generic_class_of(model: Any) -> Any:
-    """Return the class of an object. pydantic creates another class for `Box[int]`, but its objects are `Box`es."""
+    """Return an object's class without type arguments: `Box` for pydantic's generated class `Box[int]`."""
     kind = declared_class_of(model)
     return getattr(kind, "__pydantic_generic_metadata__", {}).get("origin") or kind
 
@@ -217,7 +217,7 @@ def serialize_like_pydantic(value: Any) -> Any:
     try:
         return import_module("pydantic_core").to_jsonable_python(value)
     except ValueError:
-        # The encoder rejects the value, and names its field.
+        # Return the value unchanged, so that the encoder rejects it with an error that names the field.
         return value
 
 
@@ -341,11 +341,11 @@ def prepare_value(types: list[StoredType], value: Any) -> Any:
 
 
 def _prepare_object_id(types: list[StoredType], tagged: dict[str, str]) -> Any:
-    # A class that declares ObjectIds has imported `bson`.
+    # Look in `sys.modules` instead of importing `bson`: a class that declares ObjectIds has already imported it.
     candidates = [tagged, *([sys.modules["bson"].ObjectId(tagged[OBJECT_ID_TAG])] if sys.modules.get("bson") else [])]
     for declared in types:
         for candidate in candidates:
-            # A validator can raise anything for the form that it does not expect.
+            # Try the next candidate after any exception: a validator can raise anything for an unexpected form.
             with suppress(Exception):
                 value = declared.validate(candidate)  # type: ignore[misc]
                 dumps = [each.serialize for each in declared.alternatives if each.serialize and each.accepts(value)]
@@ -379,7 +379,7 @@ def _layout_of(kind: Any) -> _Layout | None:
         return None
     is_dataclass = dataclasses.is_dataclass(kind)
     fields = getattr(kind, "__pydantic_fields__", {}) if is_dataclass else kind.model_fields
-    # A dataclass is stored under its aliases only within a model, so its layout has both names.
+    # List both the attribute names and the aliases of a dataclass: it is stored by alias only inside a model.
     names = {name: name for name in _attribute_names(kind)} if is_dataclass else {}
     names |= {field.serialization_alias or name: name for name, field in fields.items()}
     hints = {key: fields[name].annotation if name in fields else Any for key, name in names.items()}

@@ -110,7 +110,7 @@ class CallOptions:
     """
 
     label: str | None = None
-    """The text that the history of a document shows with the writes, such as the name of a script."""
+    """A label for the writes, such as the name of a script. It is shown in the history of each changed document."""
 
     typed: bool = False
     """Whether to read dates, binary data, decimals and NaN as datetime, bytes, Decimal and float.

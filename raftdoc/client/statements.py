@@ -1,4 +1,4 @@
-"""Runs a write by filter within a transaction. A node computes it in a dry run, and this run buffers its writes.
+"""Runs a write by filter within a transaction. A node computes the writes in a dry run, and the client buffers them.
 
 Requests and results are the plain JSON of the HTTP API.
 """
@@ -17,11 +17,11 @@ IMPLIED_FIELDS: Final[dict[str, JsonObject]] = {
     "delete": {"delete": True},
     "find-and-modify": {"return": "before"},
 }
-"""For each endpoint of a write by filter, what its dry run has to say explicitly."""
+"""The fields that each endpoint implies. A dry run must state them, because it serves all three endpoints."""
 
 
 async def run_statement(run: TransactionRun, collection: str, endpoint: str, body: JsonObject) -> JsonObject:
-    """Perform a request to one of these endpoints. The result has the fields of all three responses."""
+    """Run an `update`, `delete` or `find-and-modify` in a transaction. The result has the fields of all three."""
     request = IMPLIED_FIELDS[endpoint] | body
     try:
         result = await _compute_and_buffer(run, collection, request)

@@ -1,4 +1,4 @@
-"""Finds values that are stored as strings where a class stores another type, before they can falsify a result.
+"""Detects durations and UUIDs that are stored as strings, where they would cause a wrong result.
 
 Release 0.6.0 stored a duration as an ISO 8601 string, and a handle without a class stores a UUID as a string. A test
 for equality matches both forms (see `uuids`). But the cluster orders and deduplicates values by their stored type, so
@@ -28,7 +28,7 @@ _PATTERNS: Final = {datetime.timedelta: r"^-?P[0-9T]", UUID: f"^{UUID_PATTERN}$"
 
 
 class _Ordered:
-    """Marks a value in a resolved request as one by which the cluster orders the durations in a field."""
+    """Marks a value in a resolved request that makes the cluster compare or sort the durations in `field`."""
 
     field: Field
 
@@ -37,7 +37,7 @@ _MARKED_CLASSES: Final = {kind: type("Ordered", (_Ordered, kind), {}) for kind i
 
 
 def mark_ordered(value: Decimal | int | str, field: Field) -> Any:
-    """Return an equal value that `iter_ordered_durations` finds: a bound, a sort direction, or an expression."""
+    """Return a marked copy of a range bound, sort direction or expression, for `iter_ordered_durations` to find."""
     marked = next(marked for kind, marked in _MARKED_CLASSES.items() if isinstance(value, kind))(value)
     marked.field = field
     return marked
@@ -52,16 +52,16 @@ def iter_ordered_durations(value: Any) -> Iterator[Field]:
 
 
 async def check_order(send: SendRequest, database: str, path: str, options: CallOptions, body: Any) -> None:
-    """Check that the durations by which a widened request orders documents are all numbers.
+    """Check that every duration field that a request sorts by or compares is stored as a number, not as a string.
 
-    The result is not cached, because a program with the earlier release may still be writing.
+    The result is not cached, because a program that uses release 0.6.0 may still be writing strings.
 
     Raises:
-        InvalidUse: a document that the request could select has a string there.
+        InvalidUse: a document that the request could select has a string in such a field.
     """
     for field in dict.fromkeys(iter_ordered_durations(body)):
         filter = body.get("filter") or (body.get("pipeline") or [{}])[0].get("$match") or {}
-        # With the other conditions, the search can use the index that the request itself uses.
+        # Include the request's other conditions, so that the search for strings can use the same index as the request.
         others = {name: each for name, each in filter.items() if not any(iter_ordered_durations(each))}
         others |= {"_id": body["_id"]} if "_id" in body else {}
         query = {name: body[name] for name in ("collation", "at") if name in body}
@@ -86,7 +86,7 @@ async def check_unique_indexes(send: SendRequest, database: str, path: str, opti
             field = find_field(kind, tuple(name.split(".")))
         except InvalidUse:
             continue
-        # `StoredIds` finds the form of an id.
+        # Skip `_id`, because `StoredIds` looks up the stored form of each id.
         for each in () if name == "_id" or str in field.kinds else field.kinds & _PATTERNS.keys():
             if await _has_string(send, database, path, options, field, each, {"filter": {}}):
                 raise InvalidUse(
@@ -106,7 +106,7 @@ async def _has_string(
 ) -> bool:
     condition = {".".join(each for each in field.path if not each.startswith("$")): {"$regex": _PATTERNS[kind]}}
     body = {**query, "filter": {"$and": [query["filter"], condition]}, "projection": {"_id": 1}, "limit": 1}
-    # A user who may only write cannot find out.
+    # Skip the check if the collection is missing, or if the user may write but not read.
     with suppress(NotFound, AccessDenied):
         own = options.changed({"idempotency_key": None})
         response = await send("POST", f"{path}/query", own, database=database, body=encode(body, typed=True))

@@ -330,5 +330,5 @@ class _StatementCollection(AsyncCollection[Any]):
         return Response(200, {}, orjson.dumps(result))
 
     def _decode_written_document(self, document: Document, response: Response) -> Any:
-        # Nothing is applied before the commit, so an error needs no note about that.
+        # Unlike the base class, don't add to an error that the write was applied: nothing is applied before the commit.
         return self._decode_document(document)

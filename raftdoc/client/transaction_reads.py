@@ -87,7 +87,7 @@ class TransactionRead:
         """Send a request that is plain JSON to an endpoint of a collection, and return the response as plain JSON."""
         run = self._run
         path = build_path("dbs", run.database, "collections", collection, endpoint)
-        # The values may be written back, so they need their exact types whatever the options say.
+        # Always request exact types, whatever the options say, because the values may be written back.
         details = _with_preference({"database": run.database, "body": orjson.dumps(body)}, "types=exact")
         return (await self.call("POST", path, run.options, **details)).json_object()
 
@@ -313,7 +313,7 @@ class TransactionRead:
 async def find_documents(
     run: TransactionRun, collection: str, body: JsonObject, *, takes_all: bool = True
 ) -> list[JsonObject]:
-    """Return the documents that a query finds in a run, or only the first one. Both are plain JSON."""
+    """Return the documents that a query finds in a transaction, as plain JSON. Without `takes_all`, at most one."""
     read, found = TransactionRead(run), list[JsonObject]()
     body = body | {"limit": PAGE_DOCUMENTS if takes_all else 1}
     while True:
@@ -325,7 +325,7 @@ async def find_documents(
 
 
 async def find_exact_ids(run: TransactionRun, collection: str, ids: list[Json]) -> list[JsonObject]:
-    """Like `find_documents`, for these ids and no others that a collation would match."""
+    """Like `find_documents`, for exactly these ids. The collection's collation is ignored."""
     return (
         await find_documents(run, collection, {"filter": {"_id": {"$in": ids}}, "collation": SIMPLE_COLLATION})
         if ids

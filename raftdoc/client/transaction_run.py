@@ -78,7 +78,7 @@ class TransactionRun:
         """The default collation of each collection, keyed by the path of the query endpoint."""
         self.checks_bytes = 0
         self._rights: set[str] = set()
-        """The digests of the claims and memberships that the queries have read with."""
+        """The Raftdoc-Rights digests that the reads returned. Each identifies the caller's claims and lookups."""
         self._seen: dict[str, tuple[str, dict[bytes, Json]]] = {}
         """For each collection: the oldest state read by a query that saw buffered updates, and the ids of those
         updates.
@@ -89,7 +89,7 @@ class TransactionRun:
         self.written_classes: dict[tuple[str, type | None], None] = {}
         """The collections and model classes of `writes`, in the order of their first use."""
         self.ordering_writes: list[tuple[str, JsonObject]] = []
-        """The writes that compare durations by order, each with its collection."""
+        """The buffered writes that have a range condition on a duration, each with its collection."""
         self.held: dict[str, BufferedWrites] = {}
         """An index of `writes` for each collection."""
         self.moment_count = 0
@@ -191,12 +191,12 @@ class TransactionRun:
         return response.member("at", str)
 
     async def check_classes(self) -> None:
-        """Do what precedes a write with a class outside a transaction, before a node sees the buffered writes."""
+        """Run the duration and schema checks of the model classes. Call this before sending the buffered writes."""
         for name, write in [*self.ordering_writes]:
             path = build_path("dbs", self.database, "collections", name)
             await reject_unordered(self.caller, self.database, path, self.next_call_options(), write)
         for name, kind in [*self.written_classes]:
-            # What the run writes to the collection without a class may not fit the schema of one.
+            # Skip the schema if the run also writes to the collection without a class: those writes may not fit it.
             if kind is not None and (name, None) not in self.written_classes:
                 await self.caller.schemas.check(self.caller.call, self.database, name, kind, self.next_call_options())
 
@@ -206,7 +206,7 @@ class TransactionRun:
 
     @property
     def preferences(self) -> list[tuple[str, str]]:
-        """The headers to send with the checks. If the reads had different rights, no digest matches."""
+        """The headers to send with the checks. Several digests are joined, so the node sees that the rights changed."""
         return [("Prefer", f"rights={'_'.join(self._rights)}")] if self._rights else []
 
     def copy_as_json(self, value: object) -> Any:
@@ -277,7 +277,7 @@ class TransactionRun:
         self.buffer_lines([{"collection": collection, each.kind: self.copy_as_json(each.members)} for each in requests])
 
     def buffer_lines(self, lines: list[JsonObject]) -> None:
-        """Buffer writes that have the form of the HTTP API already. Raises like `buffer_writes`."""
+        """Buffer writes that are already in the format of the HTTP API. Raises the same errors as `buffer_writes`."""
         if self.is_over:
             raise InvalidUse("the transaction has ended: write before its function returns")
         for line in lines:

@@ -18,7 +18,7 @@ JsonObject = dict[str, Any]
 
 SNAPSHOT_HEADER: Final = "Raftdoc-Snapshot"
 NO_SNAPSHOT_VERDICTS: Final = ("none", "shards")
-"""The second one comes from nodes of 0.6.0."""
+"""The values of SNAPSHOT_HEADER that mean that a read had no snapshot. Only nodes of 0.6.0 send `shards`."""
 
 
 class RunSnapshot:
@@ -62,7 +62,7 @@ class RunSnapshot:
         return "snapshot" if self.at is None else f'snapshot="{self.at}"'
 
     async def begin_read(self, collection: str) -> None:
-        """Take a frozen snapshot, if the previous run has failed for lack of one."""
+        """Take a frozen snapshot before the first read, if the previous run failed because it had no snapshot."""
         self._collection = self._collection or collection
         async with self._lock:
             if self._is_needed and self.is_wanted and self.at is None:

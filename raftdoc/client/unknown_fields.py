@@ -34,7 +34,7 @@ class _Carrier:
 
 
 def declared_class_of(model: Any) -> type:
-    """Return the class of an object, or the dataclass for which its class was generated."""
+    """Return an object's class. For a generated subclass that carries unknown fields, return the user's dataclass."""
     kind: type = model.__class__
     return kind.__bases__[1] if isinstance(model, _Carrier) else kind
 

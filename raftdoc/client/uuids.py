@@ -56,7 +56,7 @@ def encode_request(body: Mapping[str, Any], options: CallOptions) -> bytes:
 
 
 async def reject_unordered(caller: RequestSender, database: str, path: str, options: CallOptions, body: Any) -> None:
-    """Run `check_order` for a resolved request. A transaction must not take that search for one of its reads."""
+    """Run `check_order` for a resolved request. Its search bypasses any transaction, to stay out of the read set."""
     if any(iter_ordered_durations(body)):
         await check_order(getattr(caller, "outside", caller).call, database, path, options, widen_request(body))
 
@@ -111,7 +111,7 @@ def _parse_compared_uuids(value: Any) -> Any:
 
 
 def has_uuid(value: Any, depth: int = 0) -> bool:
-    """Return whether a value contains a UUID, or a duration, which is treated alike."""
+    """Return whether a value contains a UUID or a duration. Both types have two stored forms."""
     if depth > DEPTH_MAX:
         raise InvalidUse("this cannot be sent as JSON: it contains itself, or is nested too deeply")
     if not isinstance(value, dict | list | tuple | Mapping):
@@ -128,7 +128,7 @@ def _both_forms(values: Iterable[Any]) -> list[Any]:
 def _forms_of(value: Any) -> list[Any]:
     forms = [to_builtin_types(value, encode_uuid), to_builtin_types(value, uuid_to_string)]
     if has_uuid(forms[0]):
-        # The durations are left.
+        # The UUIDs are converted now, so `has_uuid` has found a duration. Add its ISO 8601 form too.
         forms += [*map(_with_iso_durations, forms)]
     return [*{encode(form): form for form in forms}.values()]
 
@@ -140,7 +140,7 @@ def _with_iso_durations(value: Any) -> Any:
         return [*map(_with_iso_durations, value)]
     if not isinstance(value, Seconds):
         return value
-    # Without pydantic, no release could store a duration.
+    # Release 0.6.0 stored ISO durations only through pydantic, so skip this form if pydantic is not loaded.
     return serialize_like_pydantic(seconds_to_duration(value)) if sys.modules.get("pydantic_core") else value
 
 

@@ -48,7 +48,7 @@ else:
 
 _ORJSON_OPTIONS = orjson.OPT_PASSTHROUGH_DATETIME | orjson.OPT_PASSTHROUGH_DATACLASS
 _PATH_DEPTH_MAX: Final = 16
-"""Bounds the path in an error about a value that contains itself."""
+"""The longest path in an encoding error. The limit stops the search in a value that contains itself."""
 _UNCHANGED_TYPES: Final = frozenset({str, int, bool, type(None), datetime, Decimal, bytes})
 
 

@@ -63,13 +63,17 @@ class Change(Generic[DocumentT]):
     user: str | None = None
     label: str | None = None
     write: Mapping[str, Any] | None = None
-    """With history: the `id` and `time_ms` of the write, which all changes share if it was `atomic`."""
+    """Set if the database keeps history: the `id` and `time_ms` of the write, and whether it was `atomic`.
+
+    All changes of an atomic write have the same `id`.
+    """
 
 
 class AsyncWatch(Generic[DocumentT]):
     """A change feed. Read it once, with `async for`. Without `until` it never ends: leave the loop yourself.
 
-    It reports the writes that its client makes after `watch`. Await it to be sure of those of other clients too.
+    The feed includes every write that this client makes after calling `watch`. To be sure that it also includes the
+    writes of other clients, await the watch first.
 
     A document that does not fit the class raises `DocumentMismatch`. Iterate again, or resume at `token`, to continue.
     """

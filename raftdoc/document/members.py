@@ -18,16 +18,16 @@ from raftdoc.document.member_search import decode_named_fields
 FieldsDecoder: TypeAlias = Callable[[list[bytes]], list[dict[str, Any]]]
 
 DECODED_TOGETHER_MIN: Final = 4
-"""Fewer documents are decoded sooner one by one, unless the decoder for their fields has been built already."""
+"""With fewer documents, decoding each one in full is faster than building a decoder for their fields."""
 NAMES_MAX: Final = 32
-"""The decoder compares each field with all names in turn, so with more names, skipping saves nothing."""
+"""The most field names in one decoder. It compares each field with every name, so more names would save no time."""
 DECODERS_MAX: Final = 512
 NAMES_CHARS_MAX: Final = 2048
-"""The total length of the names in one decoder. Decoders are cached, and a query may have a name of megabytes."""
+"""The maximum total length of one decoder's names. Decoders are cached, and a query's names can be megabytes long."""
 
 
 def decode_fields(documents: list[bytes], names: Set[str]) -> list[dict[str, Any]]:
-    """Decode documents (canonical JSON). Each result has all fields in `names` that exist, and no other may be read."""
+    """Decode at least the fields `names` of documents in canonical JSON. Callers must not rely on other fields."""
     if max(map(len, documents), default=0) > WIDE_DOCUMENT_BYTES:
         return [decode_named_fields(document, names) for document in documents]
     return choose_fields_decoder(names)(documents)
@@ -45,13 +45,13 @@ def can_build_decoder(names: Set[str]) -> bool:
     """Return whether `build_fields_decoder` may be called with these names."""
     if len(names) > NAMES_MAX or sum(map(len, names)) > NAMES_CHARS_MAX:
         return False
-    # Safety: for the keys of a TypedDict, msgspec 0.23 reads the UTF-8 that CPython has cached, even if there is none.
-    # It then takes a non-ASCII name for the empty name, depending on whether that string has ever been encoded.
+    # Safety: allow only ASCII names. msgspec 0.23 reads a TypedDict key from CPython's cached UTF-8 form, even if that
+    # cache is empty. So it treats a non-ASCII name as "", unless that string happens to have been encoded before.
     return all(map(str.isascii, names))
 
 
 @lru_cache(DECODERS_MAX)
 def build_fields_decoder(names: frozenset[str]) -> Callable[[bytes], list[dict[str, Any]]]:
-    """Return a function that decodes exactly these fields, in their stored order, of the documents on some lines."""
+    """Return a function that decodes only these fields, in their stored order, from newline-separated documents."""
     fields = TypedDict("fields", dict.fromkeys(names, Any), total=False)  # type: ignore[misc]  # the names vary
     return msgspec.json.Decoder(fields).decode_lines  # type: ignore[return-value]

@@ -17,7 +17,7 @@ def encode_shard_value(value: JsonValue) -> bytes | None:
 
 
 def find_shard_value(document: JsonValue, path: str) -> JsonValue:
-    """Return the value at a dotted path, or the array that the path leads through."""
+    """Return the value at a dotted path. If the path reaches an array on the way, return that array."""
     value = document
     for name in path.split("."):
         if isinstance(value, list):

@@ -1,4 +1,4 @@
-"""Decides whether and when a command may start: by its rights, its rate quotas, and the load of the node."""
+"""Decides whether and when a command may start, based on the caller's rights, rate quotas and the node's load."""
 
 from __future__ import annotations
 
@@ -71,7 +71,7 @@ class CommandAdmission:
         self.check_privileges(command, row, caller)
 
     def check_privileges(self, command: MongoCommand, row: CommandSpec, caller: Caller) -> None:
-        """The part of `check_rights` that is left for a caller who is known to be valid."""
+        """Check the privileges of a caller whose credentials are already verified. `check_rights` checks both."""
         body, needs = command.body, row.needs
         if "pipeline" in body:
             if row is self._aggregate and command.database == ADMIN_DATABASE and is_cluster_stream(body):

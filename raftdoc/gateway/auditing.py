@@ -1,4 +1,4 @@
-"""Writes the audit log's records of commands."""
+"""Writes the audit log records for MongoDB commands."""
 
 from __future__ import annotations
 

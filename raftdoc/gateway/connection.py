@@ -113,7 +113,8 @@ class GatewayConnection(asyncio.Protocol):
             and data.startswith(PLAIN_START, OPCODE_OFFSET)
             and HEADER.unpack_from(data)[0] == len(data) <= PRE_LOGIN_BYTES_MAX
         ):
-            # A driver waits for each response, so a read usually has exactly one message, which needs no buffer.
+            # Fast path: a driver waits for each response, so the data is usually exactly one message and needs no
+            # buffering.
             self.is_busy = True
             try:
                 self._host.serve_message(self, bytes(data))

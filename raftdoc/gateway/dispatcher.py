@@ -1,8 +1,8 @@
 """Turns a message into its response: looks up the command, checks the caller and the fields, and runs the handler.
 
-Drivers send few *forms* of commands: the names of the fields in their order, and the types of their values. Whatever
-follows from a form is decided once, in a `PreparedCommand`. Rights, quotas and the state of the database are no part
-of it, and are checked for every command, so a prepared command is never stale.
+A command's *form* is its field names, in order, and the types of their values. Drivers send few distinct forms, so
+everything that depends only on the form is computed once and cached in a `PreparedCommand`. Rights, quotas and the
+state of the database are not cached. They are checked for every command, so a prepared command is never stale.
 """
 
 from __future__ import annotations
@@ -92,7 +92,7 @@ from raftdoc.routing.requests import LatestWriteTime
 SYSTEM_PREFIX: Final = "system."
 FORMS_MAX: Final = 1024
 FORM_CHARS_MAX: Final = 512
-"""The total length of the field names in a form that is cached. Those of drivers have less than half of it."""
+"""The maximum total length of the field names in a cached form. Drivers' commands use less than half of this."""
 TOO_FEW_NODES_ERROR: Final = {
     "code": UNSATISFIABLE_WRITE_CONCERN,
     "codeName": code_name_of(UNSATISFIABLE_WRITE_CONCERN),
@@ -106,11 +106,11 @@ MUTATING_VERBS: Final = ALWAYS_AUDITED_VERBS | {Verb.WRITE}
 class PreparedCommand:
     row: CommandSpec
     collection_field: str | None
-    """The field that has the `MongoCommand.diagnostic_collection_name`."""
+    """The name of the body field that holds `MongoCommand.diagnostic_collection_name`."""
     steps: tuple[CommandStep, ...]
-    """These check the values of the options, and apply them to the command."""
+    """The functions that validate the option values and apply them to the command."""
     run: Callable[[MongoCommand, PreparedCommand], CommandResult]
-    """Audits and authorizes the command as far as it needs that, and ends in `invoke`."""
+    """Audits and authorizes the command if necessary, and then calls `invoke`."""
     needs_read_time: bool
     invoke: Callable[[MongoCommand, CommandSpec], CommandResult]
     """Calls the handler: in its transaction, at a snapshot or directly."""
@@ -252,8 +252,8 @@ class CommandDispatcher:
         return prepared
 
     def _prepare(self, name: str, body: Body, row: CommandSpec) -> PreparedCommand:
-        """Prepare a command. Only the form of `body` may decide anything here."""
-        # The checks reject `autocommit: true`.
+        """Build the `PreparedCommand`. It is cached by form, so use only the field names and value types of `body`."""
+        # Any boolean means `autocommit: false` here, because the field checks reject `autocommit: true`.
         is_in_transaction = type(body.get("autocommit")) is bool
         invoke: Callable[[MongoCommand, CommandSpec], CommandResult]
         if is_in_transaction:
@@ -285,7 +285,8 @@ class CommandDispatcher:
         if row.is_of_account:
             yield _mark_as_of_account
         if name not in READ_COMMANDS or name in CANCELLABLE_WRITE_COMMANDS:
-            # The time of a transaction's read is the current time, whatever it writes to begin the transaction.
+            # Don't track writes for a read in a transaction: its operation time is the current time, even if beginning
+            # the transaction writes something.
             yield _allow_cancellation if is_in_transaction and name in READ_COMMANDS else _track_writes
         # A transaction is always validated, because its writes are committed together, including those that did not
         # request the bypass.

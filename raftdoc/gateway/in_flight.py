@@ -85,7 +85,7 @@ class InFlightCommands:
                 self._record_if_slow(command, message_id, answer, took_ns)
 
     def _record_if_slow(self, command: MongoCommand, message_id: int, answer: Body, took_ns: int) -> None:
-        """Record a command in the slow log and the profiler, as far as they want it."""
+        """Record a command in the slow log and in the profiler, if it meets their thresholds."""
         if command.is_feed or command.is_of_account or command.name == EXPLAIN_COMMAND:
             return
         if took_ns >= DELAYED_NS_MIN and command.account is not None:

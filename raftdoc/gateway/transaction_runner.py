@@ -98,7 +98,7 @@ class TransactionRunner:
             transaction.command_lock.release()
 
     def _acquire_command_lock(self, command: MongoCommand, transaction: OpenTransaction) -> Awaitable[object]:
-        """Wait for the earlier commands of a transaction. The later ones wait until the caller releases the lock."""
+        """Acquire the lock that makes a transaction's commands run one at a time. The caller must release it."""
         if transaction.command_lock.locked() or transaction.waiting_count:
             return self._wait_for_command_lock(command, transaction)
         return transaction.command_lock.acquire()

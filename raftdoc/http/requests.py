@@ -202,7 +202,7 @@ class RequestParser:
         return value[0], value.end() + len(after)
 
     def _match_resized_header(self, data: bytes, start: int) -> tuple[Header, int] | None:
-        """Return a header that repeats the cached one with another Content-Length, and its end offset, else None."""
+        """Match the cached header with a different Content-Length. Return the header and its end offset, or None."""
         assert self._around_length is not None
         before, after = self._around_length
         digits = _LENGTH_DIGITS.match(data, start + len(before)) if data.startswith(before, start) else None

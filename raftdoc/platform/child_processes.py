@@ -26,9 +26,9 @@ RUNTIME_VARIABLES: Final = (
     *("LD_LIBRARY_PATH", "LD_PRELOAD", "DYLD_LIBRARY_PATH", "DYLD_FALLBACK_LIBRARY_PATH", "DYLD_FRAMEWORK_PATH"),
     *("LANG", "LC_ALL", "LC_CTYPE", "TZ", "TZDIR", "TMP", "TEMP", "TMPDIR", "SQLITE_TMPDIR"),
 )
-"""The variables with which Python finds its packages, and the system its libraries, locale and temporary folder.
+"""The environment variables that locate Python's packages, shared libraries, the locale and the temporary folder.
 
-Safety: these are whole names. A prefix would also match secrets, such as `LANGSMITH_API_KEY` or `LD_SDK_KEY`.
+Safety: match whole names only. A prefix would also match secrets, such as `LANGSMITH_API_KEY` or `LD_SDK_KEY`.
 """
 
 FORK_LOCK: Final = threading.RLock()

@@ -1,4 +1,4 @@
-"""Checks which distribution is installed: `raftdoc`, or `raftdoc-client`, which has only a part of the same files."""
+"""Checks which distribution is installed: `raftdoc`, or `raftdoc-client`, which contains a subset of its files."""
 
 from __future__ import annotations
 
@@ -20,10 +20,10 @@ def has_server() -> bool:
 
 
 def reject_mixed_versions(site_packages: Path = SITE_PACKAGES) -> None:
-    """Reject a server that has the files of another version's client among its own.
+    """Reject an installation that mixes `raftdoc` and `raftdoc-client` of different versions.
 
-    Installers let the two distributions overwrite each other's files. Those include the encoding of documents, so a
-    mixed node could store other bytes than its replicas.
+    Installers let the two distributions overwrite each other's files. The shared files include the document encoding,
+    so a mixed node could store different bytes from the other replicas.
 
     Raises:
         InvalidSettings: both distributions are installed, in different versions.

@@ -28,7 +28,8 @@ def compile_function(lines: Sequence[str], namespace: Mapping[str, object]) -> C
     A traceback through the function shows its source.
     """
     name = lines[0].removeprefix("def ").partition("(")[0]
-    # The variables are a closure: the interpreter specialises a code object for only one dictionary of globals.
+    # Pass the variables through a closure, not as globals. The code object is shared, and CPython specialises it for
+    # only one dictionary of globals.
     source = "\n    ".join([f"def create({', '.join(namespace)}):", *lines, f"return {name}\n"])
     return _compile_factory(source)(*namespace.values())
 
@@ -40,12 +41,13 @@ def _compile_factory(source: str) -> Callable[..., Callable[..., Any]]:
     exec(compile(source, filename, "exec", dont_inherit=True), scope)
     create: Callable[..., Callable[..., Any]] = scope["create"]
     entry = linecache.cache[filename] = (len(source), None, source.splitlines(keepends=True), filename)
-    # Every function of this source refers to `create` through its globals, so the source lives as long as they do.
+    # Keep the source in `linecache` until `create` is freed. Every generated function keeps `create` alive through its
+    # globals.
     weakref.finalize(create, _evict_source, filename, entry)
     return create
 
 
 def _evict_source(filename: str, entry: object) -> None:
-    # The same source may have been compiled again since, and then the entry belongs to the newer function.
+    # Evict only our own entry: if the same source was compiled again, the cached entry belongs to the newer function.
     if linecache.cache.get(filename) is entry:
         del linecache.cache[filename]

@@ -1,7 +1,7 @@
-"""Objects that are built for every request. Wraps msgspec.
+"""Records: lightweight classes for objects that are built for every request. Wraps msgspec.
 
-A dataclass and a named tuple are built by a Python function of their own, which is rarely in the processor's caches
-when a request arrives. A request builds dozens of such objects. A record is built and copied in C.
+Each dataclass or named tuple has its own constructor in Python, which is rarely in the CPU cache when a request
+arrives. A request builds dozens of such objects. A record is built and copied in C.
 
     class Page(Record):
         rows: list[bytes] = factory(list)

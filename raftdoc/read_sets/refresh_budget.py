@@ -1,4 +1,4 @@
-"""Limits how often a serializable transaction moves its snapshot. The gateway and the Python client share it."""
+"""Limits how often a serializable transaction moves its snapshot. Used by the gateway and the Python client."""
 
 from __future__ import annotations
 

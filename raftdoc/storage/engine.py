@@ -27,7 +27,7 @@ KeyChanges: TypeAlias = dict[bytes, bytes | None]
 KeyValueBatch: TypeAlias = tuple[list[bytes], list[bytes]]
 """Some keys in order, and their values."""
 KeyRanges: TypeAlias = Sequence[tuple[bytes, bytes | None]]
-"""Pairs of start and stop, after a common prefix. A stop of None is the end of the prefix."""
+"""(start, stop) pairs of keys, relative to a common prefix. A stop of None means the end of the prefix."""
 RangesRead: TypeAlias = tuple[list[tuple[bytes, bytes]], int]
 
 LARGE_VALUE_BYTES: Final = 2 * MIB
@@ -57,10 +57,10 @@ class EngineSnapshot(Protocol):
     def scan(self, start: bytes, stop: bytes, *, reverse: bool = False) -> Iterator[tuple[bytes, bytes]]: ...
 
     def read_ranges(self, prefix: bytes, ranges: KeyRanges, count: int, reverse: bool) -> RangesRead:
-        """Return the first `count` pairs of some ranges, and how many of the ranges are known to have no more.
+        """Return the first `count` key-value pairs in `ranges`, and how many ranges are known to be exhausted.
 
-        `prefix` precedes each bound. The ranges do not overlap, and are in the order in which they are read. There is
-        at least one. In RocksDB this costs half as much as scans.
+        `prefix` is prepended to each bound. There must be at least one range, and the ranges must be disjoint and in
+        reading order. In RocksDB, this costs half as much as one scan per range.
         """
         ...
 
@@ -151,7 +151,7 @@ class Engine(Protocol):
     """
 
     precomputed_key_count: int
-    """How many of the keys written since the engine was opened were precomputed in the log. Writers update it."""
+    """The number of keys written since the engine was opened that came precomputed in log entries. Set by writers."""
 
     shrunk_ranges: ShrunkRanges
     """Where documents were deleted. Writers update this too."""
@@ -196,7 +196,7 @@ class Engine(Protocol):
         """Return a view of the state as it is now.
 
         A deferred snapshot is cheaper. Only the writing thread may take one, and must close or `pin` it before its next
-        write. Until then, it may lose the keys that a `delete_range` deletes.
+        write. An unpinned snapshot may lose the keys that a `delete_range` deletes.
         """
         ...
 

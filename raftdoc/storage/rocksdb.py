@@ -151,7 +151,7 @@ A few deletions of large documents free much space, and a node with a full disk 
 compaction.
 """
 UNTRACKED_SEEKS: Final = 2
-"""A snapshot looks for gaps only after this many seeks. Most queries end before that."""
+"""A snapshot starts tracking gaps between live keys only after this many seeks. Most queries need no more seeks."""
 SEEKS_BEFORE_CACHING_GAP: Final = 4
 """After this many seeks into the same gap, a snapshot finds both ends of the gap and caches them."""
 CACHED_GAPS_MAX: Final = 1024
@@ -322,7 +322,7 @@ class RocksSnapshot:
     def __init__(
         self, db: Rdict, options: Sequence[ReadOptions], translated: _ErrorTranslator, unchanged: _UnchangedState
     ) -> None:
-        """`options` are those of the iterators _SHORT, _LONG and _UNCONFINED. Each is created when it is needed."""
+        """`options` holds the read options of the iterators _SHORT, _LONG and _UNCONFINED, which are created lazily."""
         self._db, self._options = db, options
         self._values: Any = db.snapshot()
         self._iterators: list[RdictIter | None] = [None, None, None]
@@ -381,7 +381,7 @@ class RocksSnapshot:
                 stop = self._move_into_prefix(start, stop)
             if start >= stop:
                 continue
-            # One iterator serves all ranges that share the prefix to which it is confined.
+            # Reuse the iterator for all ranges, unless `prefix` is shorter than the prefix that confines an iterator.
             if iterator is None or len(prefix) < PREFIX_BYTES:
                 iterator = self._take_iterator(start, stop, 0 if reverse else count, reverse=reverse)
                 get_key, get_value, step = iterator.key, iterator.value, iterator.prev if reverse else iterator.next
@@ -394,7 +394,7 @@ class RocksSnapshot:
             if key == stop and reverse:
                 step()
                 key = get_key()
-            # Safety: at the end, reading the value or stepping would crash.
+            # Safety: test for the end (a key of None) first. Reading or advancing an exhausted iterator would crash.
             while key is not None and start <= key < stop:
                 found.append((key, get_value()))
                 if not (left := left - 1):
@@ -702,7 +702,8 @@ class RocksEngine:
             if is_deferred:
                 return snapshot
             snapshot.pin()
-            # Safety: its parts show the same state only if no other thread has written in between.
+            # Safety: retry if another thread wrote meanwhile, because the snapshot's iterators could show different
+            # states.
             if db.latest_sequence_number() == sequence_number:
                 return snapshot
 

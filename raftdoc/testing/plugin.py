@@ -44,7 +44,7 @@ def raftdoc_async_database(raftdoc_cluster: LocalCluster, raftdoc_database: Data
 
 @pytest.fixture(scope="session")
 def raftdoc_node() -> Iterator[LocalCluster]:
-    """A running cluster of one node, for the whole session. A write costs less there than in `raftdoc_cluster`."""
+    """A running one-node cluster for the whole session. Writes are cheaper than in `raftdoc_cluster`."""
     from raftdoc.testing.cluster import LocalCluster
 
     with LocalCluster(nodes=1) as cluster:
@@ -67,7 +67,7 @@ def _raftdoc_node_client(raftdoc_node: LocalCluster) -> Iterator[Client]:
 
 @pytest.fixture(scope="session")
 def _raftdoc_templates() -> dict[Path, DatabaseTemplate]:
-    """The result of each folder of migrations. Different tests can override `raftdoc_migrations` differently."""
+    """Caches the migrated template for each migrations folder, since tests can override `raftdoc_migrations`."""
     return {}
 
 
@@ -75,7 +75,7 @@ def _raftdoc_templates() -> dict[Path, DatabaseTemplate]:
 def raftdoc_migrated_database(
     _raftdoc_node_client: Client, _raftdoc_templates: dict[Path, DatabaseTemplate], raftdoc_migrations: Path | str
 ) -> Iterator[Database]:
-    """A fresh database in `raftdoc_node`, as `raftdoc_migrations` leave it. It is dropped after the test.
+    """A fresh database in `raftdoc_node`, with all `raftdoc_migrations` applied. It is dropped after the test.
 
     The migrations run once for the session, and each test gets a copy of the result.
     """

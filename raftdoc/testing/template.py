@@ -27,17 +27,17 @@ class DatabaseTemplate:
     """The settings, collections, documents and indexes of a database, held in memory."""
 
     def __init__(self, database: Database) -> None:
-        # With `exact`, every value keeps its type on the way out and back in.
+        # Use `exact`, so that every value keeps its type when it is read and written back.
         database = database.with_options(exact=True)
         self._info = database.info()
-        # The runner needs its steps only while a migration is unfinished.
+        # Skip the journal of steps, which the runner needs only while a migration is unfinished.
         self._collections = [
             _read_collection(database, info) for info in database.collections() if info.name != STEPS_COLLECTION
         ]
 
     def create_copy(self, client: Client, name: str) -> Database:
         """Create a database with the template's contents, and return it when its indexes are ready."""
-        # A split that a migration has begun may still be running.
+        # Prefer the target shard count of a split, because a split that a migration started may still be running.
         shard_count = self._info.get("split", {}).get("parts") or len(self._info.get("parts", ()))
         database = client.create_database(name, {"parts": shard_count} if shard_count else None)
         exact = database.with_options(exact=True)
@@ -47,7 +47,8 @@ class DatabaseTemplate:
         for collection in self._collections:
             if collection.indexes:
                 exact[collection.name].create_indexes(collection.indexes)
-        # Without `always`, a transaction of the migrations has enabled the change log, and only for a while.
+        # Copy the change log's settings only if they are permanent. Without `always`, a transaction in a migration has
+        # enabled the log temporarily.
         if (changes := self._info.get("changes")) and changes["always"]:
             database.keep_changes(changes["keep"], old=changes["old"])
         if quota := self._info.get("quota"):
@@ -63,7 +64,7 @@ def _read_collection(database: Database, info: CollectionInfo) -> CollectionTemp
     indexes = [
         definition_of(index)
         for index in collection.indexes()
-        # The option `expire_after_s` creates the expiry index.
+        # Skip the expiry index, because the collection option `expire_after_s` creates it.
         if index["name"] != EXPIRY_INDEX_NAME and index["state"] != "failed"
     ]
     return CollectionTemplate(info.name, dict(info.options), batches, indexes)
@@ -72,7 +73,7 @@ def _read_collection(database: Database, info: CollectionInfo) -> CollectionTemp
 def _fill_collection(database: Database, template: CollectionTemplate) -> None:
     """Store the options and documents of a collection. Its schema comes last, because old documents may violate it."""
     first = select_creation_time_options(template.options) if template.batches else template.options
-    # Each request costs about the same, so let the first write create a collection that needs no options.
+    # Save a request: a collection that needs no options is created implicitly by its first write or index.
     if first or not (template.batches or template.indexes):
         database.create_collection(template.name, first)
     collection = database[template.name]

@@ -47,7 +47,7 @@ def _collated_indexes(control: AdminClient) -> Iterator[tuple[str, str, dict[str
             is_view = "view_on" in collection["options"]
             indexes = [] if is_view else _request_json(control, "GET", build_path(*segments))["indexes"]
             if "collation" in collection["options"] and not is_view:
-                # The index of the ids is not listed. A time series has none.
+                # Request the id index by name, because the list of indexes omits it. A time series has no id index.
                 response = control.call_any_node("GET", build_path(*segments, ID_INDEX_NAME), None)
                 indexes += [] if response.status == HTTPStatus.NOT_FOUND else [require_success(response)]
             for index in indexes:

@@ -42,7 +42,7 @@ class PauseDetector:
         self.count = 0
         """The number of long pauses."""
         self.caught_up_ns = self.awake_ns
-        """A request that is read before this time may have been waiting during a pause."""
+        """Until this time, the node is catching up after a pause: a request read earlier may have waited through it."""
         self._timer: asyncio.TimerHandle | None = None
 
     def start(self) -> None:

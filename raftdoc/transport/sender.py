@@ -460,5 +460,5 @@ def _keep_kinds(kinds: frozenset[type], items: list[Item], dropped: Counter) -> 
 
 
 def _get_clock_reading(items: list[Item]) -> list[Item]:
-    """Return the item that every part of a frame has to begin with, if there is one."""
+    """Return the frame's leading `ClockReading` as a list, or []. Each part of a split frame must start with it."""
     return items[:1] if type(items[0][1]) is ClockReading else []

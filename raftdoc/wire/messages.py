@@ -110,7 +110,7 @@ class TracedForwardRequest(NamedTuple):
 
 
 class HolderForwardRequest(NamedTuple):
-    """Like a TracedForwardRequest, for a command that passes the holds with its ticket: see `node.wait_table`."""
+    """Like TracedForwardRequest, for a command whose ticket lets it pass its own holds: see `node.wait_table`."""
 
     request: ForwardRequest
     parents: tuple[bytes, ...]
@@ -405,7 +405,8 @@ class LinkReset(NamedTuple):
 class ClockReading(NamedTuple):
     """The sender's cluster clock, which precedes the other messages of a frame: see `raftdoc.node.cluster_clock`.
 
-    It does not wait for its cluster version, so that the clocks already agree when the first snapshot needs them.
+    This message is sent even before the cluster reaches version 7, so that the clocks already agree when the first
+    snapshot needs them.
     """
 
     time: int

@@ -162,7 +162,7 @@ NO_ROUTE: Final = Route("none", "", _fail_unrouted_call, False, True, BodyKind.N
 
 
 class Call:
-    """One HTTP request. These defaults are replaced as the request is checked."""
+    """One HTTP request. The class attributes are defaults, which the dispatcher overrides as it checks the request."""
 
     request_id = ""
     account: UsageAccount | None = None

@@ -39,7 +39,7 @@ class CachedHeader:
 
     Safety: a proxy sends the requests of many clients over one connection. So the results of checks are cached here,
     where they apply only to a header with exactly the same bytes, and not on the connection. Only the value of
-    Content-Length may differ, on which none of them depends.
+    Content-Length may differ, and no cached result depends on that value.
     """
 
     __slots__ = ("_operation", "_terms", "fields", "header", "is_origin_checked", "request_id", "takes_fast_path")
@@ -50,7 +50,7 @@ class CachedHeader:
         self.fields = fields = read_fields(message.header)
         """The header fields that raftdoc reads. Do not modify them, because other requests share them."""
         if b"content-length" in fields:
-            # Each request has its own value, in `Header.length`.
+            # Blank the cached value, because it varies between requests. Readers must use `Header.length`.
             fields[b"content-length"] = b""
         if message.version == "1.0":
             # An HTTP/1.0 client does not understand 100 Continue (RFC 9110, 10.1.1).

@@ -49,7 +49,7 @@ _CONTENT_TYPE_PATTERN: Final = re.compile(
 )
 """Uses possessive quantifiers, so that whitespace is never backtracked over."""
 CACHED_ACCEPT_BYTES_MAX: Final = 256
-"""A client sends the same Accept with every request, so the choice is cached. That of a browser has 150 bytes."""
+"""The longest Accept header whose negotiation result is cached. A browser's Accept header has about 150 bytes."""
 _QUALITY_PATTERN: Final = re.compile(r"[01](\.\d{0,3})?|\.\d{1,3}")
 """RFC 9110 requires a digit before the point, but Java sends `q=.2`."""
 _VISIBLE_ASCII_PATTERN: Final = re.compile(rb"[\x20-\x7e]+")
@@ -134,7 +134,7 @@ def parse_timeout_ms(fields: HeaderFields) -> int | None:
 
 
 def parse_label(value: bytes) -> str:
-    """Return the text in Raftdoc-Label."""
+    """Return the percent-decoded value of the Raftdoc-Label header."""
     if _VISIBLE_ASCII_PATTERN.fullmatch(value) is None:
         raise InvalidRequest(f"Raftdoc-Label must be percent-encoded UTF-8, not {_format_header_value(value)}")
     if len(label := percent_decode(value.decode())) > LABEL_CHARACTERS_MAX:

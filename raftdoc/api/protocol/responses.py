@@ -42,7 +42,10 @@ def json_response(value: Mapping[str, Any], status: int = 200, fields: str = "")
 
 
 def format_rights_header(request: Request) -> str:
-    """Return the header line that tells a transaction with which claims and memberships it has read, if it has any."""
+    """Return the Raftdoc-Rights header line, or "" if the caller's row filters use no claims or lookups.
+
+    A transaction sends this digest back with its commit, which shows whether the rights have changed since the read.
+    """
     digest = "" if request.caller is None else digest_bound_values(request.caller)
     return f"Raftdoc-Rights: {digest}\r\n" if digest else ""
 

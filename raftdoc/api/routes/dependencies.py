@@ -34,7 +34,7 @@ class RouteDependencies:
 
 
 class Resource:
-    """The base of a class of handlers. It has the dependencies that most of them use."""
+    """The base class of the handler classes. It holds the dependencies that most handlers use."""
 
     def __init__(self, dependencies: RouteDependencies) -> None:
         self._database = dependencies.database

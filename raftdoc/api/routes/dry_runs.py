@@ -1,8 +1,8 @@
 """POST to a collection's `/dry-run`: runs an update or a deletion as a read, and returns the writes that it would make.
 
-A transaction over HTTP stays in its client, so that it survives the loss of a node. For a write by filter, the client
-sends the statement here with its pending writes. It checks the search at the commit like any query, and adds the
-returned writes to its own. So the client never has to evaluate a filter or an update.
+A transaction over HTTP keeps its state in the client, so that it survives the loss of a node. For a write by filter,
+the client sends the statement here with its pending writes. The client buffers the returned writes, and has the commit
+validate the statement's search like any other query. So the client never has to evaluate a filter or an update.
 """
 
 from __future__ import annotations
@@ -68,7 +68,7 @@ SCHEMAS: Final[dict[str, Schema]] = {
 class _DryRun(NamedTuple):
     spec: UpdateSpec
     search: JsonObject
-    """The SEARCH_FIELDS of the request."""
+    """The fields of the request body that are listed in SEARCH_FIELDS."""
 
 
 class DryRunRoutes(Resource):
@@ -103,11 +103,12 @@ class DryRunRoutes(Resource):
             page, cursor = await self._queries.find_page(call, read)
             found = [*page.documents]
         if call.read_set and plan.spec.own_filter is not None and request.caller and request.caller.rights.bindings:
-            # Safety: the grants contain the results of lookups, which the caller may have no right to read.
+            # Safety: remove the grants' conditions from the read set that the caller receives. They contain the results
+            # of lookups, which the caller may have no right to read.
             granted = plan.spec.grant_conditions
             call.read_set = [(each, _drop_conditions(filter, granted)) for each, filter in call.read_set]
         if cursor is not None and not found:
-            # A later page may have a match.
+            # Don't upsert yet, because a later page may have a match.
             plan = await database.build_update_plan(request, name, collection, spec._replace(upsert=False))
         is_small = plan.estimated_growth_bytes + max(map(len, found), default=0) <= LARGE_DOCUMENT_BYTES
         result, effects = await database.finish_steps(
@@ -142,14 +143,14 @@ def _build_search_body(plan: UpdatePlan, search: JsonObject) -> JsonObject:
     if "exact_filter" in body and "exact_filter" in search:
         search = search | {"exact_filter": {"$and": [body["exact_filter"], search["exact_filter"]]}}
     if plan.spec.own_filter is not None:
-        # A write filter may confine the search to one shard, but a check of the caller's own filter covers them all.
-        # The token of a read with pending writes has an index for every shard.
+        # Send an empty list of pending writes, so that the read's snapshot token covers every shard. A write filter may
+        # confine the search to one shard, but the commit checks the caller's own filter on all shards.
         body["pending"] = []
     return body | search
 
 
 def _drop_conditions(filter: Any, dropped: Any) -> JsonObject:
-    """Widen a filter by removing the operands of `dropped`, which is an `$and`, from its own `$and` at any depth."""
+    """Widen `filter` by removing the operands of the `$and` filter `dropped` from it, also from nested `$and`s."""
     if filter in dropped["$and"]:
         return {}
     if filter.keys() != {"$and"}:
@@ -163,7 +164,7 @@ def _compute_in_steps(plan: UpdatePlan, found: list[bytes]) -> ReadSteps[Compute
 
 
 def _format_writes(collection: str, plan: UpdatePlan, effects: list[DocumentEffect], level: int) -> list[JsonObject]:
-    """Return the writes of a transaction that have these effects, if the commit finds the documents unchanged."""
+    """Convert `effects` to transaction writes. They are valid if the documents are still unchanged at the commit."""
     operators = _build_operator_fields(plan, effects[0], level) if effects else None
     writes = []
     for id, _, before, after in effects:
@@ -183,7 +184,7 @@ def _format_writes(collection: str, plan: UpdatePlan, effects: list[DocumentEffe
 
 
 def _build_operator_fields(plan: UpdatePlan, first: DocumentEffect, level: int) -> JsonObject | None:
-    """Return the fields with which the commit repeats the statement's operators, or None if it needs the new documents.
+    """Return the fields of a write that reapplies the update operators at the commit, or None to send whole documents.
 
     Operators are usually far smaller than their documents. They also give `$currentDate` the time of the commit, which
     validators and grants may require.
@@ -198,7 +199,7 @@ def _build_operator_fields(plan: UpdatePlan, first: DocumentEffect, level: int) 
         return None
     needs_filter = first.before is None or plan.uses_position
     conditions = {path: each for path, each in filter.items() if needs_filter and path != "_id"}
-    # A line cannot name a collation.
+    # A transaction's write cannot specify a collation, so fall back to whole documents if the collation matters.
     if spec.collation is not None and spec._replace(filter=conditions).compares_strings:
         return None
     fields = {"update": spec.update, "array_filters": spec.array_filters, "filter": conditions or None}
@@ -210,6 +211,6 @@ def _build_operator_fields(plan: UpdatePlan, first: DocumentEffect, level: int) 
             "update", line, 0, identify=require_document_id, bytes_max=spec.bytes_max, level=level, byte_count=0
         )
     except InvalidRequest:
-        # Apply cannot evaluate it, for example because it has a pattern.
+        # The state machine cannot evaluate this update, for example because it contains a regular expression.
         return None
     return fields

@@ -347,7 +347,7 @@ class FeedRoutes(Resource):
             raise InvalidCursor("since is empty: give now, start, or a token", pointer="/since")
         if since == "now":
             return "documents" if has_snapshot else "now"
-        # No token has a colon.
+        # A `since` with a colon is a time, because a resume token never contains a colon.
         if has_snapshot and (since == "start" or ":" in since):
             raise InvalidRequest("a feed begins with the documents, or with the oldest change: snapshot or since=start")
         if since == "start":
@@ -551,7 +551,7 @@ def _parse_time_ms(text: str, parameter: str) -> int:
 
 
 def _format_history(event: ChangeFeedEvent) -> bytes:
-    """Return the fields that a change has with history."""
+    """Return the additional JSON fields of a change event in a database that keeps history."""
     assert event.history is not None
     (user, label, _), command = Author(*event.history[0]), event.history[1]
     first_hash = event.reached.first_hash if isinstance(event.reached, ShardedFeedPosition) else None

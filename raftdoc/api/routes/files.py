@@ -361,7 +361,7 @@ class FileRoutes(Resource):
         key = idempotency_key(call.fields)
         if key is None:
             return None
-        # Reject an invalid scope before the body is read.
+        # Called only to reject an invalid Idempotency-Scope header before the body is read.
         is_key_fresh(call.fields)
 
         def build_idempotency(sha256: bytes) -> Idempotency:

@@ -108,7 +108,8 @@ class LiveRoutes(Resource):
         ),
     )
     async def follow_queries(self, call: Call) -> Reply:
-        # The stream keeps the request, so it needs the cancellation before an administrator uses it.
+        # Attach the cancellation now. The stream keeps this request object, so it would not see a cancellation that is
+        # attached later, when an administrator cancels the request.
         call.request = request = call.request._replace(cancellation=call.request.cancellation or Cancellation())
         database = validate_database_name(call.parameters[0])
         queries, tags = await self._parser.parse(

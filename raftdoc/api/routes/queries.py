@@ -111,7 +111,7 @@ Q = TypeVar("Q")
 T = TypeVar("T")
 CURSOR_SCOPE_FIELDS: Final = ("filter", "sort", "projection", "hint")
 DRY_RUN_ID: Final = "dry_run_statement"
-"""The id of the route in `dry_runs`, whose search is always a read of a transaction."""
+"""The operation id of the route in `dry_runs`. A dry run's search is always treated as a transaction's read."""
 READ_SET_COMMANDS: Final = frozenset({"find", "aggregate"})
 _PREFERS_READ_SET: Final = re.compile(r"(?:^|,)\s*read-set\s*(?:,|$)", re.IGNORECASE)
 
@@ -845,7 +845,7 @@ class QueryRoutes(Resource):
 
 
 def format_read_set(call: Call) -> JsonObject:
-    """Return the fields of a response that describe what its query has read, if that was requested."""
+    """Return the response fields that describe the query's read set, if the client requested it."""
     about: JsonObject = {}
     if call.read_set is not None:
         about["read_set"] = [{"collection": name, "filter": filter} for name, filter in call.read_set]

@@ -229,16 +229,18 @@ class TransactionRoutes(Resource):
             raise
 
     def _mark_changed_rights(self, call: Call, checked: list[TransactionCheck]) -> list[TransactionCheck]:
-        """Treat the queries as read under earlier grants if the caller's memberships or claims may have changed since.
+        """Mark the checks' rights as unknown if the caller's claims or lookup results may have changed since the reads.
 
-        Safety: such a query may have seen documents that the row filter hides now, so its check cannot use that filter.
+        Safety: a query under the old rights may have seen documents that the row filter hides now, so its check cannot
+        use that filter.
         """
         if (caller := call.request.caller) is None:
             return checked
         if sent := _PREFERS_RIGHTS.search(call.header(b"prefer")):
             has_changed = sent[1] != digest_bound_values(caller)
         else:
-            # With shards, the wider check would fail in every run if the query has not read all of them.
+            # The client sent no digest, so assume a change, but only in an unsharded database. With shards, a check
+            # without the row filter would fail on every retry if the query has not read all shards.
             record = self._database.record_of(call.parameters[0])
             has_changed = bool(caller.rights.bindings) and record is not None and not record.parts
         return (

@@ -237,7 +237,7 @@ def parse_statement(
     atomic: bool = False,
     is_random: bool = False,
 ) -> UpdateSpec:
-    """Return the statement in the body of a request, which has only the fields of its endpoint.
+    """Parse the statement in a request body. The caller has already rejected fields that the endpoint lacks.
 
     Raises:
         InvalidRequest: a field is missing, or contradicts another.

@@ -85,11 +85,11 @@ def read_folder(folder: Path) -> list[MigrationFile]:
 def match_records(files: Sequence[MigrationFile], records: Records) -> dict[str, str]:
     """Map the name of each file that has a record to the record's id, which is the name under which it first ran.
 
-    A file may have been renamed since, edited, or both. Each record belongs to at most one file, and the best evidence
-    is used first: a second file with the same content is a migration of its own.
+    A file may have been renamed since, edited, or both. Each record is matched with at most one file, trying the keys
+    of `_list_keys` in order. So a second file with the same content counts as a new migration.
 
     Raises:
-        MigrationFailed: a new file has the name under which another one has run.
+        MigrationFailed: a new file has the name under which a different file has run.
     """
     matches: dict[str, str] = {}
     unmatched = {id: _list_keys(id, records[id].get("checksum")) for id in sorted(records, key=_parse_number)}
@@ -106,7 +106,7 @@ def match_records(files: Sequence[MigrationFile], records: Records) -> dict[str,
 
 
 def compare(files: Sequence[MigrationFile], records: Records) -> list[MigrationStatus]:
-    """Return the state of each migration that has a file or a record, in order and under the name of its file."""
+    """Return the status of each migration that has a file or a record, in order, under its current file name."""
     matches = match_records(files, records)
     statuses = {file.name: MigrationStatus(file.name, "due") for file in files}
     files_by_id = {matches[file.name]: file for file in files if file.name in matches}
@@ -124,7 +124,7 @@ def compare(files: Sequence[MigrationFile], records: Records) -> list[MigrationS
 
 
 def select_due(folder: Path, files: Sequence[MigrationFile], records: Records) -> list[MigrationFile]:
-    """Return the files to run. A finished record without a file is no error, because a newer version may have migrated.
+    """Return the files to run. A finished record may lack a file, because a newer program may have run it.
 
     Raises:
         MigrationFailed: a file that has run was changed, an unfinished one is missing, or one that is due is a copy or
@@ -175,13 +175,13 @@ def _check_may_run(file: MigrationFile, files: Sequence[MigrationFile], states: 
 
 
 def _list_keys(name: str, checksum: str | None) -> list[tuple[str | None, str | None]]:
-    """Return what a file and its record may have in common, with the best evidence first."""
+    """Return the keys by which a file is matched with its record, from the most to the least specific."""
     title = _parse_title(name)
     return [(name, checksum), (title, checksum), (None, checksum), (name, ""), (title, "")]
 
 
 def _parse_title(name: str) -> str:
-    """Return the name without its number. The underscore stays, so that a title never equals a name."""
+    """Return a file's name without its number. The underscore is kept, so that a title never equals a full name."""
     return name.lstrip(digits)
 
 

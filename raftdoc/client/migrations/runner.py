@@ -40,7 +40,7 @@ LEASE_S: Final = 10.0
 TIMEOUT_S: Final = 120.0
 """Of each request and transaction. It outlasts a failover, and the search of a backfill for its next documents."""
 ERROR_CHARACTERS_MAX: Final = 2000
-"""Of the error in a migration's record. An exception can quote more data than fits in a document."""
+"""The longest error message in a migration's record. An exception can quote more data than fits in a document."""
 
 
 def migrate(database: Database, folder: Folder, *, report: Report = log.info, lease_s: float = LEASE_S) -> list[str]:
@@ -64,7 +64,8 @@ async def migrate_async(
     patience_s = lease_s
     while True:
         records = await _read_records(internal)
-        # Only the lease shows whether an unfinished migration has failed, or is being run by a newer version.
+        # If a migration is unfinished, take the lease even if no file is due. That is the only way to learn whether the
+        # migration has failed, or a newer version of the program is still running it.
         is_settled = all("finished_ms" in each and "is_undoing" not in each for each in records.values())
         if is_settled and not select_due(folder, files, records):
             break
@@ -98,7 +99,7 @@ def list_due(database: Database, folder: Folder) -> list[str]:
 
 
 def mark_migration(database: Database, folder: Folder, name: str, state: Literal["done", "due"]) -> None:
-    """Record a migration as run or as not run, without running or undoing it. Wait for a runner that is at work.
+    """Record a migration as run or as not run, without running or undoing it. Waits for any active runner.
 
     `done` also accepts the current content of a changed file. After `due`, the file runs from its first line.
 
@@ -144,13 +145,13 @@ async def _delete_steps(database: AsyncDatabase, migration: str) -> None:
 
 
 async def _run_file(file: MigrationFile, id: str, database: AsyncDatabase, lease: Lease, report: Report) -> None:
-    """Run or resume a file. `id` names its record and its steps, and differs from its name if it was renamed."""
+    """Run or resume a file. `id` identifies its record and steps, and differs from its name if it was renamed."""
     report(f"{file.name}: running")
     plain = _with_plain_json(database)
     hold = await place_hold(plain)
     # A node of release 0.6.0 rejects labels.
     label = build_label(id) if hold or ((await plain.info()).get("changes") or {}).get("history") else None
-    # Most writes of a migration are transactions of its lease, together with the record of their step.
+    # Label the lease's handle too: most writes of a migration commit in the lease's transactions.
     lease.database = lease.database.with_options(label=label)
     stored = await lease.commit(lambda transaction: transaction[RECORDS_COLLECTION].get(id))
     record, journal = _prepare_record(stored, file), Journal(lease, id)
@@ -188,7 +189,7 @@ async def _run_file(file: MigrationFile, id: str, database: AsyncDatabase, lease
 
 
 def _prepare_record(stored: Document | None, file: MigrationFile | None) -> Document:
-    """Return a new record, or the stored one without its error. It gets the checksum of the file, if there is one."""
+    """Return a new record, or a copy of `stored` without its failure, with the checksum of `file` if that is given."""
     record = {
         field: value for field, value in (stored or {}).items() if field not in ("error", "failed_ms", "is_undoing")
     }

@@ -34,11 +34,12 @@ Result: TypeAlias = dict[str, Any]
 """A response as the journal stores it: `status`, and either `body` and `etag`, or `problem`."""
 
 CHUNK_S: Final = 0.1
-"""A backfill grows its transactions until they take this long, plus the time that a smaller one could not save.
-After each, it pauses for as long as it took.
+"""The target duration of one transaction (chunk) of a backfill, not counting the fixed cost of its round trips.
+
+After each chunk, the backfill pauses for as long as the chunk took.
 """
 CHUNK_OVERHEAD_FACTOR: Final = 4
-"""A chunk makes up to three times the round trips of an empty transaction. The rest allows for jitter."""
+"""A chunk's fixed cost, as a multiple of an empty transaction's duration: 3 for its round trips, plus 1 for jitter."""
 CHUNK_DOCUMENTS_FIRST: Final = 16
 CHUNK_DOCUMENTS_MAX: Final = 1000
 _COUNTS: Final = ("matched", "modified", "deleted")
@@ -230,7 +231,8 @@ class StepSender:
                 return Record("begun", totals | {"last_id": ids[-1]})
             return Record("done", _build_result(totals | {"upserted_id": result["upserted_id"]}))
 
-        # The order of the ids must be binary, so a filter under a collation is left to the transactions.
+        # The search for ids must return them in binary order, so it cannot use a collation. If the filter needs a
+        # collation, list all ids, and let each chunk's transaction apply the filter.
         filter = {} if "collation" in request or await self._has_collation(collection) else request["filter"]
         while True:
             ids = await self._find_next_ids(collection, filter, progress, limit)
@@ -256,7 +258,8 @@ class StepSender:
             await asyncio.sleep(took_s)
             overhead_s = 0.0
             if took_s >= CHUNK_S:
-                # Latency changes during a long backfill, so measure it now, with a transaction without documents.
+                # Measure the fixed cost again by timing an empty transaction, because latency changes during a long
+                # backfill.
                 started_s = loop.time()
                 await self.journal.store(step, record)
                 overhead_s = CHUNK_OVERHEAD_FACTOR * (loop.time() - started_s)

@@ -1,7 +1,7 @@
 """What the record of a migration stores under `undo`, so that `raftdoc migrate --undo` can revert it.
 
-The old documents are in the change log, under a hold. The log lacks the old options and indexes, so the record has
-those of each collection whose definition the migration changes.
+The old documents are in the change log, under a hold. The log does not store old options and indexes, so the record
+stores them for each collection whose definition the migration changes.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from raftdoc.client.values import Document
 from raftdoc.limits import LABEL_CHARACTERS_MAX, MIB
 
 DEFINITIONS_BYTES_MAX: Final = MIB
-"""A migration with more cannot be undone, because its record is one document."""
+"""The size limit of the saved definitions, which must fit in one record. A migration that exceeds it has no undo."""
 
 
 def build_label(id: str) -> str:
@@ -33,7 +33,8 @@ async def place_hold(database: AsyncDatabase) -> Document | None:
     except Refused as error:
         if error.retryable:
             raise
-        # The cluster version is below 7, or the user may not change the database. The migration needs neither.
+        # The cluster version is below 7, or the user may not change the database. The migration still runs, but cannot
+        # be undone.
         return None
     hold: Document | None = info.get("hold")
     return hold
@@ -51,7 +52,10 @@ async def read_definition(database: AsyncDatabase, name: str) -> Document | None
 
 
 class DefinitionRecorder:
-    """Updates `record` in place. Definitions are JSON strings there, because their field names can be operators."""
+    """Saves the definitions of the collections that a migration changes in its `record`, which is updated in place.
+
+    Definitions are stored as JSON strings, because their field names can be operators.
+    """
 
     def __init__(self, database: AsyncDatabase, record: Document, store: Callable[[], Awaitable[None]]) -> None:
         self._database, self._record, self._store = database, record, store
@@ -73,7 +77,7 @@ class DefinitionRecorder:
         except Refused as error:
             if error.retryable:
                 raise
-            # The user may not read the definition, or the name is invalid. Only the undo depends on that.
+            # The user may not read the definition, or the name is invalid. Let the migration continue without an undo.
             del self._record["undo"]
             return
         self._record["undo"][side] = text.decode()

@@ -60,7 +60,7 @@ class CollectionWrites:
         return {"status": 200 if is_found else 201, "_id": id}
 
     async def _write_if_matches(self, kind: str, fields: Document) -> bool:
-        """Perform a line with conditions as a statement, because a transaction would fail if they do not hold."""
+        """Run a conditional write as a write by filter, so that an unmet condition does not fail the transaction."""
         named = {"_id": fields["_id"]}
         request = {name: value for name, value in fields.items() if name not in ("_id", "if_match")}
         request |= {"filter": fields["filter"] | named, "exact_filter": named}

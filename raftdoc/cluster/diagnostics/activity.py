@@ -109,7 +109,7 @@ class RequestActivity:
         """Abort the open transactions of drivers' sessions on all nodes.
 
         Raises:
-            NoLeader: another node may still have one of them.
+            NoLeader: another node did not respond, and may still have such a transaction.
         """
         self.kill_local_sessions(request, patterns)
         if silent := (await self._nodes.query_all(request, KILL_SESSIONS_TOPIC, patterns)).unreachable:

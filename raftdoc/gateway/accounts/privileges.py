@@ -95,7 +95,7 @@ def remove_grants(own: tuple[Grant, ...], removed: tuple[Grant, ...]) -> tuple[G
             revoked |= NARROW_VERBS
         held = dict(grant.verbs)
         if Verb.SCHEMA in held and revoked & SCHEMA_PARTS:
-            # `schema` includes the revoked part, so only the other part can remain.
+            # Replace `schema` with its parts, `define` and `alter`, so that one of them can be revoked on its own.
             held |= dict.fromkeys(sorted(SCHEMA_PARTS))
             revoked.add(Verb.SCHEMA)
         if verbs := {verb: filter_ for verb, filter_ in held.items() if verb not in revoked}:

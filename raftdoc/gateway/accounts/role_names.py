@@ -31,7 +31,8 @@ DATABASE_ROLES: Final[Mapping[str, str]] = MappingProxyType(
 )
 """Built-in roles that exist in every database, mapped to cluster roles.
 
-`owner` can also shard its database. In MongoDB, `dbOwner` can grant itself that right.
+`dbOwner` maps to `owner` although `owner` may also shard its database, because MongoDB's `dbOwner` can grant itself
+that right.
 """
 CLUSTER_ROLES: Final[Mapping[str, str]] = MappingProxyType(
     {
@@ -43,7 +44,7 @@ CLUSTER_ROLES: Final[Mapping[str, str]] = MappingProxyType(
         "writeAnyDatabase": "write",
         "clusterMonitor": "monitor",
         "monitor": "monitor",
-        # Unlike the cluster's role of this name, MongoDB's `backup` cannot see operations, logs or settings.
+        # MongoDB's `backup` cannot see operations, logs or settings, so it does not map to the cluster's `backup`.
         "backup": "read@*",
         "backupAndMonitor": "backup",
     }
@@ -141,9 +142,9 @@ def require_roles(command: MongoCommand, roles: tuple[str, ...]) -> tuple[str, .
 
 
 def check_revocable(revoked: Iterable[str], held: Sequence[str]) -> None:
-    """Reject the revocation of a role that is not held, if a larger role is held that was stored for it until 0.6.0.
+    """Reject revoking a role if the user instead holds the broader role that releases up to 0.6.0 stored for it.
 
-    Safety: the command would succeed, and leave all rights in place.
+    Safety: without this check, the command would succeed but leave all of the user's rights in place.
     """
     for role in revoked:
         former = {"readWrite@*": "owner", "read@*": "backup"}.get(role) or role.replace("readWrite@", "owner@", 1)

@@ -71,7 +71,7 @@ def is_cluster_stream(body: Body) -> bool:
 
 
 def find_cluster_holder(command: MongoCommand) -> TokenHolder:
-    """Return the `EventSource.find_holder` of a stream of the whole cluster."""
+    """Return the `TokenHolder` that encrypts the caller's resume tokens for a cluster-wide stream."""
     caller = command.request.caller
     if caller is None or isinstance(caller.rights.get_permit(Verb.READ, ANY_DATABASE), AllDocuments):
         return TokenHolder.for_reader(ANY_DATABASE, None)
@@ -108,7 +108,7 @@ class ClusterSource:
         return _encode_position(position), min([ms for _, (_, ms) in starts], default=operation_time_to_ms(time))
 
     async def widen_position(self, command: MongoCommand, database: str, reached: bytes, time: int) -> bytes:
-        """Return the position that continues the stream of one database, and starts the other databases at a time."""
+        """Convert one database's position to a cluster-wide position. The other databases start at `time`."""
         records, _ = await self._list_databases(command)
         position = {record.group: (database, reached) for record in records if record.name == database}
         if not position:

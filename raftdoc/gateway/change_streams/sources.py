@@ -94,7 +94,7 @@ class DatabaseSource:
 
 
 def find_database_holder(command: MongoCommand, database: str, collection: str | None) -> TokenHolder:
-    """Return the `EventSource.find_holder` of a stream of a collection or a database."""
+    """Return the `TokenHolder` that encrypts the caller's resume tokens for a collection's or a database's stream."""
     return TokenHolder.for_reader(database, _find_row_filter(command, database, collection))
 
 

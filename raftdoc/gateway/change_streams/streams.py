@@ -173,13 +173,13 @@ class ChangeStream:
         )
         self._holder = self._source.find_holder(command)
         self._delivered_fragments = ""
-        """The `ResumeToken.fragment` after which the stream resumes, if that is within a split event."""
+        """If the stream resumes within a split event, the last delivered fragment (`ResumeToken.fragment`)."""
         self._collation = parse_body_collation(command.with_collation({}))
         self._options = self._parse_options(pipeline)
         if isinstance(self._source, DatabaseSource) and self._collation is None:
             self._source.require_keys(find_required_keys(pipeline[1:]))
         self._shard_keys: dict[tuple[str, str], str | None] = {}
-        """The shard key of each database and collection in the current batch."""
+        """Caches each collection's shard key for the current batch, by database and collection."""
         self._since: StreamStart = "now"
         self._start = _parse_start_time(command)
         self._earliest_ms = 0
@@ -220,7 +220,8 @@ class ChangeStream:
     async def _find_position(self, command: MongoCommand, token: ResumeToken) -> bytes:
         """Return the position after a token, which may be from a stream with a wider or a narrower scope.
 
-        The databases that both streams cover continue exactly. The others start at the token's time.
+        The databases that both streams cover resume at their exact position. The other databases start at the token's
+        time.
         """
         source = self._source
         if token.database == ANY_DATABASE and not isinstance(source, ClusterSource):
@@ -330,7 +331,8 @@ class ChangeStream:
 
     async def _enqueue_events(self, command: MongoCommand, wait_ms: int, ends: LogEnds) -> bool:
         """Read the next events into the queue, and return whether the stream is still before `ends`."""
-        # A write gets its time before it commits, and may be in flight for up to a full timeout.
+        # Writes with a time before `settled` should be in the log by now: a write gets its time before it commits, and
+        # is in flight for at most one request timeout.
         settled = first_operation_time_at(max(0, self._database.wall_ms() - REQUEST_TIMEOUT_MS))
         changes = await self._read_source(command, wait_ms, ends)
         events = self._select_reportable_events(changes.events)
@@ -565,7 +567,7 @@ class ChangeStream:
             raise CommandRefused(error.detail, INVALID_RESUME_TOKEN) from None
 
     def _build_resume_token(self, position: bytes, time: int) -> ResumeToken:
-        # A node of release 0.6.0 must be able to resume the stream.
+        # Until the upgrade is finished, omit the database. That selects the old token format, which 0.6.0 can resume.
         database = self._holder.database if self._database.level >= Feature.TIMED_TOKENS else ""
         encrypted = self._holder.encrypt_token(self._database.cursor_key(), position)
         return ResumeToken(time, database, self._collection, encrypted)

@@ -2,9 +2,9 @@
 
     0x82 | operation time (8 B) | msgpack [database, collection, position, fragment]        in hexadecimal
 
-The first nine bytes are as in MongoDB, because connectors read the time from them. Only `position` is encrypted. The
-other fields say which stream has issued the token, so that a stream of another scope can decrypt it, and they give a
-reader no access that it does not have.
+The first nine bytes are as in MongoDB, because connectors read the time from them. Only `position` is encrypted.
+`database` and `collection` name the stream that issued the token, so that a stream with another scope can decrypt the
+position. They grant the reader no additional access.
 
 Up to cluster version 6, `_data` is the position as the HTTP API encodes it, followed by `.fragment` if there is one.
 """
@@ -20,20 +20,20 @@ from raftdoc.gateway.protocol.failures import INVALID_RESUME_TOKEN, CommandRefus
 
 TOKEN_DATA_FIELD: Final = "_data"
 ANY_DATABASE: Final = "*"
-"""The database of a stream of the whole cluster. It is not a valid name, so only a grant for all databases matches."""
+"""The database name of a cluster-wide stream. No database has this name, so only a grant on all databases matches."""
 _TIMED_TOKEN_PATTERN: Final = re.compile(r"82([0-9A-F]{16})((?:[0-9A-F]{2})+)")
 
 
 class ResumeToken(NamedTuple):
     time: int
-    """The `clusterTime` of the event. Between events, a time up to which the stream has probably read. 0 if unknown."""
+    """The event's `clusterTime`. Between events, an estimate of how far the stream has read. 0 if unknown."""
     database: str
-    """Empty if the token is from cluster version 6."""
+    """The database of the stream that issued the token. Empty in a token from cluster version 6."""
     collection: str | None
     position: str
     """The position in the stream's source, encrypted by its `TokenHolder`."""
     fragment: str = ""
-    """The last delivered fragment of the event after `position`, if the token is within a split event."""
+    """Within a split event, the last delivered fragment. `position` is then the position before the event."""
 
     def encode(self) -> dict[str, str]:
         if not self.database:

@@ -24,7 +24,7 @@ from raftdoc.gateway.codec.values import decode_to_bson_values
 from raftdoc.limits import KIB
 
 CHUNK_BYTES: Final = 64 * KIB
-"""The bytes of documents per library call. Such a call holds the GIL for about 0.6 ms."""
+"""The size of the JSON that one library call converts. A call of this size holds the GIL for about 0.6 ms."""
 SINGLE_ENCODE_BYTES_MAX: Final = 256 * KIB
 """A longer document is encoded in pieces. That takes twice as long, but lets other threads run in between."""
 
@@ -78,7 +78,8 @@ def encode_array(texts: Sequence[bytes]) -> DocumentArray:
         return DocumentArray(bson.encode({"": _decode_documents(texts)})[_WRAPPED_VALUE], len(texts))
     except (BSONError, OverflowError, ValueError) as error:
         for text in texts:
-            # The reference implementation has better messages for an invalid tagged scalar, and for a NUL in a name.
+            # Let the reference implementation raise, because its messages for an invalid tagged scalar and for a NUL in
+            # a name are clearer.
             decode_to_bson_values(text)
         raise InvalidDocument(f"a document cannot be written as BSON: {str(error)[:200]}") from None
 
@@ -104,7 +105,7 @@ def _encode_chunks(texts: Sequence[bytes]) -> Iterator[memoryview]:
 def _decode_documents(texts: Sequence[bytes]) -> list[Any]:
     joined = b"[%b]" % b",".join(texts)
     documents: list[Any] = decode_json(joined)
-    # Search for the single byte `$` first, which is many times faster.
+    # Search for the single byte `$` (0x24) first, which is many times faster than counting `{"$`.
     if 0x24 in joined and (count := joined.count(b'{"$')):
         replace_tagged(documents, count)
     return documents

@@ -34,14 +34,17 @@ KEY_NAMES: Final = 4
 PATHS_MAX: Final = 32
 PATH_STEPS_MAX: Final = 8
 NAME_CHARS_MAX: Final = 64
-"""These limit the memory of a layout, and the time that it wastes on objects whose field names are data."""
+"""These three limits bound a layout's memory, and the time it wastes on objects that use data as field names."""
 WALKS_BEFORE_LEARNING_MIN: Final = 32
 WALKS_BEFORE_LEARNING_MAX: Final = 4096
-"""Compiling costs about as much as the minimum of walks. The count doubles, because some paths are never learned."""
+"""A layout recompiles after walking this many documents. The minimum costs about as much as one compilation.
+
+The threshold doubles each time up to the maximum, because some paths are never learned.
+"""
 
 
 class _ObjectIdBytes(bytes):
-    """Has the two attributes by which `bson` encodes an `ObjectId`, but runs no Python code."""
+    """A cheap stand-in for `ObjectId`. It has the two attributes that `bson` reads, and creating it runs no Python."""
 
     __slots__ = ()
     _type_marker = 7
@@ -63,7 +66,7 @@ _USUAL_FORMS: Final = {
     LONG_TAG: "long(content) if type(content) is str and is_long(content)",
     DECIMAL_TAG: "decimal(bits) if type(content) is str and (bits := encode_decimal(content))",
 }
-"""For the common tags, the source that converts the `content` that drivers write. It may raise ValueError."""
+"""Source code of the fast conversion for each common tag, as `X if CONDITION`. The code may raise ValueError."""
 _HELPERS: Final = {
     "object_id": _ObjectIdBytes,
     "unhexlify": unhexlify,
@@ -78,7 +81,7 @@ _HELPERS: Final = {
 
 
 def _conversion_source(tag: str, value: str) -> str:
-    """Return the expression that converts the tagged scalar in a variable, whose content is in `content`."""
+    """Return source code that converts the tagged scalar in the variable `value`. Its payload must be in `content`."""
     general = f"converters[{tag!r}]({value})"
     return f"{_USUAL_FORMS[tag]} else {general}" if tag in _USUAL_FORMS else general
 
@@ -90,14 +93,14 @@ _CONVERTERS: Final = {
 
 
 class Layout:
-    """The known paths of one kind of documents. Threads may share it: a lost update only delays the learning."""
+    """The known paths of the tagged scalars in one kind of document. Thread-safe: a race only delays learning."""
 
     def __init__(self) -> None:
         self._paths: tuple[Path, ...] = ()
         self._walk_count = 0
         self._walk_count_max = WALKS_BEFORE_LEARNING_MIN
         self.replace_known: Callable[[list[Any], int], int] = lambda documents, count: count
-        """Replaces the tagged scalars at the known paths, and deducts them from the count."""
+        """Replaces the tagged scalars at the known paths. Takes their total count, and returns how many remain."""
 
     def replace_others(self, documents: list[Any], count: int) -> None:
         """Replace the tagged scalars that `replace_known` has left."""
@@ -120,7 +123,7 @@ def _layout_of(key: int) -> Layout:
 
 
 def replace_tagged(documents: list[Any], count: int) -> None:
-    """Replace the tagged scalars in documents. `count` is how many of their objects have a first name with `$`.
+    """Replace the tagged scalars in documents. `count` is the number of objects whose first key starts with `$`.
 
     Raises:
         InvalidDocument, ValueError: a tagged scalar is not valid.
@@ -131,7 +134,7 @@ def replace_tagged(documents: list[Any], count: int) -> None:
 
 
 def _replace_by_walking(documents: list[Any], count: int) -> None:
-    """Walk breadth first, because most tagged scalars are near the top, and stop after the last one."""
+    """Replace `count` tagged scalars by walking the documents breadth first, since most are near the top."""
     holders = documents.copy()
     for holder in holders:
         for step, member in holder.items() if type(holder) is dict else enumerate(holder):
@@ -143,7 +146,7 @@ def _replace_by_walking(documents: list[Any], count: int) -> None:
                     continue
                 ((tag, content),) = member.items()
                 holder[step] = _CONVERTERS[tag](member, content)
-                # A date can contain a tagged long.
+                # A date that contains a tagged long counts as two tagged scalars.
                 count -= 1 + (type(content) is dict and tag == DATE_TAG)
                 if not count:
                     return
@@ -151,7 +154,8 @@ def _replace_by_walking(documents: list[Any], count: int) -> None:
 
 def _iter_paths(holder: dict[str, Any] | list[Any], path: Path) -> Iterator[Path]:
     for step, member in holder.items() if isinstance(holder, dict) else zip(repeat(None), holder):
-        # Safety: in another document, a path through the name of a tag could lead into a tagged scalar.
+        # Safety: never learn a path through a field that is named like a tag. In another document, that path could lead
+        # into a tagged scalar.
         if not isinstance(member, dict | list) or step in TAGS or len(step or "") > NAME_CHARS_MAX:
             continue
         if isinstance(member, dict) and (tag := tag_of(member)) is not None:
@@ -168,7 +172,7 @@ def _compile_paths(paths: Sequence[Path]) -> Callable[[list[Any], int], int]:
 
 
 def _visit_source(paths: Sequence[Path], depth: int, names: dict[str, str]) -> list[str]:
-    """Return the statements that follow paths from the container `value{depth}`. `names` collects the field names."""
+    """Return source lines that follow `paths` from the variable `value{depth}`. Adds the field names to `names`."""
     by_step = defaultdict[str | None, list[Path]](list)
     for path in paths:
         by_step[path[0]].append(path[1:])

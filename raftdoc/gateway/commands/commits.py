@@ -90,7 +90,7 @@ class CommitCommands:
         drivers that do not need it.
 
         Raises:
-            NoSuchTransaction: the transaction is assigned to another node, which neither can commit now. See also
+            NoSuchTransaction: the transaction is assigned to another node, so neither node can commit it now. See also
                 `_block_next_transaction`.
         """
         if transaction.is_assigned or not command.session.driver.begins_several_times:
@@ -230,7 +230,8 @@ class CommitCommands:
                 detail = f"the commit cannot check a filter of the transaction: {error.detail}"
                 raise InvalidQuery(detail, pointer="", mongo_code=error.mongo_code) from None
             if isinstance(error, SchemaViolation) and len(transaction.times_ms) == STATEMENT_TIMES_MAX:
-                # The validator may need the time of an earlier statement, and then a rerun would fail again.
+                # Don't report a retryable conflict: the validator may need a statement time that was dropped at the
+                # limit, and a retry would fail in the same way.
                 raise
             # Every write was valid when it was buffered, so this is a conflict with another client.
             transaction.shared.change_logs.pop(transaction.database, None)

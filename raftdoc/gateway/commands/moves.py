@@ -126,7 +126,8 @@ class CollectionMover:
 
     async def _copy(self, command: MongoCommand, source: Namespace, copy: Namespace, contents: _Contents) -> None:
         in_target = command.with_database(copy.database)
-        # Documents that are older than their validator must move too, and the caller may have no right to bypass it.
+        # Turn validation off for the copy. Documents that predate the validator must move too, and the caller may have
+        # no right to bypass validation.
         has_validator = not contents.options.keys().isdisjoint(VALIDATION_OPTIONS)
         options = contents.options | {"validation": VALIDATION_OFF} if has_validator else contents.options
         await write_creating_database(

@@ -63,9 +63,9 @@ class CommandUsageStats:
         self.received_bytes = 0
         self.sent_bytes = 0
         self._untimed: Counter[str] = Counter()
-        """The commands that `latencies` omits, by name. The name is empty for those that have not run."""
+        """Counts the commands that `latencies` omits, by name. Commands that never ran are counted under ""."""
         self._further_statements: Counter[str] = Counter()
-        """The statements after the first one of each command, by the name of the command."""
+        """Counts the statements beyond the first in each command, by command name."""
         self.latencies: Latencies = defaultdict(LatencyTotal)
         self.sessions = RecentSessions()
         self.by_namespace: OrderedDict[tuple[str, str], Latencies] = OrderedDict()
@@ -76,7 +76,7 @@ class CommandUsageStats:
         return self._count_commands().total()
 
     def count_operations(self) -> Counter[str]:
-        """Return the `opcounters`."""
+        """Return the `opcounters` section of serverStatus."""
         operations = Counter[str]()
         for name, count in [*self._count_commands().items(), *self._further_statements.items()]:
             operations[OPCOUNTER_NAMES.get(name, "command")] += count

@@ -61,9 +61,9 @@ PATH_CONFLICT_PREFIX: Final = "Updating the path"
 
 OPCODE_OFFSET: Final = 12
 PLAIN_START: Final = struct.pack("<iIB", OP_MSG, 0, 0)
-"""The bytes at OPCODE_OFFSET in an OP_MSG that has no flags, and begins with its command or response."""
+"""The bytes at OPCODE_OFFSET in an OP_MSG that has no flags, and whose first section is the body."""
 STREAMED_START: Final = struct.pack("<iIB", OP_MSG, MORE_TO_COME, 0)
-"""The bytes at OPCODE_OFFSET in a response that another response to the same request must follow."""
+"""The bytes at OPCODE_OFFSET in a response with the flag moreToCome, which announces a further response."""
 COMPRESSED_START: Final = struct.pack("<i", OP_COMPRESSED)
 
 LOSSLESS_CODEC_OPTIONS: Final[CodecOptions[Body]] = CodecOptions(datetime_conversion=DatetimeConversion.DATETIME_MS)
@@ -75,7 +75,7 @@ _UINT32: Final = struct.Struct("<I")
 _REPLY_HEADER: Final = struct.Struct("<iqii")
 _REPLY_HEADER_BYTES: Final = HEADER.size + _REPLY_HEADER.size
 _MESSAGE_HEAD: Final = struct.Struct("<iii9si")
-"""An OP_MSG up to the length of its first section. The bytes are the opcode, the flags and the kind of that section."""
+"""The start of an OP_MSG, through its first section's length. `9s` is the opcode, the flags and the section kind."""
 _SECTION_OFFSET: Final = _MESSAGE_HEAD.size - _INT32.size
 _BATCH_HEADS: Final = {name: b"\x04%b\0" % name.encode() for name in ("firstBatch", "nextBatch")}
 _OK_FIELD: Final = b"\x01ok\0" + struct.pack("<d", 1.0)
@@ -328,7 +328,7 @@ def _encode_cursor_response(body: Body) -> tuple[bytes, ...] | None:
 
 @lru_cache(maxsize=1024)
 def _encode_cursor_fields(id: int, namespace: str) -> bytes:
-    """Encode the fields that follow a batch. They repeat, because the id of a finished cursor is 0."""
+    """Encode the cursor fields that follow a batch. Caching pays off because every finished cursor has the id 0."""
     return encode_fields({"id": Int64(id), "ns": namespace})
 
 

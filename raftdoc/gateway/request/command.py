@@ -138,7 +138,7 @@ class ConnectionSession:
     is_load_balanced: bool = False
     """Whether the driver keeps each cursor and transaction on one connection, because of `loadBalanced=true`."""
     on_close: Callable[[], None] | None = None
-    """Aborts the last transaction that a load-balanced connection has begun."""
+    """Called when a load-balanced connection closes. Aborts the last transaction that the connection began."""
     hears_of_stop: bool = False
     """Whether the driver is notified immediately when this node starts to stop. See `monitors`."""
     is_streaming: bool = False
@@ -148,12 +148,12 @@ class ConnectionSession:
 
 
 class MongoCommand:
-    """A running command. Most commands keep most of the defaults below, so an instance has only what differs."""
+    """A running command. The class attributes are defaults, and an instance stores only the values that differ."""
 
     account: UsageAccount | None = None
     """The account for the command's usage, once the command is authorized for an existing database."""
     shard_count = 1
-    """The number of shards for a database that the command creates."""
+    """The number of shards to use if the command creates a database."""
     orders_new_collections = False
     """Whether the collections that the command creates keep their insertion order by default."""
     converted: ConversionCache | None = None
@@ -252,7 +252,7 @@ class MongoCommand:
         return other
 
     def with_request(self, request: Request) -> MongoCommand:
-        """Return a copy of the command that owns another request."""
+        """Return a copy of the command that uses `request` instead of its own."""
         other = self._copy_to(object.__new__(MongoCommand))
         other.request = request
         return other
@@ -359,7 +359,7 @@ class MongoCommand:
 
 
 class _CommandPart(MongoCommand):
-    """A copy that does a part of a command's work. If either replaces its request, the other gets the new one too."""
+    """A copy of a command that does part of its work. It shares the original's `request`, even after an assignment."""
 
     __slots__ = ("_whole",)
 

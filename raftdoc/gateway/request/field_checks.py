@@ -49,7 +49,7 @@ _COLLECTION_COMMANDS: Final = frozenset(
 def check_envelope(command: str, body: Body) -> None:
     """Reject a command that names no database, or has JavaScript code in a field that is read.
 
-    `Code` subclasses `str`, so it could pass as a name.
+    `Code` subclasses `str`, so it could be mistaken for a name.
     """
     # The error for an unsupported command, such as mapReduce, is more helpful: it names the alternative.
     for name, value in body.items() if command not in COMMAND_ALTERNATIVES else ():
@@ -74,14 +74,14 @@ def check_fields(command: MongoCommand, known: frozenset[str]) -> None:
 
 
 def select_checks(name: str, body: Body, known: frozenset[str]) -> Iterator[CommandStep]:
-    """Yield the steps of `check_fields` that are left for any command whose fields have these names and types."""
+    """Yield the checks of `check_fields` that must run for every command with these field names and value types."""
     if not body.keys() <= known:
         yield partial(_reject_unsupported_fields, known)
     kinds = OPTION_TYPES_BY_COMMAND.get(name, COMMON_OPTION_TYPES)
     try:
         check_types(body, kinds)
     except CommandRefused:
-        # The message shows the value.
+        # Repeat the failing check for each command, because the error message quotes the command's own value.
         yield lambda command: check_types(command.body, kinds)
     if "hint" in body:
         yield lambda command: check_hint(command.body["hint"])

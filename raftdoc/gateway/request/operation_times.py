@@ -48,7 +48,7 @@ class OperationTimes:
         self._fresh_until_ns = 0
 
     def begin_read(self, command: MongoCommand) -> None:
-        """Capture the time of one of the READ_COMMANDS outside a transaction, before it runs."""
+        """Record the operation time of a read command outside a transaction. Call this before the command runs."""
         if command.request.consistency == "stale" and (
             applied := self._database.history.local_operation_time(command.database)
         ):

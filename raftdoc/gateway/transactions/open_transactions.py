@@ -29,7 +29,7 @@ from raftdoc.primitives.shared_budget import SharedBudget
 TRANSACTIONS_MAX: Final = 10_000
 TRANSACTION_FIELDS: Final = frozenset({"lsid", "txnNumber", "autocommit", "startTransaction"})
 SECONDARY_HOLD_NS: Final = 2 * NS_PER_S
-"""How long a transaction's holds last after a write, unless this node stays the replica set's primary."""
+"""How long a transaction keeps its holds after its last write, if this node is not, or is no longer, the primary."""
 
 SessionPattern: TypeAlias = tuple[str | None, str | None]
 """A `MongoCommand.logical_session` and the name of a user. None matches any."""
@@ -84,7 +84,7 @@ class TransactionRegistry:
         self._now_ns = now_ns
         self._known: dict[tuple[str, str], OpenTransaction] = {}
         self._counts = SharedBudget()
-        """The number of each user's known transactions."""
+        """Counts the transactions that this node knows, per user."""
         self._shared = SharedState(now_ns)
         self.started_count = 0
         self.committed_count = 0
@@ -116,7 +116,8 @@ class TransactionRegistry:
             if known is not None:
                 begun.take_over_from(known)
             if command.session.is_load_balanced:
-                # The driver sends the whole transaction over this connection, and no other one in the meantime.
+                # Abort the transaction if the connection closes. Behind a load balancer, the driver pins the connection
+                # to one transaction at a time.
                 command.session.on_close = partial(self._abort_unless_sealed, begun)
             return self._begin(session, begun)
         if known is None or known.key != key:
@@ -237,11 +238,12 @@ def begin_write(
     transaction.check_database(command.database)
     transaction.keeps_order.setdefault(collection, is_ordered_by_default(command, collection))
     if command.request.barriers is None:
-        # The statements of a command share their read barriers.
+        # Give the request a barrier cache, so that all statements of the command share their read barriers.
         command.request = command.request._replace(barriers={})
     connection = command.session
-    # After a failover, a replica set driver sends everything to the new primary, even the abort, and leaves its old
-    # connection open. A secondary cannot distinguish such a driver from one that is connected directly to it.
+    # Remember the term, to detect a failover. After one, a replica set driver sends everything to the new primary, even
+    # the abort, but leaves its old connection open. So an open connection to a secondary does not prove that the driver
+    # is still using it.
     term = database.catalog_leader()[1] if settings.mongo_replica_set else None
 
     def is_driver_alive() -> bool:

@@ -327,8 +327,9 @@ class StatementRunner:
             try:
                 return await self._write_creating(command, collection, change, is_upsert=is_upsert)
             except TRANSIENT_ERRORS as error:
-                # As in MongoDB, a statement waits for an open transaction until the deadline of its command. A repeated
-                # update of several steps reports an unknown outcome, but its key makes another attempt safe.
+                # As in MongoDB, retry a statement that is blocked by an open transaction until the command's deadline.
+                # A multi-step update reports an unknown outcome in that case, but its idempotency key makes the retry
+                # safe.
                 is_held = is_held_error(error) or (request.idempotency is not None and HELD_DETAIL in error.detail)
                 is_waiting = is_held and isinstance(error, DeadlineExceeded) and request.deadline_ns < end_ns
                 is_unknown |= error.outcome == "unknown"

@@ -71,10 +71,10 @@ def check_snapshot_isolation(operations: Sequence[Operation]) -> CheckReport:
 
 
 def check_queries(operations: Sequence[Operation], *, allows_write_skew: bool = False) -> CheckReport:
-    """Check the reads of all lists by one default query over shards, whose `f` is QUERY.
+    """Check the default-consistency queries that read all lists across shards (operations whose `f` is QUERY).
 
-    Each has a place in the serial order, and every append that was acknowledged before it began. Unlike a transaction,
-    it may see a concurrent append without another one that ended just before that began.
+    Each query must fit into the serial order, and must see every append that was acknowledged before the query began.
+    Among the appends that are concurrent with it, a query need not respect real-time order.
     """
     queries = [one for one in operations if one.f == QUERY and one.type == "ok"]
     transactions = [one for one in operations if one.f == "txn"] if queries else []

@@ -1,4 +1,4 @@
-"""Checks collections that only `$out` writes against the guarantees in docs/reference/aggregation.md.
+"""Checks the guarantees of `$out` (docs/reference/aggregation.md), on collections that nothing else writes to.
 
 The key of an operation is its collection. There are two kinds:
 

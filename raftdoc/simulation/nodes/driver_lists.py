@@ -35,7 +35,7 @@ from raftdoc.simulation.nodes.swaps import SHARED_NAME
 
 THINK_NS: Final = 20 * NS_PER_MS
 QUERY_PROBABILITY: Final = 0.15
-"""The fraction of the operations that read all lists outside a transaction."""
+"""The fraction of operations that read all lists outside a transaction."""
 
 
 class DriverListClient(ListClient):
@@ -51,7 +51,8 @@ class DriverListClient(ListClient):
             self.database = SHARED_NAME
 
     async def _run_operation(self) -> None:
-        # Until an upgrade is finished, a default query takes each shard as it is.
+        # Skip these queries if the cluster has old nodes: until the upgrade, a default query has no cross-shard
+        # snapshot.
         if not self._plan.old_count and self._random.random() < QUERY_PROBABILITY:
             await self._query_all_lists()
             return

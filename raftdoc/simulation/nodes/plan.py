@@ -114,7 +114,7 @@ class NodeRunPlan:
     """Whether they use the sharded database instead."""
     mongo_isolation: str = "snapshot"
     driver_read_concern: str | None = None
-    """`linearizable` makes their transactions serializable, whatever the setting above is."""
+    """The drivers' read concern. `linearizable` makes their transactions serializable despite `mongo_isolation`."""
     reader_count: int = 0
     """The number of feed readers. If non-zero, the plan also has clients that validate filters, and an operator that
     changes the retention of the change log.

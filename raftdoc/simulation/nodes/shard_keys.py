@@ -62,7 +62,10 @@ class ShardKeyOperator(DatabaseSetupClient):
 
 
 class LocalUniqueClient(SplitUniqueClient):
-    """Competes for the keys of an index that contains the shard key. A value decides its tenant, so documents move."""
+    """Competes for values of a unique index that includes the shard key.
+
+    Each value determines the tenant, so changing the value can move a document to another shard.
+    """
 
     index = UNIQUE_INDEX | {"fields": {"tenant": 1, "v": 1}}
 

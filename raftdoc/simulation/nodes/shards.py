@@ -40,7 +40,7 @@ PRIMARY_SHARD_COLLECTION: Final = "lists_at_home"
 SNAPSHOT_READ_PROBABILITY: Final = 0.3
 """The fraction of a list client's operations that read all lists."""
 DEFAULT_QUERY_PROBABILITY: Final = 0.6
-"""The fraction of those that do not ask for consistency `snapshot`."""
+"""The fraction of the reads of all lists that use the default consistency instead of a strict snapshot."""
 PRIVATE_HISTORY_KEY: Final = "own"
 """The history key of all operations on a client's private collections."""
 DISTRIBUTION_OPTIONS: Final[tuple[dict[str, Any], ...]] = ({}, {"near": "/"}, {"whole": True})
@@ -217,8 +217,8 @@ class ShardedListClient(ShardedClientBase, ListClient):
             await super()._run_operation()
 
     async def _read_all_lists(self) -> None:
-        """Read all lists with one query. With consistency `snapshot`, it is recorded as a read-only transaction."""
-        # Until an upgrade is finished, a default query takes each shard as it is.
+        """Read all lists with one query. A query with a strict snapshot is recorded as a read-only transaction."""
+        # With old nodes, always use a strict snapshot: until the upgrade, a default query has no cross-shard snapshot.
         may_be_default = not self._plan.old_count
         f = QUERY if may_be_default and self._random.random() < DEFAULT_QUERY_PROBABILITY else "txn"
         invoked = self._record_invocation(f, LISTS_NAME, [["r", key, None] for key in self.lists])

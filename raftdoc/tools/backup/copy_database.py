@@ -137,7 +137,7 @@ async def copy_and_publish(
 async def _make_initial_copy(
     client: AsyncClient, database: str, new: NewDatabase, progress: Progress, parts: int | None
 ) -> DatabaseCopy:
-    """Make the initial copy, which equals one state of the source database, and return it.
+    """Make and return the initial copy, which is a consistent snapshot of the source database.
 
     An interrupted attempt is resumed if the change log still has the changes since then. An attempt that already has
     all documents is replaced only by a copy of the same database.

@@ -103,9 +103,10 @@ def _replay(start: Iterable[StoredCollection], changes: Iterable[DefinitionChang
 def estimate_definitions(
     archive: BackupArchive, moment: RestorePoint
 ) -> tuple[tuple[StoredCollection, ...], dict[str, str]]:
-    """Return the fields of `Definitions`, for a backup that was taken below cluster version 6.
+    """Estimate the fields of `Definitions` for a backup that was taken below cluster version 6.
 
-    They are known only at its start and at its end. What differs between the two is in doubt at any time in between.
+    Such a backup records definitions only at its start and its end. If the two differ, the definition at any time in
+    between is reported as doubtful.
     """
     *_, start, end = moment.chain.backups
     collections, doubts = {each.name: each for each in _collections_at(archive, moment)}, {}

@@ -1,7 +1,7 @@
 """Stops a restore into a live database if the backup and the database have not run the same migrations.
 
-A migration runs once, so documents that come back from before it would stay unconverted, and those from after it would
-be converted twice. The records do not say which collections a migration depends on, so every difference counts.
+A migration runs once, so documents restored from before it would stay unconverted, and documents restored from after it
+would be converted twice. The records do not say which collections a migration depends on, so every difference counts.
 """
 
 from __future__ import annotations
@@ -22,18 +22,18 @@ class MigrationGuard:
         self._backed_up: list[Document] = []
 
     def add(self, record: Record, body: bytes) -> None:
-        """Take a document of the restore point, from any collection."""
+        """Collect a backed-up document if it is a migration record, and ignore it otherwise."""
         if record.collection == RECORDS_COLLECTION:
             self._backed_up.append(orjson.loads(body))
 
     async def find_differences(self, database: AsyncDatabase) -> list[str]:
-        """Describe each migration that is unfinished, or that has run on only one side."""
+        """Describe each migration that is unfinished, or that has run in only one of the backup and the database."""
         if not self._is_enabled:
             return []
         live = await database[RECORDS_COLLECTION].with_options(missing_is_empty=True, exact=True).find().to_list()
         backed_up = list(self._backed_up)
-        # The seed identifies a run. The checksum identifies the file, under any name and in any database. The records
-        # of other tools have neither.
+        # Pair the records by seed, which identifies a run, and then by checksum, which identifies the file even after a
+        # rename. Records that other tools wrote have neither field.
         for field in ("seed", "checksum"):
             for record in [*filter(_is_done, live)]:
                 key = record.get(field, record["_id"])
@@ -48,7 +48,7 @@ class MigrationGuard:
         ]
 
     async def check(self, database: AsyncDatabase, *, is_copy: bool = False) -> None:
-        """Raise ArchiveError if there are differences. Only print them for a copy beside the live collections."""
+        """Raise ArchiveError if the migrations differ. With `is_copy` (restoring under new names), only warn."""
         differences = await self.find_differences(database)
         if is_copy:
             print_error(*differences)

@@ -558,7 +558,7 @@ class NewDatabase:
             await self._send_call("DELETE", path)
 
     async def _rename(self, collection: str, to: str) -> None:
-        """Rename a collection. A retry finds no source collection, which is safe because nothing runs in between."""
+        """Rename a collection. With no other writer, NotFound means that an earlier attempt succeeded."""
         self._made.discard(collection)
         body = orjson.dumps({"to": to, "drop_target": True})
         with suppress(NotFound):

@@ -28,7 +28,7 @@ class Record(NamedTuple):
     operation: str
     """One of `insert`, `update`, `replace`, `delete`, `drop` (of the collection) or `rename` (to `to`).
 
-    During the initial snapshot, a `leave` removes a document that has moved to a shard which will send it later.
+    During the initial scan, `leave` removes a document that has moved to another shard. That shard sends it later.
     """
     collection: str
     id: Any

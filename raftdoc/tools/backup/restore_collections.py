@@ -120,7 +120,7 @@ async def restore_collections(
                     *differences, "Nothing was overwritten: restore under another name to get what is left"
                 )
             if not is_copy(sources, existing):
-                # A migration may have started while the collections were staged.
+                # Check again, because a migration may have started while the collections were being staged.
                 await migrations.check(client.database(database))
             for each in wanted:
                 await live.publish(each, existing.get(each.name), replaces=choice.replaces)
@@ -149,7 +149,7 @@ def parse_names(texts: Sequence[str], known: Collection[str]) -> dict[str, str]:
 
 
 def is_copy(sources: Mapping[str, str], existing: Collection[str]) -> bool:
-    """Return whether all collections get new names, so that the application does not use what is restored."""
+    """Return whether every collection is restored under a new name, so that no live collection is affected."""
     return all(name != source and name not in existing for name, source in sources.items())
 
 

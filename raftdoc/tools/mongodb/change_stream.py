@@ -30,7 +30,7 @@ STREAM_ENDING_EVENTS: Final = frozenset({"dropDatabase", "invalidate"})
 _PROJECTION: Final = dict.fromkeys(("operationType", "ns", "to", "documentKey", "clusterTime"), 1)
 """Without the documents, no event can exceed the size limit of BSON."""
 _TOKEN_TIME_PATTERN: Final = re.compile(r"82([0-9A-F]{8})([0-9A-F]{8})(?!94)[0-9A-F]*")
-"""Does not match the tokens of raftdoc's gateway, in which an array of msgpack follows the time."""
+"""Matches the start of MongoDB's resume tokens. `(?!94)` excludes raftdoc's, where a msgpack array follows the time."""
 
 
 class ChangeStreamsUnsupported(Exception):
@@ -138,7 +138,7 @@ class ChangeStream:
                 batch, advanced_s = [], time.monotonic()
 
     def _token_time(self) -> Timestamp | None:
-        """Return the cluster time in the token, or None for raftdoc's gateway, which withholds no events."""
+        """Return the cluster time in the resume token, or None for raftdoc's gateway, which withholds no events."""
         found = _TOKEN_TIME_PATTERN.fullmatch(str((self._token or {}).get("_data")))
         return None if found is None else Timestamp(int(found[1], 16), int(found[2], 16))
 

@@ -155,7 +155,7 @@ def history(session: ShellSession, collection: str, id: object, limit: object = 
 
 
 def _format_version(version: Version) -> str:
-    """Format a version. Its texts are shown as JSON, so that a label cannot forge a line or control the terminal."""
+    """Format a version. Strings are JSON-escaped, so that a label cannot forge a line or control the terminal."""
     time = datetime.fromtimestamp(version.time_ms / 1000, UTC).isoformat(timespec="milliseconds")
     author = [f"{name} {json_line(text)}" for name, text in (("user", version.user), ("label", version.label)) if text]
     lines = [" ".join([time, "expiry" if version.expired else version.operation, *author])]

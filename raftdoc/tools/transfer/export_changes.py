@@ -20,7 +20,7 @@ from raftdoc.tools.progress import Progress
 from raftdoc.tools.transfer.files.outputs import open_output, write_documents
 
 EMPTY_COPY: Final = "empty"
-"""Takes the place of the token in the first export, which has all documents."""
+"""Passed instead of a token for the first export, which contains all documents."""
 RESTART_ADVICE: Final = f"empty the copy, and export with --since={EMPTY_COPY}"
 
 
@@ -30,7 +30,7 @@ class ChangeExport:
         self._collection = database.collection(collection)
         self._filter = filter
         self.token = None if since == EMPTY_COPY else since
-        """After `write`, the token for the next export."""
+        """The resume token. After `write`, it is the token for the next export."""
 
     def write(self, name: str, kind: str) -> int:
         """Write the last state of each changed document to a file, and return the number of rows.
@@ -57,14 +57,14 @@ class ChangeExport:
 
     def _read_changes(self) -> Iterator[Change[Any]]:
         if self.token is None:
-            # A feed would wait for a misspelt collection instead of failing.
+            # Fail now if the collection does not exist. The feed would wait for it forever, for example after a typo.
             self._collection.find_one({})
             for change in self._collection.watch(self._filter, snapshot=True):
                 if change.operation == "ready":
                     self.token = change.token
                     break
                 yield change
-        # End at a snapshot, so that the copy has no half of a transaction, even with shards.
+        # End the feed at a snapshot, so that the export never contains part of a transaction, even across shards.
         changes = self._collection.watch(self._filter, resume_after=self.token, until=self._database.snapshot())
         yield from changes
         self.token = changes.token

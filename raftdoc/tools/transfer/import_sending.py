@@ -241,7 +241,8 @@ class Import:
 
     async def _drop(self) -> None:
         """Drop the collection, and recreate it with the same placement options, which cannot be set later."""
-        # Import late: this loads the query engine, which would be a third of the start of every import.
+        # Imported late: this loads the query engine, which would be a third of the startup time of every `raftdoc
+        # import`.
         from raftdoc.query.collections.options import VALIDATION_OPTIONS
 
         database = self._client.database(self._database)

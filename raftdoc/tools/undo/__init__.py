@@ -2,7 +2,7 @@
 
     selection   reads the change feed into a temporary table, and orders the selected writes, newest first
     reverting   the inverse of one write, and its conflicts. No I/O
-    obstacles   what prevents a step whichever side wins, such as a taken unique value
+    obstacles   what blocks a revert regardless of `wins`, such as a taken unique value
     runner      plans the undo, and applies it
     migration   undoes the last migration, with its options and indexes
 

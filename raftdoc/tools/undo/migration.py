@@ -1,7 +1,8 @@
 """Undoes the last migration: its documents by their label, and its options and indexes from its record.
 
-The new indexes and schemas go first, because the old documents may violate them. The old ones return last, because the
-converted documents may violate those. Each step can be repeated, and until the end the record stops all runners.
+The undo has three idempotent steps. It removes the new indexes and schemas, which the old documents may violate. It
+reverts the documents. Then it restores the old indexes and schemas, which the converted documents may have violated.
+Until the undo finishes, the migration's record blocks all runners.
 """
 
 from __future__ import annotations
@@ -35,11 +36,11 @@ _DEFINITIONS: Final = "definitions"
 
 
 class Restoration(NamedTuple):
-    """One part of a collection's definition that gets its old value."""
+    """One part of a collection's definition that the undo restores to its old value."""
 
     collection: str
     kind: str
-    """`index`, `option`, `schema` for all options of validation, or `collection` if the migration has created it."""
+    """`index`, `option`, `schema` (all validation options), or `collection` (the migration created the collection)."""
     name: str
     old: Any
 
@@ -47,7 +48,7 @@ class Restoration(NamedTuple):
 class MigrationUndoReport(NamedTuple):
     name: str
     documents: UndoReport
-    """Includes the conflicts of definitions."""
+    """The report on the reverted documents. Its conflicts also include conflicts in options and indexes."""
     restorations: list[Restoration]
 
 
@@ -60,10 +61,10 @@ def undo_migration(
     report: Callable[[str], None] = lambda _: None,
     show: Progress = lambda *_: None,
 ) -> MigrationUndoReport:
-    """Undo the last migration, which must be `name` if that is given. After any failure, the same call continues.
+    """Undo the last migration, which must be `name` if that is given. After a failure, call again to resume.
 
     Raises:
-        InvalidUse: it cannot be undone. Nothing was written.
+        InvalidUse: the migration cannot be undone. Nothing was written.
         UndoConflicts: there are conflicts, and `wins` is None.
     """
     plain = database.with_options(timeout_s=TIMEOUT_S, exact=True, typed=False, missing_is_empty=True)
@@ -159,7 +160,7 @@ def _plan_definitions(
             for part in old | new:
                 if is_same_json(old.get(part), new.get(part)) or (before is None and part[0] == "option"):
                     continue
-                # A part is missing if an earlier attempt has removed it.
+                # A missing part is not a conflict, because an earlier attempt of this undo may have removed it.
                 is_changed = part in now and not any(is_same_json(now[part], each.get(part)) for each in (old, new))
                 if is_changed:
                     conflicts.append(UndoConflict(collection, part[1], f"the {part[0]} was changed again"))
@@ -195,7 +196,7 @@ def _restore(database: Database, part: Restoration, seed: str) -> None:
 
 
 def _drop_if_empty(database: Database, name: str, aside: str) -> None:
-    """Drop a view or an empty collection. It is renamed first, so that the drop cannot take a new write with it."""
+    """Drop a view or an empty collection. Rename the collection first, so that the drop cannot lose a new write."""
     options = {info.name: info.options for info in database.collections()}
     if "view_on" in options.get(name, {}):
         database.drop_collection(name)

@@ -1,4 +1,4 @@
-"""Finds out, before anything is written, whether a step would break a unique index or damage other data."""
+"""Checks, before anything is written, whether reverting a change would violate a unique index or damage other data."""
 
 from __future__ import annotations
 
@@ -56,14 +56,14 @@ class Obstacles:
         listed = [each for each in self._database[collection].indexes() if each["state"] != "failed"]
         indexes = [each for each in listed if (collection, each["name"]) not in self._dropped_indexes]
         if collation := self._options.get(collection, {}).get("collation"):
-            # Ids are unique under the collation too, by an index that is not listed.
+            # Add the hidden index that makes ids unique under the collection's collation.
             indexes.append({"name": "_id_", "fields": {"_id": 1}, "unique": True, "collation": collation})
         return [_UniqueIndex(each) for each in indexes if each.get("unique") or each.get("prepare_unique")]
 
     def find(self, collection: str, before: Document | None, after: Document | None) -> str | None:
-        """Return why a document cannot take this step, whichever side wins."""
+        """Return why a document cannot be changed from `before` to `after` regardless of `wins`, or None."""
         if collection in FILE_COLLECTIONS:
-            # The chunks of a replaced file are deleted by later writes, which the selection does not include.
+            # Files cannot be reverted: a replaced file's chunks are deleted by later writes, which are not selected.
             return "it belongs to a file"
         if before is None and "cap_bytes" in self._options.get(collection, {}):
             return "its return would evict other documents from the capped collection"

@@ -1,4 +1,4 @@
-"""The inverse of one write, given the present documents. No I/O."""
+"""Computes the inverse of one write from the current documents. No I/O."""
 
 from __future__ import annotations
 
@@ -19,16 +19,16 @@ class SelectedChange(NamedTuple):
     old: Document | None
     new: Document | None
     touched: Sequence[Sequence[str]]
-    """The paths that later writes have changed, apart from those that are undone. The empty path is the document."""
+    """The paths changed by later writes that are not being undone. The empty path means the whole document."""
     is_matched: bool
-    """False if the change is outside the collection or the filter, and belongs to a write that is not."""
+    """False if the change does not match the selection itself, but is part of an atomic write that does."""
 
 
 class SelectedWrite(NamedTuple):
     id: str
     is_atomic: bool
     changes: list[SelectedChange]
-    """Newest first."""
+    """The write's changes, newest first."""
 
 
 class UndoConflict(NamedTuple):
@@ -39,12 +39,12 @@ class UndoConflict(NamedTuple):
 
 class Inverse(NamedTuple):
     steps: list[tuple[SelectedChange, Document | None, Document | None]]
-    """Each change that is reverted, with its document before and after that."""
+    """Each change to revert, with the document before and after reverting it."""
     conflicts: list[UndoConflict]
 
 
 def invert(write: SelectedWrite, present: Mapping[bytes, Document | None], *, overwrites: bool) -> Inverse:
-    """Return the steps that revert a write. Unless it `overwrites`, an atomic write with a conflict has none."""
+    """Return the steps that revert a write. An atomic write with a conflict gets no steps, unless `overwrites`."""
     inverse, documents = Inverse([], []), dict[bytes, Document | None]()
     for change in write.changes:
         before = documents.get(change.key, present[change.key])
@@ -60,7 +60,7 @@ def invert(write: SelectedWrite, present: Mapping[bytes, Document | None], *, ov
 def _revert_change(
     change: SelectedChange, present: Document | None, *, overwrites: bool
 ) -> tuple[Document | None, list[str]]:
-    """Return the document without a change, and the reasons for its conflicts."""
+    """Return the document with `change` reverted, and the reason for each conflict."""
     old, new = change.old, change.new
     if old is None:
         if present is None or new is None or not (change.touched or any(compare_fields(new, present))):
@@ -73,7 +73,7 @@ def _revert_change(
     elif present is None:
         reason = "it was deleted since"
     elif not change.touched and encode_json(present) == encode_json(new):
-        # This also restores the order of the fields.
+        # Return the whole old document, which also restores the order of its fields.
         return old, []
     else:
         changed, reasons = [*change.touched, *[field["path"] for field in compare_fields(new, present)]], []
@@ -93,7 +93,7 @@ def _overlap(one: Sequence[str], other: Sequence[str]) -> bool:
 
 
 def _copy_field(source: Document, target: Document, path: Sequence[str]) -> Document:
-    """Return `target` with the field at a path as it is in `source`, which may lack it."""
+    """Return `target` with the field at `path` copied from `source`, or removed if `source` lacks it."""
     name, *rest = path
     if name not in source:
         return {each: value for each, value in target.items() if each != name}

@@ -47,12 +47,12 @@ Progress: TypeAlias = Callable[[int, int], None]
 _Page: TypeAlias = tuple[list[Version], str | None]
 
 BATCH_CHANGES: Final = 100
-"""A transaction ends with the write that reaches this or BATCH_BYTES, so that other writers do not wait for long."""
+"""A transaction ends once it has this many changes or BATCH_BYTES, so that it blocks other writers only briefly."""
 BATCH_BYTES: Final = MIB
 LISTED_CONFLICTS_MAX: Final = 1000
 TIMEOUT_S: Final = 60.0
 FIRST_PAGE_VERSIONS: Final = 4
-"""Most documents have few changes after the selection. Each further page of a history is twice as long."""
+"""The size of the first page of a document's history. Most documents have few later changes. The size then doubles."""
 UNFIT_STATUSES: Final = (HTTPStatus.REQUEST_ENTITY_TOO_LARGE, HTTPStatus.UNPROCESSABLE_ENTITY)
 
 
@@ -61,12 +61,12 @@ class UndoReport:
     """What an undo will do, or has done."""
 
     label: str
-    """The label of its writes, by which it can be undone in turn."""
+    """The label of the undo's own writes. Select this label to undo the undo."""
     counts: Counter[tuple[str, str]] = field(default_factory=Counter)
-    """The reverted changes, by collection and by `insert`, `update` or `delete`."""
+    """The number of reverted changes, keyed by collection and operation (`insert`, `update` or `delete`)."""
     conflict_count: int = 0
     conflicts: list[UndoConflict] = field(default_factory=list)
-    """The first thousand."""
+    """The first 1,000 conflicts."""
 
     def add(self, inverse: Inverse) -> None:
         for change, _, _ in inverse.steps:
@@ -88,7 +88,7 @@ def undo(
     wins: Winner | None = None,
     dry_run: bool = False,
 ) -> UndoReport:
-    """Revert the changes that meet all given conditions. After any failure, the same call continues the undo.
+    """Revert the changes that meet all given conditions. After a failure, call again to resume the undo.
 
     `filter` selects a change if the document matches before or after it. `wins` decides the conflicts: `later` keeps
     what was written later, and `undo` overwrites it.
@@ -186,7 +186,7 @@ class Undo:
         return self._planned
 
     def _check_obstacles(self, obstacles: Obstacles, inverse: Inverse) -> Inverse:
-        """Add the steps of a write to the plan, or none of them if one is impossible."""
+        """Add a write's steps to the plan. If any step is blocked, add no steps, and report a conflict instead."""
         writes = self._writes
         for count, (change, before, after) in enumerate(inverse.steps):
             if reason := obstacles.find(change.collection, before, after):
@@ -228,7 +228,7 @@ class Undo:
             if not is_unfit or error.outcome != "not_applied":
                 raise
             if len(batch) > 1:
-                # Find out which write a schema, an index or a limit rejects.
+                # Bisect the batch to find the write that a schema, an index or a limit rejects.
                 self._commit(batch[: len(batch) // 2])
                 self._commit(batch[len(batch) // 2 :])
                 return
@@ -239,7 +239,7 @@ class Undo:
             self._report.add(inverse)
 
     def _revert(self, transaction: Transaction, batch: Sequence[SelectedWrite], progress: Document) -> list[Inverse]:
-        """Buffer the inverses of some writes, and their ids in the document `progress`."""
+        """Buffer the inverse of each write in the transaction, and list the writes' ids in the `progress` document."""
         if transaction[UNDO_COLLECTION].get(PROGRESS_ID) != self._progress:
             raise InvalidUse("another undo has written to this database meanwhile: run this one again")
         present, inverses = _read_documents(transaction, batch), []
@@ -249,7 +249,7 @@ class Undo:
             self.check_decided(UndoReport(self.label, Counter(), len(inverse.conflicts), inverse.conflicts))
             if inverse.steps or not inverse.conflicts:
                 progress["writes"].append(write.id)
-            # Each step is written, so that the unique values pass through states that they have had before.
+            # Write every step, not just the final state, so that unique indexes only see states that existed before.
             for change, _, after in inverse.steps:
                 present[change.key] = after
                 if after is None:
@@ -301,7 +301,7 @@ def _read_versions(database: Database, documents: Sequence[tuple[str, Any]]) -> 
 
 
 def _read_documents(source: Database | Transaction, batch: Sequence[SelectedWrite]) -> dict[bytes, Document | None]:
-    """Return the present document of each change, by its key."""
+    """Return the current document for each change, by document key."""
     changes = [change for write in batch for change in write.changes]
     documents: dict[bytes, Document | None] = dict.fromkeys([change.key for change in changes])
     for name in dict.fromkeys(change.collection for change in changes):

@@ -33,9 +33,9 @@ UNDO_COLLECTION: Final = "_undo"
 PROGRESS_ID: Final = "progress"
 LABEL_PREFIX: Final = "undo "
 IGNORED_COLLECTIONS: Final = (RECORDS_COLLECTION, STEPS_COLLECTION)
-"""With a reverted record, a runner of migrations would repeat steps whose writes are not undone yet."""
+"""Migration records are never reverted: the runner would then repeat steps whose writes are not undone yet."""
 _AFTER_FEED: Final = 1 << 62
-"""Changes that come from the history of a document, newest first, are numbered downwards from here."""
+"""A change number above all numbers from the feed. Changes read from a document's history count down from it."""
 _SCHEMA: Final = """
     create table changes (number integer primary key, write, key, collection, paths, is_matched, versions, time_ms);
     create index changes_by_write on changes (write);
@@ -162,7 +162,7 @@ class SelectedWrites:
             and self._selection.collection in (None, change.collection)
             and (self._filter is None or any(each is not None and self._filter.matches(each) for each in (old, new)))
         )
-        # A later change of an atomic write may still select all of it.
+        # Keep an unmatched change of an atomic write too: a later change may match, which selects the whole write.
         may_be_selected = is_matched or (is_candidate and write["atomic"])
         if may_be_selected or self._run("select 1 from changes where key = ?", (key,)).fetchone():
             paths = [[]] if old is None or new is None else [field["path"] for field in compare_fields(old, new)]
@@ -232,10 +232,11 @@ class SelectedWrites:
     def _rank_writes(self) -> None:
         """Order the writes so that each comes after all later writes to its documents.
 
-        The reverse of the feed is not enough: it orders the changes of a document, but not cross-shard transactions.
+        Reversing the feed is not enough: the feed orders the changes of one document, but not cross-shard transactions.
         Unrelated writes are ordered by their time, because a unique value can pass between documents of two shards.
         """
-        # The next selected change of each document is enough: if that has a rank, so have all after it.
+        # Checking the next selected change of each document is enough: if it is ranked, all later changes are ranked
+        # too.
         find_later = """
             select later.write from changes own cross join selected later on later.write = (
                 select write from changes following cross join selected using (write)
@@ -284,7 +285,7 @@ class SelectedWrites:
         return [path for (paths,) in found for path in orjson.loads(paths)]
 
     def deselect(self, write: str) -> None:
-        """Leave a write in place. For the older ones, it then counts as a later write."""
+        """Exclude a write from the undo. Its changes can then conflict with the older selected writes."""
         self._run("delete from selected where write = ?", (write,))
         self._record_touched("write = ?", write)
 
@@ -294,7 +295,7 @@ class SelectedWrites:
         return stored if found is None else orjson.loads(found[0])
 
     def claim_value(self, value: bytes, key: bytes) -> list[Document]:
-        """Record that a document is to get a unique value. Return the other planned documents that were to get it."""
+        """Record that the plan gives a document a unique value. Return the other documents planned for that value."""
         self._run("insert or ignore into claims values (?, ?)", (value, key))
         query = "select document from claims join planned using (key) where value = ? and key != ? and document != ?"
         return [orjson.loads(document) for (document,) in self._run(query, (value, key, b"null"))]

@@ -49,15 +49,15 @@ LEVELS_MAX: Final = 100
 NULL_PATHS_KEY: Final = b"raftdoc:nulls"
 """The file metadata that lists the fields that were null in any document. Any other null is a missing field."""
 NULL_RUNS_KEY: Final = b"raftdoc:null_runs"
-"""The file metadata that has the `_NullRuns` of the fields that were null in some documents and missing in others. It
-is a list of (path, runs) pairs in JSON, compressed with zlib, in Base64.
+"""The key of the file metadata that stores `_NullRuns` for fields that are null in some documents and missing in
+others. The value is a JSON list of (path, runs) pairs, compressed with zlib and encoded in Base64.
 """
 
 _Path: TypeAlias = tuple[str, ...]
-"""The names that lead to a field. A path has no steps for the positions in lists."""
+"""The field names that lead to a field. Positions in lists are omitted."""
 _NullRuns: TypeAlias = dict[_Path, list[int]]
-"""A run-length encoding of what the nulls of each column stand for, in the order of the file: so many missing fields,
-then so many null values, then so many missing fields, and so on.
+"""For each column, a run-length encoding of what its nulls mean, in file order. The counts alternate between missing
+fields and real null values, starting with missing fields.
 """
 
 
@@ -133,7 +133,7 @@ def _next_group(lines: Iterator[bytes], kind: ColumnType, nulls: _NullRuns) -> I
 
 
 def _record_nulls(value: Any, kind: ColumnType, path: _Path, nulls: _NullRuns) -> None:
-    """Add the fields of an object, or of the objects in a list, that will be null in their columns."""
+    """Record in `nulls` which fields are null or missing in an object, or in the objects of a list."""
     if kind.name == "list":
         element = kind.members[0][1]
         for each in value if element.members else ():
@@ -151,16 +151,16 @@ def _record_nulls(value: Any, kind: ColumnType, path: _Path, nulls: _NullRuns) -
 
 
 def _encode_nulls(nulls: _NullRuns) -> dict[bytes, bytes]:
-    """Return the file metadata from which `_decode_nulls` tells null values from missing fields."""
+    """Return the file metadata that lets `_decode_nulls` distinguish null values from missing fields."""
     paths = sorted(path for path, runs in nulls.items() if len(runs) > 1)
     mixed = [(path, nulls[path]) for path in paths if any(nulls[path][::2])]
     return {NULL_PATHS_KEY: orjson.dumps(paths), NULL_RUNS_KEY: base64.b64encode(zlib.compress(orjson.dumps(mixed)))}
 
 
 def _decode_nulls(metadata: Mapping[bytes, bytes]) -> dict[_Path, Iterator[bool]] | None:
-    """Return an iterator for each field that has null values, which yields whether the next null of its column is one.
+    """Return an iterator for each field that has real nulls. It yields True for a null, False for a missing field.
 
-    Return None for the file of another program, where every null is a value.
+    Return None if another program wrote the file. Every null is then a real null.
     """
     if NULL_PATHS_KEY not in metadata:
         return None

@@ -163,17 +163,17 @@ def _guess_row(rows: Sequence[TableRow], notes: Notes) -> int:
 
 
 def _find_header_below_details(rows: Sequence[TableRow], top: int) -> int | None:
-    """Return the index of the header row if the rows from `top` on may be details such as `Source,Census`, or None.
+    """Find the header row below leading metadata rows such as `Source,Census`. Return its index, or None.
 
-    The candidate looks like names. It is the first row that is as wide as the table. A table of two columns is no wider
-    than the details, so there the candidate is the first after an empty line.
+    The header is the first row that looks like column names and is as wide as the table. A two-column table is no wider
+    than its metadata rows, so its header must follow an empty line instead.
     """
     usual = _usual_width(rows[top:])
     for number in range(top + 1, len(rows) - 1):
         row = rows[number]
         is_first_wide = _width(row) >= usual > max(map(_width, rows[top:number]))
         is_after_gap = usual == 2 and _is_set_apart(rows, number) and _has_typed_cells(rows[number + 1 :])
-        # The first column may have no name.
+        # Skip the first cell, because the first column may have no name.
         are_names = all(map(_has_value, row.cells[1:usual])) and not any(map(_kind, row.cells))
         if are_names and _width(row) >= usual and (is_first_wide or is_after_gap):
             return number
@@ -181,7 +181,7 @@ def _find_header_below_details(rows: Sequence[TableRow], top: int) -> int | None
 
 
 def _is_certain_header(rows: Sequence[TableRow], top: int, number: int) -> bool:
-    """Return whether a row has only narrower rows and an empty line above it, and numbers or dates below it."""
+    """Return whether a row is wider than all rows above, follows an empty line, and has numbers or dates below."""
     is_widest = _width(rows[number]) > max(map(_width, rows[top:number]))
     return is_widest and _is_set_apart(rows, number) and _has_typed_cells(rows[number + 1 :])
 
