@@ -241,6 +241,8 @@ class Feature:
     """A unique index that contains the shard key is checked in the shard of the value, and stores no claims."""
     PREPARED_BATCHES: Final = 7
     """The writes of a PREPARE, and deletes with a filter, can be applied as a batch, whose effort may differ."""
+    CHOSEN_IDS: Final = 7
+    """An insert can record its generated id, so a node may choose one whose home is the shard of the document."""
     TIMED_TOKENS: Final = 7
     """The resume token of a change stream includes the cluster time and the stream's database and collection."""
     HISTORY: Final = 7

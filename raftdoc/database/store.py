@@ -155,9 +155,15 @@ class DocumentStore:
     # Documents ------------------------------------------------------------------------------------
 
     async def create_document(
-        self, request: Request, database: str, collection: str, id: DocumentId, document: bytes
+        self,
+        request: Request,
+        database: str,
+        collection: str,
+        id: DocumentId,
+        document: bytes,
+        may_vary_id: bool = False,
     ) -> Outcome:
-        return await self.components.writes.create(request, database, collection, id, document)
+        return await self.components.writes.create(request, database, collection, id, document, may_vary_id)
 
     async def delete_document(
         self, request: Request, database: str, collection: str, id: DocumentId, *, if_match: int | None

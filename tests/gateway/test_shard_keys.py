@@ -87,6 +87,25 @@ async def test_transaction_gets_each_error_at_its_statement(tickets: Any, client
             assert error.value.code == code
 
 
+@pytest.mark.parametrize("rival", [{"_id": 9, "tenant": each} for each in "abc"] + [{"tenant": "a", "number": 1}])
+async def test_later_of_two_transactions_with_one_new_key_has_a_conflict(tickets: Any, client: Any, rival: Any) -> None:
+    await tickets.create_index(["tenant", "number"], unique=True)
+    async with client.start_session() as first, client.start_session() as second:
+        await first.start_transaction()
+        await tickets.insert_one({"_id": 9, "tenant": "a", "number": 1}, session=first)
+
+        async def insert_and_commit() -> None:
+            await second.start_transaction()
+            await tickets.insert_one({"number": 2, **rival}, session=second)
+            assert rival["tenant"] != "a"
+            await first.commit_transaction()
+            await second.commit_transaction()
+
+        with pytest.raises(OperationFailure) as error:
+            await insert_and_commit()
+    assert error.value.has_error_label("TransientTransactionError")
+
+
 async def test_transaction_sees_the_documents_that_it_moves(tickets: Any, client: Any) -> None:
     async def work(session: Any) -> None:
         await tickets.delete_one({"_id": 0}, session=session)
@@ -134,6 +153,16 @@ async def test_python_client_reads_and_writes_by_id(own: AsyncClient) -> None:
 
 
 @pytest.mark.usefixtures("tickets")
+async def test_python_client_gets_the_generated_id_that_was_stored(tickets: Any, own: AsyncClient) -> None:
+    for tenant in TENANTS:
+        created = await own.database("desk")["tickets"].insert_one({"tenant": tenant, "n": 7})
+        assert await tickets.find_one({"_id": created.inserted_id}) == {
+            "_id": created.inserted_id,
+            "tenant": tenant,
+            "n": 7,
+        }
+
+
 async def test_python_transaction_commits_after_an_update_by_id_and_a_query_by_value(own: AsyncClient) -> None:
     runs = []
 

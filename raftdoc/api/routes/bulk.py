@@ -39,7 +39,7 @@ from raftdoc.api.routes.ndjson import (
     stream_lines,
 )
 from raftdoc.api.routes.openapi_schemas import ENTITY_TAG_SCHEMA, Schema, object_of, ref
-from raftdoc.document import parse_document
+from raftdoc.document import DocumentId, parse_document
 from raftdoc.document.document import input_slack_bytes
 from raftdoc.errors import (
     ERROR_CLASSES_BY_CODE,
@@ -48,6 +48,7 @@ from raftdoc.errors import (
 from raftdoc.routing.cancellation import Cancellation
 from raftdoc.routing.fast_path import map_result, maybe_await
 from raftdoc.routing.outcomes import earliest_time_ms
+from raftdoc.statemachine.idempotency.records import can_be_reused
 from raftdoc.statemachine.outcome import OK, Outcome
 
 SCHEMAS: Final[dict[str, Schema]] = {
@@ -99,19 +100,26 @@ class InsertRoutes(Resource):
         item = await self._parser.parse(self._build_body_parser(call), call.body, call.request.deadline_ns)
         return await maybe_await(self._create(call, item))
 
-    def _build_body_parser(self, call: Call) -> Callable[[bytes], IdentifiedDocument]:
-        """Return a function that parses a body into a document with an id."""
-        identify, parse = make_id_assigner(idempotency_key(call.fields), call.path, self._ids), self._parse
-        return lambda body: identify(parse(body), 0)
+    def _build_body_parser(self, call: Call) -> Callable[[bytes], tuple[DocumentId, bytes, bool]]:
+        """Return a function that parses a body into an id, a document, and whether the database may vary the id."""
+        key = idempotency_key(call.fields)
+        identify = make_id_assigner(key, call.path, self._ids)
 
-    def _create(self, call: Call, item: IdentifiedDocument) -> HandlerResult:
-        id_, document = item
+        def parse(body: bytes) -> tuple[DocumentId, bytes, bool]:
+            parsed = self._parse(body)
+            # A key without a time can be used again after it has expired, and must then still lead to the same id.
+            return *identify(parsed, 0), parsed.id is None and (key is None or not can_be_reused(key))
+
+        return parse
+
+    def _create(self, call: Call, item: tuple[DocumentId, bytes, bool]) -> HandlerResult:
+        id_, document, may_vary_id = item
         database, collection = validate_namespace(call.parameters)
-        outcome = self._database.create_document(call.request, database, collection, id_, document)
+        outcome = self._database.create_document(call.request, database, collection, id_, document, may_vary_id)
 
         def finish(call: Call, outcome: Outcome) -> Response:
             fields = format_replay_headers(call, outcome)
-            return build_created_response(call, id_, outcome.revision, fields)
+            return build_created_response(call, outcome.data or id_, outcome.revision, fields)
 
         return map_result(outcome, finish, call)
 

@@ -47,11 +47,6 @@ UNTRIED_BYTES_MAX: Final = 8 * LARGE_DOCUMENT_BYTES
 """Writes with more bytes of documents always get a trial. Comparing this much on the event loop takes about 1 ms."""
 UNHELD_MAX: Final = 500
 """The later statements of a command take their holds together, once they lack this many."""
-HELD_VALUES_MAX: Final = 4096
-"""The maximum number of unique values per chunk that a transaction holds.
-
-Arrays can produce far more values. Conflicts on those are left to the commit.
-"""
 
 
 class RejectedWrite(NamedTuple):
@@ -105,7 +100,8 @@ class WriteChecks:
             await self._compute_moves(written.unique, changed)
         values = [value for move in self.moves for value in move.taken]
         if (unchecked := transaction.unchecked) is not None:
-            count = record_unheld(self._database, transaction, self._collection, self.writes, values[:HELD_VALUES_MAX])
+            spanning = self._list_spanning_indexes() if values and self._is_sharded else ()
+            count = record_unheld(self._database, transaction, self._collection, self.writes, self.moves, spanning)
             if unchecked.statement_count == 1 or count >= UNHELD_MAX:
                 # Take the holds before the trial, so that the trial sees what their previous holder committed.
                 await take_holds(self._database, transaction, self._request)

@@ -10,7 +10,7 @@ still the one that the write saw. That holds whether or not the other writer is 
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Container, Sequence
 from functools import partial
 from typing import Final
 
@@ -20,13 +20,14 @@ from raftdoc.database.interactive.transaction import (
     drop_read_barriers,
     no_such_transaction_error,
 )
+from raftdoc.database.interactive.unique_values import UniqueValueDelta, split_unique_value
 from raftdoc.database.interactive.write_set import BufferedWrite
 from raftdoc.database.reads.pinned_snapshots import try_get_plain_state
 from raftdoc.database.snapshots.standstill import Snapshot
 from raftdoc.database.statements.commits import TransactionCheck
 from raftdoc.database.store import DocumentStore, get_document_or_none
 from raftdoc.database.waits.turns import TURN_DOCUMENTS_MAX
-from raftdoc.database.waits.writers import find_home
+from raftdoc.database.waits.writers import find_home, pin_to_shard
 from raftdoc.errors import Moved, NotFound, Resharded
 from raftdoc.routing.directory import database_machine
 from raftdoc.routing.fan_out import fan_out
@@ -41,6 +42,11 @@ Rechecking all reads would take quadratic time.
 """
 RECHECKED_FILTER_BYTES_MAX: Final = 4096
 """A longer filter is checked only at the commit, because each write would have to parse it again."""
+HELD_VALUES_MAX: Final = 4096
+"""The maximum number of unique values per chunk that a transaction holds.
+
+Arrays can produce far more values. Conflicts on those are left to the commit.
+"""
 CONCURRENT_READS_MAX: Final = 64
 """How many documents are read concurrently. Each can be large, and may come from another node."""
 
@@ -50,22 +56,36 @@ def record_unheld(
     transaction: InteractiveTransaction,
     collection: str,
     writes: Sequence[BufferedWrite],
-    values: Iterable[bytes],
+    moves: Sequence[UniqueValueDelta],
+    spanning: Container[str],
 ) -> int:
-    """Record the ids and unique values that `take_holds` has to hold. Return the number of all that it lacks."""
+    """Record the ids and unique values that `take_holds` has to hold. Return the number of all that it lacks.
+
+    A value is held in its document's shard, unless its index is `spanning` shards. So is a new id, although another
+    shard may get it too. That conflict is rare, and left to the commit.
+    """
     unchecked, record, name = transaction.unchecked, transaction.record, transaction.database
     assert unchecked is not None, transaction.key
     assert record is not None, transaction.key
     unheld, written = unchecked.unheld, transaction.written[collection]
-    # Two inserts of one id may have different shard keys, so they also meet in the home of the id.
-    homeless = [*values]
-    for write in writes:
-        if write.key not in written.documents:
-            shard = record.parts and database.find_shard(name, collection, write.key, write.before or write.after)
+    is_keyed = bool(record.parts) and database.shard_key_of(name, collection) is not None
+    others, capacity = list[bytes](), HELD_VALUES_MAX
+    for write, move in zip(writes, moves, strict=True):
+        is_first, values = write.key not in written.documents, move.taken[:capacity]
+        if not is_first and not values:
+            continue
+        capacity -= len(values)
+        shard = record.parts and database.find_shard(name, collection, write.key, write.before or write.after)
+        if is_first:
             unheld.setdefault(shard or record.group, []).append((collection, write.key))
-            if shard and write.before is None:
-                homeless.append(write.key)
-    for key in homeless:
+        if not (shard and is_keyed):
+            others += values
+            continue
+        others += [each if split_unique_value(each)[0] in spanning else pin_to_shard(shard, each) for each in values]
+        if is_first and write.before is None:
+            # A rerun queues for the keys that it has lost, and an unbound id alone does not lead it to this shard.
+            others.append(pin_to_shard(shard, write.key))
+    for key in others:
         unheld.setdefault(find_home(record, key), []).append((collection, key))
     return sum(map(len, unheld.values()))
 

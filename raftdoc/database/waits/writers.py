@@ -31,6 +31,9 @@ from raftdoc.statemachine.catalog.records import DatabaseRecord
 TICKET_BYTES: Final = 12
 ADMITTING_MAX: Final = 3
 """How many of an update's holds across nodes admit open transactions. One or two are nearly always enough."""
+PINNED_PREFIX: Final = b"\0\0"
+"""No id key begins with a zero byte, and in a unique value the name of its index follows that byte."""
+GROUP_ID_BYTES: Final = 8
 
 GroupDocuments: TypeAlias = Mapping[GroupId, Sequence[DocumentKey]]
 
@@ -50,8 +53,17 @@ def build_session_ticket(session: str, number: int) -> str:
     return f"{SESSION_TICKET_PREFIX}{session}:{number}"
 
 
+def pin_to_shard(shard: GroupId, key: bytes) -> bytes:
+    """Return the key of a hold on a unique value or a new id, for which `find_home` returns this shard."""
+    return PINNED_PREFIX + shard.to_bytes(GROUP_ID_BYTES) + key
+
+
 def find_home(record: DatabaseRecord, key: bytes) -> GroupId:
     """Return the group for a unique value or a new id. All nodes agree on it, whatever they know of the collection."""
+    if key.startswith(PINNED_PREFIX):
+        shard = GroupId(int.from_bytes(key.removeprefix(PINNED_PREFIX)[:GROUP_ID_BYTES]))
+        if shard in record.parts:
+            return shard
     return record.parts[shard_of(hash_of(key), len(record.parts))] if record.parts else record.group
 
 

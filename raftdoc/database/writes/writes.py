@@ -14,9 +14,10 @@ from raftdoc.auth.permissions import add_write_guards, redact_outcome
 from raftdoc.database.chunk_access import ChunkAccess, limits_writes
 from raftdoc.database.writes.predecessors import PreSplitKeyLookup
 from raftdoc.database.writes.primary_shard import PrimaryShard
-from raftdoc.document import DocumentId, format_id, id_key
+from raftdoc.document import DocumentId, format_id, id_key, with_id
 from raftdoc.errors import Moved, NotFound, RaftdocError
 from raftdoc.ids import REVISION_ORDINAL_BITS, GroupId, Index
+from raftdoc.levels import Feature
 from raftdoc.routing.directory import ClusterDirectory
 from raftdoc.routing.dispatcher import RpcDispatcher
 from raftdoc.routing.outcomes import (
@@ -33,7 +34,7 @@ from raftdoc.statemachine import commands
 from raftdoc.statemachine.catalog.records import DatabaseRecord
 from raftdoc.statemachine.commands.bindings import Route
 from raftdoc.statemachine.commands.inspection import list_named_steps, list_writes, unwrap_guard
-from raftdoc.statemachine.commands.ops import decode
+from raftdoc.statemachine.commands.ops import Op, decode
 from raftdoc.statemachine.outcome import Idempotency, Outcome
 from raftdoc.statemachine.shards.bindings import IdUse, list_id_uses
 
@@ -105,11 +106,26 @@ class CommandWriter:
         return self.write(request, database, command, collection=collection, document=id, is_sent_whole=True)
 
     def create(
-        self, request: Request, database: str, collection: str, id: DocumentId, document: bytes
+        self,
+        request: Request,
+        database: str,
+        collection: str,
+        id: DocumentId,
+        document: bytes,
+        may_vary_id: bool = False,
     ) -> Awaitable[Outcome]:
-        """Create a document. Raises DuplicateKey if the id exists."""
-        command = commands.create(collection, id, document, idempotency=request.idempotency)
+        """Create a document. Raises DuplicateKey if the id exists.
+
+        With `may_vary_id`, the id is a generated UUID. If the outcome has data, that is the id that was used instead.
+        """
+        reports_id = may_vary_id and self._can_choose_id(request, database, collection)
+        command = commands.create(collection, id, document, idempotency=request.idempotency, reports_id=reports_id)
         return self.write(request, database, command, collection=collection, document=id, is_sent_whole=True)
+
+    def _can_choose_id(self, request: Request, database: str, collection: str) -> bool:
+        if self._placements.shard_key(database, collection) is None or limits_writes(request, database, [collection]):
+            return False
+        return self._directory.cluster_version >= Feature.CHOSEN_IDS
 
     def delete(
         self, request: Request, database: str, collection: str, id: DocumentId, *, if_match: int | None
@@ -254,9 +270,16 @@ class CommandWriter:
         """Send a command to the shard of its document, in a collection with a shard key."""
         database, collection, id, *_ = names
         assert id is not None, collection
-        steps = [step for _, step in list_named_steps(decode(unwrap_guard(command)))]
-        use = list_id_uses(shard_key, steps).get(key := id_key(id), IdUse())
-        locator = self._primary.locator
+        fields, locator = decode(unwrap_guard(command)), self._primary.locator
+        use = list_id_uses(shard_key, [step for _, step in list_named_steps(fields)]).get(id_key(id), IdUse())
+        if fields.op == Op.CREATE and fields.generated_id is not None and use.place is not None:
+            # Safety: vary the id only here. Every variant goes to the shard of the value, which has the record of any
+            # other attempt. Without a shard key, the id would decide the shard.
+            id = locator.choose_id(database, use.place, id)
+            document = with_id(fields.document, id)
+            command = commands.create(collection, id, document, idempotency=request.idempotency, reports_id=True)
+            command, names = add_write_guards(request, database, command), (database, collection, id, *names[3:])
+        key = id_key(id)
         if (home := await locator.find_creating_home(request, database, key, use)) is not None:
             # The home rejects this attempt if the id has been in another shard, where a retry may have to go.
             try:

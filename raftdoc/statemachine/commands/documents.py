@@ -9,6 +9,7 @@ import msgpack
 
 from raftdoc.document import DocumentId, id_key
 from raftdoc.errors import TooLarge
+from raftdoc.levels import Feature
 from raftdoc.limits import DOCUMENT_BYTES_MAX
 from raftdoc.statemachine.commands.envelope import encode, optional_field
 from raftdoc.statemachine.commands.inspection import request_of
@@ -75,8 +76,11 @@ def create(
     document: bytes,
     *,
     idempotency: Idempotency | None = None,
+    reports_id: bool = False,
 ) -> bytes:
-    """Create a document. Outcome: ok with revision; duplicate_key; limit_reached."""
+    """Create a document. Outcome: ok with revision, and the id if it `reports_id`; duplicate_key; limit_reached."""
+    if reports_id:
+        return encode(Op.CREATE, idempotency, collection, id_key(id), document, id, needs=Feature.CHOSEN_IDS)
     return encode(Op.CREATE, idempotency, collection, id_key(id), document)
 
 

@@ -162,7 +162,14 @@ class Op(IntEnum):
         _WRITE_TRAITS | OpTrait.ONE_DOCUMENT,
         documents=_single_document,
     )
-    CREATE = OpSpec(3, "collection id_key document", _INSERT_TRAITS | OpTrait.ONE_DOCUMENT, documents=_single_document)
+    CREATE = OpSpec(
+        3,
+        "collection id_key document generated_id",
+        _INSERT_TRAITS | OpTrait.ONE_DOCUMENT,
+        documents=_single_document,
+        defaults=(None,),
+    )
+    """`generated_id` repeats the id if another attempt may choose another one. It is then the data of the outcome."""
     CREATE_MANY = OpSpec(4, "collection items is_atomic", _INSERT_TRAITS | OpTrait.BULK, documents=_documents_in_items)
     """`items` is [id key, document, id key, document, ...]."""
     DELETE = OpSpec(

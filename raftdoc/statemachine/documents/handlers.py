@@ -66,7 +66,8 @@ def create(target: DatabaseSlice, command: Command) -> Outcome:
         return Outcome("limit_reached", time_ms=time_ms)
     if target.staged.get(collection.prefix + command.id_key) is not None:
         return Outcome("duplicate_key", time_ms=time_ms)
-    return Outcome(OK, write_document(target, collection, command.id_key, document, None), True, time_ms=time_ms)
+    revision = write_document(target, collection, command.id_key, document, None)
+    return Outcome(OK, revision, True, False, command.generated_id, time_ms)
 
 
 def create_many(target: DatabaseSlice, command: Command) -> Outcome:

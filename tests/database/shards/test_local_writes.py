@@ -19,7 +19,7 @@ from raftdoc.routing.directory import database_machine
 from raftdoc.routing.router import Router
 from raftdoc.statemachine.commands.ops import OP_OFFSET, Op
 from raftdoc.statemachine.documents.update_steps import ChangeKind, encode_change, update_step
-from tests.database.shards.keyed import INCREMENT, Desk, check_digests, find_values, insert_item, with_fresh_key
+from tests.database.shards.keyed import INCREMENT, Desk, check_digests, find_values, insert_item, ticket, with_fresh_key
 from tests.database.virtual_time import let_pass
 from tests.database.world import InProcessCluster
 
@@ -100,6 +100,19 @@ async def test_upsert_with_a_generated_id_takes_one_entry(desk: Desk, generated:
         assert count_entries(desk) == before + 1
         assert (await Desk(desk.world, request=attempt()).change(filter, INCREMENT, **options)).upserted_id == id
         assert await desk.get(id) == {"_id": id, "tenant": tenant, "n": 2}
+
+
+@pytest.mark.parametrize("varies", [(True, True), (True, False), (False, True)])
+async def test_every_attempt_of_an_insert_reports_the_same_generated_id(desk: Desk, varies: tuple[bool, bool]) -> None:
+    for tenant in (A, B):
+        generated, ids = f"01900000-0000-7000-8000-{tenant:0>6}000000", set[str]()
+        before, attempt = count_entries(desk), with_fresh_key(desk.world)
+        for may_vary in varies:
+            target = Desk(desk.world, request=attempt()).target
+            outcome = await desk.store.create_document(*target, generated, ticket(generated, tenant), may_vary)
+            ids.add(outcome.data or generated)
+        assert [each["_id"] for each in await desk.find({"tenant": tenant})] == [*ids]
+        assert count_entries(desk) == before + 2 or not all(varies)
 
 
 async def test_concurrent_inserts_share_a_bind(desk: Desk, monkeypatch: pytest.MonkeyPatch) -> None:
