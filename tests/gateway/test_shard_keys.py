@@ -152,7 +152,6 @@ async def test_python_client_reads_and_writes_by_id(own: AsyncClient) -> None:
     assert [each["_id"] for each in await desk["tickets"].get_many([10, 0, 11])] == [10, 0]
 
 
-@pytest.mark.usefixtures("tickets")
 async def test_python_client_gets_the_generated_id_that_was_stored(tickets: Any, own: AsyncClient) -> None:
     for tenant in TENANTS:
         created = await own.database("desk")["tickets"].insert_one({"tenant": tenant, "n": 7})
@@ -163,6 +162,7 @@ async def test_python_client_gets_the_generated_id_that_was_stored(tickets: Any,
         }
 
 
+@pytest.mark.usefixtures("tickets")
 async def test_python_transaction_commits_after_an_update_by_id_and_a_query_by_value(own: AsyncClient) -> None:
     runs = []
 

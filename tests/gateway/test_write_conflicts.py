@@ -13,7 +13,7 @@ import pytest_asyncio
 from pymongo import AsyncMongoClient
 
 from raftdoc.access.grants import parse_grants
-from raftdoc.database.interactive import write_checks
+from raftdoc.database.interactive import write_checks, write_conflicts
 from raftdoc.database.interactive.transaction import InteractiveTransaction
 from raftdoc.database.waits import leader
 from raftdoc.database.waits.writers import find_home
@@ -382,7 +382,7 @@ async def test_unique_values_over_the_limit_of_holds_are_checked_at_commit(
         return {"insert": "people", "documents": [{"_id": "+".join(names), "names": names}]}
 
     one, other = programs
-    monkeypatch.setattr(write_checks, "HELD_VALUES_MAX", 2)
+    monkeypatch.setattr(write_conflicts, "HELD_VALUES_MAX", 2)
     await world.database("n1").create_collection(world.request(), "shop", "people", {"whole": True})
     await client.shop.people.create_index("names", unique=True)
     assert await one.begin(claim_command("ada", "bob", "eve")) == DONE
