@@ -106,6 +106,16 @@ async def test_later_of_two_transactions_with_one_new_key_has_a_conflict(tickets
     assert error.value.has_error_label("TransientTransactionError")
 
 
+async def test_insert_of_an_id_that_was_deleted_since_the_snapshot_has_a_conflict(tickets: Any, client: Any) -> None:
+    async with client.start_session() as session:
+        await session.start_transaction()
+        assert await tickets.find_one({"tenant": "a"}, session=session)
+        await tickets.delete_one({"_id": 0})
+        with pytest.raises(OperationFailure) as error:
+            await tickets.insert_one({"_id": 0, "tenant": "a"}, session=session)
+    assert error.value.has_error_label("TransientTransactionError")
+
+
 async def test_transaction_sees_the_documents_that_it_moves(tickets: Any, client: Any) -> None:
     async def work(session: Any) -> None:
         await tickets.delete_one({"_id": 0}, session=session)

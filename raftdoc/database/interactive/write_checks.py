@@ -108,21 +108,24 @@ class WriteChecks:
         if transaction.snapshot and not transaction.is_over:
             first = [write for write in self.writes if write.key not in written.documents]
             await protect_documents(self._database, transaction, self._request, self._collection, first)
-        rejected = None
-        if changed is None or not await self._takes_only_free_keys(values):
-            rejected = await self._find_rejected_write()
+        are_free = changed is not None and await self._takes_only_free_keys(values)
+        rejected = None if are_free else await self._find_rejected_write()
         if rejected is not None:
             self.writes, self.moves = self.writes[: rejected.position], self.moves[: rejected.position]
         if transaction.snapshot is not None:
-            await self._check_new_ids(transaction.snapshot)
+            await self._check_new_ids(transaction.snapshot, are_free=are_free)
         return rejected
 
-    async def _check_new_ids(self, snapshot: TransactionSnapshot) -> None:
+    async def _check_new_ids(self, snapshot: TransactionSnapshot, *, are_free: bool) -> None:
         """Raise a write conflict if a valid insert has the id of a document that was deleted since the snapshot."""
         new: dict[GroupId | None, list[DocumentId]] = {}
         for write in self.writes:
             if write.before is None and write.key not in self._written.documents:
                 new.setdefault(self._find_shard(write) if self._is_sharded else None, []).append(write.item.id)
+        if new and are_free and self._is_sharded and self._database.shard_key_of(self._name, self._collection):
+            # The ids are unbound, and a binding outlasts every snapshot that has its document. So only a shard that
+            # has not been read yet is left, to add it to the snapshot now.
+            new = {shard: ids for shard, ids in new.items() if shard not in dict(snapshot.at)}
         for shard, ids in new.items():
             with translate_snapshot_errors():
                 if await snapshot.has_any(self._request, self._collection, shard, ids):

@@ -399,7 +399,9 @@ class UpdateTargetSearch:
         routes = self._loop.request.routes
         if self.routing_key is None and not routes:
             return
-        machine = database_machine(await self._reads.read_barrier(self._loop.request, self._database))
+        # A route alone needs no state that is newer than the one that the search has just read.
+        find = self._reads.find_replica if self.routing_key is None else self._reads.read_barrier
+        machine = database_machine(await find(self._loop.request, self._database))
         for route in routes:
             machine.check_route(route)
         if self.routing_key is not None:

@@ -15,6 +15,7 @@ from raftdoc.database.transactions.coordinator import TwoPhaseCoordinator
 from raftdoc.database.transactions.moves import DocumentMover
 from raftdoc.document import id_key
 from raftdoc.errors import DuplicateKey
+from raftdoc.levels import CLUSTER_VERSION_MAX
 from raftdoc.routing.directory import database_machine
 from raftdoc.routing.router import Router
 from raftdoc.statemachine.commands.ops import OP_OFFSET, Op
@@ -152,6 +153,26 @@ async def test_index_with_the_shard_key_needs_no_claims_until_a_split_removes_th
         await desk.world.wait_until("the split ends", lambda old=layout: desk.store.record_of("desk").layout > old)  # type: ignore[misc, union-attr]
         assert count_claims(desk) == (0 if shard_key else 3)
         assert {*await desk.insert_many(dict.fromkeys(range(1, 9), A), n=1)} == {"duplicate_key"}
+
+
+async def test_keys_stay_unique_across_the_upgrade() -> None:
+    async with InProcessCluster(1, old=["n1"]) as world:
+        desk = await Desk(world).create(4)
+        await desk.store.create_index(*desk.target, INDEX)
+        await let_pass(1)
+        await desk.insert_many({A: A, X: B}, n=1)
+        await world.stop(node := world.ids[0])
+        world.members[node].is_old = False
+        await world.start(node)
+        desk = Desk(world)
+        await world.wait_until("it is ready", lambda: desk.store.cluster_status().upgrade == (CLUSTER_VERSION_MAX, ()))
+        await desk.store.finish_upgrade(desk.target[0])
+        await desk.insert(Y, A, n=2)
+        assert count_claims(desk) == 2
+        assert await desk.insert_many({B: B, 0: A}, n=1) == ["duplicate_key"] * 2
+        with pytest.raises(DuplicateKey):
+            await desk.commit(move_item(X, A))
+        assert [each["_id"] for each in await desk.find({"tenant": A, "n": 2})] == [Y]
 
 
 @pytest.mark.parametrize("way", MOVES)
