@@ -34,9 +34,9 @@ BUDGETS: Final = {
     "get_by_unique_email": ((0, 2, 0, 0), (0, 2, 0, 0), (0, 4, 2, 0)),
     "insert": ((1, 6, 0, 3), (2, 12, 0, 6), (2, 12, 0, 6)),
     "update": ((1, 6, 0, 3), (1, 6, 0, 3), (1, 6, 1, 3)),
-    "upsert": ((1, 8, 0, 3), (1, 10, 0, 3), (1, 6, 1, 3)),
+    "upsert": ((1, 8, 0, 3), (1, 8, 0, 3), (1, 6, 1, 3)),
     "claim": ((1, 8, 0, 3), (1, 8, 0, 3), (1, 6, 1, 3)),
-    "transaction": ((1, 26, 4, 3), (5, 60, 9, 15), (5, 68, 20, 15)),
+    "transaction": ((1, 26, 4, 3), (3, 44, 4, 9), (3, 42, 12, 9)),
 }
 REMOTE_SAMPLE_COUNT: Final = 6
 """A sample is cheaper if two of the request's shards happen to be the same, or to have the same leader."""
