@@ -16,7 +16,6 @@ from raftdoc.cluster.services import NodeServices
 from raftdoc.database.reads.documents import DocumentReads
 from raftdoc.database.reads.queries import QueryRunner
 from raftdoc.database.rpcs import ARE_READS_OUTDATED, ARE_UNCLAIMED, UNIQUE_KEY_HOLDERS
-from raftdoc.database.snapshots.standstill import Snapshot
 from raftdoc.database.statements.commits import TransactionCheck, TransactionRead
 from raftdoc.database.transactions.transactions import restrict_check_to_rights
 from raftdoc.database.writes.locator import DocumentLocator
@@ -210,7 +209,12 @@ class PrecommitChecks:
         return outcome.is_ok
 
     async def find_key_holders(
-        self, request: Request, database: str, collection: str, keys: Sequence[tuple[str, bytes]], at: Snapshot = ()
+        self,
+        request: Request,
+        database: str,
+        collection: str,
+        keys: Sequence[tuple[str, bytes]],
+        at: Sequence[tuple[GroupId, Index]] = (),
     ) -> list[bytes | None] | None:
         """For each (index name, value key), return the id key of a document in any shard that has it, or None.
 
@@ -219,7 +223,7 @@ class PrecommitChecks:
         """
         if len(groups := self._placements.shard_groups(database, collection)) < 2:
             return None
-        own = self._dispatcher.internal_subrequest(request)._replace(at=at)
+        own = self._dispatcher.internal_subrequest(request)._replace(at=tuple(at))
         if not at and await self._are_unclaimed(own, database, collection, keys, groups):
             return [None] * len(keys)
         answers = await self._dispatcher.dispatch_to_groups(groups, UNIQUE_KEY_HOLDERS, own, database, collection, keys)
