@@ -127,12 +127,9 @@ def find_required_text(root: FilterNode) -> bytes | None:
 
     Source: Palkar, Abuzaid, Bailis and Zaharia, "Filter Before You Parse".
     """
-    longest = None
-    for node in iter_conjuncts(root):
-        is_string_equality = type(node) is Compare and node.op == "$eq" and type(text := node.value) is str
-        if is_string_equality and _UNESCAPED_PATTERN.fullmatch(text) and len(text) >= len(longest or ""):
-            longest = text
-    return None if longest is None else f'"{longest}"'.encode()
+    equal = [node.value for node in iter_conjuncts(root) if type(node) is Compare and node.op == "$eq"]
+    texts = [value for value in equal if type(value) is str and _UNESCAPED_PATTERN.fullmatch(value)]
+    return f'"{max(texts, key=len)}"'.encode() if texts else None
 
 
 def _compile_loop(forms: tuple[_Form, ...], *, is_whole: bool) -> Callable[..., list[int]]:
