@@ -88,6 +88,7 @@ def add_parser(commands: Subparsers) -> None:
     )
     parser.add_argument("--files", metavar="PREFIX", help="add the files whose names begin like this to a selection")
     parser.add_argument("--since", metavar="TOKEN", help="only the changes after an earlier export, with deletes")
+    parser.add_argument("--at", metavar="TIME", help="a collection as it was at a time such as 2026-12-19T22:15:00Z")
     parser.add_argument("--fields", metavar="NAME,NAME", help="only these fields (default: all)")
     parser.add_argument("--plain", action="store_true", help="dates, decimals and ObjectIds in a table are plain text")
     parser.add_argument("--verbatim", action="store_true", help="write no apostrophe before texts like =1+1 in a table")
@@ -110,7 +111,7 @@ def run(arguments: argparse.Namespace) -> int:
         with warn_if_reads_filtered(arguments, arguments.collection, "documents", "the export has no others"):
             if arguments.since is not None:
                 return _export_changes(arguments, kind)
-            at = None if arguments.filter is None else _take_snapshot(arguments)
+            at = arguments.at if arguments.at is not None or arguments.filter is None else _take_snapshot(arguments)
             if is_folder:
                 count = _export_to_folder(arguments, fields, at)
             else:
@@ -136,8 +137,8 @@ def _export_selection(arguments: argparse.Namespace) -> int:
     name = normalize_output_name(arguments.collection)
     if not name.endswith("/") or (arguments.filter is None and (arguments.files is None or arguments.chosen)):
         raise CannotRun("name a collection and a file, or a folder such as acme/ with --filter or --files")
-    if arguments.since is not None:
-        raise CannotRun("--since is for one collection: name it, and a file")
+    if arguments.since is not None or arguments.at is not None:
+        raise CannotRun(f"{'--since' if arguments.at is None else '--at'} is for one collection: name it, and a file")
     if arguments.format not in (None, "ndjson") or arguments.fields or arguments.plain or arguments.verbatim:
         raise CannotRun("a selection is written as whole documents in NDJSON: export one collection for other forms")
 
@@ -226,6 +227,8 @@ def _find_argument_error(
         return f"the format cannot be seen from the name {arguments.file}: use --format"
     if kind not in FORMATS:
         return f"{arguments.file} cannot be written as {kind}: use --format {', '.join(FORMATS[:-1])} or {FORMATS[-1]}"
+    if arguments.since is not None and arguments.at is not None:
+        return "--since exports the changes up to now, and cannot be used with --at"
     if arguments.since is not None and (kind not in ("ndjson", "json") or fields or arguments.file == STDIO_NAME):
         return "--since writes whole documents to a file of NDJSON or JSON, and the next token to the standard output"
     if (arguments.plain or arguments.verbatim) and kind not in SEPARATORS:

@@ -18,6 +18,7 @@ from collections.abc import (
     Sequence,
 )
 from contextlib import closing
+from datetime import datetime
 from functools import partial
 from typing import TYPE_CHECKING, Any, Concatenate, Generic, ParamSpec, TypeVar, cast, overload
 
@@ -139,8 +140,8 @@ class Cursor(PymongoHintsMixin, Tables, Generic[DocumentT]):
         """Return a cursor that uses the index with this name."""
         return Cursor(self._portal, self._inner.hint(index))
 
-    def at(self, snapshot: str) -> Cursor[DocumentT]:
-        """Return a cursor that reads from a snapshot; see `AsyncCursor.at`."""
+    def at(self, snapshot: str | datetime) -> Cursor[DocumentT]:
+        """Return a cursor that reads from a snapshot, or at a time; see `AsyncCursor.at`."""
         return Cursor(self._portal, self._inner.at(snapshot))
 
     def split(self, count: int) -> list[Cursor[DocumentT]]:

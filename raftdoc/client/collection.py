@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
-from datetime import date
+from datetime import date, datetime
 from decimal import Decimal
 from http import HTTPStatus
 from typing import Any, Final, Generic, Literal, Unpack, cast, overload
@@ -31,6 +31,7 @@ from raftdoc.client.cursor import (
     QueryOptions,
     Sort,
     check_count,
+    format_at,
     optional_sort,
 )
 from raftdoc.client.empty_results import empty_result
@@ -194,8 +195,12 @@ class AsyncCollection(PymongoHintsMixin, Generic[DocumentT]):
 
     # Single documents by id -----------------------------------------------------------------------
 
-    async def get(self, id: DocumentId) -> DocumentT | None:
-        """Return a document, or None if it does not exist."""
+    async def get(self, id: DocumentId, *, at: str | datetime | None = None) -> DocumentT | None:
+        """Return a document, or None if it does not exist. For `at`, which every query takes, see `AsyncCursor.at`."""
+        if at is not None:
+            with missing_is_answer("collection_not_found"):
+                return next(iter(await self.get_many([id], at=at)), None)
+            return None
         found = await self.get_versioned(id)
         return None if found is None else found.document
 
@@ -871,6 +876,7 @@ class AsyncCollection(PymongoHintsMixin, Generic[DocumentT]):
         max_time_ms: int | None = None,
         max_docs_examined: int | None = None,
         require_index: bool = False,
+        at: str | datetime | None = None,
     ) -> AsyncCursor[DocumentT]:
         """Return a cursor over the documents that match. This sends no request until the cursor is read."""
         query = QueryOptions(
@@ -884,6 +890,7 @@ class AsyncCollection(PymongoHintsMixin, Generic[DocumentT]):
             max_time_ms=max_time_ms,
             max_docs_examined=max_docs_examined,
             require_index=require_index,
+            at=at,
         )
         return AsyncCursor(self._caller, self.database, self._path, self._options, query, self._kind)
 
@@ -903,8 +910,9 @@ class AsyncCollection(PymongoHintsMixin, Generic[DocumentT]):
 
         The documents are dicts, as those of any pipeline, even if the collection has a model class.
         """
+        when = {"at": options.pop("at")} if "at" in options else {}
         arguments = resolve_request(self._kind, {"filter": filter, **options})
-        return await self.aggregate(nearest_stages(resolve_path(self._kind, path), vector, **arguments))
+        return await self.aggregate(nearest_stages(resolve_path(self._kind, path), vector, **arguments), **when)
 
     @TypedAs[Find[Pending[DocumentT], PendingDict]]()
     async def find_one(
@@ -922,7 +930,7 @@ class AsyncCollection(PymongoHintsMixin, Generic[DocumentT]):
     ) -> int:
         """Return the number of matching documents after `skip`, up to `limit`. A `limit` of 0 means no limit.
 
-        `options` may be `collation`, `hint`, `max_time_ms`, `max_docs_examined` and `require_index`.
+        `options` may be `collation`, `hint`, `max_time_ms`, `max_docs_examined`, `require_index` and `at`.
         """
         check_count("limit", limit)
         check_count("skip", skip)
@@ -980,12 +988,13 @@ class AsyncCollection(PymongoHintsMixin, Generic[DocumentT]):
         resolved = dict(resolve_request(self._kind, body))
         return AsyncPipelineCursor(self._caller, self.database, self._path, self._options, resolved)
 
-    async def get_many(self, ids: Iterable[DocumentId]) -> list[DocumentT]:
+    async def get_many(self, ids: Iterable[DocumentId], *, at: str | datetime | None = None) -> list[DocumentT]:
         """Return the documents with these ids that exist, in the order of the ids."""
         named = await self._with_stored_ids(
             [{"_id": resolve_id(self._kind, id)} for id in to_list_checked(ids, "get_many takes a list of ids")]
         )
-        response = await self._query("get-many", {"ids": [each["_id"] for each in named]})
+        body = {"ids": [each["_id"] for each in named]}
+        response = await self._query("get-many", body if at is None else {**body, "at": at})
         return wrap_for_notebook(self._decode_documents(response.member("documents", list)), self._options)
 
     def watch(
@@ -1152,6 +1161,8 @@ class AsyncCollection(PymongoHintsMixin, Generic[DocumentT]):
             raise
 
     async def _query(self, name: str, body: Mapping[str, Any]) -> Response:
+        if "at" in body:
+            body = {**body, "at": format_at(body["at"])}
         try:
             path, text = f"{self._path}/{name}", self._encode_request(resolved := resolve_request(self._kind, body))
             await self._reject_unordered(resolved)

@@ -7,6 +7,7 @@ from collections import Counter
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from copy import copy
 from dataclasses import dataclass
+from datetime import datetime
 from itertools import groupby, pairwise
 from typing import Any, Final, Generic, TypeAlias
 
@@ -72,6 +73,19 @@ def sort_document(sort: Sort, direction: int = 1) -> dict[str, Any]:
         raise InvalidUse(f"a sort must be a field, or pairs of a field and 1 or -1, not {sort!r:.60}") from None
 
 
+def format_at(at: object) -> object:
+    """Return the `at` of a query as it is sent.
+
+    Raises:
+        InvalidUse: it is a datetime without a time zone.
+    """
+    if not isinstance(at, datetime):
+        return at
+    if at.utcoffset() is None:
+        raise InvalidUse(f"at needs a time zone, as in datetime.now(UTC), and {at} has none")
+    return at.isoformat()
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class QueryOptions:
     """The parameters of a query, in the form in which they are sent. A `limit` of 0 means no limit."""
@@ -86,7 +100,7 @@ class QueryOptions:
     max_time_ms: int | None
     max_docs_examined: int | None
     require_index: bool
-    at: str | None = None
+    at: str | datetime | None = None
 
     def body(self) -> dict[str, Any]:
         """Return the request body, with only the fields that are set."""
@@ -99,7 +113,7 @@ class QueryOptions:
             "max_time_ms": self.max_time_ms,
             "max_docs_examined": self.max_docs_examined,
             "require_index": self.require_index or None,
-            "at": self.at,
+            "at": format_at(self.at),
         }
         return {name: value for name, value in members.items() if value is not None}
 
@@ -163,8 +177,8 @@ class AsyncCursor(PymongoHintsMixin, AsyncTables, Generic[DocumentT]):
         """Return a cursor that uses the index with this name."""
         return self._copy_with(hint=index)
 
-    def at(self, snapshot: str) -> AsyncCursor[DocumentT]:
-        """Return a cursor that reads all its pages from a snapshot, which `AsyncDatabase.snapshot` has returned."""
+    def at(self, snapshot: str | datetime) -> AsyncCursor[DocumentT]:
+        """Return a cursor that reads all its pages from an `AsyncDatabase.snapshot`, or at a time of the history."""
         return self._copy_with(at=snapshot)
 
     async def to_list(self, length: int | None = None) -> list[DocumentT]:
@@ -347,7 +361,7 @@ class AsyncPipelineCursor(AsyncTables):
         self._database = database
         self._path = path
         self._options = options
-        self._body = body
+        self._body = body | {"at": format_at(body["at"])} if "at" in body else body
 
     async def to_list(self) -> list[Document]:
         """Return all documents."""

@@ -7,6 +7,7 @@ the result without a projection, and `PartT_co` the result with one.
 from __future__ import annotations
 
 from collections.abc import Coroutine, Mapping, Sequence
+from datetime import datetime
 from typing import Any, Generic, Protocol, TypeAlias, TypedDict, TypeVar, Unpack, cast, overload
 
 from raftdoc.client.cursor import Collation, Sort
@@ -41,6 +42,7 @@ class _FindOptions(_SelectOptions, total=False):
     max_time_ms: int | None
     max_docs_examined: int | None
     require_index: bool
+    at: str | datetime | None
 
 
 class _ReplaceOptions(_SelectOptions, total=False):

@@ -6,12 +6,15 @@
 A snapshot is just one log index per group. A replica reconstructs that state by undoing the changes logged since then
 (see `statemachine.changes.rewind`). So a snapshot survives the loss of any node and does not have to be closed. For a
 recent snapshot there is little to undo: see `reads.earlier_states`.
+
+If the database keeps history, a time will do instead of a snapshot: see `resolve_time`.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
+from datetime import UTC, datetime, timedelta
 from itertools import takewhile
 from typing import Final, TypeVar
 
@@ -19,20 +22,29 @@ from raftdoc.cluster.services import NodeServices
 from raftdoc.database import rpcs
 from raftdoc.database.changes.feeds import FeedService
 from raftdoc.database.changes.token import FeedPosition, build_layout_token, shards_of
+from raftdoc.database.changes.versions import build_no_history_error
 from raftdoc.database.reads.documents import DocumentReads
 from raftdoc.database.reads.earlier_states import RecentStateCache
+from raftdoc.database.reads.past import list_layouts_after
 from raftdoc.database.snapshots.standstill import HistorySnapshot, StandstillSnapshots
-from raftdoc.errors import Compacted, Conflict, DeadlineExceeded, Resharded
+from raftdoc.errors import Compacted, Conflict, DeadlineExceeded, InvalidRequest, Resharded
 from raftdoc.ids import GroupId, Index
+from raftdoc.levels import Feature
 from raftdoc.limits import NS_PER_MS, WALL_CLOCK_SKEW_MS_MAX
 from raftdoc.node.replica import Replica
 from raftdoc.routing.directory import database_machine
-from raftdoc.routing.requests import Request
+from raftdoc.routing.requests import PastTime, Request
 from raftdoc.statemachine.catalog.records import DatabaseRecord
 from raftdoc.statemachine.changes.retention import entry_end_position
 from raftdoc.statemachine.changes.times import ChangeTimeline, find_logged_ms
 from raftdoc.statemachine.commands import ChangesAction, set_changes
-from raftdoc.statemachine.operation_time import matches_entry_time, operation_time, operation_time_to_ms
+from raftdoc.statemachine.operation_time import (
+    first_operation_time_at,
+    last_operation_time_at,
+    matches_entry_time,
+    operation_time,
+    operation_time_to_ms,
+)
 
 T = TypeVar("T")
 
@@ -99,6 +111,45 @@ class DatabaseHistory:
         if any(then < index for then, (_, index) in zip(indexes, now.indexes, strict=True)):
             raise Compacted(0, 0, f"{database} has shards and has changed since that time, which no snapshot of it has")
         return now._replace(time=time)
+
+    async def resolve_time(self, request: Request, database: str, time: int) -> PastTime:
+        """Return the `Request.at` for reads at an operation time. Wait if the time is slightly in the future.
+
+        Raises:
+            Conflict: the database keeps no history.
+            Compacted: its history begins later.
+            InvalidRequest: the time is further in the future.
+        """
+        if operation_time_to_ms(time) > self._node.time_ms() + WALL_CLOCK_SKEW_MS_MAX:
+            raise InvalidRequest("at must not be later than the present", pointer="/at")
+        if self._node.level < Feature.HISTORY:
+            raise build_no_history_error(database)
+        return await self._retries.run(self._resolve_time, request, database, time)
+
+    async def _resolve_time(self, request: Request, database: str, time: int) -> PastTime:
+        record, step = await self._get_record(request, database), request.subrequest()._replace(at=(), barriers=None)
+
+        def ask(groups: Sequence[GroupId], until: int | None) -> Awaitable[list[tuple[int | None, int]]]:
+            return self._dispatcher.dispatch_to_groups(groups, rpcs.HISTORY_START, step, database, until)
+
+        if record.parts:
+            time = last_operation_time_at(operation_time_to_ms(time))
+        current = await ask((record.group, *record.parts), time)
+        if current[0][1] > record.layout:
+            raise Resharded
+        starts = [start for start, _ in current if start is not None]
+        if len(starts) < len(current):
+            raise build_no_history_error(database)
+        for layout in list_layouts_after(record, time):
+            end = last_operation_time_at(layout.ended_ms)
+            retired = [(None, 0)] if layout.is_forgotten else await ask(layout.parts, None)
+            starts += [end if start is None else min(start, end) for start, _ in retired]
+        # Before its creation, another database may have had the name.
+        if time < (start := max(*starts, first_operation_time_at(record.created_ms))):
+            earliest = datetime.fromtimestamp(0, UTC) + timedelta(milliseconds=operation_time_to_ms(start))
+            text = earliest.isoformat(timespec="milliseconds").replace("+00:00", "Z")
+            raise Compacted(0, 0, f"the history of {database} begins after that time: the earliest time is {text}")
+        return PastTime(time)
 
     async def feed_token_at(self, request: Request, database: str, time: int) -> tuple[bytes, int]:
         """Return a feed token that covers every change from an operation time on.
@@ -192,6 +243,22 @@ class DatabaseHistory:
         return None if await self._reads.lacks_commits(request, replica) else index
 
     async def find_index_at_time_here(self, request: Request, database: str, time: int) -> Index:
+        replica = await self._wait_for_time(request, database, time)
+        return _search_timeline(replica, lambda timeline: timeline.index_at_time(time))
+
+    async def find_history_start_here(
+        self, request: Request, database: str, time: int | None
+    ) -> tuple[int | None, int]:
+        """Return `find_history_start` and the group's layout, once it has passed a time. A retired group gets None."""
+        assert request.shard is not None, database
+        replica = await self._router.read_barrier(request.shard, request.deadline_ns)
+        log = database_machine(replica).change_log
+        if time is not None and log is not None and log.keeps_history:
+            replica = await self._wait_for_time(request, database, time)
+        machine = database_machine(replica)
+        return machine.changes.find_history_start(), machine.split_participation.layout
+
+    async def _wait_for_time(self, request: Request, database: str, time: int) -> Replica:
         replica = await self._feeds.get_replica_with_change_log(request, database)
         # Safety: until the log reaches that time, a new write could still get an earlier time and change the state.
         while (now := _operation_time_of(replica)) < time and not matches_entry_time(time, now):
@@ -203,7 +270,7 @@ class DatabaseHistory:
                 replica.group, set_changes(ChangesAction.FOLLOW), request.deadline_ns, has_key=True
             )
             replica = await self._feeds.get_replica_with_change_log(request, database)
-        return _search_timeline(replica, lambda timeline: timeline.index_at_time(time))
+        return replica
 
     async def find_feed_start_here(self, request: Request, database: str, time: int, skew_ms: int) -> tuple[Index, int]:
         """Return the entry after which a feed begins in a group, and the `revision_offset` of the group."""

@@ -14,6 +14,7 @@ from raftdoc.database.changes.rpcs import DRAIN, FEED_BASELINE, FOLLOW, FOLLOW_A
 from raftdoc.database.changes.versions import VERSIONS
 from raftdoc.database.components import DatabaseComponents
 from raftdoc.database.quotas.rpcs import GROUP_SIZE, REPORT_TRAFFIC
+from raftdoc.database.reads.past import OLD_DOCUMENTS
 from raftdoc.database.resharding.rpcs import EXPORT, INVENTORY, MOVING_COUNT, RECORDS_PAGE, STORED_BYTES, SURVEY
 from raftdoc.database.updates.rpcs import CHANGE_BY_FILTER, FIND_CLAIM, SEARCH_SHARD
 from raftdoc.database.waits import rpcs as wait_rpcs
@@ -105,6 +106,8 @@ def build_rpc_handlers(the: DatabaseComponents) -> dict[RpcKind[Any], RpcHandler
         rpcs.FEED_END_AT_TIME: RpcHandlers(the.history.find_feed_end_here),
         FOLLOW_ALIGNED: RpcHandlers(the.keyed_feeds.follow_aligned_here, lack_of=the.feeds.staleness_reason),
         FEED_BASELINE: RpcHandlers(the.keyed_feeds.read_baseline_here),
+        rpcs.HISTORY_START: RpcHandlers(the.history.find_history_start_here),
+        OLD_DOCUMENTS: RpcHandlers(the.queries.past.read_page_here),
         VERSIONS: RpcHandlers(the.versions.read_here),
         DRAIN: RpcHandlers(partial(the.feeds.follow, drains=True)),
         # On a node

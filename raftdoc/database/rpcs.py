@@ -21,6 +21,7 @@
     GROUP_STATE               () -> the last entry of a group: see `history`
     SHARD_STATE               () -> the same, if it is a snapshot of that shard by itself
     INDEX_AT_TIME             an operation time -> the group's last entry as of that time
+    HISTORY_START             an operation time to wait for -> the start of the group's history, and its layout
     FEED_START_AT_TIME        an operation time, the clock skew -> the entry after which a feed starts, and its epoch
     UNPROPAGATED_COLLECTIONS  () -> the collection changes that shards may still lack
     FIND_CUTS                 groups, a time on the cluster clock, ... -> their cuts: see `snapshots.by_clock`
@@ -258,6 +259,7 @@ TRANSACTION_DECISIONS: Final[RpcKind[Sequence[int | None]]] = RpcKind("decisions
 GROUP_STATE: Final[RpcKind[tuple[Index, int, bool]]] = RpcKind("state", passthrough, passthrough)
 SHARD_STATE: Final[RpcKind[Index | None]] = RpcKind("shard_state", passthrough, passthrough)
 INDEX_AT_TIME: Final[RpcKind[Index]] = RpcKind("state_at", passthrough, passthrough)
+HISTORY_START: Final[RpcKind[tuple[int | None, int]]] = RpcKind("history_start", passthrough, passthrough)
 FEED_START_AT_TIME: Final[RpcKind[tuple[Index, int]]] = RpcKind("start_at", passthrough, passthrough)
 RETIRED_FEED_START_AT_TIME: Final[RpcKind[tuple[Index, int]]] = RpcKind("earlier_start_at", passthrough, passthrough)
 """Like FEED_START_AT_TIME, but for a group of an earlier layout."""

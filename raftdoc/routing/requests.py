@@ -105,6 +105,13 @@ class RecentSnapshot:
         return iter(self.indexes.items())
 
 
+@dataclass(frozen=True, slots=True)
+class PastTime:
+    """An operation time within a database's history, which all its groups have passed: see `database.reads.past`."""
+
+    time: int
+
+
 class ShardRoute(NamedTuple):
     """Accompanies a query that one shard runs alone: see `database.reads.sole_shard`."""
 
@@ -297,7 +304,7 @@ class Request(FrozenRecord, frozen=True):
     """True if a transaction or a live query later compares each shard with the state that this query has read there."""
     written: LatestWriteTime | None = None
     """If set, collects the operation time of the request's writes."""
-    at: tuple[tuple[GroupId, Index], ...] | RecentSnapshot = ()
+    at: tuple[tuple[GroupId, Index], ...] | RecentSnapshot | PastTime = ()
     """The snapshot that queries read. Plain indexes are from `database.history`. If empty, they read the present."""
     validates: bool = True
     """False if the request asks to bypass schemas and validators (see `auth.permissions`)."""

@@ -37,6 +37,10 @@ def first_operation_time_at(time_ms: int) -> int:
     return seconds << _SECONDS_SHIFT | ms << _MS_SHIFT
 
 
+def last_operation_time_at(time_ms: int) -> int:
+    return first_operation_time_at(time_ms + 1) - 1
+
+
 def operation_time_to_ms(time: int) -> int:
     """Return the millisecond of an operation time. A client may have constructed it with any increment."""
     seconds, increment = divmod(time, 1 << _SECONDS_SHIFT)

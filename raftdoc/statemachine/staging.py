@@ -297,6 +297,10 @@ class StagedWrites:
         self._work_bytes_before = self.work_bytes
         self.index_bytes = 0
 
+    def advance_time(self, time_ms: int) -> None:
+        """Raise the log time, within an entry, to the time of its cause in another group."""
+        self.progress.log_time_ms = self.time_ms = max(self.time_ms, time_ms)
+
     @property
     def operation_time(self) -> int:
         """The operation time of the current entry."""

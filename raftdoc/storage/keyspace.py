@@ -182,6 +182,9 @@ class GroupKeys:
     def change_key(self, position: int) -> bytes:
         return self._change + _U64.pack(position)
 
+    def version_prefix(self, collection_id: int) -> bytes:
+        return self._version + _U32.pack(collection_id)
+
     def version_key(self, collection_id: int, id_key: bytes, position: int) -> bytes:
         return self._version + _U32.pack(collection_id) + id_key + _U64.pack(position)
 
@@ -212,6 +215,11 @@ def parse_change_position(key: bytes) -> int:
     """Return the position in a CHANGE key or a VERSION key."""
     (position,) = _U64.unpack_from(key, -_U64.size)
     return int(position)
+
+
+def parse_version_id(key: bytes) -> bytes:
+    """Return the id key in a VERSION key."""
+    return key[HEAD_BYTES + _U32.size : -_U64.size]
 
 
 def parse_archive_layout(key: bytes) -> int:

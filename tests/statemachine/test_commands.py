@@ -336,7 +336,8 @@ def test_fields_after_the_optional_ones_of_a_transaction_keep_their_names(
 ) -> None:
     share = commands.ParticipantShare(numbers=((1,), (2,)), skips_missing=skips_missing, session=session)
     decided = commands.decide(b"t", share, groups=[GroupId(7)], idempotency=Idempotency("k", b"f", 1))
-    for command in map(decode, (commands.prepare(b"t", share), decided)):
+    timed = commands.decide(b"t", share, prepared_ms=5, idempotency=Idempotency("k", b"f", 1))
+    for command in map(decode, (commands.prepare(b"t", share), decided, timed)):
         assert (command.skips_missing, command.transaction, command.numbers) == (skips_missing, b"t", ((1,), (2,)))
         assert command.session == session
     assert commands.is_supported(decided)

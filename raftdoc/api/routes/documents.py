@@ -18,11 +18,16 @@ from raftdoc.api.protocol.targets import is_json_segment
 from raftdoc.api.routes.dependencies import Resource
 from raftdoc.api.routes.openapi_schemas import ENTITY_TAG_SCHEMA, Parameter, Schema, object_of, ref
 from raftdoc.api.routes.read_snapshots import PREFERS_SNAPSHOT, read_and_compare
+from raftdoc.api.routes.transactions import read_at
 from raftdoc.database.statements.commits import TransactionCheck
 from raftdoc.document import DocumentId, id_key, parse_document, parse_id, with_id
 from raftdoc.document.number_forms import has_longs
-from raftdoc.errors import InvalidId, InvalidName, NotFound
+from raftdoc.document.value import id_to_json_value
+from raftdoc.errors import InvalidId, InvalidName, NotFound, UnknownOption
 from raftdoc.limits import PACKED_BYTES_MIN
+from raftdoc.query.reads.answers import make_get_many_work
+from raftdoc.query.reads.prepared import PreparedRead
+from raftdoc.query.reads.requests import parse_get_many
 from raftdoc.query.updates.shapes import OPERATORS
 from raftdoc.routing.fast_path import map_result, maybe_await
 from raftdoc.routing.requests import Request
@@ -75,7 +80,7 @@ class DocumentRoutes(Resource):
         path=DOCUMENT_PATH,
         summary="Get a document.",
         needs=READ,
-        query=("id_type",),
+        query=("id_type", "at"),
         preconditions=(b"if-match",),
         responses=(
             ResponseSpec(200, "The document, `_id` first.", "Document", headers=TAG_HEADERS),
@@ -86,6 +91,8 @@ class DocumentRoutes(Resource):
     def get_document(self, call: Call) -> HandlerResult:
         database, collection, _ = call.parameters
         headers = call.message.header.fields
+        if "at" in call.query:
+            return self._get_earlier_version(call)
         if b"prefer" in headers and (preference := PREFERS_SNAPSHOT.search(headers[b"prefer"])):
             return self._get_in_transaction(call, preference[1])
         found = self._database.get_document(
@@ -95,6 +102,17 @@ class DocumentRoutes(Resource):
             parse_path_document_id(call),
         )
         return map_result(found, self._build_get_response, call)
+
+    async def _get_earlier_version(self, call: Call) -> Response:
+        (database, collection), id = validate_namespace(call.parameters[:2]), parse_path_document_id(call)
+        if not CONDITIONAL_HEADERS.isdisjoint(call.fields):
+            raise UnknownOption("If-Match and If-None-Match cannot be used with at: an earlier version has no ETag")
+        at = read_at(call.query["at"])
+        state = await self._database.history.resolve_time(call.request, database, at) if isinstance(at, int) else at
+        work = PreparedRead.from_request(parse_get_many({"ids": [id_to_json_value(id)]}), make_get_many_work)
+        request = call.request._replace(at=state)
+        page = await self._database.run_query(request, database, collection, work, max_time_ms=None)
+        return Response(200, JSON_HEADER, page.documents[0]) if page.documents else self._build_get_response(call, None)
 
     async def _get_in_transaction(self, call: Call, snapshot: bytes | None) -> Response:
         (database, collection), id = validate_namespace(call.parameters[:2]), parse_path_document_id(call)

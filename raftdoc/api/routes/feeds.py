@@ -8,8 +8,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import suppress
-from datetime import datetime
 from random import Random
 from typing import Any, Final, NamedTuple
 
@@ -47,7 +45,7 @@ from raftdoc.api.routes.openapi_schemas import (
     optional_object_of,
     ref,
 )
-from raftdoc.api.routes.query_parameters import build_find_body
+from raftdoc.api.routes.query_parameters import build_find_body, parse_time
 from raftdoc.auth.permissions import grant_filter_of, require_whole_database
 from raftdoc.database.changes.batches import ChangeFeedEvent, EventBatch, FeedBatch
 from raftdoc.database.changes.feeds import FeedStart
@@ -544,9 +542,8 @@ class FeedRoutes(Resource):
 
 
 def _parse_time_ms(text: str, parameter: str) -> int:
-    with suppress(ValueError):
-        if (time := datetime.fromisoformat(text)).tzinfo is not None and time.timestamp() >= 0:
-            return round(time.timestamp() * 1000)
+    if (since_epoch := parse_time(text)) is not None:
+        return round(since_epoch.total_seconds() * 1000)
     raise InvalidCursor(f"a time in {parameter} must be like 2026-12-19T22:15:00Z", pointer=f"/{parameter}")
 
 

@@ -66,7 +66,7 @@ from raftdoc.api.routes.page_cursors import (
 )
 from raftdoc.api.routes.query_parameters import build_find_body
 from raftdoc.api.routes.read_snapshots import PREFERS_SNAPSHOT, read_and_compare
-from raftdoc.api.routes.transactions import read_pending, read_snapshot
+from raftdoc.api.routes.transactions import read_at, read_pending
 from raftdoc.auth.permissions import can_read_all
 from raftdoc.cluster.diagnostics.redaction import redact
 from raftdoc.cluster.diagnostics.scatter import describe_scatter
@@ -113,6 +113,7 @@ CURSOR_SCOPE_FIELDS: Final = ("filter", "sort", "projection", "hint")
 DRY_RUN_ID: Final = "dry_run_statement"
 """The operation id of the route in `dry_runs`. A dry run's search is always treated as a transaction's read."""
 READ_SET_COMMANDS: Final = frozenset({"find", "aggregate"})
+AT_DESCRIPTION: Final = "A snapshot of the database, or a time within its history. The response is as of that state."
 _PREFERS_READ_SET: Final = re.compile(r"(?:^|,)\s*read-set\s*(?:,|$)", re.IGNORECASE)
 
 
@@ -172,7 +173,7 @@ _PENDING_FIELDS: Final[Schema] = {
         "items": ref("TransactionWrite"),
         "description": "Writes of a transaction that is not committed yet. The response is as if they were done.",
     },
-    "at": {"type": ["string", "null"], "description": "A snapshot of the database. The response is as of that state."},
+    "at": {"type": ["string", "null"], "description": AT_DESCRIPTION},
 }
 _COMMON_QUERY_FIELDS: Final[Schema] = _EXECUTION_FIELDS | _PENDING_FIELDS
 _FILTER_FIELDS: Final[Schema] = {"filter": {"type": ["object", "null"], "description": "The filter for the documents."}}
@@ -210,6 +211,7 @@ PARAMETERS: Final[dict[str, Parameter]] = {
     "sort": ("The order: names separated by commas, with `-` for descending ones; or a JSON object.", STRING_SCHEMA),
     "fields": ("The fields of each document: names separated by commas, or a projection as JSON.", STRING_SCHEMA),
     "search": ("Words to find by the text index. Without `sort`, the best matches come first.", STRING_SCHEMA),
+    "at": (AT_DESCRIPTION, STRING_SCHEMA),
     "skip": ("The number of documents to skip at the start.", COUNT_SCHEMA | {"maximum": limits.SKIP_MAX}),
 }
 
@@ -329,12 +331,12 @@ class QueryRoutes(Resource):
         path=f"{COLLECTION_PATH}/docs",
         summary="List documents in the order of their ids. A filter and a sort are possible.",
         needs=READ,
-        query=("filter", "search", "sort", "fields", "limit", "cursor", "skip"),
+        query=("filter", "search", "sort", "fields", "limit", "cursor", "skip", "at"),
         responses=(ResponseSpec(200, "One page.", "Page", media=RESULT_MEDIA_TYPES, line="PageLine"),),
     )
     async def list_documents(self, call: Call) -> Reply:
-        body = build_find_body(call.query)
-        return await self._find(call, requests.parse_find(body))
+        body = build_find_body(call.query) | {"at": call.query.get("at")}
+        return await self._find(call, self.parse_with_pending(requests.parse_find, body))
 
     @GET(
         path=f"{COLLECTION_PATH}/violations",
@@ -739,7 +741,7 @@ class QueryRoutes(Resource):
             detail = f"you may read some documents of {collection} only, and max_docs_examined would tell of the others"
             raise AccessDenied(detail)
         asked = PreparedRead.from_request(request, work)
-        if request.at:
+        if request.at and not isinstance(request.at, int):
             call.request = call.request._replace(at=request.at)
         is_of_transaction = _is_transaction_read(call)
         is_first = request.cursor is None and call.read_set is None
@@ -761,11 +763,17 @@ class QueryRoutes(Resource):
         run = partial(self._run_with_read_set, call, request, query) if tells_read_set else query
         if request.pending is not None and request.cursor is None:
             run = partial(self._run_after_value_check, database, request.pending, run)
+        if isinstance(request.at, int):
+            return self._run_at_time(call, request.at, run)
         # Safety: a default collation could match more documents than the filter that is compared.
         is_comparable = is_of_transaction or not needs_default_collation(request.kind, request.body)
         if preference is None or request.at or not is_comparable:
             return run(call.request)
         return self._run_and_compare(call, request, run, preference[1])
+
+    async def _run_at_time(self, call: Call, time: int, run: Callable[[Request], Awaitable[T]]) -> T:
+        at = await self._database.history.resolve_time(call.request, call.parameters[0], time)
+        return await run(call.request._replace(at=at))
 
     async def _run_after_value_check(
         self, database: str, pending: bytes, run: Callable[[Request], Awaitable[T]], reading: Request
@@ -811,9 +819,11 @@ class QueryRoutes(Resource):
         at = body.pop("at", None)
         request = read(body)
         if at is not None:
-            request = request._replace(at=read_snapshot(at))
+            request = request._replace(at=read_at(at))
         if pending is None:
             return request
+        if isinstance(request.at, int):
+            raise InvalidRequest("pending needs a snapshot as its at, not a time", pointer="/at")
         return request._replace(pending=read_pending(pending, bytes_max=self._bytes_max, level=self._database.level))
 
     def _parse_aggregation(self, database: str, collection: str, body: JsonObject) -> ParsedAggregation:

@@ -9,12 +9,15 @@ matches first unless there is a `sort`.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from contextlib import suppress
+from datetime import UTC, datetime, timedelta
 from typing import Any, Final
 
 from raftdoc.document import parse_json
 from raftdoc.errors import InvalidRequest, MalformedJson, format_for_message
 from raftdoc.limits import LIST_LIMIT_MAX, SKIP_MAX
 
+EPOCH: Final = datetime.fromtimestamp(0, UTC)
 TEXT_SCORE_SORT: Final = {"score": {"$meta": "textScore"}}
 
 
@@ -87,6 +90,14 @@ def _parse_sort(parts: list[str]) -> dict[str, int]:
 
 def _parse_projection(parts: list[str]) -> dict[str, int]:
     return dict.fromkeys(parts, 1)
+
+
+def parse_time(text: str) -> timedelta | None:
+    """Return the time since 1970 of a text such as `2026-12-19T22:15:00Z`, or None if it is not such a time."""
+    with suppress(ValueError):
+        if (time := datetime.fromisoformat(text)).tzinfo is not None and time >= EPOCH:
+            return time - EPOCH
+    return None
 
 
 def read_number(name: str, text: str, least: int, most: int) -> int:

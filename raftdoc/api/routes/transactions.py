@@ -8,6 +8,7 @@ from __future__ import annotations
 import re
 from collections.abc import Awaitable
 from contextlib import suppress
+from datetime import timedelta
 from functools import partial
 from typing import Any, Final, NamedTuple
 
@@ -43,6 +44,7 @@ from raftdoc.api.routes.openapi_schemas import (
     ref,
     with_collection_field,
 )
+from raftdoc.api.routes.query_parameters import parse_time
 from raftdoc.api.routes.read_snapshots import format_snapshot, parse_snapshot
 from raftdoc.database.statements.commits import ON_LOOP_STEPS_MAX, TransactionCheck, TransactionWrite
 from raftdoc.database.statements.items import BulkResult
@@ -73,6 +75,7 @@ from raftdoc.routing.fast_path import map_result
 from raftdoc.statemachine.commands import expected_revision
 from raftdoc.statemachine.documents.update_steps import StepResult
 from raftdoc.statemachine.draft import DraftOrder
+from raftdoc.statemachine.operation_time import last_operation_time_at
 from raftdoc.statemachine.transactions import checks
 from raftdoc.statemachine.transactions.transaction_limits import LARGE_LIMITS
 
@@ -335,18 +338,19 @@ def read_pending(value: Any, *, bytes_max: int, level: int) -> bytes:
     return encode_transaction([], writes, bytes_max=bytes_max, answer=DraftOrder().encode())
 
 
-def read_snapshot(value: Any) -> tuple[tuple[GroupId, Index], ...]:
-    """Parse the snapshot in a query's `at` field.
+def read_at(value: Any) -> tuple[tuple[GroupId, Index], ...] | int:
+    """Parse a query's `at`, and return a snapshot or an operation time. A time includes its whole millisecond.
 
     Raises:
-        InvalidRequest: the value is not a snapshot.
+        InvalidRequest: the value is neither.
     """
     if isinstance(value, str) and value.isascii():
+        if (since_epoch := parse_time(value)) is not None:
+            return last_operation_time_at(since_epoch // timedelta(milliseconds=1))
         with suppress(InvalidRequest):
             return parse_snapshot("at", value.encode())
-    raise InvalidRequest(
-        f"at must come from POST /v1/dbs/{{db}}/snapshots, not {format_for_message(value)}", pointer="/at"
-    )
+    forms = "come from POST /v1/dbs/{db}/snapshots, or be a time like 2026-12-19T22:15:00Z"
+    raise InvalidRequest(f"at must {forms}, not {format_for_message(value)}", pointer="/at")
 
 
 def require_document_id(document: ParsedDocument, position: int) -> tuple[DocumentId, bytes]:

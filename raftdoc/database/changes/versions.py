@@ -119,7 +119,7 @@ class DocumentHistory:
         if primary.layout > record.layout:
             raise Resharded
         if not primary.first_history:
-            raise Conflict(f"the database {database} keeps no history: set changes.history to true")
+            raise build_no_history_error(database)
         query, shards = query._replace(collection_id=primary.collection_id), [*record.parts]
         for layout in record.resharding.layouts:
             # A layout from before history was last turned on would leave a gap.
@@ -159,6 +159,10 @@ class DocumentHistory:
             return await self._queries.run_steps(steps, QueryBudget(on_loop=False), request.deadline_ns)
 
 
+def build_no_history_error(database: str) -> Conflict:
+    return Conflict(f"the database {database} keeps no history: set changes.history to true")
+
+
 def _describe_versions(
     changes: Iterator[LoggedChange], query: VersionQuery, empty: GroupVersions, first_hash: int | None
 ) -> Iterator[GroupVersions | None]:
@@ -184,7 +188,7 @@ def describe_write(
     first_hash: int | None, position: int, time_ms: int, atomic_command: int | None, over_groups: bytes
 ) -> dict[str, Any]:
     """Identify the write that a change belongs to. `first_hash` is None for the primary shard, also before a split."""
-    transaction, commit_time = decode_transaction_tag(over_groups, is_ordered=False)
+    transaction, commit_time = decode_transaction_tag(over_groups)
     place = position if atomic_command is None else f"{position >> REVISION_ORDINAL_BITS}.{atomic_command}"
     return {
         # The time tells apart the shards of different layouts.

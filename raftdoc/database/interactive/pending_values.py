@@ -22,7 +22,7 @@ from raftdoc.query.reads.answers import make_find_work
 from raftdoc.query.reads.prepared import PreparedRead
 from raftdoc.query.reads.requests import parse_find, resume_query_after
 from raftdoc.routing.pacing import iter_cooperatively
-from raftdoc.routing.requests import Request
+from raftdoc.routing.requests import PastTime, Request
 from raftdoc.statemachine.commands.inspection import bulk_size
 from raftdoc.statemachine.commands.ops import Command, decode, reencode_transaction
 
@@ -102,6 +102,7 @@ class _ValueCheck:
         store, documents = self._store, await self._read_documents(fields, [*positions])
         taken = {key: await self._list_values(text) for key, text in documents.items()}
         values = [value for own in taken.values() for value in own]
+        assert not isinstance(self._request.at, PastTime), self._name
         found = values and await store.precommit_checks.find_key_holders(
             self._request, self._database, self._name, [*map(split_unique_value, values)], tuple(self._request.at)
         )

@@ -5,6 +5,7 @@
     sole_shard       whether one shard can run a whole query
     earlier_states   caches recent states, so that snapshot reads have few changes to undo
     pinned_snapshots pins states of the local replicas for the reads of a snapshot
+    past             overlays a state with its documents of a past time, also from before a split
     views            reads a view by running a pipeline over its source collection
     results          retains a computed result until the client has fetched all pages
     columns          loads the columnar library once the node has a large collection

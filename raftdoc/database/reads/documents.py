@@ -45,7 +45,7 @@ from raftdoc.routing.directory import ClusterDirectory, database_machine
 from raftdoc.routing.dispatcher import RpcDispatcher
 from raftdoc.routing.fast_path import MaybeAwaitable, maybe_await, start_eagerly
 from raftdoc.routing.placement import PlacementResolver
-from raftdoc.routing.requests import UNKNOWN_AGE_MS, Request
+from raftdoc.routing.requests import UNKNOWN_AGE_MS, PastTime, Request
 from raftdoc.routing.router import Router
 from raftdoc.statemachine.catalog.records import DatabaseRecord
 from raftdoc.statemachine.commands.bindings import Route
@@ -501,11 +501,17 @@ class DocumentReads:
                     return draft
 
     async def wait_for_snapshot(self, request: Request, database: str) -> tuple[Replica, Index]:
-        """Wait until the replica has reached the request's snapshot, and return it with the index. Needs no leader.
+        """Wait until the replica has reached the request's snapshot, and return it with the index.
+
+        Only a past time needs a leader. Its index is that of the present.
 
         Raises:
             Compacted: the snapshot belongs to another database, or to the shards from before a split.
         """
+        if isinstance(request.at, PastTime):
+            # The barrier finishes the transactions that had committed by that time.
+            replica = await self.read_barrier(request._replace(consistency="linearizable", barriers=None), database)
+            return replica, replica.machine.applied_index
         replica, at = await self.find_replica(request, database), dict(request.at)
         if (index := at.get(replica.group)) is None or replica.core.commit_index < index:
             replica = await self._router.read_barrier_for(request, replica.group)

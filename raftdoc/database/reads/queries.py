@@ -23,17 +23,19 @@ from raftdoc.database.reads.columns import ColumnarLibraryLoader
 from raftdoc.database.reads.documents import DocumentReads
 from raftdoc.database.reads.earlier_states import RecentStateCache
 from raftdoc.database.reads.memory_breaker import MemoryCircuitBreaker, may_use_much_memory
+from raftdoc.database.reads.past import PastReads
 from raftdoc.database.reads.pinned_snapshots import PINNED_BY_PREVIOUS_RELEASE, PinnedState
 from raftdoc.database.reads.sole_shard import confine_joins, find_permitted_shard
-from raftdoc.document import JsonValue, decode_id_key, format_id
+from raftdoc.document import JsonValue, check_id, decode_id_key, format_id, id_key
 from raftdoc.document.tagged import date_value
 from raftdoc.errors import Compacted, DeadlineExceeded, DefaultCollation, DuplicateKey, Fatal, OnePartOnly, RaftdocError
-from raftdoc.ids import GroupId
-from raftdoc.limits import NS_PER_MS, SCAN_SLICE_MS
+from raftdoc.ids import GroupId, Index
+from raftdoc.limits import GET_MANY_IDS_MAX, NS_PER_MS, SCAN_SLICE_MS
 from raftdoc.node.tenants import charge_current_tenant, current_backlog
 from raftdoc.platform.threads import wait_despite_cancellation
 from raftdoc.query.context import EvaluationContext, QueryBudget
 from raftdoc.query.filters.filter import Filter
+from raftdoc.query.filters.named import extract_listed_ids
 from raftdoc.query.plans.cache import PlanCache, PlanReuse
 from raftdoc.query.plans.inline_cost import LARGE_DOCUMENT_BYTES, can_run_inline
 from raftdoc.query.reader import DocumentReader
@@ -46,8 +48,8 @@ from raftdoc.read_sets.dependencies import joined_collections, uses_synonyms
 from raftdoc.routing.cancellation import Cancellation
 from raftdoc.routing.directory import database_machine
 from raftdoc.routing.outcomes import error_for_item, error_from_code
-from raftdoc.routing.requests import RecentSnapshot, Request
-from raftdoc.statemachine.changes.rewind import WantedDocuments, select_old_documents
+from raftdoc.routing.requests import PastTime, RecentSnapshot, Request
+from raftdoc.statemachine.changes.rewind import OldDocuments, WantedDocuments, select_old_documents
 from raftdoc.statemachine.changes.undo import INLINE_RECORDS_MAX
 from raftdoc.statemachine.commands import bulk_size, finish
 from raftdoc.statemachine.commands.ops import decode
@@ -92,6 +94,7 @@ class QueryRunner:
         self.columns = columns
         self.spill = spill
         self.earlier_states = RecentStateCache(services.node)
+        self.past = PastReads(services, self.run_steps)
         self._breaker = breaker
         self._directory = services.directory
         self._reads = reads
@@ -260,7 +263,7 @@ class QueryRunner:
         numbers = None if request.route is None else request.route.pending_numbers
         if request.at:
             assert isinstance(work, PreparedRead), work
-            wanted = documents_needed_by(collection, work.value.body, work.query)
+            wanted = documents_needed_by(request, collection, work.value.body, work.query)
             with_synonyms = uses_synonyms(work.value.body.get("pipeline"))
             return await self.open_snapshot_reader(
                 request, database, wanted, pending, numbers, with_synonyms=with_synonyms
@@ -339,6 +342,8 @@ class QueryRunner:
             if old == {} and not commits and pending is None:
                 return source.open_reader()
             draft = source.open_draft()
+        elif isinstance(at, PastTime):
+            (draft, old), commits = await self.past.open_draft(request, replica, at.time, wanted), []
         elif PINNED_BY_PREVIOUS_RELEASE in at:
             raise Compacted(0, 0, "the snapshot is pinned on another node")
         else:
@@ -346,10 +351,7 @@ class QueryRunner:
         try:
             if old is None and select_old is not None:
                 old = await self.run_in_thread(select_old)
-            if old is None and not draft.rewind_inline(index, wanted):
-                await self.run_in_thread(draft.rewind, index, wanted)
-            elif old and not draft.restore_inline(old):
-                await self.run_in_thread(draft.restore, old)
+            await self._rewind(draft, index, wanted, old)
             for id in commits:
                 await self.apply_to_draft(draft, finish(id, is_committed=True))
         except BaseException:
@@ -360,6 +362,13 @@ class QueryRunner:
         # Safety: only a reader that is not provisional has its collection's epoch, by which a merge or a later page
         # notices that the collection was replaced.
         return draft.reader(is_provisional=old is None)
+
+    async def _rewind(self, draft: Draft, index: Index, wanted: WantedDocuments, old: OldDocuments | None) -> None:
+        """Restore the old documents in a draft. If they are None, take them from the change log after `index`."""
+        if old is None and not draft.rewind_inline(index, wanted):
+            await self.run_in_thread(draft.rewind, index, wanted)
+        elif old and not draft.restore_inline(old):
+            await self.run_in_thread(draft.restore, old)
 
     async def apply_pending_writes(
         self, draft: Draft, pending: bytes, command: bytes, numbers: Sequence[int] | None = None
@@ -534,11 +543,17 @@ def _is_in_first_slice(budget: QueryBudget) -> bool:
     return budget.on_loop and budget.spent_ns < LONE_FIRST_SLICE_FACTOR * SLICE_NS
 
 
-def documents_needed_by(collection: str, body: Mapping[str, Any], query: object) -> WantedDocuments:
+def documents_needed_by(request: Request, collection: str, body: Mapping[str, Any], query: object) -> WantedDocuments:
     """Return the documents that a query may read."""
     if isinstance(query, GetManyQuery):
         return {collection: frozenset(query.keys)}
-    return dict.fromkeys([collection, *joined_collections(body.get("pipeline"))])
+    stages, id_keys = body.get("pipeline"), None
+    # A recent snapshot has few changes, so only a past time repays this. A collation could match other ids. A hint
+    # could name a unique index, which fails if only some documents are restored.
+    if isinstance(request.at, PastTime) and body.get("collation") is None and body.get("hint") is None:
+        ids = extract_listed_ids(stages[0].get("$match") if stages else body.get("filter"), "_id", GET_MANY_IDS_MAX)
+        id_keys = None if ids is None else {id_key(check_id(id)) for id in ids}
+    return {collection: id_keys} | dict.fromkeys(joined_collections(stages))
 
 
 def free_incrementally(held: list[Any]) -> None:

@@ -373,7 +373,7 @@ class ShardedQueries:
         """Query the shards, in several rounds if needed, and return the merged result."""
         share_context = reading.shared.value.moment
         terms, answers = plan.first, dict[int, ShardResponse]()
-        if plan.joined and request.at and not any(request.at):
+        if plan.joined and isinstance(request.at, RecentSnapshot) and not request.at.indexes:
             # Only the groups that choose a snapshot's time are certain to show all that they have acknowledged.
             names = map(reading.resolve_collection_name, plan.joined)
             groups = [group for name in names for group in self._placements.shard_groups(reading.database, name)]
@@ -695,7 +695,7 @@ class ShardedQueries:
                 states.append(own.report)
                 if request.at:
                     own, (writes, numbers) = own._replace(at=request.at, caller=request.caller), pending or (None, None)
-                    wanted = documents_needed_by(collection, shared.value.body, shared.query)
+                    wanted = documents_needed_by(request, collection, shared.value.body, shared.query)
                     reader = await self._queries.open_snapshot_reader(own, database, wanted, writes, numbers)
                 elif pending is None:
                     reader = await self._reads.pin_view(own, database, DatabaseMachine.open_reader)

@@ -108,6 +108,7 @@ class ClockSnapshots:
 
     async def _keep_states(self, request: Request, database: str) -> None:
         """Keep the cuts readable for longer than the undo logs would, wherever the query may be sent."""
+        assert isinstance(request.at, RecentSnapshot), database
         step, dispatcher = _build_step(request), self._dispatcher
         while True:
             cuts = [*request.at]

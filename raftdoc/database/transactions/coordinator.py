@@ -36,7 +36,7 @@ from raftdoc.statemachine.refusal import LOCKED
 from raftdoc.statemachine.shards.service import MOVED
 from raftdoc.statemachine.transactions.handlers import CONFLICT
 from raftdoc.statemachine.transactions.locks import BUSY
-from raftdoc.statemachine.transactions.prepare import ABORTED, select_first_error
+from raftdoc.statemachine.transactions.prepare import ABORTED, KEEPS_HISTORY, select_first_error
 from raftdoc.statemachine.transactions.transaction_limits import SMALL_LIMITS
 
 CommandSender: TypeAlias = Callable[[GroupId, bytes, int], Awaitable[Outcome]]
@@ -315,7 +315,9 @@ class TwoPhaseCoordinator:
                 arrivals = await self._deliver(id, work, votes, deadline_ns)
             # From here on, only the primary shard knows whether the transaction commits.
             is_committed = None if refused is None else False
-            outcome = await self._record_decision(id, work, votes, refused, deadline_ns, is_patient=is_patient)
+            outcome = await self._record_decision(
+                id, work, {**votes, **arrivals}, refused, deadline_ns, is_patient=is_patient
+            )
             if refused is None and outcome.code in UNRECORDED_DECISION_CODES:
                 if work.participants:
                     self._begin(self._resolve(id, work))
@@ -350,7 +352,10 @@ class TwoPhaseCoordinator:
             if not vote.is_ok:
                 raise _AttemptAborted(f"the new shard of a moving document responded {vote.code}")
         # A shard's first vote has its schema violations, and its second one the later log index.
-        return {group: votes.get(group, vote).with_entry_index(vote.entry_index) for group, vote in arrivals.items()}
+        return {
+            group: votes.get(group, vote).with_entry_index(vote.entry_index)._replace(time_ms=vote.time_ms)
+            for group, vote in arrivals.items()
+        }
 
     async def _prepare(
         self, id: bytes, work: DistributedTransaction, deadline_ns: int, *, is_patient: bool
@@ -447,6 +452,7 @@ class TwoPhaseCoordinator:
 
         def encode() -> bytes:
             results = merge_write_results(work, votes) if refused is None else ()
+            has_history = refused is None and [vote for vote in votes.values() if KEEPS_HISTORY in vote.data]
             return commands.decide(
                 id,
                 work.own,
@@ -455,6 +461,7 @@ class TwoPhaseCoordinator:
                 refusal=refusal,
                 bytes_max=work.bytes_max,
                 answer=work.answer,
+                prepared_ms=max([vote.time_ms for vote in votes.values()]) if has_history else None,
                 idempotency=work.idempotency,
             )
 
@@ -573,6 +580,6 @@ def merge_write_results(work: DistributedTransaction, votes: Mapping[GroupId, Ou
     """Return the results of all writes in request order, with None for the primary shard's writes."""
     results = list(work.results)
     for group, vote in votes.items():
-        for position, result in zip(work.participants[group].numbers[1], vote.data["results"], strict=True):
+        for position, result in zip(work.participants[group].numbers[1], vote.data.get("results", ()), strict=True):
             results[position] = result
     return results

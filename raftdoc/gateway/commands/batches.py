@@ -30,7 +30,7 @@ from raftdoc.query.reads.paging import NO_LIMIT, PageBookmark, Paging
 from raftdoc.query.reads.prepared import PreparedRead
 from raftdoc.query.reads.requests import ReadRequest
 from raftdoc.routing.fast_path import MaybeAwaitable, maybe_await
-from raftdoc.routing.requests import RecentSnapshot, Request
+from raftdoc.routing.requests import PastTime, RecentSnapshot, Request
 
 PREFETCH_BYTES_RANGE: Final = range(64 * KIB, 2 * BATCH_BYTES)
 """The next batch is prefetched if the size of the current batch is in this range."""
@@ -99,7 +99,7 @@ class FindBatchSource:
 
         If the value advanced, a filter that uses it could miss documents between batches.
         """
-        self._at: Snapshot | RecentSnapshot = ()
+        self._at: Snapshot | RecentSnapshot | PastTime = ()
         """The snapshot of the first batch, if it has one."""
         self._bookmark: PageBookmark | None = None
         self._ahead: _Prefetch | None = None

@@ -4,6 +4,7 @@ The first read of a session returns a time, and later reads pass that time back.
 
 In a database with a single Raft group, the time identifies a state. In a sharded database it does not, so the primary
 shard stores the snapshot for each time that was handed out. This lets the session's next read go to any node.
+Any other time is served by the database's history, if it keeps one.
 """
 
 from __future__ import annotations
@@ -11,14 +12,14 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from hashlib import blake2b
-from typing import Final
+from typing import Final, TypeVar
 
 import orjson
 
 from raftdoc.database.database import Database
 from raftdoc.database.snapshots.standstill import HistorySnapshot
 from raftdoc.database.store import find_request_status
-from raftdoc.errors import Compacted, KeyReused, NotFound
+from raftdoc.errors import Compacted, Conflict, KeyReused, NotFound
 from raftdoc.errors.mongo_codes import INVALID_OPTIONS
 from raftdoc.gateway.protocol.failures import CommandRefused, snapshot_too_old_error
 from raftdoc.gateway.protocol.framing import Body
@@ -27,8 +28,11 @@ from raftdoc.gateway.request.operation_times import OperationTimes, time_to_time
 from raftdoc.ids import CATALOG_GROUP, GroupId, Index
 from raftdoc.limits import WALL_CLOCK_SKEW_MS_MAX
 from raftdoc.query.pipeline_specs import has_write_stage
+from raftdoc.routing.requests import PastTime
 from raftdoc.statemachine.operation_time import operation_time_to_ms
 from raftdoc.statemachine.outcome import Idempotency
+
+T = TypeVar("T")
 
 SNAPSHOT_RETENTION_MS: Final = 300_000
 """How long a session's snapshot of a changing sharded database stays readable. MongoDB uses the same limit."""
@@ -49,9 +53,9 @@ class SnapshotSessions:
         if has_write_stage(pipeline) or (isinstance(first, dict) and first.keys() & NON_SNAPSHOT_STAGES):
             detail = "a pipeline with $out, $merge, $changeStream or $collStats cannot have the read concern snapshot"
             raise CommandRefused(detail, INVALID_OPTIONS)
-        snapshot = await self.resolve_snapshot(command, command.database)
-        command.request = command.request._replace(at=snapshot.indexes)
-        answer, at = await handle(), {"atClusterTime": time_to_timestamp(snapshot.time)}
+        state, time = await self._resolve(command, command.database, self._find_state_at)
+        command.request = command.request._replace(at=state)
+        answer, at = await handle(), {"atClusterTime": time_to_timestamp(time)}
         return {**answer, "cursor": answer["cursor"] | at} if "cursor" in answer else answer | at
 
     async def resolve_snapshot(self, command: MongoCommand, database: str) -> HistorySnapshot:
@@ -60,16 +64,19 @@ class SnapshotSessions:
         Raises:
             CommandRefused: the requested time is in the future, or too far in the past.
         """
+        return await self._resolve(command, database, self._find_snapshot_at)
+
+    async def _resolve(
+        self, command: MongoCommand, database: str, find_at: Callable[[MongoCommand, str, int], Awaitable[T]]
+    ) -> T | HistorySnapshot:
         asked = command.body["readConcern"].get("atClusterTime")
         time = None if asked is None else timestamp_to_time(asked)
         if time is not None and not 0 < operation_time_to_ms(time) <= self._database.wall_ms() + WALL_CLOCK_SKEW_MS_MAX:
             raise CommandRefused("atClusterTime must not be zero, or later than the present", INVALID_OPTIONS)
         try:
-            return await (
-                self._take_snapshot(command, database)
-                if time is None
-                else self._find_snapshot_at(command, database, time)
-            )
+            if time is None:
+                return await self._take_snapshot(command, database)
+            return await find_at(command, database, time)
         except NotFound:
             return HistorySnapshot(MISSING_DATABASE_SNAPSHOT, time or self._times.now())
         except Compacted as error:
@@ -81,16 +88,30 @@ class SnapshotSessions:
             snapshot = snapshot._replace(time=snapshot.time + 1)
         return snapshot
 
+    async def _find_state_at(
+        self, command: MongoCommand, database: str, time: int
+    ) -> HistorySnapshot | tuple[PastTime, int]:
+        """Like `_find_snapshot_at`, but use the history if the database keeps one. A transaction needs log indexes."""
+        if (stored := await self._load_snapshot(command, database, time)) is not None:
+            return stored
+        with suppress(Conflict):
+            return await self._database.history.resolve_time(command.build_step_request(), database, time), time
+        return await self._find_snapshot_at(command, database, time)
+
+    async def _load_snapshot(self, command: MongoCommand, database: str, time: int) -> HistorySnapshot | None:
+        record = self._database.record_of(database)
+        if record is not None and not record.parts:
+            return None
+        status = await find_request_status(self._database, command.build_step_request(), database, _snapshot_key(time))
+        if status is None:
+            return None
+        pairs = orjson.loads(status.outcome.data["answer"])
+        return HistorySnapshot(tuple([(GroupId(group), Index(index)) for group, index in pairs]), time)
+
     async def _find_snapshot_at(self, command: MongoCommand, database: str, time: int) -> HistorySnapshot:
         while True:
-            record = self._database.record_of(database)
-            if record is None or record.parts:
-                status = await find_request_status(
-                    self._database, command.build_step_request(), database, _snapshot_key(time)
-                )
-                if status is not None:
-                    pairs = orjson.loads(status.outcome.data["answer"])
-                    return HistorySnapshot(tuple([(GroupId(group), Index(index)) for group, index in pairs]), time)
+            if (stored := await self._load_snapshot(command, database, time)) is not None:
+                return stored
             snapshot = await self._database.history.snapshot_at(command.build_step_request(), database, time)
             if len(snapshot.indexes) == 1 or await self._store_snapshot(command, database, snapshot):
                 return snapshot

@@ -76,7 +76,7 @@ class ReadRequest(Record, Generic[Query]):
     """The body from which it was parsed."""
     pending: bytes | None = None
     """Uncommitted writes that the result should reflect: a command from `statemachine.commands`, opaque here."""
-    at: tuple[tuple[GroupId, Index], ...] = ()
+    at: tuple[tuple[GroupId, Index], ...] | int = ()
     """The snapshot specified in the body, which is passed on to the database."""
 
 

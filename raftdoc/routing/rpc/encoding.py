@@ -22,6 +22,7 @@ from raftdoc.routing.cancellation import Cancellation
 from raftdoc.routing.requests import (
     ConsistentSnapshot,
     LatestWriteTime,
+    PastTime,
     RecentSnapshot,
     Request,
     RequestReport,
@@ -120,7 +121,7 @@ def encode_call(
     sender = None if caller is None else (caller.identity, caller.number, *caller.rights.bindings.items())
     pin = None if request.snapshot is None else request.snapshot.pin
     terms = request.consistency, request.max_staleness_ms, request.min_index, request.idempotency, sender, pin
-    at = _encode_recent_snapshot(request.at) if isinstance(request.at, RecentSnapshot) else request.at
+    at = request.at if isinstance(request.at, tuple) else _encode_snapshot(request.at)
     asks = request.joined_reads is not None, not request.validates, request.written is not None, at
     later = *asks, is_divided, parent, request.required_collection, is_queued
     optional: tuple[Any, ...] = (request.routes,) if request.routes and kind.has_routes else ()
@@ -131,16 +132,20 @@ def encode_call(
     return _pack((kind.name, database, arguments, (*terms, request.attempt, request.now_ms, *later, *optional)))
 
 
-def _encode_recent_snapshot(at: RecentSnapshot) -> MsgpackValue:
+def _encode_snapshot(at: RecentSnapshot | PastTime) -> MsgpackValue:
+    if isinstance(at, PastTime):
+        return {"past": at.time}
     if not at.time:
         # The state of an unsharded database is identified by its index. An empty list would mean the present.
         return [*at] or [(CATALOG_GROUP, 0)]
     return {"recent": (at.layout, at.time, at.is_time_final, [*at], sorted(at.commits), at.is_lasting)}
 
 
-def _decode_snapshot(value: MsgpackValue) -> tuple[tuple[GroupId, Index], ...] | RecentSnapshot:
+def _decode_snapshot(value: MsgpackValue) -> tuple[tuple[GroupId, Index], ...] | RecentSnapshot | PastTime:
     if not isinstance(value, dict):
         return tuple([(GroupId(group), Index(index)) for group, index in value])
+    if "past" in value:
+        return PastTime(value["past"])
     (primary, layout), time, is_time_final, indexes, commits, is_lasting = value["recent"]
     return RecentSnapshot(
         layout=(primary, layout),

@@ -9,6 +9,7 @@
     since          checks whether later changes have invalidated a query's result
     undo           the old versions of a shard's recent changes, in memory
     rewind         undoes changes, from either log, for snapshot reads
+    past           finds what documents held at a past time, in a log with history
     times          maps an operation time to a position in the log
     filter_index   narrows many filters down to those that a document may match
 

@@ -12,7 +12,7 @@ Each change is one record, written in the same engine batch as the data that it 
                                   and with history: the paths or empty, the author, and whether the command is atomic]
 
 With history, each change of a document also has an empty record VERSION | collection id | id key | position. A held
-change (see `hold`) always has the fields of history.
+change (see `hold`) always has the fields of history. Drops and renames have a VERSION under NAME_CHANGES.
 
 The command field is the command's number within the entry. In a cross-shard transaction it is [number, transaction],
 and with an insertion order it is [number, empty, insertion sequence number]. The session of a driver's
@@ -28,6 +28,7 @@ from __future__ import annotations
 
 from collections.abc import Generator, Iterator, Mapping, Sequence
 from enum import IntEnum
+from functools import partial
 from itertools import product
 from types import TracebackType
 from typing import Any, Final, NamedTuple, Self, TypeAlias
@@ -45,7 +46,7 @@ from raftdoc.statemachine.collection import DOCUMENT_HEADER, Collection
 from raftdoc.statemachine.effort import CHANGE_LOG_EFFORT
 from raftdoc.statemachine.staging import DIGEST_MASK, StagedWrites, digest_of
 from raftdoc.storage.engine import Engine, EngineSnapshot
-from raftdoc.storage.keyspace import GroupKeys, KeyKind, parse_change_position
+from raftdoc.storage.keyspace import GroupKeys, KeyKind, parse_change_position, parse_version_id, prefix_stop
 
 INSERT: Final = 0
 UPDATE: Final = 1
@@ -87,10 +88,12 @@ FOR_COLLECTION_FEEDS: Final = 32
 FOR_DATABASE_FEEDS: Final = 64
 """Flags in the number of an operation: see `LoggedChange.feeds`."""
 _FEED_FLAGS: Final = FOR_COLLECTION_FEEDS | FOR_DATABASE_FEEDS
+_NAME_OPERATIONS: Final = DROP_COLLECTION, RENAME_COLLECTION
+NAME_CHANGES: Final = 0, b""
+"""The collection id and the id key under which history lists all drops and renames. No document has them."""
+VERSION_KEYS_PER_STEP: Final = 128
 TRANSACTION_ID_BYTES: Final = 16
 TIME_BYTES: Final = 8
-OUT_OF_ORDER: Final = 1
-"""A flag in the spare bits of a commit time: it does not fit between the times of the shard's own entries."""
 RECORDS_PER_YIELD: Final = 128
 """The maximum number of records that `read_in_steps` reads between two yields."""
 
@@ -241,9 +244,11 @@ class ChangeWriter(NamedTuple):
             elif type(operation) is bytes:
                 fields += (operation,)
         self._append_record(staged, fields)
-        if self.keeps_history and id_key and not fields[0] & _FEED_FLAGS:
-            progress = staged.progress
-            key = staged.keys.version_key(collection.id, id_key, progress.change_position)
+        if self.keeps_history and (
+            not fields[0] & _FEED_FLAGS if id_key else fields[0] & ~_FEED_FLAGS in _NAME_OPERATIONS
+        ):
+            progress, subject = staged.progress, (collection.id, id_key) if id_key else NAME_CHANGES
+            key = staged.keys.version_key(*subject, progress.change_position)
             staged.changes[key] = b""
             progress.change_bytes += len(key)
             progress.change_digest = (progress.change_digest + digest_of(key, b"")) & DIGEST_MASK
@@ -309,22 +314,46 @@ class ChangeView:
         """Every change above this position has its old document. None if old documents are not kept."""
         return self._log.first_old
 
-    def first_after(self, position: int) -> LoggedChange | None:
-        """Return the first change after a position, or None. Its `transaction` count is not filled in."""
+    @property
+    def first_history_position(self) -> int:
+        """With history, every change above this position is indexed by its document."""
+        return max(self._log.first, self._log.first_history)
+
+    def scan(self, after: int) -> Iterator[LoggedChange]:
+        """Yield the changes after a position. Their `transaction` counts are not filled in."""
         _, stop = self._keys.kind_range(KeyKind.CHANGE)
-        for key, value in self._snapshot.scan(self._keys.change_key(position + 1), stop):
-            return decode_change(parse_change_position(key), value)[0]
-        return None
+        for key, value in self._snapshot.scan(self._keys.change_key(after + 1), stop):
+            yield decode_change(parse_change_position(key), value)[0]
+
+    def first_after(self, position: int) -> LoggedChange | None:
+        return next(self.scan(position), None)
 
     def read_versions(self, collection_id: int, id_key: bytes, before: int) -> Generator[LoggedChange]:
         """Yield the history of one document below a position, newest first. `transaction` is not filled in."""
-        keys, log = self._keys, self._log
-        first = max(log.first, log.first_history) + 1
-        if log.first_history and first < before:
-            start, stop = (keys.version_key(collection_id, id_key, position) for position in (first, before))
-            for key, _ in self._snapshot.scan(start, stop, reverse=True):
+        return self.scan_versions(collection_id, id_key, 0, before, reverse=True)
+
+    def scan_versions(
+        self, collection_id: int, id_key: bytes, start: int, stop: int, *, reverse: bool = False
+    ) -> Generator[LoggedChange]:
+        """Yield the history of one document in a range of positions."""
+        keys, start = self._keys, max(start, self.first_history_position + 1)
+        if self._log.first_history and start < stop:
+            bounds = [keys.version_key(collection_id, id_key, position) for position in (start, stop)]
+            for key, _ in self._snapshot.scan(*bounds, reverse=reverse):
                 position = parse_change_position(key)
                 yield decode_change(position, self._snapshot.get(keys.change_key(position)) or b"")[0]
+
+    def scan_changed_ids(self, collection_id: int, after: int, after_id: bytes) -> Iterator[list[bytes]]:
+        """Yield the id keys above `after_id` that have history after a position, in order and in bounded steps."""
+        key_of, end = partial(self._keys.version_key, collection_id), entry_end_position(self.applied_index) + 1
+        prefix = self._keys.version_prefix(collection_id)
+        start = key_of(after_id, end) if after_id else prefix
+        while keys := self._snapshot.keys(start, prefix_stop(prefix), VERSION_KEYS_PER_STEP):
+            # The step may end within the versions of a document. Seek past the rest, which can be millions.
+            last_id = parse_version_id(keys[-1])
+            start = key_of(last_id, end)
+            keys += self._snapshot.keys(key_of(last_id, after + 1), start, 1)
+            yield [*dict.fromkeys([parse_version_id(key) for key in keys if parse_change_position(key) > after])]
 
     def read(self, after: int, bytes_max: int) -> Iterator[LoggedChange]:
         """Yield the changes after a position, in order, until they total `bytes_max`.
@@ -400,16 +429,11 @@ def tag_for_member(tag: bytes, number: int) -> bytes:
     return tag[:start] + (int.from_bytes(tag[start : start + 2]) ^ number).to_bytes(2) + tag[start + 2 :]
 
 
-def decode_transaction_tag(over_groups: bytes, *, is_ordered: bool = True) -> tuple[bytes, int]:
-    """Return a change's transaction id and commit time. Time 0 means the time of the change's own entry.
-
-    If `is_ordered`, the time keeps the order of a document's changes. Otherwise, with history, it is the same in all
-    shards.
-    """
+def decode_transaction_tag(over_groups: bytes) -> tuple[bytes, int]:
+    """Return a change's transaction id and commit time. Time 0 means the time of the change's own entry."""
     if len(over_groups) < TRANSACTION_ID_BYTES + TIME_BYTES:
         return over_groups, 0
-    time = int.from_bytes(over_groups[-TIME_BYTES:], "big")
-    return over_groups[:-TIME_BYTES], 0 if is_ordered and time & OUT_OF_ORDER else time
+    return over_groups[:-TIME_BYTES], int.from_bytes(over_groups[-TIME_BYTES:], "big")
 
 
 def last_change_ms(engine: Engine, keys: GroupKeys, log: ChangeLog, position: int) -> int | None:
@@ -464,8 +488,9 @@ def delete_trimmed(staged: StagedWrites, trimmed: list[bytes], hold: Hold | None
             return trimmed[:count]
         record = staged.get(key) or b""
         change, _ = decode_change(parse_change_position(key), record)
-        if change.author is not None and change.id_key:
-            staged.changes[staged.keys.version_key(change.collection_id, change.id_key, change.position)] = None
+        if change.author is not None:
+            subject = (change.collection_id, change.id_key) if change.id_key else NAME_CHANGES
+            staged.changes[staged.keys.version_key(*subject, change.position)] = None
         if hold is None or change.position <= hold.first or not is_held(change.id_key, change.author):
             staged.changes[key] = None
         bytes_left -= len(record)

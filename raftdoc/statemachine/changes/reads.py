@@ -4,7 +4,9 @@ from __future__ import annotations
 
 from raftdoc.statemachine.changes.log import ChangeView, last_change_ms
 from raftdoc.statemachine.changes.retention import ChangeLog, entry_end_position
+from raftdoc.statemachine.changes.times import ChangeTimeline
 from raftdoc.statemachine.database_state import DatabaseState
+from raftdoc.statemachine.operation_time import last_operation_time_at, operation_time
 from raftdoc.statemachine.outcome import ChangesInfo
 
 
@@ -51,6 +53,21 @@ class ChangeLogReads:
         if progress.change_position <= position:
             return progress.change_ms
         return last_change_ms(state.engine, state.keys, log, position)
+
+    def find_history_start(self) -> int | None:
+        """Return the earliest operation time after which history has every change, or None if history is off."""
+        state, log = self._state, self._state.log
+        if log is None or not log.keeps_history:
+            return None
+        if log.first == log.first_history == entry_end_position(state.participation.opened):
+            # A split has opened this shard with history, and its changes from before are in the earlier groups.
+            return 0
+        group, progress = state.keys.group, state.progress
+        with ChangeView(state.engine.snapshot(), state.keys, log, progress.applied_index) as view:
+            now = operation_time(group, progress.applied_index, progress.log_time_ms)
+            start = ChangeTimeline(view, group, now).complete_after_time()
+        unindexed_ms = last_change_ms(state.engine, state.keys, log, log.first_history)
+        return max(start, last_operation_time_at(unindexed_ms or 0))
 
     def changes_info(self) -> ChangesInfo:
         """Return the settings of the change log.

@@ -28,7 +28,7 @@ from raftdoc.limits import (
     VALIDATION_BYTES_MAX,
     VALIDATION_KEEP_MS,
 )
-from raftdoc.statemachine.operation_time import first_operation_time_at
+from raftdoc.statemachine.operation_time import last_operation_time_at
 from raftdoc.statemachine.staging import DIGEST_BYTES, DIGEST_MASK, MachineProgress
 from raftdoc.storage.engine import Engine, EngineSnapshot
 from raftdoc.storage.keyspace import GroupKeys
@@ -163,7 +163,7 @@ def trim_expired(log: ChangeLog, time_ms: int, data_bytes: int, bounds: ChangeLo
         byte_count -= segment.byte_count
     first_old = None if log.first_old is None else max(first, log.first_old)
     if count and log.first_time:
-        log = log._replace(first_time=first_operation_time_at(log.segments[count - 1].time_ms + 1) - 1)
+        log = log._replace(first_time=last_operation_time_at(log.segments[count - 1].time_ms))
     return log._replace(first=first, first_old=first_old, segments=log.segments[count:])
 
 

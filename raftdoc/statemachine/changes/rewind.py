@@ -7,7 +7,7 @@ state.
 
 from __future__ import annotations
 
-from collections.abc import Container, Iterable, Mapping
+from collections.abc import Collection, Container, Iterable, Mapping
 from typing import Final, NamedTuple, TypeAlias
 
 from raftdoc.errors import Compacted
@@ -22,7 +22,7 @@ from raftdoc.statemachine.documents.writes import delete_document, write_documen
 from raftdoc.statemachine.effort import DOCUMENT_EFFORT
 from raftdoc.storage.keyspace import KeyKind, parse_change_position
 
-WantedDocuments: TypeAlias = Mapping[str, Container[bytes] | None]
+WantedDocuments: TypeAlias = Mapping[str, Collection[bytes] | None]
 """The collections that will be read, each with the id keys of the documents to be read, or None for all documents."""
 
 SCANNED_CHANGES_MAX: Final = 200_000
@@ -39,14 +39,14 @@ queries do not return them.
 DROP_OR_RENAME: Final = ("drop_collection", "rename_collection")
 
 
-class _OldDocument(NamedTuple):
+class OldDocument(NamedTuple):
     body: bytes | None
     """None if the document did not exist."""
     sequence_number: int
     """Its position in the insertion order, if the collection keeps one."""
 
 
-OldDocuments: TypeAlias = dict[tuple[str, bytes], _OldDocument]
+OldDocuments: TypeAlias = dict[tuple[str, bytes], OldDocument]
 """By collection and id key."""
 
 
@@ -87,7 +87,7 @@ def select_old_documents(
             continue
         # A kept transaction had locked its documents by then, so its writes precede all others.
         if ((keys := wanted[name]) is None or id_key in keys) and transaction_of(record) not in kept:
-            found[name, id_key] = _OldDocument(old and old[DOCUMENT_HEADER.size :], number)
+            found[name, id_key] = OldDocument(old and old[DOCUMENT_HEADER.size :], number)
     return found
 
 
@@ -118,7 +118,7 @@ def restore_documents(target: DatabaseSlice, found: OldDocuments) -> None:
 
 def _find_old_documents(target: DatabaseSlice, index: Index, wanted: WantedDocuments) -> OldDocuments:
     """Return the old version of each wanted document changed since entry `index`."""
-    staged, found, byte_count = target.staged, dict[tuple[str, bytes], _OldDocument](), 0
+    staged, found, byte_count = target.staged, dict[tuple[str, bytes], OldDocument](), 0
     if staged.progress.change_position <= entry_end_position(index):
         return found
     start, (_, stop) = staged.keys.change_key(entry_end_position(index) + 1), staged.keys.kind_range(KeyKind.CHANGE)
@@ -137,7 +137,7 @@ def _find_old_documents(target: DatabaseSlice, index: Index, wanted: WantedDocum
             and (keys is None or change.id_key in keys)
             and (change.collection, change.id_key) not in found
         ):
-            found[change.collection, change.id_key] = _OldDocument(
+            found[change.collection, change.id_key] = OldDocument(
                 None if change.is_arrival else change.old, change.order
             )
             byte_count += change.byte_count

@@ -72,13 +72,11 @@ class ChangeTimeline(NamedTuple):
 
     def _is_own_entry_time(self, time: int) -> bool:
         following = self._next_change_time(self._search_by_time(time - 3))
-        return any(
-            matches_entry_time(time, each) for each in (following, self.now, self._complete_after_time()) if each
-        )
+        return any(matches_entry_time(time, each) for each in (following, self.now, self.complete_after_time()) if each)
 
     def _last_index_before(self, time: int) -> Index:
         first = self.view.first_position >> REVISION_ORDINAL_BITS
-        if time <= (complete := self._complete_after_time()):
+        if time <= (complete := self.complete_after_time()):
             earliest = datetime.fromtimestamp(operation_time_to_ms(complete) // 1000 + 1, UTC)
             detail = (
                 "the change log began after that time, or does not keep its changes any more: "
@@ -104,7 +102,7 @@ class ChangeTimeline(NamedTuple):
             return 0
         return operation_time(self.group, change.position >> REVISION_ORDINAL_BITS, change.time_ms)
 
-    def _complete_after_time(self) -> int:
+    def complete_after_time(self) -> int:
         """Return a time after which the log has every change."""
         if self.view.first_time:
             return self.view.first_time

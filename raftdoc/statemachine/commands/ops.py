@@ -211,7 +211,10 @@ class Op(IntEnum):
         _TRANSACTION_TRAITS | OpTrait.ENDS_TRANSACTION,
         documents=_documents_in_writes,
     )
-    """`results` has the result of each write of the request, or nil for a write of the primary shard."""
+    """`results` has the result of each write of the request, or nil for a write of the primary shard. If all groups
+    have accepted, `refusal` is nil or, with history, the log time of the latest vote. The two share an element, because
+    the array cannot grow: see `command_from_array`.
+    """
     DECIDE_GROUP = OpSpec(
         24,
         f"{_TRANSACTION_FIELDS} transaction numbers groups results members",

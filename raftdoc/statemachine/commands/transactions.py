@@ -118,20 +118,24 @@ def decide(
     refusal: tuple[str, Any] | None = None,
     bytes_max: int = DOCUMENT_BYTES_MAX,
     answer: bytes | None = None,
+    prepared_ms: int | None = None,
     idempotency: Idempotency,
 ) -> bytes:
     """Commit a transaction that is prepared in `groups`, if the primary shard's own share succeeds.
 
     `results` holds the encoded result of every write in the request, with None for the primary shard's writes. If
     `refusal` is given, its code and data become the outcome, unless the idempotency key already has an outcome, or a
-    check or an earlier write in `share` fails.
+    check or an earlier write in `share` fails. With history, the commit is no earlier than `prepared_ms`.
 
     Outcome: as for `transaction`, with all results and {"transaction"}, the id under which it committed; or locked or
     aborted, which are not recorded under the idempotency key.
     """
     fields = _transaction_fields(share, bytes_max, answer)
     numbers = tuple(map(tuple, share.numbers))
-    return encode(Op.DECIDE, idempotency, *fields, id, numbers, tuple(groups), tuple(results), refusal)
+    fields = (*fields, id, numbers, tuple(groups), tuple(results))
+    if refusal is not None or prepared_ms is None:
+        return encode(Op.DECIDE, idempotency, *fields, refusal)
+    return encode(Op.DECIDE, idempotency, *fields, prepared_ms, needs=Feature.HISTORY)
 
 
 def record_rejection(

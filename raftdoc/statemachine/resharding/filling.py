@@ -165,7 +165,7 @@ def open_shard(target: DatabaseSlice, command: Command) -> Outcome:
         # Safety: no ETag may be reused, and a document's timestamp must not go backwards.
         staged.revisions_begin = max(staged.revisions_begin, *[each.revisions for each in old])
         staged.put_meta(staged.keys.meta_key(REVISIONS_BEGIN_META_NAME), b"%d" % staged.revisions_begin)
-        staged.progress.log_time_ms = staged.time_ms = max(staged.time_ms, *[each.time_ms + 1 for each in old])
+        staged.advance_time(max([each.time_ms + 1 for each in old]))
         _continue_change_log(target, [each.log for each in old if each.log is not None], len(old))
         inherit_epochs(target, command.leases)
         target.set_shard_role(service._replace(aligned=primary.end, epoch=command.epoch))

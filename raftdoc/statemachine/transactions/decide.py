@@ -35,7 +35,9 @@ from raftdoc.storage.keyspace import KeyKind
 def decide(target: DatabaseSlice, command: Command) -> Outcome:
     staged, id = target.staged, command.transaction
     staged.check_effort_budget(len(command.results))
-    if command.refusal is not None:
+    if type(command.refusal) is int:
+        staged.advance_time(command.refusal)
+    elif command.refusal is not None:
         # Another group has rejected its share. The error is recorded under the idempotency key, unless the key already
         # has a commit.
         code, data = command.refusal

@@ -18,14 +18,7 @@ from typing import Any, Final
 
 import msgpack
 
-from raftdoc.statemachine.changes.log import (
-    DELETE,
-    OUT_OF_ORDER,
-    DocumentWrite,
-    MoveRole,
-    encode_transaction_tag,
-    tag_for_member,
-)
+from raftdoc.statemachine.changes.log import DELETE, DocumentWrite, MoveRole, encode_transaction_tag, tag_for_member
 from raftdoc.statemachine.changes.times import record_commit
 from raftdoc.statemachine.changes.undo import TRANSACTIONS
 from raftdoc.statemachine.collection import DOCUMENT_HEADER, Collection
@@ -70,6 +63,9 @@ from raftdoc.storage.keyspace import KeyKind
 
 ABORTED: Final = "aborted"
 """The code for a transaction that ended without a commit, or whose deadline has passed. It can never commit."""
+
+KEEPS_HISTORY: Final = "history"
+"""A field of a vote. It means that the decision needs the time of the latest vote."""
 
 LOCK_EFFORT: Final = 10
 """The effort of releasing one lock. See `effort`."""
@@ -188,6 +184,8 @@ def _build_record(
 ) -> PreparedTransaction:
     """Return the record of a transaction without its locks, for `_store_prepared`."""
     staged = target.staged
+    if target.log is not None and target.log.keeps_history:
+        vote = {**vote, KEEPS_HISTORY: True}
     if departures:
         vote = {**vote, DEPARTURES: (staged.index, session, staged.author, departures)}
     moves = tuple([(each.collection, each.id_key, int(MoveRole.LEAVES), None) for each in departures])
@@ -302,15 +300,17 @@ def finish(target: DatabaseSlice, command: Command) -> Outcome:
 
 def _release_locks(target: DatabaseSlice, id: bytes, record: PreparedTransaction, verdict: Verdict) -> None:
     staged = target.staged
-    # Use the commit time only if it is plausible. If the two leaders' clocks disagree, it could put a document's
-    # changes out of order.
-    has_time = not isinstance(verdict, bool) and record.since_ms <= operation_time_to_ms(verdict) <= staged.time_ms
-    staged.transaction = encode_transaction_tag(id, verdict) if has_time else id
-    if not isinstance(verdict, bool) and (log := target.log) is not None and log.keeps_history:
+    # If the two leaders' clocks disagree, the commit time could put a document's changes out of order. History needs it
+    # in every group, and so adjusts the log times: see `changes.past`. Otherwise use it only if it is plausible.
+    has_time = not isinstance(verdict, bool)
+    if has_time and (log := target.log) is not None and log.keeps_history:
+        staged.advance_time(commit_ms := operation_time_to_ms(verdict))
         # An undo selects a transaction by its commit time, and must find all of its parts.
-        staged.transaction = encode_transaction_tag(id, verdict if has_time else verdict | OUT_OF_ORDER)
-        if (updated := record_commit(log, operation_time_to_ms(verdict), staged.time_ms)) is not log:
+        if (updated := record_commit(log, commit_ms, staged.time_ms)) is not log:
             target.set_change_log(updated)
+    elif has_time:
+        has_time = record.since_ms <= operation_time_to_ms(verdict) <= staged.time_ms
+    staged.transaction = encode_transaction_tag(id, verdict) if has_time else id
     staged.session, staged.author = record.session, record.author
     last = []
     for document in record.documents:

@@ -48,6 +48,8 @@ class ShellSession:
     """The consistency of all reads from the database."""
     control: Callable[[], AdminClient] | None = None
     """Returns a `AdminClient`, which queries the configured addresses one by one."""
+    at: datetime | None = None
+    """The time at which documents are read, or None for the present."""
 
     @property
     def database(self) -> Database:
@@ -61,7 +63,9 @@ class ShellSession:
     def field_type(self, collection: str, path: str) -> str | None:
         """Return the usual type of a field in the first documents that have it."""
         projection = {path.partition(".")[0]: 1}
-        cursor = self.collection(collection).find({path: {"$exists": True}}, projection).limit(TYPE_SAMPLE_COUNT)
+        cursor = self.collection(collection).find(
+            {path: {"$exists": True}}, projection, limit=TYPE_SAMPLE_COUNT, at=self.at
+        )
         # An upsert may be about to create the collection. Any other command reports that it is missing.
         with suppress(NotFound):
             return usual_type(cursor.to_list(), path)
@@ -69,7 +73,7 @@ class ShellSession:
 
     def has_match(self, collection: str, filter: dict[str, Any]) -> bool:
         with suppress(NotFound):
-            return self.collection(collection).find_one(filter, {"_id": 1}) is not None
+            return self.collection(collection).find_one(filter, {"_id": 1}, at=self.at) is not None
         return False
 
     def database_names(self) -> dict[str, str]:
@@ -122,6 +126,17 @@ def consistency(session: ShellSession, level: str) -> str:
     )
 
 
+def at(session: ShellSession, time: str) -> str:
+    if time == "now":
+        session.at = None
+        return "reads see the present from now on"
+    with suppress(ValueError):
+        if (parsed := datetime.fromisoformat(time)).tzinfo is not None:
+            session.at = parsed
+            return f"reads see the documents of {parsed.isoformat()}, and nothing can be changed, until `at now`"
+    raise BadLine(f"a time must be like 2026-12-19T22:15:00Z, or now, not {time}")
+
+
 def dbs(session: ShellSession) -> str:
     rows = []
     for info in session.client.databases():
@@ -144,6 +159,9 @@ def collections(session: ShellSession) -> str:
 
 
 def get(session: ShellSession, collection: str, id: object) -> str:
+    if session.at is not None:
+        document = session.collection(collection).get(_parse_id(id), at=session.at)
+        return "no such document" if document is None else format_indented(document)
     found = session.collection(collection).get_versioned(_parse_id(id))
     return "no such document" if found is None else f"{format_indented(found.document)}\nrevision {found.revision}"
 
@@ -215,7 +233,9 @@ def find(
     if isinstance(sort, Word) and sort.isdecimal() and limit is None:
         sort, limit = None, sort
     count = SHOWN_MAX if limit is None else _parse_count(limit)
-    cursor = session.collection(collection).find(_require_object(filter or {}, "a filter")).limit(count + 1)
+    cursor = session.collection(collection).find(
+        _require_object(filter or {}, "a filter"), limit=count + 1, at=session.at
+    )
     if sort is not None:
         cursor = cursor.sort(_require_object(sort, "a sort"))
     return _format_first(cursor.to_list(), count)
@@ -225,14 +245,16 @@ def search(session: ShellSession, collection: str, text: object, limit: object =
     if not isinstance(text, str):
         raise BadLine('the text of a search must be a word, or a string such as "cafe near station"')
     count = SHOWN_MAX if limit is None else _parse_count(limit)
-    return _format_first(session.collection(collection).search(str(text), limit=count + 1).to_list(), count)
+    return _format_first(
+        session.collection(collection).search(str(text), limit=count + 1, at=session.at).to_list(), count
+    )
 
 
 def nearest(session: ShellSession, collection: str, field: str, vector: object, limit: object = None) -> str:
     if not isinstance(vector, list):
         raise BadLine("a vector must be an array of numbers, such as [0.9, 0.1]")
     count = SHOWN_MAX if limit is None else _parse_count(limit)
-    return format_lines(session.collection(collection).nearest(field, vector, limit=count)) or "nothing"
+    return format_lines(session.collection(collection).nearest(field, vector, limit=count, at=session.at)) or "nothing"
 
 
 def _format_first(documents: list[Any], count: int) -> str:
@@ -276,24 +298,23 @@ def vector_index(session: ShellSession, collection: str, field: str, dimensions:
 
 
 def distinct(session: ShellSession, collection: str, field: str, filter: object = None) -> str:
-    return (
-        format_lines(session.collection(collection).distinct(field, _require_object(filter or {}, "a filter")))
-        or "nothing"
-    )
+    chosen = _require_object(filter or {}, "a filter")
+    return format_lines(session.collection(collection).distinct(field, chosen, at=session.at)) or "nothing"
 
 
 def count(session: ShellSession, collection: str, filter: object = None) -> str:
-    return str(session.collection(collection).count_documents(_require_object(filter or {}, "a filter")))
+    return str(session.collection(collection).count_documents(_require_object(filter or {}, "a filter"), at=session.at))
 
 
 def aggregate(session: ShellSession, collection: str, pipeline: object) -> str:
     if not isinstance(pipeline, list):
         raise BadLine("a pipeline must be a JSON array of stages")
-    return format_lines(session.collection(collection).aggregate(pipeline)) or "nothing"
+    return format_lines(session.collection(collection).aggregate(pipeline, at=session.at)) or "nothing"
 
 
 def explain(session: ShellSession, collection: str, filter: object = None) -> str:
-    return format_indented(session.collection(collection).find(_require_object(filter or {}, "a filter")).explain())
+    chosen = _require_object(filter or {}, "a filter")
+    return format_indented(session.collection(collection).find(chosen, at=session.at).explain())
 
 
 def txn(session: ShellSession, writes: object, checks: object = None) -> str:
@@ -406,13 +427,16 @@ COMMANDS: Final[dict[str, Command]] = {
         "of all reads that follow: linearizable, or stale; snapshot: each read sees all shards at one time",
         consistency,
     ),
+    "at": Command("at TIME", "read the documents of a past time, such as 2026-12-19T22:15:00Z, until `at now`", at),
     "status": Command("status", "show nodes, groups and leaders", status),
     "help": Command("help [COMMAND]", "show this list, or one command", help),
 }
 
 
-NAMES: Final = frozenset({"COLLECTION", "NAME", "INDEX", "FIELD", "LEVEL", "COMMAND", "upsert"})
+NAMES: Final = frozenset({"COLLECTION", "NAME", "INDEX", "FIELD", "LEVEL", "TIME", "COMMAND", "upsert"})
 """The usage placeholders that take a name rather than JSON."""
+COMMANDS_IN_THE_PAST: Final = "at use dbs get history find search nearest count distinct aggregate explain status help"
+"""The commands that work while `at` is set. The others would change or show the present."""
 
 
 def split_command(line: str) -> list[Part]:
@@ -446,6 +470,8 @@ def run_line(session: ShellSession, parts: list[Part]) -> str:
     command = COMMANDS.get(name)
     if command is None:
         raise _unknown_command_error(name)
+    if session.at is not None and name not in COMMANDS_IN_THE_PAST.split():
+        raise BadLine(f"{name} works only in the present: `at now` returns there")
     words = command.usage.split()[1:]
     needed = sum(not word.startswith("[") for word in words)
     if not needed <= len(arguments) <= len(words):

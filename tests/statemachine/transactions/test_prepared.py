@@ -557,7 +557,7 @@ def test_with_history_a_change_has_the_commit_time_and_the_log_knows_its_delay(r
     runner.run_one(commands.finish(T, is_committed=first_operation_time_at(commit_ms)), time_ms=9000)
     (change,) = read_logged_changes(runner)
     assert describe_write(0, change.position, change.time_ms, None, change.over_groups)["time_ms"] == commit_ms
-    assert bool(decode_transaction_tag(change.over_groups)[1]) == (commit_ms == 2000)
+    assert change.time_ms == runner.machine.log_time_ms == max(commit_ms, 9000)
     assert find_logged_ms(runner.machine.change_log, commit_ms) >= change.time_ms
 
 

@@ -88,7 +88,7 @@ def test_pasted_lines_run_command_by_command(
     ran: list[str] = []
     monkeypatch.setenv("HOME", str(tmp_path))
     monkeypatch.setattr("raftdoc.tools.shell.runner.run_line", lambda _, parts: ran.append(parts[0]))
-    session: Any = SimpleNamespace(database_name=None, client=SimpleNamespace(cluster=lambda: {"members": []}))
+    session: Any = SimpleNamespace(at=None, database_name=None, client=SimpleNamespace(cluster=lambda: {"members": []}))
     with create_pipe_input() as keyboard, create_app_session(keyboard, DummyOutput()):
         keyboard.send_text(f"\x1b[200~{pasted}\x1b[201~\rcount c\rexit\r")
         keyboard.close()
@@ -103,7 +103,7 @@ def test_typed_transaction_waits_for_its_checks_or_an_empty_line(
     ran: list[int] = []
     monkeypatch.setenv("HOME", str(tmp_path))
     monkeypatch.setattr("raftdoc.tools.shell.runner.run_line", lambda _, parts: ran.append(len(parts)))
-    session: Any = SimpleNamespace(database_name=None, client=SimpleNamespace(cluster=lambda: {"members": []}))
+    session: Any = SimpleNamespace(at=None, database_name=None, client=SimpleNamespace(cluster=lambda: {"members": []}))
     with create_pipe_input() as keyboard, create_app_session(keyboard, DummyOutput()):
         keyboard.send_text(f"{typed}exit\r")
         keyboard.close()
@@ -174,7 +174,7 @@ def test_a_paste_says_at_which_command_it_stopped(
 
     monkeypatch.setenv("HOME", str(tmp_path))
     monkeypatch.setattr("raftdoc.tools.shell.runner.run_line", run)
-    session: Any = SimpleNamespace(database_name=None, client=SimpleNamespace(cluster=lambda: {"members": []}))
+    session: Any = SimpleNamespace(at=None, database_name=None, client=SimpleNamespace(cluster=lambda: {"members": []}))
     with create_pipe_input() as keyboard, create_app_session(keyboard, DummyOutput()):
         keyboard.send_text("\x1b[200~delete c a\rdelete c b\r// next\rdelete c c\x1b[201~\rexit\r")
         keyboard.close()
@@ -247,7 +247,7 @@ def test_shell_exits_with_141_if_its_output_is_closed_early() -> None:
 
 @pytest.mark.parametrize("line", ['drop-index orders {"qty": 1}', "help {}", "update orders {} {} []", "use [1]"])
 def test_json_is_rejected_where_a_name_is_expected(line: str) -> None:
-    session: Any = SimpleNamespace()
+    session: Any = SimpleNamespace(at=None)
     with pytest.raises(BadLine, match="must be a name, not JSON; usage: "):
         run_line(session, split_line(line))
 
@@ -275,7 +275,7 @@ def test_a_pause_in_the_input_is_not_its_end() -> None:
 def test_quoted_id_is_a_string_whatever_its_first_character() -> None:
     deleted: list[object] = []
     docs = SimpleNamespace(delete=deleted.append)
-    session: Any = SimpleNamespace(collection=lambda name: docs)
+    session: Any = SimpleNamespace(at=None, collection=lambda name: docs)
     for line in ('delete orders "=7"', "delete orders =7", "delete orders 7"):
         run_line(session, split_line(line))
     assert deleted == ["=7", 7, "7"]
@@ -458,7 +458,7 @@ def test_hint_for_a_single_document_write_warns_that_the_equivalent_affects_all(
 
 def test_an_id_is_not_rounded_to_that_of_another_document() -> None:
     deleted: list[object] = []
-    session: Any = SimpleNamespace(collection=lambda name: SimpleNamespace(delete=deleted.append))
+    session: Any = SimpleNamespace(at=None, collection=lambda name: SimpleNamespace(delete=deleted.append))
     with pytest.raises(BadLine, match="not a valid id"):
         run_line(session, split_line(f"delete orders ={2**64 + 1}"))
     assert deleted == []

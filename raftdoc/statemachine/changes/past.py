@@ -1,0 +1,178 @@
+"""Finds what documents held at a past time, in a change log that keeps history.
+
+A document's first change after that time has its old version. A cross-shard transaction counts at its commit time in
+every group, so all groups include it or none does. With history, a commit is no earlier than any of its PREPAREs, and a
+FINISH is no earlier than its commit (`StagedWrites.advance_time`). So these times never decrease for one document.
+
+Times are operation times. Those of different groups are comparable only by their milliseconds, so a time in a sharded
+database must be the last one of a millisecond.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections.abc import Collection, Generator, Iterable, Iterator, Mapping
+from functools import partial
+from itertools import chain, islice, takewhile
+from typing import Final, NamedTuple, TypeAlias
+
+from raftdoc.document.shard_hash import HashRange
+from raftdoc.document.shard_keys import read_shard_value
+from raftdoc.errors import Compacted
+from raftdoc.ids import REVISION_ORDINAL_BITS, GroupId
+from raftdoc.limits import MIB
+from raftdoc.statemachine.changes.log import NAME_CHANGES, ChangeView, LoggedChange, decode_transaction_tag
+from raftdoc.statemachine.changes.retention import entry_end_position
+from raftdoc.statemachine.changes.rewind import REWOUND_BYTES_MAX, REWOUND_DOCUMENTS_MAX, OldDocument, OldDocuments
+from raftdoc.statemachine.operation_time import operation_time
+from raftdoc.statemachine.shards.service import Distribution
+
+CHANGES_PER_STEP: Final = 32
+"""Decoding this many changes takes about as long as one step of `ChangeView.scan_changed_ids`."""
+PAGE_DOCUMENTS: Final = 2000
+PAGE_BYTES: Final = MIB
+"""A page ends with the document that reaches either size."""
+
+OldPage: TypeAlias = tuple[list[tuple[bytes, bytes | None]], bytes | None]
+"""Id keys with their old documents, and the id key after which the next page continues, or None at the end."""
+
+
+class WantedCollection(NamedTuple):
+    id: int
+    id_keys: Collection[bytes] | None
+    """None for all documents."""
+
+
+class PastChanges:
+    """The changes of one group after a time. Its generators yield None where the caller may pause."""
+
+    def __init__(self, view: ChangeView, group: GroupId, time: int) -> None:
+        self._view, self._group, self._time = view, group, time
+        self._end = entry_end_position(view.applied_index) + 1
+
+    def find_old_documents(
+        self, wanted: Mapping[str, WantedCollection], found: OldDocumentCollector
+    ) -> Generator[OldDocuments | None]:
+        """Add the old version of each wanted document that has changed and is not `found` yet, and yield them all.
+
+        Raises:
+            Compacted: a collection was dropped or renamed since, or too many documents have changed.
+        """
+        yield from self._check_names(wanted)
+        for name, (collection_id, listed) in wanted.items():
+            after, id_keys = 0, {*(listed or ())}
+            if listed is None:
+                after = self._find_last_position()
+                # Either source has all changed ids, and `zip` ends with the shorter one. That is the log for a recent
+                # time, and the index for a quiet collection or a few busy documents.
+                from_index = self._view.scan_changed_ids(collection_id, after, b"")
+                for ids in chain.from_iterable(zip(self._scan_log(collection_id, after), from_index, strict=False)):
+                    id_keys.update(ids)
+                    _check_size(len(id_keys), 0)
+                    yield None
+            for id_key in id_keys:
+                if (name, id_key) not in found.documents and (old := self._find_old(collection_id, id_key, after)):
+                    found.add(name, id_key, old)
+                yield None
+        yield found.documents
+
+    def read_page(
+        self, name: str, wanted: WantedCollection, after_id: bytes, distribution: Distribution, span: HashRange
+    ) -> Generator[OldPage | None]:
+        """Yield the next changed documents for a shard of a later layout. Those outside its span count as missing.
+
+        Raises:
+            Compacted: the collection was dropped or renamed since, or an old document has no place in that layout.
+        """
+        yield from self._check_names([name])
+        batches: Iterable[list[bytes]]
+        if wanted.id_keys is None:
+            after = self._find_last_position()
+            batches = self._view.scan_changed_ids(wanted.id, after, after_id)
+        else:
+            after, batches = 0, [sorted([id_key for id_key in wanted.id_keys if id_key > after_id])]
+        page, byte_count = list[tuple[bytes, bytes | None]](), 0
+        for ids in batches:
+            for id_key in ids:
+                if old := self._find_old(wanted.id, id_key, after):
+                    is_inside = old.body and span.lo <= _hash_old_document(distribution, id_key, old.body) < span.hi
+                    page.append((id_key, body := old.body if is_inside else None))
+                    byte_count += len(id_key) + len(body or b"")
+                yield (page, id_key) if len(page) >= PAGE_DOCUMENTS or byte_count >= PAGE_BYTES else None
+            yield None
+        yield page, None
+
+    def _check_names(self, names: Collection[str]) -> Iterator[None]:
+        for change in takewhile(self._is_later, self._view.read_versions(*NAME_CHANGES, self._end)):
+            if (name := next(filter(change.is_in_collection, names), None)) is not None:
+                raise Compacted(0, 0, f"the collection {name} was dropped, replaced or renamed after that time")
+            yield None
+
+    def _find_old(self, collection_id: int, id_key: bytes, after: int) -> OldDocument | None:
+        """Return a document as it was, or None if it is unchanged. Its changes up to `after` are known to be earlier.
+
+        This bisects the document's own changes, and examines no others.
+        """
+        scan = partial(self._view.scan_versions, collection_id, id_key)
+        start, stop, found = after + 1, self._end, None
+        while first := next(scan(start, stop), None):
+            if self._is_later(first):
+                found = first
+                break
+            last = next(scan(start, stop, reverse=True))
+            if not self._is_later(last):
+                break
+            middle = next(scan((first.position + last.position + 1) // 2, stop))
+            if self._is_later(middle):
+                found, start, stop = middle, first.position + 1, middle.position
+            else:
+                found, start, stop = last, middle.position + 1, last.position
+        return found and OldDocument(None if found.is_arrival else found.old, found.order)
+
+    def _find_last_position(self) -> int:
+        """Return the position up to which the changes were logged by the time. No later commit is among them."""
+
+        def precedes_later_change(position: int) -> bool:
+            change = self._view.first_after(position)
+            return change is None or self._logged_time(change) > self._time
+
+        first = self._view.first_history_position
+        return first + bisect_left(range(first, self._end), True, key=precedes_later_change)
+
+    def _scan_log(self, collection_id: int, after: int) -> Iterator[list[bytes]]:
+        """Yield the ids in the changes of a collection after a position, in steps."""
+        changes = ((each.collection_id, each.id_key) for each in self._view.scan(after))
+        while step := [*islice(changes, CHANGES_PER_STEP)]:
+            yield [id_key for its_collection, id_key in step if id_key and its_collection == collection_id]
+
+    def _is_later(self, change: LoggedChange) -> bool:
+        return (decode_transaction_tag(change.over_groups)[1] or self._logged_time(change)) > self._time
+
+    def _logged_time(self, change: LoggedChange) -> int:
+        return operation_time(self._group, change.position >> REVISION_ORDINAL_BITS, change.time_ms)
+
+
+class OldDocumentCollector:
+    """The old documents of one read, within the limits of its memory."""
+
+    def __init__(self) -> None:
+        self.documents: OldDocuments = {}
+        self._byte_count = 0
+
+    def add(self, collection: str, id_key: bytes, old: OldDocument) -> None:
+        self.documents[collection, id_key] = old
+        self._byte_count += len(id_key) + len(old.body or b"")
+        _check_size(len(self.documents), self._byte_count)
+
+
+def _check_size(document_count: int, byte_count: int) -> None:
+    if document_count > REWOUND_DOCUMENTS_MAX or byte_count > REWOUND_BYTES_MAX:
+        bounds = f"more than {REWOUND_DOCUMENTS_MAX} documents or {REWOUND_BYTES_MAX // MIB} MiB"
+        raise Compacted(0, 0, f"too much has changed after that time: {bounds}. Select documents by their _id")
+
+
+def _hash_old_document(distribution: Distribution, id_key: bytes, document: bytes) -> int:
+    if (field := distribution.shard_key) is not None and read_shard_value(document, field) is None:
+        # Safety: a query for one element of an array would miss the document, in whichever shard it is put.
+        raise Compacted(0, 0, f"{field} is the shard key now, but had an array or a regular expression at that time")
+    return distribution.hash_of(id_key, document)
