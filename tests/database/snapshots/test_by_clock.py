@@ -194,8 +194,8 @@ async def delete_ahead(world: InProcessCluster, leader: NodeId, id: str, monkeyp
     monkeypatch.setattr(peer_messages, "ClockReading", type(None))
     for each in world.ids:
         monkeypatch.setitem(world.node(each).handlers, ClockReading, lambda *_: None)
-    clock = world.node(leader).cluster_clock
-    clock.observe(clock.now() + 50 * NS_PER_MS)
+    # `observe` would count this as a jump, after which the leader serves no earlier time anyway.
+    world.node(leader).cluster_clock._offset_ns += 50 * NS_PER_MS
     await world.database(leader).delete_document(world.request(), "bank", "accounts", id, if_match=None)
 
 
