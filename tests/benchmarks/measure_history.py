@@ -14,8 +14,7 @@ with ten times the changes of the other.
 from __future__ import annotations
 
 import argparse
-import os
-import subprocess
+import re
 import sys
 import time
 from collections.abc import Callable
@@ -29,6 +28,7 @@ from tests.benchmarks.machine import (
     argument_parser,
     describe_spread,
     exact_cpu_s,
+    output_of,
     run,
     summarize,
 )
@@ -38,6 +38,8 @@ DOCUMENT = {"n": 0, "text": "x" * 100}
 WRITTEN_DOCUMENTS = 200
 SCRIPT_CHANGES = 100
 FILLING_DOCUMENTS = 10_000
+COMMAND_WITH_STATUS = "from raftdoc.cli.main import main; main(); print(open('/proc/self/status').read())"
+"""Prints the peak memory of the command. That of `getrusage` would include the memory of the parent process."""
 INCREMENT = {"$inc": {"n": 1}}
 WRITES: dict[str, Callable[[Collection, int], object]] = {
     "put": lambda items, n: [items.put(id, DOCUMENT | {"n": n}) for id in range(WRITTEN_DOCUMENTS)],
@@ -83,13 +85,12 @@ def measure_undo_mib(node: SingleNodeRaftdoc, database: Database, change_count: 
     label = f"script{change_count}"
     since, _ = run_script(fill(database[label], change_count), label)
     selection = ["--label", label, "--since", since.isoformat(), "--yes"]
-    command = [sys.executable, "-m", "raftdoc", "undo", "--url", node.url, database.name, *selection]
-    with subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL) as process:
-        # Unlike `wait`, this returns the usage of one child.
-        _, status, usage = os.wait4(process.pid, 0)
-    if status or database[label].count_documents({"n": 1}):
+    output = output_of(
+        [sys.executable, "-c", COMMAND_WITH_STATUS, "undo", "--url", node.url, database.name, *selection]
+    )
+    if database[label].count_documents({"n": 1}):
         raise ComparisonFailed(f"the undo of {label} has failed")
-    return usage.ru_maxrss / 1024
+    return int(re.findall(r"VmHWM:\s*(\d+) kB", output)[0]) / 1024
 
 
 def measure_log(node: SingleNodeRaftdoc, client: Client, arguments: argparse.Namespace) -> None:
