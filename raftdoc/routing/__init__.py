@@ -9,6 +9,7 @@
     authors        adds the author to a command, if its group keeps history
     claims         obtains the permits that a write needs for unique indexes across shards
     bindings       binds ids in their home shards, in a collection with a shard key
+    bind_batches   sends the BINDs of concurrent requests as one command
     key_search     looks an idempotency key up in all groups, after a collection was recreated with another distribution
     dispatcher     runs an operation on a node that has the group: this one, or a peer
     rpc            the RPCs between nodes: encoding, client and server
