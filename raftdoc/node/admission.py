@@ -77,14 +77,14 @@ CALLER_LEFT_DETAIL: Final = "the client has left while its request was waiting t
 
 
 class Slot:
-    """The place of a client's request in a lane. Its server sets the first two fields before it calls `admit`."""
+    """A client request's position in a lane. The server sets the first two fields before it calls `admit`."""
 
     departure: asyncio.Future[None] | None
-    """Done once the caller has left. Only a request that has one may be queued on a peer, or dropped."""
+    """Completes when the client disconnects. A request without this future is never queued on a peer or dropped."""
     continues_transaction: bool = False
     """True for a transaction's later statements, and for its reruns. Only the node that received them queues them."""
     queue: RequestQueue | None = None
-    """Set while the request has the slot or waits for it."""
+    """The queue of the request's lane. Set only while the request holds the slot or waits for it."""
     queued_ns: int = 0
     started_ns: int = 0
 
@@ -98,7 +98,7 @@ class Slot:
 
 
 NO_SLOT: Final = Slot()
-"""Stands for the slot of all requests that never enter a lane. It must stay unchanged."""
+"""The placeholder slot of all requests that never enter a lane. It is shared, so never modify it."""
 
 
 class AdmittedRequest(Protocol):
@@ -126,7 +126,7 @@ class RequestQueue:
     operation: str
     lane: Lane = field(default_factory=Lane)
     waiters: OrderedDict[Slot, _Waiter] = field(default_factory=OrderedDict)
-    """Oldest first."""
+    """The requests that wait for a slot, oldest first."""
     is_full: bool = False
     """True if the waiters lack slots, so that a new request must not overtake them. Otherwise they start shortly."""
     since_ns: int = 0
@@ -202,7 +202,7 @@ class RequestAdmission:
                 await tenant.backlog.wait(cost_ns)
 
     def finish(self, slot: Slot, *, has_timed_out: bool = False) -> None:
-        """Release a slot, or leave the queue for it. This does nothing if that has been done already."""
+        """Release a slot, or stop waiting for it. Idempotent."""
         if (queue := slot.queue) is None:
             return
         slot.queue, now_ns = None, self._now_ns()

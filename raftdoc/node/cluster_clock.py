@@ -1,9 +1,9 @@
-"""The cluster clock, a hybrid logical clock, and the time at which each entry of a group was committed.
+"""The cluster clock (a hybrid logical clock), and the commit time of each entry of a group.
 
 The clock runs at the rate of the node's monotonic clock. Every frame between nodes carries its reading, and a receiver
 that is behind catches up. So an event has a later time than everything that has caused it, whatever the wall clocks
-say, and the clocks of all nodes stay within a message's delay of the fastest. Nothing waits for the clock, and nothing
-of it is stored. `database.snapshots.by_clock` uses it to read all shards at one time.
+say, and the clocks of all nodes stay within a message's delay of the fastest. No request waits for the clock, and its
+value is never persisted. `database.snapshots.by_clock` uses it to read all shards at one time.
 
 Source: S. Kulkarni et al., Logical Physical Clocks and Consistent Snapshots in Globally Distributed Databases (2014).
 """
@@ -20,9 +20,10 @@ from raftdoc.node.clock import Clock
 from raftdoc.raft import Raft
 
 JUMP_FRACTION: Final = 16
-"""Catching up by more than this part of an election timeout is a *jump*. A lease ends a tenth of a timeout before
-another leader can be elected, so a smaller lag cannot put that leader's clock behind a time that its predecessor has
-served.
+"""Catching up by more than an election timeout divided by this number counts as a *jump*.
+
+A smaller lag is harmless. A lease ends a tenth of a timeout before another leader can be elected, so the new leader's
+clock is still ahead of every time that its predecessor has served.
 """
 NO_TERM: Final = 0
 ANY_TERM: Final = -1
@@ -34,13 +35,13 @@ class ClusterClock:
     def __init__(self, clock: Clock, election_timeout_ns: int) -> None:
         self._now_ns = clock.now_ns
         self._jump_ns = election_timeout_ns // JUMP_FRACTION
-        # The wall clock is only a first guess, with which a new cluster usually starts without a jump.
+        # Start from the wall clock. Correctness does not depend on it, but a new cluster then usually needs no jump.
         self._offset_ns = clock.wall_ms() * NS_PER_MS - clock.now_ns()
         self._last = 0
         self.is_shared = False
-        """Whether frames carry the clock. They do once any node has a sharded database."""
+        """Whether outgoing frames carry the clock. True once any node has a sharded database."""
         self.jumped_to = 0
-        """Where the last jump has ended. The node was out of touch before, so earlier times mean nothing here."""
+        """The time just after the last jump. Earlier readings of this node lagged, so they cannot be trusted."""
 
     def now(self) -> int:
         """Return the time in nanoseconds. It increases with every call."""
@@ -48,7 +49,7 @@ class ClusterClock:
         return time
 
     def observe(self, time: int) -> None:
-        """Catch up with the clock of a peer."""
+        """Advance the clock to a peer's reading, if that is ahead."""
         self.is_shared = True
         if (lag_ns := time - self._now_ns() - self._offset_ns) > 0:
             self._offset_ns += lag_ns
@@ -58,18 +59,18 @@ class ClusterClock:
 
 
 class CommitRange(NamedTuple):
-    """A group's commit index at some time was between `first` and `last`. They differ only after a change of leader."""
+    """Bounds on a group's commit index at some time. `first` and `last` differ only after a leader change."""
 
     first: Index
     last: Index
     since: int
-    """When `first` was committed, or a later time."""
+    """An upper bound on the time at which `first` was committed."""
 
 
 class CommitTimes:
-    """When a replica's commit index has advanced, by the cluster clock.
+    """Records the cluster time of each advance of a replica's commit index.
 
-    A leader commits, so its times are exact. A follower only learns of a commit, and its times are upper bounds.
+    A leader's times are exact. A follower learns of a commit later, so its times are upper bounds.
     """
 
     __slots__ = ("_clock", "_indexes", "_terms", "_times")
@@ -79,25 +80,30 @@ class CommitTimes:
         self._times = [clock.now()]
         self._indexes = [commit_index]
         self._terms = [NO_TERM]
-        """A time is exact if this node still leads in this term. Under a lease it is exact for good: ANY_TERM."""
+        """For each time, the term in which this node must still be the leader for that time to be exact.
+
+        ANY_TERM means always exact (recorded under a lease), and NO_TERM means only an upper bound.
+        """
 
     def __len__(self) -> int:
         return len(self._times)
 
     def record(self, core: Raft, now_ns: Callable[[], int]) -> None:
-        """Note an advance of the commit index. Call this before any message reports it."""
+        """Record that the commit index has advanced. Call this before sending any message with the new index."""
         known = self._indexes[-1]
         if core.commit_index > known:
-            # An earlier leader may already have committed the entries of its own term.
+            # The time is exact only for entries of this leader's term. A previous leader may have committed older
+            # entries.
             is_own = 0 < core.term_start_index <= known + 1
             self._times.append(self._clock.now())
             self._terms.append(NO_TERM if not is_own else ANY_TERM if core.is_lease_valid(now_ns()) else core.term)
             self._indexes.append(core.commit_index)
 
     def find(self, time: int, leading_term: int | None) -> CommitRange | None:
-        """Return the commit index at a time, or None if that is too long ago.
+        """Return bounds on the commit index at `time`, or None if the records do not reach back that far.
 
-        The replica must have passed a read barrier since that time. `leading_term` is None unless it leads.
+        The replica must have passed a read barrier since that time. `leading_term` is None unless the replica is the
+        leader.
         """
         first = stop = bisect_right(self._times, time)
         if not first or time < self._clock.jumped_to:
@@ -113,7 +119,7 @@ class CommitTimes:
         return time_max if position == len(self._times) else min(time_max, self._times[position] - 1)
 
     def trim(self, time: int) -> Index:
-        """Forget what is not needed from a time on. Return the earliest index that remains."""
+        """Discard the records that no lookup at or after `time` needs. Return the earliest remaining index."""
         count = max(0, bisect_right(self._times, time) - 1)
         del self._times[:count], self._indexes[:count], self._terms[:count]
         return self._indexes[0]

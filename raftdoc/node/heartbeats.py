@@ -69,11 +69,10 @@ def split_heartbeat_responses(message: HeartbeatResponseBatch) -> Iterator[Group
 def try_record_late_ack(
     replicas: Mapping[GroupId, Replica], peer: NodeId, items: list[tuple[GroupId, Any]], read_ns: Callable[[], int]
 ) -> bool:
-    """Record a frame if it has only acknowledgements that no request waits for. Return whether it does.
+    """Record a frame that contains only acknowledgements that no request waits for. Return False for other frames.
 
-    All acknowledgements from the slower followers are of this kind.
-
-    Such a frame need not start a cycle. `read_ns` reads the clock, to measure the acknowledgements' latency.
+    Such a frame, which is typical of the slower followers, need not start a cycle. `read_ns` reads the clock, to
+    measure the acknowledgements' latency.
     """
     for group, message in items:
         if type(message) is AppendResponse:

@@ -12,9 +12,9 @@ because clients expect that, of two documents with the same id or unique key, th
 A large command stays queued until its pieces are in the log (`large_commands`). Only one such command is sent at a
 time, and other commands overtake it too.
 
-While a group has a `GroupWriteHold`, only commands that end a multi-group transaction or claim keys enter the log.
-The commands that write a document which is held in its `WaitTable` wait, and the others overtake them, except for the
-later chunks of the same bulks.
+While a group has a `GroupWriteHold`, only commands that end a multi-group transaction or claim keys enter the log. A
+command waits if it writes a document that is held in the group's `WaitTable`. Other commands overtake it, except for
+the later chunks of the same bulk.
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ from raftdoc.statemachine.transactions.locks import BUSY
 
 _DEADLINE_OF: Final = attrgetter("deadline_ns")
 BLOCKED_MAX: Final = PROPOSALS_WAITING_MAX // 2
-"""How many commands may wait for holds. The rest of the queue is left to the holders, and to other documents."""
+"""The most commands that may wait for holds. The rest of the queue is reserved for commands that can proceed."""
 
 
 class QueuedCommandInfo(NamedTuple):
@@ -67,13 +67,13 @@ class Proposal:
     waiter: ProposalWaiter
     deadline_ns: int
     ticket: str = ""
-    """Lets the command pass the holds with the same ticket."""
+    """The writer's hold ticket. Holds with the same ticket do not block the command."""
     request: Any = None
     """The `admission.AdmittedRequest` that has sent the command on this node, if any."""
     deferral: QueuedCommandInfo | None = None
     footprint: Footprint | None = None
     blockers: list[Hold] | None = None
-    """The holds that the command found in its way, or None if it has not had to wait."""
+    """The holds that have blocked the command, or None if it has never been blocked."""
     is_blocked: bool = False
     wait_error: RaftdocError | None = None
     """Set once the command has waited for too long. It is rejected with this error if it is still blocked."""
@@ -159,7 +159,8 @@ class ProposalQueue:
         whole.
         """
         large = [proposal for proposal in self.queued if self._is_large(proposal.command)]
-        # Blocked commands come last, because their holder may need the budget, and its turn to send pieces.
+        # Sort blocked commands last, so that they cannot use up the budget or the turn to send pieces. The holder that
+        # blocks them may need both.
         large.sort(key=attrgetter("is_blocked"))
         for proposal, byte_count in zip(large, accumulate([len(each.command) for each in large]), strict=True):
             if byte_count > LARGE_WAITING_BYTES_MAX:
@@ -296,7 +297,8 @@ class ProposalQueue:
         has_rival = self.waits.has_rival(ticket)
         blockers = self.waits.find_blockers(proposal.read_footprint(), ticket) if has_rival else []
         if found is not None:
-            # Later holds come after this command, unless a rerun has written the document before its turn expired.
+            # A command that is already waiting goes before newer holds. The exception is a blocker's own retried
+            # transaction, which has written the document again during its turn.
             return [hold for hold in blockers if hold.is_open and hold.ticket in [each.ticket for each in found]]
         if ticket and self.waits.leases:
             self.waits.on_holder_command(ticket, blockers)
@@ -322,7 +324,7 @@ class ProposalQueue:
         return False
 
     def find_writes_ahead(self, documents: set[DocumentKey], ticket: str) -> list[Footprint]:
-        """Return the writes to these documents that go before a hold that was just granted to a ticket."""
+        """Return the writes to `documents` that will be applied before a hold that was just granted to `ticket`."""
         ahead = [proposal for batch in self.in_flight for proposal in batch.proposals]
         ahead += [
             proposal

@@ -1,12 +1,13 @@
 """The wait table of a group: who holds which documents, and who waits for them. Only the leader's table is in use.
 
-A `Hold` is one writer's place in the lines of some documents. It is granted for all of them at once, when no
-conflicting hold is granted and no older one is waiting. All lines have the same order, and a waiting hold has none of
-its documents, so waiting holds cannot form a cycle. Nobody waits for a writer that is known to be waiting for them.
+Each document has a *line*, which is a queue of writers. A `Hold` is one writer's place in the lines of some documents.
+It is granted for all of them atomically, when no conflicting hold is granted and no older one is waiting. All lines
+have the same order, and a waiting hold has none of its documents, so waiting holds cannot form a cycle. A writer never
+waits for another writer that is known to be waiting for it.
 
-A command has nothing left to compute, so it needs no hold. It stays in the proposal queue until the holds that it found
-on its documents have ended, and goes before all later ones. The holder's own commands pass, because they are proposed
-with the hold's ticket, which never enters the log.
+A command has nothing left to compute, so it needs no hold. It stays in the proposal queue until the holds that were on
+its documents when it arrived have ended, and it goes before all later holds. The holder's own commands pass, because
+they are proposed with the hold's ticket, which never enters the log.
 
 A hold on a collection is for a writer whose search other writes keep invalidating. It does not wait for open
 transactions, which may last a minute, but their further writes and their commits wait for it, unless it `admits_open`.
@@ -31,27 +32,28 @@ from raftdoc.statemachine.commands.ops import TRANSACTION_ENDING_OPS, WRITING_OP
 from raftdoc.statemachine.transactions.checks import CheckKind
 
 DocumentKey: TypeAlias = tuple[str, bytes]
-"""A collection, and the key of an id. An empty key stands for the whole collection.
+"""A collection name and an id key. An empty key stands for the whole collection.
 
-No id key begins with a zero byte. Such a key, like that of a unique value, orders its holders but delays no command.
+A key that begins with a zero byte is not an id, but for example a unique value. Holds on such a key wait for each
+other, but never block a command.
 """
 Age: TypeAlias = tuple[int, ...]
-"""When a writer began. The lowest value is the oldest."""
+"""The time at which a writer began, as a sort key: the lowest value is the oldest writer."""
 
 SESSION_TICKET_PREFIX: Final = "/"
-"""Begins the ticket of a driver's transaction. A ticket from an HTTP client cannot contain it."""
+"""The prefix of the ticket of a driver's transaction. Tickets from HTTP clients cannot contain this character."""
 WAITER_TICKET: Final = "?"
-"""The ticket of a command that is sent again because it had to wait. No hold has it."""
+"""The ticket of a command that is resent after waiting for a hold. It matches no hold."""
 HELD_DETAIL: Final = "an open transaction or another writer holds the document"
 
 
 def is_held_error(error: RaftdocError) -> bool:
-    """Return whether an error says that a write has waited in a wait table, and was not applied."""
+    """Return whether an error means that a write was blocked in a wait table, and was not applied."""
     return HELD_DETAIL in error.detail and error.outcome == "not_applied"
 
 
 class Footprint(NamedTuple):
-    """The documents of a command. Each set also has the keys of their collections."""
+    """The documents that a command writes or locks. Each set also contains the keys of their collections."""
 
     written: frozenset[DocumentKey] = frozenset()
     locked: frozenset[DocumentKey] = frozenset()
@@ -95,30 +97,30 @@ class Hold:
     ticket: str
     age: Age
     documents: dict[WaitTable, list[DocumentKey]]
-    """The distinct documents in each group of this node."""
+    """The held documents, without duplicates, by the wait table of their group on this node."""
     on_grant: Callable[[], None]
     on_block: Callable[[Sequence[Hold], GroupId, Any], None]
-    """Is called with the blockers, the group and the `Proposal` of each command whose oldest blocker this is."""
+    """Called with the blockers, the group and the `Proposal` when this hold is a command's oldest blocker."""
     is_open: bool = False
     """Whether an open transaction of a driver has written the documents."""
     blocks_locks: bool = False
-    """Whether a PREPARE that only checks the documents is rejected too.
+    """Whether this hold also blocks a PREPARE that only checks the documents, without writing them.
 
-    A transaction may validate its own reads with such a PREPARE, so its holds block them only once it commits.
+    A transaction may validate its own reads with such a PREPARE, so this is set only once the transaction commits.
     """
     admits_open: bool = False
-    """Whether the transactions that have already written may continue and commit.
+    """Whether open transactions that have already written may pass this hold, to continue and commit.
 
-    The holder may come to wait for one of them on another node, which this table would not know.
+    This avoids a deadlock that no single table can see: the holder may wait for such a transaction on another node.
     """
     has_written: bool = False
-    """Whether this is a further hold of an open transaction."""
+    """Whether the hold belongs to an open transaction that has already written other documents."""
     is_granted: bool = False
     yields_to: set[str] = field(default_factory=set)
-    """The tickets of the writers for which the holder's command has waited. They pass this hold."""
+    """The tickets of the writers that have blocked the holder's command. They pass this hold, to avoid a deadlock."""
 
     def join(self) -> None:
-        """Enter the lines. Call `grant_if_first` next, and `leave` in the end."""
+        """Add this hold to the line of each of its documents. Call `grant_if_first` next, and finally `leave`."""
         for table, documents in self.documents.items():
             table.add(self, documents)
 
@@ -133,7 +135,7 @@ class Hold:
         return True
 
     def leave(self) -> None:
-        """Leave the lines, and grant the holds that are next. Leaving twice is harmless."""
+        """Remove this hold from all lines, and grant the holds that were waiting for it. Idempotent."""
         documents, self.documents = self.documents, {}
         for table, own in documents.items():
             table.remove(self, own)
@@ -168,11 +170,12 @@ class Hold:
             yield from table.find_ahead(self, documents, before=())
 
     def delays(self, ticket: str) -> bool:
-        """Return whether this hold is in the way of the writer with a ticket."""
+        """Return whether this hold blocks the writer that has `ticket`."""
         return self.is_granted and ticket != self.ticket and ticket not in self.yields_to
 
     def delays_command(self, ticket: str) -> bool:
-        # Two open transactions have written the same document only if a table was lost. Each would wait for the other.
+        # One open transaction never blocks another's commit, because they would deadlock. Both can have written the
+        # same document only if a wait table was lost.
         is_admitted = (self.is_open or self.admits_open) and ticket.startswith(SESSION_TICKET_PREFIX)
         return not is_admitted and self.delays(ticket)
 
@@ -188,7 +191,7 @@ class WaitTable:
         self.lines: dict[DocumentKey, list[Hold]] = {}
         """For each document: the granted holds, and then the waiting ones by age."""
         self.leases: dict[Hold, set[str]] = {}
-        """The holds that a hold on a collection waits for, each with its collections."""
+        """The holds that conflict with a hold on a whole collection, each with the collections that it covers."""
 
     def add(self, hold: Hold, documents: Sequence[DocumentKey]) -> None:
         self.holds[hold] = None
@@ -217,17 +220,17 @@ class WaitTable:
             line.insert(0, hold)
 
     def grant_next(self, freed: Sequence[DocumentKey]) -> None:
-        """Grant the holds that have waited only for a hold on these documents."""
+        """Grant the holds that can proceed now that the `freed` documents are released."""
         if not all(key for _, key in freed):
             for hold in sorted(self.holds, key=attrgetter("age")):
                 hold.grant_if_first()
             return
         for document in (*freed, *sorted({(collection, b"") for collection, _ in freed})):
-            # The first in line may still be blocked by a writer that is further back.
+            # Try each waiting hold until one is granted, because the first in line may still be blocked.
             any(hold.grant_if_first() for hold in self.lines.get(document, ()) if not hold.is_granted)
 
     def find_ahead(self, hold: Hold, documents: Sequence[DocumentKey], *, before: Age) -> Iterator[Hold]:
-        """Yield the holds that conflict with a hold, and are granted or older than `before`."""
+        """Yield the holds that conflict with `hold` on `documents`, and are granted or older than `before`."""
         for collection, key in documents:
             if not key:
                 for other, collections in self.leases.items():
@@ -237,7 +240,8 @@ class WaitTable:
             if len(self.lines.get((collection, key), ())) > 1:
                 yield from self._find_front((collection, key), before)
             if key[0] and (collection, b"") in self.lines:
-                # A waiting hold on the collection does not wait for open transactions, so they cannot starve it.
+                # An open transaction waits only for granted collection holds. It cannot starve a waiting collection
+                # hold, because such a hold does not wait for open transactions.
                 yield from self._find_front((collection, b""), () if hold.is_open else before)
 
     def _find_front(self, document: DocumentKey, before: Age) -> Iterator[Hold]:
@@ -262,7 +266,7 @@ class WaitTable:
         return [hold for document in documents if document in self.lines for hold in self._find_front(document, ())]
 
     def on_holder_command(self, ticket: str, blockers: Sequence[Hold]) -> None:
-        """Record that a writer has sent a command, which has to wait for `blockers`."""
+        """Record that the writer with `ticket` has proposed a command, which is blocked by `blockers`."""
         for hold in [each for each in self.leases if each.ticket == ticket and each.is_granted]:
             hold.blocks_locks = True
             if blockers:

@@ -144,7 +144,7 @@ class Pipeline:
         return Pipeline(self.stages[:1]), Pipeline(self.stages[1:])
 
     def with_stages(self, stages: Iterable[Stage]) -> Pipeline:
-        """Return a pipeline of other stages, for the stages that contain one and cannot import this module."""
+        """Return a new pipeline of `stages`. Stages with sub-pipelines call this, as they cannot import this module."""
         return Pipeline(tuple(stages))
 
     def run(self, documents: Iterable[Document | None], context: EvaluationContext) -> DocumentStream:

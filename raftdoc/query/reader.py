@@ -158,9 +158,9 @@ class DocumentReader(PlannerStatistics, Protocol):
         after: tuple[bytes, bytes] | None,
         reverse: bool,
     ) -> tuple[list[IndexEntry], int]:
-        """Return the first `count` entries of some ranges of value keys, and how many of the ranges have no more.
+        """Return the first `count` entries in `ranges` of value keys, and how many of the ranges are exhausted.
 
-        The ranges are in the order of reading. The read begins past `after`, the value key and id key of an entry.
+        The ranges must be in reading order. The read starts after the entry `after`, a value key and an id key.
         """
         ...
 
@@ -179,7 +179,7 @@ class DocumentReader(PlannerStatistics, Protocol):
         ...
 
     def get_entries(self, index: IndexDefinition, ranges: Sequence[tuple[bytes, bytes | None]]) -> list[IndexEntry]:
-        """Return the entries of a unique index in some ranges, each of which is one whole key."""
+        """Look up the entries of a unique index. Each range must cover exactly one complete key."""
         ...
 
     def read_first_entries(

@@ -153,7 +153,7 @@ class Raft:
     ) -> ReadIndexResponse | None:
         """Fast path: return the response to a follower's ReadIndex request, or None if the request needs `step`.
 
-        `commits_read_index` says that the follower takes the response for a commit index, and so needs no heartbeat.
+        `commits_read_index` means that the follower advances its commit index from the response, without a heartbeat.
         """
         leader, state = self._leader, self._state
         if leader is None or message.term != state.term:

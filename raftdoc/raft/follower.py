@@ -18,7 +18,9 @@ class Follower:
     def __init__(self, state: RaftState) -> None:
         self._state = state
         self._read_term, self._read_index = NO_TERM, NO_INDEX
-        """The last read index that has overtaken its entry, and the term in which it arrived."""
+        """The term and the last read index that arrived before its entry. The commit index advances when the entry
+        does.
+        """
 
     def on_append(self, sender: NodeId, message: AppendEntries, now_ns: int) -> None:
         """Handle a heartbeat or entries from the leader of the current term."""
@@ -52,10 +54,10 @@ class Follower:
         return True
 
     def on_read_index(self, sender: NodeId, index: Index) -> None:
-        """Commit up to a read index of the current term, which was the leader's commit index.
+        """Advance the commit index to a read index from the current leader, which was that leader's commit index.
 
-        Safety: an entry of the current term comes from this leader, so the logs match up to it (3.5). If that entry is
-        still on its way, the append that brings it advances the commit index.
+        Safety: the local entry at that index must be of the current term, which proves that the logs match up to it
+        (3.5). If the entry has not arrived yet, the append that delivers it advances the commit index.
         """
         state = self._state
         if state.leader != sender or index <= state.commit_index:

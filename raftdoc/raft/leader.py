@@ -235,7 +235,7 @@ class Leader:
         return True
 
     def on_read_request(self, sender: NodeId, message: ReadIndexRequest, now_ns: int) -> None:
-        """Handle a follower's ReadIndex request, and send it the commit index if its own is out of date."""
+        """Handle a follower's ReadIndex request. Also send the commit index if the follower's is out of date."""
         self.request_read_index(ReadIndexWaiter(sender, message.context, message.boot_id, now_ns), now_ns)
         progress = self._progress.get(sender)
         if progress is not None and progress.commit_index < self._state.commit_index:

@@ -19,8 +19,9 @@ from raftdoc.raft.snapshots import LogReset, SnapshotMeta
 APPLY_BYTES_MAX = 1 << 20
 """The most payload bytes that one Ready hands out to be applied. At most two such batches are outstanding."""
 APPENDED_BYTES_MAX = 128 * 1024
-"""Up to this size, further entries join the outstanding batch. Otherwise a follower that delays applying would get only
-two small entries, and could never apply more of them together.
+"""New entries join the outstanding batch of entries to apply, until they reach this size.
+
+Without this, a follower that delays applying would get only two small entries at a time, and could not batch more.
 """
 STEP_DOWN_BACKOFF_TIMEOUTS = 3
 """The extra election timeouts that a leader waits after stepping down for lack of a quorum. The other nodes need two to

@@ -1,7 +1,7 @@
 """Adds the author to the commands of the groups that keep history or have a hold. Other groups pay nothing for it.
 
-A node learns that a group keeps history when it rejects a command as UNATTRIBUTED. Nothing tells the node that history
-is off again, so that knowledge expires.
+A node learns that a group keeps history when the group rejects a command as UNATTRIBUTED. The node is not notified when
+history is turned off, so it checks again after RECHECK_NS.
 """
 
 from __future__ import annotations
@@ -17,7 +17,10 @@ from raftdoc.statemachine.commands.authors import wrap_with_author
 from raftdoc.statemachine.commands.ops import ATTRIBUTED_OPS, OP_OFFSET
 
 RECHECK_NS: Final = 60 * NS_PER_S
-"""At this interval, a node without a replica of the group sends the commands of one round trip twice."""
+"""How often a node checks whether a group still needs authors.
+
+A node without a replica of the group checks by omitting the author, so it may have to resend a few commands.
+"""
 
 
 class CommandAuthors:
@@ -30,7 +33,7 @@ class CommandAuthors:
         self.groups[group] = self._node.clock.now_ns() + RECHECK_NS
 
     def attach(self, group: GroupId, command: bytes, request: Request | None) -> bytes:
-        """Return a command for one of the `groups`, with the author of its request if it needs one."""
+        """Wrap a command with its request's author, if the command needs one. `group` must be in `groups`."""
         if command[OP_OFFSET] not in ATTRIBUTED_OPS:
             return command
         if self._node.clock.now_ns() >= self.groups[group]:
@@ -41,5 +44,5 @@ class CommandAuthors:
                 del self.groups[group]
         if request is None:
             return wrap_with_author(command, "", "")
-        # A driver's comment can have any length, and must not make its write fail.
+        # Truncate the label instead of rejecting it, because a driver's comment can have any length.
         return wrap_with_author(command, request.author_name, request.label[:LABEL_CHARACTERS_MAX])

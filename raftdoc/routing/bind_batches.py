@@ -1,7 +1,8 @@
-"""Sends the BINDs of a node's concurrent requests to each home as one command.
+"""Batches the BIND commands of a node's concurrent requests, with one command for each home shard.
 
-A BIND that is in flight delays the next one for its collection and home, which meanwhile collects ids. So batches grow
-with the load, and a request that is alone waits only for the end of the event loop's iteration.
+A BIND that is in flight delays the next BIND for the same collection and home, and that next batch collects ids in the
+meantime. So batches grow with the load, and a request that is alone waits only for the end of the event loop's
+iteration.
 
 This is a fast path. If a batch fails, each of its requests sends a BIND of its own, which is safe because a BIND is
 idempotent. So a locked id, or a request that is cancelled or late, fails no other request.
@@ -20,7 +21,7 @@ from raftdoc.statemachine.commands.bindings import Places, Route, bind
 from raftdoc.statemachine.outcome import Outcome
 
 SHARED_IDS_MAX: Final = 16
-"""A request with more ids for one home is a batch already, and the chunks of a bulk must not wait for each other."""
+"""A request with more ids for one home sends its own BIND, so that the chunks of a bulk don't wait for each other."""
 
 Sender: TypeAlias = Callable[[GroupId, bytes, int, bool], Awaitable[Outcome]]
 """Sends a command to a group before a deadline. The last argument says whether to wait for locks."""
@@ -40,13 +41,13 @@ class BindBatcher:
         self._send = send
         self._is_far = is_far
         self._latest: dict[tuple[GroupId, str, str], _Batch] = {}
-        """The latest batch that has not ended, by home, collection and shard key."""
+        """The newest unfinished batch for each home, collection and shard key."""
 
     async def bind(self, home: GroupId, route: Route, deadline_ns: int) -> Outcome:
         """Return the outcome of a BIND for the ids and places in a route."""
         name, shard_key, places = route[:3]
         batch = self._latest.get(scope := (home, name, shard_key))
-        # A request has no timer here, so it may wait only for batches that end before its own deadline.
+        # Waiting for a batch has no timeout, so use batching only if the current batch's deadline is not after ours.
         if len(places) <= SHARED_IDS_MAX and (batch is None or batch.deadline_ns <= deadline_ns):
             if batch is not None and _can_join(batch, places):
                 start = len(batch.places)
@@ -64,7 +65,7 @@ class BindBatcher:
         home, name, shard_key = scope
         self._latest[scope] = batch
         try:
-            # A round trip to another region is too long to wait for.
+            # Wait for the previous batch, unless the home is in another region, where a round trip takes too long.
             await (asyncio.sleep(0) if previous is None or self._is_far(home) else previous.ended.wait())
             batch.is_sent = True
             batch.outcome = await self._send(home, bind(name, shard_key, batch.places), batch.deadline_ns, False)

@@ -85,19 +85,20 @@ class IdBinder:
     ) -> None:
         self._shards = shards
         self.route = route._replace(bindings={})
-        """It has the id of the collection, once a home has reported that."""
+        """The route without bindings. Its `collection_id` is filled in from the first response of a home."""
         self._ask = ask
         self._bind = bind
         self._back_off = back_off
 
     async def bind(self, places: Places, *, is_patient: bool = True) -> dict[bytes, Binding | None]:
-        """Return settled bindings. An id with a place is bound to its shard, unless another shard has its document."""
+        """Bind each id to its wanted place, unless another shard has its document. Return the settled bindings."""
         found: dict[bytes, Binding | None] = {}
         attempt = 0
         while True:
             found |= await self._write_to_homes(places, self._bind)
             wrong = {key: old for key in places if (old := found[key]) and not self._is_settled(old, places[key])}
-            # Settling would abort a move that has not locked its document yet, so first give that time to finish.
+            # In the first attempt, leave bindings with a target alone: settling would abort a move that has not locked
+            # its document yet.
             due = {key: old for key, old in wrong.items() if attempt or old.target is None or not is_patient}
             settled = await self.settle(due, places) if due else {}
             found |= settled
@@ -107,7 +108,7 @@ class IdBinder:
             attempt += 1
 
     async def announce_moves(self, source: int, targets: Mapping[bytes, int]) -> dict[bytes, Binding]:
-        """Give targets to those ids that are bound to the shard of `source`. The others' documents have left it."""
+        """Set the target of each id that is still bound to the shard of `source`. The other ids have already moved."""
         found = await self.bind(dict.fromkeys(targets, source))
         own = {key: old for key, old in found.items() if old and self._is_settled(old, source)}
         return await self.replace({key: old._replace(target=targets[key], vacant_ms=0) for key, old in own.items()})
@@ -117,8 +118,8 @@ class IdBinder:
 
         Return the resulting bindings, except those that another writer has changed meanwhile.
         """
-        # Safety: ask the target second. The first shard responds only once a move from there has its locks in the
-        # target.
+        # Safety: revoke in the source shard first, and in the target second. The source responds only once any move
+        # from it holds its locks in the target, so the document cannot be missed in both.
         first = await self._revoke({key: old.place for key, old in bindings.items()}, bindings)
         targets = {key: old.target for key, old in bindings.items() if old.target is not None and key in first}
         second = await self._revoke(targets, bindings)
@@ -149,7 +150,7 @@ class IdBinder:
         return kept | await self.replace(changed)
 
     async def replace(self, bindings: Mapping[bytes, Binding], horizon_ms: int | None = None) -> dict[bytes, Binding]:
-        """Replace the bindings that have these ballots, and return the new ones. With a horizon, remove them."""
+        """Replace each binding whose ballot is unchanged, and return the new ones. With `horizon_ms`, remove them."""
 
         def send(home: GroupId, own: Route) -> Awaitable[Outcome]:
             changes = [(key, new.ballot, new if horizon_ms is None else None) for key, new in own.bindings.items()]
@@ -170,7 +171,7 @@ class IdBinder:
         return RevocationResult(*self._check(outcome).data), outcome.time_ms
 
     async def _revoke(self, places: Mapping[bytes, int], bindings: Mapping[bytes, Binding]) -> dict[bytes, _Absence]:
-        """Void the ballots of ids in the shards of these places. Return the ids that have no document there."""
+        """Void each id's ballot in the shard of its place. Return the ids whose document is absent from that shard."""
         by_shard, absences = dict[int, list[bytes]](), dict[bytes, _Absence]()
         for key, place in places.items():
             by_shard.setdefault(self._number_of(place), []).append(key)
@@ -197,7 +198,7 @@ class IdBinder:
         return {key: parse_binding(each) for key, each in found.bindings.items()}
 
     def _is_settled(self, binding: Binding, wanted: int | None) -> bool:
-        # A home below cluster version 7 never changes a binding.
+        # A binding without `home` is from a cluster version below 7. It never changes, so it is always settled.
         is_elsewhere = wanted is not None and self._number_of(wanted) != self._number_of(binding.place)
         return not binding.home or (binding.target is None and not is_elsewhere)
 

@@ -101,7 +101,7 @@ class UniqueKeyClaimer:
         """Created on first use."""
         self._granted: dict[GroupId, list[KeyHolding]] = {}
         self._found_free: dict[GroupId, list[KeyHolding]] = {}
-        """The permits for the keys of local indexes. They reserve nothing, so they last for one attempt."""
+        """The permits for keys of local indexes. They reserve nothing, so they are valid for only one attempt."""
         self._taken: dict[GroupId, dict[bytes, RemoteDuplicate]] = {}
         self._found_held: set[tuple[bytes, *tuple[ListedClaim, ...]]] = set()
         """The claims that earlier calls found held by another document, each as its key and its entries."""
@@ -163,9 +163,9 @@ class UniqueKeyClaimer:
         `changed` contains the keys that writes of the same transaction add to or remove from documents. Those documents
         do not count as conflicts, because the caller knows at which step they have their keys.
 
-        The `unprepared` shards hold no locks, so one of their documents may have got a key after the vote from which
-        `changed` was computed. Such a key has neither a permit nor a duplicate until the next call, which must follow
-        new votes.
+        The `unprepared` shards hold no locks, so one of their documents may have acquired a key after the vote from
+        which `changed` was computed. Such a key has neither a permit nor a duplicate until the next call, which must
+        follow new votes.
 
         `moving` contains the keys of the documents that the transaction moves. Their shards report those as in doubt,
         but waiting for them would be waiting for the transaction itself.

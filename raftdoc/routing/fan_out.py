@@ -27,7 +27,7 @@ async def fan_out(work: Iterable[Awaitable[T]]) -> list[T]:
 
 
 async def fan_out_best_effort(work: Iterable[Awaitable[T]]) -> list[T]:
-    """Await all the work concurrently, and return the results of those that succeed. Raise the first permanent error.
+    """Await all the work concurrently, and return the successful results. Raise the first permanent error.
 
     Transient errors are left for background work to repair.
     """

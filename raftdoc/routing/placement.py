@@ -128,7 +128,7 @@ class PlacementResolver:
     def guess_shard(
         self, request: Request, database: str, collection: str, shard_key: str, id: DocumentId
     ) -> GroupId | None:
-        """Return the shard to which this node's replica of an id's home binds it, or None.
+        """Guess a document's shard from the binding in this node's replica of the id's home. Return None if unknown.
 
         Safety: that replica may lag. A document that is found in the shard is the only one with its id, but a miss
         proves nothing.

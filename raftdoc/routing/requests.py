@@ -1,4 +1,4 @@
-"""The context of a request: who asks, until when, and with which options.
+"""The context of a request: its caller, its deadline and its options.
 
 A `Request` is immutable. A function that needs other options derives a request and passes it down, so its caller never
 sees the change. The results of the work travel up in the request's `RequestReport`.
@@ -8,9 +8,9 @@ sees the change. The results of the work travel up in the request's `RequestRepo
     request.for_shard(group)                 a fork that runs in one group
     request.subrequest()                     a fork for a step: no idempotency key, and linearizable reads
 
-The caller of a fork merges its report if the client should get it (`merging`). A `RequestOwner`, such as a call of the
-HTTP API, replaces its request when the caller is renewed or the deadline moves. So do not keep `owner.request` in a
-variable or a closure across such a change.
+The caller of a fork merges its report if the client should see that report (`merging`). A `RequestOwner`, such as a
+call of the HTTP API, replaces its request when the caller is renewed or the deadline moves. So do not keep
+`owner.request` in a variable or a closure across such a change.
 """
 
 from __future__ import annotations
@@ -83,22 +83,22 @@ class ConsistentSnapshot(NamedTuple):
 
 @dataclass(slots=True, eq=False, kw_only=True)
 class RecentSnapshot:
-    """One time on the cluster clock, and what is known of it so far: see `database.snapshots.by_clock`."""
+    """A snapshot at one cluster time, filled in as its shards are read: see `database.snapshots.by_clock`."""
 
     layout: tuple[GroupId, int] = (CATALOG_GROUP, 0)
     """The primary shard and the shard layout of the database."""
     time: int = 0
-    """0 without shards, and before the first read."""
+    """The snapshot's time on the cluster clock. 0 for an unsharded database, and before the first read."""
     is_time_final: bool = False
-    """If False, only one shard has been read, and `time` may be later than that shard's next entry."""
+    """False while only one shard has been read and `time` is provisional: it may be after that shard's next entry."""
     indexes: dict[GroupId, Index] = field(default_factory=dict)
-    """The last included entry of each group that has been read."""
+    """For each group that has been read, the index of the last entry in the snapshot."""
     commits: set[bytes] = field(default_factory=set)
-    """The cross-shard transactions that belong to the snapshot, although they are only prepared at these entries."""
+    """The cross-shard transactions that are part of the snapshot, although at `indexes` they are only prepared."""
     undecided: set[bytes] = field(default_factory=set)
-    """The prepared transactions about which the primary shard has not been asked yet."""
+    """The prepared transactions whose outcome has not been requested from the primary shard yet."""
     is_lasting: bool = False
-    """Whether more reads are likely to follow, so that a node should cache its state for them."""
+    """Whether more reads of this snapshot are likely, so that a node should cache the snapshot's state."""
     lock: asyncio.Lock = field(default_factory=asyncio.Lock)
 
     def __iter__(self) -> Iterator[tuple[GroupId, Index]]:
@@ -168,9 +168,9 @@ class RequestReport(Record, kw_only=True):
     violations: tuple[int, str] | None = None
     """How many documents were written despite violating the schema, and a description of the first violation."""
     key_begun_ms: int = 0
-    """The `Idempotency.begun_ms` of the shares, if the primary shard has registered the key for a divided write."""
+    """If the primary shard has registered the key of a multi-shard write, the `Idempotency.begun_ms` for its shares."""
     is_key_registered: bool = False
-    """True if the primary shard turned out to know the key from an earlier attempt: see `Request.has_fresh_key`."""
+    """True if an earlier attempt has already registered the key in the primary shard: see `Request.has_fresh_key`."""
     catalog_outcome: Outcome | None = None
     """The outcome of a change of access, backup schedules or members: see `Router.change_catalog`."""
     work: QueryBudget | None = None
@@ -180,10 +180,10 @@ class RequestReport(Record, kw_only=True):
     scatter: Scatter | None = None
     """Set if a query or an update by filter was sent to all shards. Diagnostics report it."""
     extended_for_bytes: int = 0
-    """The largest size for which a step has extended its deadline. An attempt after a split gets that time too."""
+    """The largest size passed to `extended_for_size`, so that a retry after a split gets the same extra time."""
 
     def merge(self, other: RequestReport) -> None:
-        """Merge in the state that served a fork, and its violations."""
+        """Merge a fork's report into this one: the state that served the fork, its costs and its violations."""
         self.extended_for_bytes = max(self.extended_for_bytes, other.extended_for_bytes)
         if other.work is not None:
             self.add_costs(other.work)
@@ -208,7 +208,7 @@ class RequestReport(Record, kw_only=True):
             self.work = QueryBudget(costs=summed)
 
     def merge_all(self, others: Sequence[RequestReport]) -> None:
-        """Like `merge`, but for the forks of several groups that have been read."""
+        """Like `merge`, for the reports of forks that have read different groups."""
         if len(others) > 1:
             indexes = tuple([index for other in others for index in other.indexes])
             oldest = tuple([index for other in others for index in other.oldest or other.indexes])
@@ -290,7 +290,7 @@ class Request(FrozenRecord, frozen=True):
     now_ms: int | None = None
     """The value of `$$NOW` in all shards and stages. If None, each step reads the clock."""
     write_times_ms: Sequence[int] = ()
-    """In the commit of a driver's transaction, the times that its statements may have stored."""
+    """For the commit of a driver's transaction, the values of `$$NOW` that its statements may have stored."""
     barriers: dict[GroupId, object] | None = None
     """The local replicas that have passed a read barrier for one step, and need none for later steps.
 
@@ -309,23 +309,23 @@ class Request(FrozenRecord, frozen=True):
     validates: bool = True
     """False if the request asks to bypass schemas and validators (see `auth.permissions`)."""
     deadline_max_ns: int = 0
-    """The latest time to which `extended_for_size` may extend the deadline. By default, it cannot extend it."""
+    """The latest deadline that `extended_for_size` may set. The default of 0 allows no extension."""
     allowed_ns: int = 0
-    """The time that `extended_for_size` has granted."""
+    """The extra time that `extended_for_size` has already granted."""
     span: Span | None = None
     """The parent for the spans of the request's steps. None if the request is not traced."""
     hold_ticket: str = ""
-    """Lets the request's commands pass its own holds on documents: see `node.wait_table`."""
+    """The ticket of the request's own holds, which therefore do not block its commands: see `node.wait_table`."""
     slot: Slot = NO_SLOT
     """The place of the client's request in its lane, which all derived requests share: see `node.admission`."""
     is_later_step: bool = False
-    """True if other work of the client's request may precede this. It is then neither queued again nor dropped."""
+    """True if part of the client's request may have run already. Admission then neither queues nor drops this step."""
     command_report: RequestReport | None = None
     """In a statement of a driver's write, the report of the whole command, which diagnostics read."""
     label: str = ""
-    """The text with which history shows the request's writes."""
+    """The label that history records with the request's writes."""
     on_behalf_of: str = ""
-    """If the request has the node's own rights, the name of the user that it serves."""
+    """For a request that runs with the node's own rights, the name of the user for whom it runs."""
 
     @property
     def author_name(self) -> str:
@@ -350,7 +350,7 @@ class Request(FrozenRecord, frozen=True):
 
     @property
     def departure(self) -> asyncio.Future[None] | None:
-        """Done once the client has left. None if the request must continue even then."""
+        """A future that completes when the client disconnects, or None if the request must continue regardless."""
         return None if self.is_later_step else self.slot.departure
 
     @property
@@ -359,7 +359,7 @@ class Request(FrozenRecord, frozen=True):
         return self.cancellation is not None and self.cancellation.is_requested
 
     def record_scatter(self, collection: str, asked_count: int, shard_count: int, distribution: Distribution) -> None:
-        """If all shards of a collection are asked, record that in the report that diagnostics see."""
+        """Record for diagnostics that the request was sent to all shards of a collection, if that is the case."""
         if asked_count == shard_count > 1:
             (self.command_report or self.report).scatter = Scatter(collection, shard_count, distribution.shard_key)
 
@@ -368,7 +368,7 @@ class Request(FrozenRecord, frozen=True):
         return max((index for named, index in self.min_index if named == group), default=Index(0))
 
     def extended_for_size(self, byte_count: int) -> Request:
-        """Return the request with a default timeout extended for a large body or document. The largest size counts."""
+        """Return the request with its default timeout extended for a large body or document. Not cumulative."""
         more_ns = byte_count // MIB * REQUEST_TIMEOUT_MS_PER_MIB * NS_PER_MS - self.allowed_ns
         if more_ns <= 0 or self.deadline_max_ns <= self.deadline_ns:
             return self
@@ -435,13 +435,13 @@ class Request(FrozenRecord, frozen=True):
 
 
 class RequestOwner(Protocol):
-    """Something that runs for a client, and replaces its request when the caller or the deadline changes."""
+    """An object, such as an HTTP call, that holds a request and replaces it when the caller or deadline changes."""
 
     request: Request
 
 
 def cancel_request(owner: RequestOwner) -> None:
-    """End the request of an owner before its next step."""
+    """Cancel the owner's request, which stops before its next step."""
     cancellation = owner.request.cancellation or Cancellation()
     owner.request = owner.request._replace(cancellation=cancellation)
     cancellation.cancel()

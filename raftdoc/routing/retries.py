@@ -51,7 +51,7 @@ class RoutingRetries:
     ) -> Coroutine[Any, Any, T]:
         """Like `run`, for a write with several steps. The operation gets a request that is bound to one database.
 
-        Safety: a later database with this name does not know the idempotency keys of the earlier steps.
+        Safety: a database that is recreated under this name would not have the idempotency keys of the earlier steps.
         """
         return self._repeat(operation, request, database, args, kwargs, binds=request.bound_to is None)
 

@@ -88,7 +88,7 @@ READS_PER_ITERATION = 16
 PRECLAIM_BYTES_MAX = 128 * KIB
 """Unique keys are extracted in advance only from commands up to this size. For larger ones, apply reports them."""
 MOVE_DOUBLINGS_MAX = 3
-"""A slow move must not be aborted again and again, so its later attempts may hold their locks for longer."""
+"""How often a retried move may double the time for which it holds its locks, so that a slow move can finish."""
 TICKET_TTL_MS = 2 * TRANSACTION_MS
 """How long permits stay valid: as long as the largest transaction may take."""
 
@@ -269,7 +269,7 @@ class Router:
         self._reads_in_iteration = 0
         self._readers_in_iteration = set[object]()
         self.commit_move: Callable[[GroupId, bytes, Outcome, int], Awaitable[Outcome]] | None = None
-        """Finishes the transaction of a MOVE that a group has prepared. The database layer has the coordinator."""
+        """Commits the transaction of a prepared MOVE. The database layer sets this, because it owns the coordinator."""
 
     def start_write(
         self,
@@ -309,7 +309,7 @@ class Router:
         return first.future
 
     def _can_bind_itself(self, group: GroupId, id_key: bytes) -> bool:
-        """Return whether a shard is the home of an id, and binds it when it creates its document."""
+        """Return whether `group` is the id's home, and so can bind the id in the command that creates its document."""
         record = self._directory.owning_database(group)
         is_home = record is not None and bool(record.parts) and find_home(record.parts, id_key) == group
         return is_home and self._directory.cluster_version >= Feature.FREE_IDS
@@ -364,7 +364,8 @@ class Router:
         if database is None and request is not None:
             database = self._directory.database_name_of(group)
         while True:
-            # The leader has made a held command wait already, and a backoff would let later writers overtake it.
+            # Retry a held command without a backoff: it has already waited at the leader, and later writers would
+            # overtake it.
             is_held = last is not None and request is not None and is_held_error(last)
             if last is not None and not is_held:
                 receiver = self._destination_group(group, command)
@@ -415,7 +416,7 @@ class Router:
     async def _attempt_move(
         self, group: GroupId, command: bytes, id: bytes, routes: list[Route], deadline_ns: int, request: Request | None
     ) -> Outcome:
-        """Run a command as the transaction `id`, if it still moves documents. After an abort, return `locked`."""
+        """Run a command that may move documents, as the transaction `id`. If that aborts, the outcome is `locked`."""
         waiter: asyncio.Future[Outcome] = self._loop.create_future()
         self._attempt(group, wrap_with_routes(wrap_with_move(command, id), routes), deadline_ns, waiter, request)
         if (outcome := await waiter).code != DEPARTING:
@@ -444,7 +445,7 @@ class Router:
         lack: Outcome | list[WantedUniqueKey],
         deadline_ns: int,
     ) -> list[Route]:
-        """Provide what a command lacks: permits, its author, the search for its key, or the returned bindings."""
+        """Obtain what a rejected command lacked: permits, its author, a search for its key, or bindings (returned)."""
         if isinstance(lack, list) or lack.code == UNCLAIMED:
             await _claim_unique_keys(claimer, group, lack)
         elif lack.code == MOVING:
@@ -488,7 +489,7 @@ class Router:
         return record
 
     def create_binder(self, record: DatabaseRecord, route: Route, deadline_ns: int) -> IdBinder:
-        """Return a binder for the shards of one layout, even if a split replaces them."""
+        """Return a binder for the shards in `record`. It keeps using that layout even if a split replaces it."""
         back_off = partial(self.back_off, deadline_ns=deadline_ns, last=Locked("another write is taking over an _id"))
         ask, bind = (
             partial(self._send_step, deadline_ns=deadline_ns),
@@ -497,7 +498,7 @@ class Router:
         return IdBinder(record.parts, route, ask, bind, back_off)
 
     async def _send_step(self, group: GroupId, command: bytes, deadline_ns: int, waits: bool = True) -> Outcome:
-        """Send an idempotent command that only prepares a write."""
+        """Send an idempotent command that precedes a write. Its errors report that write as not applied."""
         with mark_errors_not_applied():
             return await self.write(group, command, deadline_ns, has_key=True, waits=waits)
 

@@ -89,7 +89,7 @@ class Collection:
     redistributed_ms: int = 0
     """When a collection with this name and another distribution last ended, or 0. See `shards.redistribution`."""
     shard_key: str | None = None
-    """The field that places the documents, or else the one that will after the next split. Its values must be valid."""
+    """The shard key in use, or the one that applies after the next split. Writes must give it a valid value."""
     bindings: BindingTotals | None = None
     """Set if shards place the documents by the shard key."""
     is_described_anew: bool = False
@@ -98,7 +98,7 @@ class Collection:
 
     @property
     def index_summary(self) -> IndexSummary:
-        # Definitions are immutable, so this comparison is all the invalidation that the summary needs.
+        # Rebuild the summary if the definitions differ. They are immutable, so no other invalidation is needed.
         definitions = tuple(map(_DEFINITION_OF, self.indexes))
         if definitions != self._index_summary.definitions:
             self._index_summary = IndexSummary(definitions)
@@ -144,7 +144,7 @@ class Collection:
 
     @property
     def has_collation_tables(self) -> bool:
-        """Whether the index of the ids names a version of ICU, without which no node can hold a replica."""
+        """Whether the id index pins an ICU version. Only nodes with that version can then hold a replica."""
         index = self.find_index(ID_INDEX_NAME)
         return index is not None and index.definition.tables is not None and index.definition.state != "failed"
 

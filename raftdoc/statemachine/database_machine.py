@@ -255,14 +255,14 @@ class DatabaseMachine:
         return found
 
     def read_bindings(self, route: Route) -> Route:
-        """Return a route with the encoded `Binding` of each id, whose home this shard is. Raises like `check_route`."""
+        """Return `route` with each id's encoded `Binding`. This must be the ids' home. Raises like `check_route`."""
         engine, keys, id_ = self._state.engine, self._state.keys, self.check_route(route).id
         report = self._build_binding_reporter()
         bindings = {id_key: report(read_binding(engine, keys, id_, id_key)) for id_key in route.bindings}
         return route._replace(bindings=bindings, collection_id=id_)
 
     def list_bindings(self, route: Route, after: bytes, count: int) -> dict[bytes, Any]:
-        """Like `read_bindings`, for the next ids that are bound here."""
+        """Return up to `count` encoded bindings that this shard stores, starting after the id key `after`."""
         prefix = self._state.keys.index_prefix(self.check_route(route).id, BINDINGS_ID)
         stored, report = (
             self._state.engine.scan(prefix + after + b"\0", prefix_stop(prefix)),
@@ -404,7 +404,8 @@ class DatabaseMachine:
     def open_reader(self, *, is_deferred: bool = False) -> DatabaseReader:
         """Return a snapshot of the current state for queries. The caller must close it.
 
-        `is_deferred` makes it cheaper. The caller must then close or `pin` it before its next `await`.
+        `is_deferred` makes the snapshot cheaper. The caller must then close or `pin` the reader before its next
+        `await`.
 
         Raises:
             NotFound: the database is closed.
@@ -520,7 +521,7 @@ class DatabaseMachine:
         return self._state.collection(name).info()
 
     def key_makers(self, collection: str) -> list[tuple[IndexDefinition, KeyMaker]]:
-        """Return each index of an existing collection with its key maker. Only apply may use a partial index's."""
+        """Return each index of a collection with its key maker. Only apply may use a partial index's key maker."""
         return [(index.definition, index.maker) for index in self._state.collections[collection].indexes]
 
     def indexes(self, collection: str) -> tuple[IndexDefinition, ...]:
@@ -560,11 +561,11 @@ class DatabaseMachine:
 
     @property
     def prepared(self) -> Mapping[bytes, TransactionLocks]:
-        """What each prepared transaction has locked. Apply replaces the mapping, so the caller may retain it."""
+        """The locks of each prepared transaction. Apply never mutates this mapping, so the caller may keep it."""
         return self._state.prepared
 
     def list_undo_records(self, index: Index, count_max: int | None = None) -> list[UndoRecord]:
-        """Return what the entries after `index` have overwritten. Raise Compacted if that is no longer known."""
+        """Return the undo records of the entries after `index`. Raise Compacted if they have been trimmed."""
         if index >= self.applied_index:
             return []
         if self._state.service is None:

@@ -76,7 +76,7 @@ RECREATED_META_NAME: Final = "begun_anew"
 DROPPED_CHANGES_PREFIX: Final = DROPPED_PREFIX + "changes/"
 DROPPED_ARCHIVE_PREFIX: Final = DROPPED_PREFIX + "archive/"
 VERSIONS_MARK: Final = "+"
-"""Follows the name of trimmed changes that may have VERSION keys."""
+"""A suffix on the META name of a dropped range of changes. It means that the changes may have VERSION keys."""
 REPLACED_MARK: Final = ">"
 """Follows the name of dropped documents that feeds still need: see `changes.replacements`."""
 
@@ -151,7 +151,7 @@ class DatabaseSlice:
     pending_evictions: list[tuple[Collection, OrderIndex, int]] | None = None
     """The arguments of `evict_over_cap` for each insert of the current transaction. If None, an insert evicts."""
     pending_times_ms: Sequence[int] = ()
-    """In a draft, the times of the statements that have made its writes."""
+    """In a draft, the `$$NOW` times of the statements whose pending writes it applies."""
     permits: Permits = NO_PERMITS
     ledger: ClaimLedger | None = None
     """The current command's ledger, if the command writes to a collection with claims."""
@@ -160,7 +160,10 @@ class DatabaseSlice:
     written: list[DocumentWrite] | None = None
     """While a command is being prepared, its writes so far."""
     strays: dict[tuple[str, bytes], int] | None = None
-    """Likewise, the latest place of each document that it has given a value of another shard, by collection and id."""
+    """While a command is being prepared, the latest place of each stray, by collection and id key.
+
+    A stray is a document whose new shard key value belongs to another shard.
+    """
     _collection_count: int = field(init=False)
 
     def __post_init__(self) -> None:
@@ -261,7 +264,7 @@ class DatabaseSlice:
             staged.put_meta(staged.keys.meta_key(REVISIONS_BEGIN_META_NAME), b"%d" % staged.revisions_begin)
 
     def record_undo(self, collection: str, id_key: bytes, old: bytes | None, number: int = 0) -> None:
-        """Note what the current entry overwrites: see `changes.undo`."""
+        """Add an undo record for a value that the current entry overwrites: see `changes.undo`."""
         if self.undo is not None:
             self.undo.append((self.staged.index, collection, id_key, old, number, self.staged.transaction))
 
@@ -411,11 +414,11 @@ class DatabaseSlice:
         staged.put_meta(staged.keys.meta_key(CHANGES_META_NAME), None if log is None else log.encode())
 
     def set_hold(self, hold: Hold | None) -> None:
-        """Store the hold or end it, and drop the changes that only its removed periods have retained."""
+        """Store the hold, or remove it if None. Drop the changes that only its removed periods were retaining."""
         staged, before = self.staged, self.hold
         if before is not None:
             last = entry_end_position(staged.index) if self.log is None else self.log.first
-            # The range can overlap trimmed changes that are not swept yet, and those may have VERSION keys.
+            # Assume VERSION keys, because the range can overlap trimmed changes that have not been swept yet.
             self._drop_changes(before.first, last if hold is None else min(last, hold.first), has_versions=True)
         if hold != before:
             self.hold = hold

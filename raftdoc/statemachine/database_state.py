@@ -191,7 +191,7 @@ class DatabaseState:
         if target.participation.stage == SplitStage.RETIRED and self.collections:
             self._hide_collections()
         if self.service is not None:
-            # A step of a split can move documents without writing them.
+            # Reset the undo log after a step of a split, which can move documents without recording undo records.
             records = target.undo if target.participation is self.participation else None
             self.undo_log.append(self.progress.applied_index, records, target.staged.prepared)
         self.participation = target.participation

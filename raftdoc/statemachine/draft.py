@@ -64,10 +64,10 @@ class DraftOrder(NamedTuple):
     document stays where it is stored, even if the writes delete and insert it.
     """
     times_ms: Sequence[int] = ()
-    """The times of the transaction's statements, at which validators accept its writes too."""
+    """The `$$NOW` times of the transaction's statements. Validators also accept the writes at these times."""
 
     def encode(self) -> bytes:
-        # A node of 0.6.0 rejects the last field.
+        # Omit `times_ms` if it is empty, because a node of 0.6.0 rejects that field.
         return b"".join([ORDER_PREFIX, msgpack.packb(self if self.times_ms else self[:-1])])
 
 
@@ -160,7 +160,7 @@ class Draft:
         return True
 
     def restore_inline(self, documents: OldDocuments) -> bool:
-        """Fast path of `restore` for the event loop. Return False, with nothing done, if it would take long."""
+        """Fast path of `restore` for the event loop. Return False and change nothing if the work would take long."""
         return bool(self._try_inline(self.restore, documents))
 
     def apply_inline(self, command: bytes) -> Outcome | None:

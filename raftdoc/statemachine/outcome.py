@@ -104,7 +104,7 @@ class ChangesInfo(NamedTuple):
     byte_count: int = 0
     history: bool = False
     hold: tuple[int, int] | None = None
-    """The `since_ms` and `until_ms` of the `Hold`, which does not need the log to be on."""
+    """The `since_ms` and `until_ms` of the `Hold`, if any. A hold can exist while the change log is off."""
 
 
 class IdempotencyUsage(NamedTuple):

@@ -380,7 +380,7 @@ class CollectionReader:
         ]
 
     def sample_entries(self, index: IndexDefinition, count: int) -> list[IndexEntry]:
-        """Return the first `count` entries of an index, even if queries may not use it, as with a hidden one."""
+        """Return the first `count` entries of an index, even if queries may not use it (a hidden index)."""
         stored = self._collection.find_index_by_id(index.id)
         assert stored is not None, index.name
         return parse_entries(stored, self._snapshot.read_ranges(stored.prefix, [(b"", None)], count, False)[0])
@@ -397,7 +397,7 @@ class CollectionReader:
     ) -> tuple[list[bytes], int, IndexEntry | None]:
         stored = self._by_id[index.id]
         pairs, finished_count = read_stored_entries(stored, self._snapshot, ranges, count, after, reverse)
-        # Only a read that has not finished can be continued.
+        # Parse the last entry only if the read is unfinished, because the caller needs it only to continue.
         last = parse_entry(stored, *pairs[-1]) if pairs and finished_count < len(ranges) else None
         return parse_id_keys(stored, pairs), finished_count, last
 

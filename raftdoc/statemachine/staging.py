@@ -125,10 +125,10 @@ _PROGRESS_FIELDS: Final = attrgetter(*MachineProgress.__match_args__)
 
 @dataclass(slots=True)
 class LockCache:
-    """What this replica has computed from the locks of a prepared transaction. It never affects a result."""
+    """Data that this replica has derived from a prepared transaction's locks. The cache never affects a result."""
 
     unique_keys: dict[bytes, dict[bytes, bytes]] = field(default_factory=dict, compare=False)
-    """For the prefix of a unique index, the id keys of the new documents by their keys."""
+    """For each unique index, by its prefix: a map from each new document's index key to its id key."""
 
 
 class TransactionLocks(NamedTuple):
@@ -247,7 +247,7 @@ class StagedWrites:
     move: tuple[int, str, int] | None = None
     """The `LoggedChange.move` of the write that is currently being logged."""
     needs_author: bool = False
-    """Whether the current entry is logged as history."""
+    """Whether the current entry's changes are logged with their authors, as history."""
     is_atomic: bool = False
     """Whether the current command applies all of its writes or none."""
     author: Sequence[Any] = ()
@@ -267,7 +267,7 @@ class StagedWrites:
     freed_bytes: int = 0
     """The size of the stored values that `first_keys` has scanned. It may differ between replicas."""
     precomputed_key_count: int = 0
-    """The number of index entries that were stored as the log has them: see `indexes.long_steps`."""
+    """The number of index entries that were stored precomputed from the log: see `indexes.long_steps`."""
     effort: int = 0
     _effort_stop: int = field(init=False)
     work_keys: int = 0

@@ -34,9 +34,10 @@ from raftdoc.query.values.collation import parse_collation
 
 PLACEMENT_OPTIONS: Final = ("near", "whole", "shard_key")
 KEY_STATE_OPTIONS: Final = ("awaits_split", "placed_as", "placed_by_split", "placed_before")
-"""The state of a placement that was changed. While it `awaits_split`, the documents are `placed_as` before. Afterwards,
-`placed_by_split` is the number of the split, and `placed_before` the earlier placement. A placement by id is omitted.
-The database sets these, and ignores them in the options of a new collection.
+"""The options that track a change of placement. The database sets them, and ignores them in a new collection.
+
+While `awaits_split` is set, the documents still have the old placement, `placed_as`. After the split, `placed_by_split`
+is the split's number, and `placed_before` is the old placement. A placement by id is omitted.
 """
 SHARDING_OPTIONS: Final = (*PLACEMENT_OPTIONS, *KEY_STATE_OPTIONS)
 """The options that determine which shard stores each document."""
@@ -45,7 +46,7 @@ ORDER_OPTIONS: Final = ("cap_bytes", "insertion_order")
 VALIDATION_OPTIONS: Final = ("schema", "validator", "on_violation", "validation")
 """The options that determine which documents a collection accepts."""
 OPTIONS_WITHOUT_KEY: Final = ("near", *ORDER_OPTIONS, "whole", "collation", "view_on")
-"""The options that exclude a shard key. From cluster version 7 on, a collation does not."""
+"""The options that cannot be combined with a shard key. From cluster version 7 on, `collation` can."""
 INVALID_OPTIONS: Final = 72
 """MongoDB's error code."""
 CAP_BYTES_MAX: Final = 1 << 50
@@ -306,7 +307,7 @@ def select_placement(options: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def merge_placement(options: Mapping[str, Any], changes: Mapping[str, Any]) -> dict[str, Any]:
-    """Like `merge_options`, but let the placement change too. Except for `whole`, that waits for the next split."""
+    """Like `merge_options`, but the placement may change too. Except for `whole`, it changes at the next split."""
     before, wanted = select_placement(options), select_placement({**options, **changes})
     merged = merge_options(options, {name: value for name, value in changes.items() if name not in PLACEMENT_OPTIONS})
     if wanted == before:

@@ -152,7 +152,7 @@ class TypeIs:
 
     @property
     def is_array_test(self) -> bool:
-        """Whether it matches only arrays. The normal form of a `$expr` has its negation beside each comparison."""
+        """Whether this test matches only arrays. Normalizing a `$expr` adds its negation to each comparison."""
         return self.aliases == {"array"}
 
 

@@ -50,10 +50,10 @@ from raftdoc.query.filters.selector import Selector, build_selector, find_requir
 from raftdoc.query.spec_size import LONG_QUERY_LIMITS, SizeLimits, check_spec_size
 
 DecodedDocuments: TypeAlias = list[dict[str, JsonValue]] | dict[int, dict[str, JsonValue]]
-"""Documents by their position in a batch."""
+"""Decoded documents, indexed by their position in the batch."""
 
 USELESS_SEARCH_DOCUMENTS_MIN: Final = 8
-"""Fewer documents do not show that most have the required text."""
+"""The search for the required text is abandoned as useless only if it passes more than this many documents."""
 
 
 def parse_filter(
@@ -82,23 +82,23 @@ def parse_filter(
 
 
 class BoundFilter:
-    """A filter for one run over stored documents. One thread may use it at a time."""
+    """A filter with the state for one scan of stored documents. Not thread-safe."""
 
     __slots__ = ("_context", "_decode", "_node", "_predicate", "_required", "_selector", "can_select", "filter")
 
     def __init__(self, filter: Filter, node: FilterNode, context: EvaluationContext | None) -> None:
-        """Only `node` is tested, which is the filter's root or a part of it."""
+        """`node` is the part of `filter` to test: its root, or a subtree."""
         self.filter, self._node, self._context = filter, node, context
         self._predicate: Predicate | None = None
         self._selector: Selector | None = None
         self._decode: FieldsDecoder | None = None
         self._required: bytes | None = None
-        """What `find_required_text` has returned, until searching for it turns out to reject few documents."""
+        """Bytes that every match contains (`find_required_text`). Reset to None if they reject few documents."""
         self.can_select = not filter.uses_expressions and filter.fields is not None
-        """Whether the filter reads known fields, and testing a document early or twice has no effect."""
+        """Whether `select` may run: the filter reads known fields, and has no expressions, so retesting is safe."""
 
     def matches(self, document: JsonValue) -> bool:
-        # A selector decides most documents itself, so the closures are built only when one needs them.
+        # Build the predicate lazily, because the selector decides most documents without it.
         if self._predicate is None:
             allowance = MatchBudget(is_at_apply=self.filter.is_at_apply)
             self._predicate = compile_filter(self._node, self._context, allowance)
@@ -109,7 +109,7 @@ class BoundFilter:
         return self.filter.match_stored(body, self.matches)
 
     def select(self, bodies: list[bytes]) -> tuple[list[int] | None, DecodedDocuments | None]:
-        """Return the positions of the short documents that match, and the documents if they were decoded whole.
+        """Test a batch of short documents. Return the matches' positions, and the documents if fully decoded.
 
         The positions are None if the caller has to test the documents one by one.
         """
@@ -119,7 +119,7 @@ class BoundFilter:
             self._selector, self._required = build_selector(self._node), find_required_text(self._node)
         positions = None
         if self._required is not None:
-            # Searching a document costs a fifth as much as decoding and testing it.
+            # Prefilter with a byte search, which costs a fifth as much as decoding and testing a document.
             positions = [*compress(count(), map(bytes.count, bodies, repeat(self._required)))]
             if len(positions) > max(USELESS_SEARCH_DOCUMENTS_MIN, len(bodies) * 4 // 5):
                 self._required = None

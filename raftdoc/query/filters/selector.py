@@ -34,9 +34,9 @@ from raftdoc.query.filters.fields import iter_conjuncts
 
 CONDITIONS_MAX: Final = 6
 PATH_NAMES_MAX: Final = 4
-"""Other conditions are left to the general predicate, which bounds the time for compiling a loop."""
+"""These two limits bound the time to compile a loop. Conditions beyond them are left to the general predicate."""
 TESTED_BEFORE_COMPILING: Final = 256
-"""Compiling a loop costs about as much as it saves on this many documents. Many forms never get that far."""
+"""A loop is compiled only after this many documents, which is about when compiling pays off."""
 
 _NUMBERS: Final = frozenset({int, float})
 _TYPES_COMPARED_WITH: Final = {int: _NUMBERS, float: _NUMBERS, str: frozenset({str}), bool: frozenset({bool})}
@@ -45,16 +45,16 @@ _HASHED_TYPES: Final = _NUMBERS | {str}
 _SCALARS: Final = _HASHED_TYPES | {bool}
 _SCALARS_AND_NULL: Final = _SCALARS | {type(None)}
 _UNESCAPED_PATTERN: Final = re.compile(r'[^"\\\x00-\x1f\x7f\ud800-\udfff]{0,256}')
-"""Matches the short strings that JSON writes as they are."""
+"""Matches the short strings that JSON encodes without escapes."""
 
 
 class _Test(NamedTuple):
     source: str
-    """The result for a `found` of one of the expected types."""
+    """A Python expression that tests the variable `found`, if its value has one of the expected types."""
     if_absent: bool
-    """The result if the path leads nowhere."""
+    """The result of the test if the field is missing."""
     absent: str = "None"
-    """What stands for a missing field. None also covers null."""
+    """The source of the default value for a missing field. With `None`, missing and null are treated alike."""
 
 
 _COMPARISONS: Final = {
@@ -68,11 +68,11 @@ _IS_ARRAY: Final = _Test("False", False)
 _EXISTS: Final = _Test("True", False, "MISSING")
 
 _Form: TypeAlias = tuple[_Test, bool, int]
-"""A test, whether it is negated, and the length of its path."""
+"""The form of a condition: its test, whether it is negated, and the length of its path."""
 
 
 class SelectorLoop:
-    """The loop of all filters with the same forms. Threads may share it: a lost update only delays its compilation."""
+    """The loop shared by all filters with the same forms. Thread-safe: a race only delays its compilation."""
 
     def __init__(self, forms: tuple[_Form, ...], is_whole: bool) -> None:
         self._forms, self._is_whole, self._tested_count = forms, is_whole, 0
@@ -93,7 +93,7 @@ _get_loop: Final = lru_cache(SOURCES_MAX)(SelectorLoop)
 
 
 def build_selector(root: FilterNode) -> Selector:
-    """Return the loop for a filter without expressions, whose conditions may therefore be tested in any order."""
+    """Return the selector for a filter. It may reorder conditions, so the filter must have no expressions."""
     forms: list[_Form] = []
     operands: list[Any] = []
     nodes = iter_conjuncts(root)
@@ -113,7 +113,7 @@ def build_selector(root: FilterNode) -> Selector:
             test, types = _IS_ARRAY, _SCALARS
         else:
             continue
-        # A name that begins with `$` must not lead into a tagged scalar.
+        # Leave paths with `$` to the general predicate, because the loop would follow them into a tagged scalar.
         if len(node.path) <= PATH_NAMES_MAX and "$" not in "".join(node.path):
             forms.append((test, node is not whole, len(node.path)))
             operands += *node.path, types, value
@@ -123,7 +123,8 @@ def build_selector(root: FilterNode) -> Selector:
 def find_required_text(root: FilterNode) -> bytes | None:
     """Return bytes that the JSON of every matching document contains, or None if no such bytes are known.
 
-    Only a string has just one spelling. Numbers and tagged scalars are compared by value, but stored as written.
+    Only string equalities qualify, because a string has a single JSON spelling. Numbers and tagged scalars are compared
+    by value, but stored as written.
 
     Source: Palkar, Abuzaid, Bailis and Zaharia, "Filter Before You Parse".
     """
@@ -133,7 +134,7 @@ def find_required_text(root: FilterNode) -> bytes | None:
 
 
 def _compile_loop(forms: tuple[_Form, ...], *, is_whole: bool) -> Callable[..., list[int]]:
-    """`is_whole` means that the filter has no other conditions."""
+    """Generate and compile the loop. `is_whole` means that `forms` covers all conditions of the filter."""
     parameters, body = ["documents", "matches"], []
     for number, (test, is_negated, length) in enumerate(forms):
         first, *others = names = [f"name{number}_{depth}" for depth in range(length)]

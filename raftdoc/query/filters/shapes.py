@@ -2,9 +2,10 @@
 
     {"room": "r1", "at": {"$lt": 5}}    has the shape    {"room": 0, "at": {"$lt": 0}}    and the values "r1" and 5
 
-The ordinary parser parses the shape, and a request binds its own values into a copy of the tree. The values are
-patterns, and the literals that the parser accepts and treats alike whatever they are. A short `$expr` is part of the
-shape. A filter with a search or a long list is parsed whole. So is an invalid one, which always gets the same error.
+The ordinary parser parses the shape, and a request binds its own values into a copy of the tree. The extracted values
+are regular expressions, and the literals whose value does not affect parsing. A short `$expr` is part of the shape. A
+filter with a search or a long list is parsed without a shape. So is an invalid filter, so that its error does not
+depend on the cache.
 """
 
 from __future__ import annotations
@@ -64,7 +65,7 @@ class ShapedFilter(Filter):
 
     __slots__ = ("_root", "_template", "shape", "values")
 
-    # These are the same for all such filters, so no instance stores them.
+    # Class attributes, because their values are the same for every shaped filter.
     _fault = text = spatial = None
     is_at_apply = is_match_all = uses_expressions = has_vector_search = False
 
@@ -73,7 +74,7 @@ class ShapedFilter(Filter):
         self._root: FilterNode | None = None
         self.spec, self.is_brief, self.condition_count = spec, is_brief, template.condition_count
         self.shape = shape
-        """Equal for the filters that differ only in their values, and whose lists have similar lengths."""
+        """The cache key. It is equal for filters that differ only in their values, with lists of similar length."""
         self.values = values
         """The operand of each comparison and list, in the order of the tree. A list is a tuple."""
 
@@ -94,7 +95,7 @@ class ShapedFilter(Filter):
     def restrict_to(self, outer: Filter | None) -> Filter:
         if type(outer) is not ShapedFilter:
             return super().restrict_to(outer)
-        # Users whose row filters have one shape share the plan.
+        # Combine the two shapes, so that all users whose row filters have the same shape share a cached plan.
         template, shape = self._template.restrict_to(outer._template), (outer.shape, "restricts", self.shape)
         return ShapedFilter(template, shape, outer.values + self.values, None, False)
 
@@ -102,9 +103,9 @@ class ShapedFilter(Filter):
 class _Template(NamedTuple):
     filter: Filter
     text: bytes
-    """The shape. Unlike a request's own copy, this object has its hash cached."""
+    """The encoded shape. Using this object instead of the request's copy reuses its cached hash."""
     is_deferrable: bool
-    """Whether it has values, and binding them cannot fail."""
+    """Whether building the tree can be deferred: the shape has values, and binding them cannot fail."""
     has_lists: bool
 
 
@@ -165,7 +166,7 @@ def _parse_template(shape: dict[str, Any], text: bytes, pointer: str) -> _Templa
 
 
 def _is_ordinary(value: Any) -> bool:
-    """Return whether an extracted value, which is valid, is an ordinary scalar or a list of them."""
+    """Return whether an extracted value is an ordinary scalar or a list of them. The value must be valid."""
     if type(value) is tuple:
         return None not in value
     return type(value) in SCALAR_TYPES or (type(value) is dict and tag_of(value) is not None)

@@ -131,10 +131,10 @@ class IndexDefinition(NamedTuple):
     it is not part of the index's identity.
     """
     positional: bool = False
-    """Whether a number in a path is only an array position, unless an element has a field with that name.
+    """Whether a numeric path component, as in `a.0.b`, is a field name only for elements that have such a field.
 
-    Older indexes also have a null entry for the elements that lack the field. The cluster version at creation decides
-    this, so it is not part of the index's identity.
+    Older indexes also have a null entry for the elements that lack the field. The flag depends on the cluster version
+    at creation, so it is not part of the index's identity.
     """
     driver_options: dict[str, JsonValue] | None = None
     """Options without an effect, as a MongoDB driver gave them. Object mappers rebuild an index that is listed with
@@ -162,7 +162,7 @@ class IndexDefinition(NamedTuple):
 
     @property
     def may_lack_nulls(self) -> bool:
-        """Whether a document with an array can match a condition on null, and yet have no null entry."""
+        """Whether the index may lack a null entry for a document with an array that matches a condition on null."""
         return self.sparse or self.positional
 
     @property

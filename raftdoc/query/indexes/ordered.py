@@ -337,7 +337,8 @@ class _ArrayExpansion:
             return
         array_paths = {self._paths[field][: depths[field]] for field in arrays}
         if len(array_paths) > 1 and self._is_positional:
-            # The array `a.0.b` is inside the array `a`, not parallel to it. A later step expands it.
+            # Nested arrays, such as `a.0.b` inside `a`, are not parallel. Expand the outer one now, and the inner one
+            # later.
             outer = min(array_paths, key=len)
             if all(path[: len(outer)] == outer for path in array_paths):
                 array_paths, arrays = {outer}, [field for field in arrays if depths[field] == len(outer)]

@@ -7,12 +7,12 @@ than the ranges depends on the values, as with a partial or a collated index, on
 and `access` builds its plan again. Either way, the planner would have considered that plan too.
 
 If all conditions are plain, the shape of the parsed filter already determines that structure. The entry is then found
-by that shape, and bound from the filter's values, without a look at its tree.
+by that shape, and bound from the filter's values, without building its tree.
 
-Whether it is also a good plan is certain only if it reads nothing but the result. Any other plan is used *on trial*: if
-the query does much more work than the one that was planned, `replan_if_misjudged` runs it again from the start with a
-new plan, and the shape is not cached any more. A write or a join cannot start again, so it first checks
-that the ranges of the plan have few entries.
+A cached plan is known to be good only if it reads nothing but the result. Any other plan is used *on trial*: if the
+query does much more work than the one that was planned, `replan_if_misjudged` runs it again from the start with a new
+plan, and the shape is not cached any more. A write or a join cannot start again, so it first checks that the ranges of
+the plan have few entries.
 """
 
 from __future__ import annotations
@@ -101,7 +101,7 @@ class QueryShape:
         self.leaves: list[Any] = []
         """The plain comparisons and lists that `describe` has found, also in the branches of an `$or`."""
         self.is_plain = True
-        """Whether `describe` has found only conditions whose structure does not depend on their values."""
+        """True until `describe` finds a condition whose structure depends on its values."""
         self.structure = self.describe()
 
     def describe(self) -> tuple[object, ...] | None:
@@ -184,14 +184,15 @@ class _FieldTemplate(NamedTuple):
     are_points: bool
     """The order in which entries are read, and whether they are merged, depends on this and on `interval_count`."""
     operators: tuple[str, ...]
-    """The operator of each source, if those are one plain list or only plain inequalities. Otherwise empty."""
+    """The operator of each source, if the sources are one plain `$in` or only plain inequalities. Else empty."""
 
     def bind(self, values: Sequence[Any], shape: QueryShape | None) -> Sequence[tuple[bytes, bytes]] | None:
         """Return the ranges for the conditions of a query, or None if their intervals are of another form."""
         sources, is_descending, interval_count, were_points, operators = self
         if operators == _LIST:
             keys = sorted(set(ascending_keys(values[sources[0][0]])))
-            # A plan for more values also serves fewer. It only expects more runs than it gets.
+            # A plan that was made for a longer list is also valid for a shorter one: it only overestimates its run
+            # count.
             is_alike = 0 < len(keys) <= interval_count
             return intervals_to_ranges(PointIntervals(keys), is_descending=is_descending) if is_alike else None
         if operators:
@@ -229,11 +230,11 @@ class _PlanTemplate(NamedTuple):
 
     @property
     def needs_only_values(self) -> bool:
-        """Whether `bind` needs no `shape`."""
+        """Whether `bind` can compute the ranges from the values alone, without a `QueryShape`."""
         return all(each.operators for each in self.fields) and all(each.needs_only_values for each in self.branches)
 
     def bind(self, filter: Filter, values: Sequence[Any], shape: QueryShape | None) -> Plan | None:
-        """Return the plan for a filter whose leaves have these values, or None if they give another form of ranges."""
+        """Return the plan for a filter with these leaf values, or None if their ranges do not fit the template."""
         definition, equalities, fields, ranges, attributes, templates, undecided = self
         prefix, residual = b"", None
         for position, is_descending in equalities:
@@ -339,7 +340,7 @@ class PlanReuse:
         return plans
 
     def _offer(self, entry: _CacheEntry, plan: Plan, filter: Filter, is_ideal: bool, allows_trial: bool) -> None:
-        """Cache a new plan now, at the end of the request, or not at all."""
+        """Cache a new plan: immediately if it is ideal, or else at the end of the request if a trial is allowed."""
         if is_ideal:
             _store(entry)
         elif allows_trial:
@@ -380,7 +381,7 @@ class PlanReuse:
 def _bind_entry(
     key: tuple[object, ...], reader: DocumentReader, filter: Filter, values: Sequence[Any], shape: QueryShape | None
 ) -> tuple[_CacheEntry | None, Plan | None]:
-    """Return the entry with a key, if it is valid for the reader's indexes, and its plan for a query."""
+    """Return the cache entry for `key`, if it is valid for the reader's indexes, and its plan bound to `values`."""
     entry: _CacheEntry | None = get_slot(hash(key)).entry
     if entry is None or entry.key != key or entry.indexes != reader.indexes:
         return None, None
@@ -478,8 +479,9 @@ def _build_template(plan: Plan, shape: QueryShape, sources: dict[int, tuple[int,
     if len(branches) < len(plan.branches):
         return None
     equalities, bounded = list[tuple[int, bool]](), list[_FieldTemplate]()
-    # A test for "not an array" accompanies each comparison of a `$expr`, and narrows no range. Safety: go by the node,
-    # because another condition, such as `$not: {$gt: true}`, may have the full interval for only some values.
+    # Ignore the "not an array" test that accompanies each comparison of a `$expr`, because it narrows no range. Safety:
+    # recognize the test by its node, not by its full interval. Another condition, such as `$not: {$gt: true}`, may have
+    # the full interval for only some values.
     negated = {at: node.child for at, node in enumerate(shape.nodes) if type(node) is Not}
     array_guards = {at for at, node in negated.items() if type(node) is TypeIs and node.is_array_test}
     for field, bounding in zip(plan.fields, plan.bounding_conditions, strict=False):

@@ -92,16 +92,16 @@ class EntryScan:
                 yield id_keys
 
     def _choose_next_read(self, ranges: Sequence[KeyRange], left: int, reverse: bool) -> tuple[int, Sequence[KeyRange]]:
-        """Return the size of the next chunk, and its ranges in the order of reading. `left` ranges are unfinished."""
+        """Return the size of the next chunk, and its ranges in reading order. `left` counts the unfinished ranges."""
         if self._wanted > 0:
             size = min(self._wanted, CHUNK_SIZE_MAX)
             self._wanted -= size
         else:
             size = self._size
-            # If the caller stops after a few matches, half of the last chunk is fetched in vain. Growing by a
-            # constant step balances that waste against the cost of the chunks.
+            # With a limit, grow the chunks linearly instead of doubling them. Half of the last chunk is fetched in vain
+            # on average, and linear growth balances that waste against the cost of starting each chunk.
             self._size = min(size + (CHUNK_COST_DOCUMENTS if self._is_limited else size), CHUNK_SIZE_MAX)
-        # A range costs a seek even if it is empty, so a chunk has no more ranges than entries.
+        # Take at most `size` ranges, because each range costs a seek even if it is empty.
         return size, ranges[max(0, left - size) : left][::-1] if reverse else ranges[-left : len(ranges) - left + size]
 
     def _record_last_key(self, value_key: bytes) -> None:
@@ -114,7 +114,7 @@ class EntryScan:
     def _read_ids(
         self, ranges: Sequence[KeyRange], count: int, after: tuple[bytes, bytes] | None, reverse: bool
     ) -> tuple[list[IndexEntry], int]:
-        """Like `DocumentReader.read_entries`, for a branch that reads the documents themselves."""
+        """Like `DocumentReader.read_entries`, for a branch that scans the documents by id instead of an index."""
         found: list[IndexEntry] = []
         for number, whole in enumerate(ranges):
             bounds = whole if after is None else clip_range(whole, after[1] if reverse else after[1] + b"\0", reverse)

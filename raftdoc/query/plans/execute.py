@@ -115,7 +115,7 @@ class RowSkipper:
 
 
 class DocumentSink(Protocol):
-    """Takes the stored documents that match, several at a time, so that no rows are created."""
+    """Receives matching stored documents in batches, which avoids creating a row for each."""
 
     capacity: int
     """How many more documents it can take."""
@@ -123,7 +123,7 @@ class DocumentSink(Protocol):
     """Whether the caller needs no more documents or rows."""
 
     def try_add_batch(self, bodies: list[bytes]) -> bool:
-        """Take all of these short documents, or none. After False, they are yielded as rows."""
+        """Add all of these short documents, or none. On False, the plan yields them as rows instead."""
 
 
 def run_plan(
@@ -151,7 +151,7 @@ def run_plan(
     if sink is not None and after is None and _needs_only_id_keys(plan):
         counters.begin_plan(plan)
         if row_count is not None and sink.capacity + (skip.left if skip else 0) < row_count:
-            # The sink leaves the last row to the caller, and one more entry shows whether there are more rows.
+            # Read one extra entry, to learn whether more rows follow the last row, which the sink leaves to the caller.
             row_count += 1
         id_keys = EntryScan(plan, reader, counters, row_count).iter_id_keys()
         return fetch_matching_rows(id_keys, plan, reader, predicate, counters, skip, sink, id_key_of=None)
@@ -254,7 +254,8 @@ def _fetch_unless_covered(
     chunks: EntryChunks, plan: Plan, reader: DocumentReader, counters: QueryCounters
 ) -> Iterator[Batch]:
     for chunk in chunks:
-        # The first id stands for the others. Where that is wrong, `_match_each` fetches single documents.
+        # Guess from the first id whether the chunk has non-string ids, which need their documents. If the guess is
+        # wrong, `_match_each` fetches those documents one by one.
         if plan.needs_id and chunk and chunk[0].id_key[0] != KEY_STRING:
             yield from fetch_batches((chunk,), _ENTRY_ID_KEY, reader, counters.budget)
         else:
@@ -270,11 +271,11 @@ def _match_batches(
     skip: RowSkipper | None,
     sink: DocumentSink | None,
 ) -> Rows:
-    """Test and count the documents of each batch. Those after the last match that the caller takes do not count."""
+    """Test each batch, and count its documents as examined, but only up to the last match that the caller takes."""
     for items, bodies in batches:
         matches: Sequence[int] | None = None
         documents = None
-        # A limit on the examined documents must stop the query at the exact one.
+        # Test the batch as a whole only without `documents_max`, which must stop the query at the exact document.
         if bodies and counters.documents_max is None and all(bodies) and max(map(len, bodies)) <= WIDE_DOCUMENT_BYTES:
             matches, documents = (range(len(bodies)), None) if predicate is None else predicate.select(bodies)
         if matches is None:
@@ -312,7 +313,7 @@ def _match_each(
     predicate: BoundFilter | None,
     counters: QueryCounters,
 ) -> Rows:
-    """Test the documents of a batch one by one, because one of them may take long, fail, or not have been fetched."""
+    """Test a batch's documents one by one, for when a test may be slow or fail, or a document is not yet fetched."""
     budget, byte_count, row_count = counters.budget, 0, 0
     for item, stored in zip(items, bodies, strict=True):
         assert stored is not None, "an index entry has no document"
@@ -394,10 +395,10 @@ def _read_by_id(
             else clip_ranges(ranges, prefix_successor(after.id_key), None)
         )
     ranges = ranges[::-1] if plan.reverse else ranges
-    # One more document shows whether there are more rows.
+    # Read one extra document, to learn whether there are more rows.
     first_count = CHUNK_SIZE_MAX if row_count is None else min(row_count + 1, CHUNK_SIZE_MAX)
     if plan.are_points:
-        # The start of a point's range is the whole id key.
+        # For a point lookup, the start of each range is the complete id key.
         id_keys = ranges.keys if type(ranges) is PointRanges else map(_RANGE_START, ranges)
         return fetch_existing(id_keys, first_count, reader, counters.budget)
     may_be_long = predicate is not None and predicate.can_select and counters.documents_max is None

@@ -14,18 +14,19 @@ from raftdoc.query.reader import DocumentReader
 
 T = TypeVar("T")
 Batch: TypeAlias = tuple[Sequence[Any], list[Any]]
-"""Some items, such as id keys or index entries, and their documents. The consumer pauses after each batch.
+"""A list of items (id keys or index entries), and a parallel list of their documents. The consumer pauses after each
+batch.
 
-Reading a batch takes a fraction of a millisecond. It may be empty.
+Reading a batch takes a fraction of a millisecond. A batch may be empty.
 """
 
 EMPTY_BATCH: Final[Batch] = (), []
 SCANNED_DOCUMENTS: Final = 16
 """The size of a batch at the start of a scan."""
 LONG_SCAN_DOCUMENTS: Final = 256
-"""After this many documents, a scan that tests them bypasses the block cache. Most scans for a page end before that."""
+"""A filtered scan bypasses the block cache after this many documents. Most scans for a page end earlier."""
 LONG_SCAN_BATCH_BYTES: Final = 24 * KIB
-"""Testing such a batch takes about 0.2 ms, or 1 ms if its documents are tiny."""
+"""The batch size of a long scan. Testing one batch takes about 0.2 ms, or 1 ms if its documents are tiny."""
 
 
 def fetch_batches(
@@ -34,7 +35,7 @@ def fetch_batches(
     reader: DocumentReader,
     budget: QueryBudget,
 ) -> Iterator[Batch]:
-    """Yield the items with their documents, or with None. Pause for a prefetch if those are on a slow disk.
+    """Yield the items with their documents (None if missing). Pause to prefetch documents from a slow disk.
 
     Without `id_key_of`, the items are the id keys.
     """
@@ -82,7 +83,7 @@ def split_into_chunks(items: Iterable[T], size: int = CHUNK_SIZE_INITIAL) -> Ite
 def scan_batches(
     ranges: Sequence[KeyRange], first_count: int, reader: DocumentReader, *, reverse: bool, may_be_long: bool
 ) -> Iterator[Batch]:
-    """Yield the id keys and the documents of some ranges, which are in the order of reading."""
+    """Yield batches of the id keys and documents in `ranges`, which must be in reading order."""
     keys: list[bytes] = []
     bodies: list[bytes] = []
     left, bytes_left, count = min(first_count, SCANNED_DOCUMENTS), SCAN_SLICE_BYTES, 0
@@ -98,7 +99,7 @@ def scan_batches(
                 if count >= LONG_SCAN_DOCUMENTS and may_be_long and len(ranges) == 1 and not reverse:
                     yield from reader.iter_batches(LONG_SCAN_BATCH_BYTES, key + b"\0", stop)
                     return
-        # Each range counts like a document, because thousands of them may be empty.
+        # Count each range towards the batch like a document, so that thousands of empty ranges still cause pauses.
         if not (left := left - 1):
             yield keys, bodies
             keys, bodies, left, bytes_left = [], [], SCANNED_DOCUMENTS, SCAN_SLICE_BYTES

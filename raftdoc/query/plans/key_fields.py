@@ -73,7 +73,7 @@ def ranges_after_prefix(ranges: Sequence[KeyRange], prefix: bytes, *, reverse: b
 
 
 def clip_range(bounds: KeyRange, edge: bytes, reverse: bool) -> KeyRange:
-    """Return the part of a range from `edge` on, in the direction of reading. Its start may be above its stop."""
+    """Return the part of a range from `edge` onwards in reading direction. If it is empty, start may exceed stop."""
     start, stop = bounds
     return (start, edge if stop is None else min(stop, edge)) if reverse else (max(start, edge), stop)
 

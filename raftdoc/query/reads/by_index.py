@@ -43,9 +43,9 @@ from raftdoc.query.stages.stage import DocumentStream, JoinEquality, JoinSeek, R
 SCAN_THRESHOLD_DIVISOR: Final = 16
 """A run counts as a scan if it examines at least 1/SCAN_THRESHOLD_DIVISOR of the collection."""
 UNIQUE_LOOKUP_COST: Final = 1
-"""A value of a unique field has one match at most, so a batch reads nothing that separate runs could skip."""
+"""The lookup cost for a unique field. Each value has at most one match, so a batch never reads needless documents."""
 READS_PER_PAUSE: Final = 12
-"""A seek and its few entries take about 50 microseconds."""
+"""The number of index seeks between two pauses. A seek and its few entries take about 50 microseconds."""
 
 _EMPTY_HEAD: Final = split_pipeline_head(())
 _NATURAL_HEAD: Final = replace(_EMPTY_HEAD, sort=parse_sort({NATURAL: 1}, ""))
@@ -120,13 +120,13 @@ class IndexedJoinFinder:
         head = split_pipeline_head(pipeline.stages)
         others, rest = head.filter.restrict_to(self._reader.row_filter), head.rest
         if others.fields is None or path[0] in others.fields:
-            # With a second condition on the path, the form of the ranges would depend on the value.
+            # No shared plan: with a second condition on the path, the form of the ranges would depend on the value.
             return None
         if may_fail(others.root):
-            # A batch would raise the error for a document that a later `$limit` does not need.
+            # No shared plan: a batch could raise an error for a document that a later `$limit` would never reach.
             return None
         if rest.stages and isinstance(rest.stages[0], Count | GroupStage):
-            # Their own plans may read less than all documents.
+            # No shared plan: `$count` and `$group` have their own plans, which may not need to read the documents.
             return None
         head = head.with_condition(Compare(path, "$eq", value))
         head.rest = _EMPTY_HEAD.rest
@@ -194,7 +194,7 @@ class IndexedJoinFinder:
         counters = run.counters
         self._examined += counters.documents_examined
         examined = max(counters.documents_examined, counters.keys_examined)
-        # A seek uses the same counters for its next values.
+        # Reset the counters, because a `JoinSeek` reuses them for its next values.
         counters.documents_examined = counters.keys_examined = 0
         if examined * SCAN_THRESHOLD_DIVISOR >= self._reader.document_count:
             self._scanned[_bounded_paths(run.plan)] += examined
@@ -208,7 +208,7 @@ def _read_first_entries(
     read_count = 0
     for plan in plans:
         start, stop = skip, row_count or INTEGER_MAX
-        # The empty chunk makes a plan without entries count towards a pause.
+        # Append an empty chunk, so that even a plan without entries counts towards the next pause.
         for chunk in chain(iter_plan_entries(plan, reader, counters, None, row_count), ([],)):
             found += chunk[max(0, start) : stop]
             start, stop, read_count = start - len(chunk), stop - len(chunk), read_count + 1
@@ -222,8 +222,9 @@ def _read_first_entries(
 
 
 def _build_range_function(plan: Plan, path: Path, value: JsonValue) -> Callable[[JsonValue], list[KeyRange]] | None:
-    """Return a function that gives the ranges of a plan with another value at a path. Return None unless the ranges
-    decide the equality, in the same way for every ordinary scalar.
+    """Return a function that computes the plan's ranges for another value at `path`.
+
+    Return None unless the ranges alone decide the equality, and have the same form for every ordinary scalar.
     """
     if plan.index is None or plan.insertions or not plan.is_bounded or not is_usable_for_any_values(plan.index):
         return None

@@ -239,7 +239,7 @@ class DistinctValues:
             QueryOverBudget: the values are larger than DISTINCT_BYTES_MAX.
         """
         if len(values) > 1 and not self.is_collated and {*map(type, values)} == {str}:
-            # Fast path: a string has only one form, and its key needs no Python code.
+            # Fast path for strings: equal strings are identical, so their keys can be built without a Python loop.
             count = len(self._values)
             self._values.update(zip(zip(repeat(RANK_STRING), values), values, strict=True))
             if new := [*islice(reversed(self._values.values()), len(self._values) - count)]:

@@ -162,10 +162,10 @@ def execute_find(
 
 
 class PageBuilder:
-    """Projects the documents of a page. A projection that only selects parts is applied to several at a time.
+    """Projects the documents of a page. A projection that only selects fields is applied in batches.
 
-    As a `DocumentSink`, it takes the document that ends the page only if no page follows, because the next page needs
-    the position of that document's row.
+    As a `DocumentSink`, it accepts the page's last document only if no page follows, because the next page's cursor
+    needs the position in that document's row.
     """
 
     __slots__ = (
@@ -178,12 +178,12 @@ class PageBuilder:
         self.is_closed = False
         self.documents: list[bytes] = []
         self._projected_count = self._projected_bytes = 0
-        """The documents after these are still as they are stored."""
+        """The count and size of the documents projected so far. The later documents are still in stored form."""
         self.byte_count = 0
         """The size of `documents`. A pending projection can only reduce it, and none is pending in a full page."""
 
     def iter_documents(self, rows: Rows) -> Iterator[bytes | None]:
-        """Yield the documents of a last page, and the pauses, without holding all of them."""
+        """Stream the documents of a page that needs no cursor, with None for each pause, without buffering them all."""
         for row in rows:
             is_due = row is None or self.add(row) or self.byte_count >= SCAN_SLICE_BYTES
             if self.is_closed:

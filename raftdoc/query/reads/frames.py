@@ -43,7 +43,7 @@ MATCH_STAGES_MAX: Final = 4
 """More filters with a shape could exceed the size limits together."""
 LITERALS_MAX: Final = 8
 LITERAL_BYTES_MAX: Final = 100
-"""More or longer literals in a `let` stay part of the frame, which bounds their size."""
+"""A `let` literal beyond these limits stays in the frame, so that it counts towards the frame's size limit."""
 VECTOR_STAGE: Final = "$vectorSearch"
 _COUNT_MIN: Final = {"$skip": 0, "$limit": 1}
 _CACHEABLE_OPERATORS: Final = (INLINE_STAGE_OPERATORS - {"$text", "$geoNear"}) | {
@@ -92,12 +92,14 @@ def prepare_pipeline(specs: Value, collation: Collation | None, collation_spec: 
     if type(specs) is list and len(specs) <= FRAME_STAGES_MAX:
         frame = [_remove_values(stage, at, collation, filters, constants) for at, stage in enumerate(specs)]
         if constants and type(specs[0]) is dict and not SEARCH_STAGES.isdisjoint(specs[0]):
-            # A search expands to several stages, which shifts the positions.
+            # Put the constants back into the frame. A search expands to several stages, which would shift their
+            # positions.
             while constants:
                 position = constants.pop()[0]
                 frame[position] = specs[position]
         if (slot := find_frame_slot(frame, collation_spec, [*filters])) is not None:
-            # Constants often repeat, so the entry keeps the last ones bound. In a repr, 1 differs from 1.0 and true.
+            # Constants often repeat, so the entry caches the template bound to the latest constants. They are compared
+            # by repr, because 1 == 1.0 == True.
             bound, template = slot.entry = slot.entry or ("[]", _parse_frame(frame, collation, [*filters]))
             if (text := repr(constants)) != bound and template is not _UNUSABLE_FRAME:
                 template = _add_head(_bind_constants(template, constants, collation), [*filters])

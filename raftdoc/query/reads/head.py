@@ -186,9 +186,9 @@ class PipelineHeadRun:
         return self.plans.chosen if self._run is None else self._run.plan
 
     def replace_plan(self, plan: Plan, filter: Filter) -> None:
-        """Let the next `output` run another plan, whose ranges decide the conditions that `filter` lacks.
+        """Make the next `output` run `plan` with `filter`, which omits the conditions that the plan's ranges decide.
 
-        No stage may follow the head. The hint rules out a columnar scan, which would ignore the ranges.
+        No stage may follow the head. Setting the hint prevents a columnar scan, which would ignore the ranges.
         """
         self.plans, self._query = PlanChoice(plan, ()), Selection(filter=filter, hint=plan.name)
 

@@ -167,7 +167,7 @@ class PlanExecution:
             scan, index = self._contention
             rows = race_plans(scan, index, *reading, row_count=self._row_count, skip=skip or RowSkipper())
         elif not self._plan.is_bounded and (columns := self._find_columnar_fallback()) is not None:
-            # No sink, because the fallback counts the matching rows.
+            # Pass no sink, because the fallback needs to count the matching rows.
             rows = run_plan(self._plan, *reading, row_count=self._row_count, skip=skip)
             rows = scan_with_columnar_fallback(rows, columns, b"" if after is None else after.id_key, self._row_count)
         else:

@@ -48,7 +48,7 @@ def find_to_pipeline(body: Mapping[str, Any], skip: int, limit: int) -> list[Any
     else:
         # The planner knows this stage.
         stages["$project"] = projection
-    # Only a first stage can sort by `$natural`.
+    # Put a sort by `$natural` before the `$match`, because it is valid only as the first stage.
     first = [{"$sort": stages.pop("$sort")}] if sort and NATURAL in sort else []
     return [*first, *_match_stages(body), *[{name: spec} for name, spec in stages.items() if spec]]
 

@@ -34,16 +34,16 @@ class JoinCorrelation(NamedTuple):
     is_alone: bool
     """Whether the pipeline has no other condition, and only projects. Then it needs every match of the equality."""
     variable: str | None
-    """The name of the variable, if it is the whole value of an `$eq`."""
+    """The variable's name, if the `$eq` compares the field with exactly that variable."""
     rest: RunnablePipeline
-    """The pipeline for documents that are known to satisfy the equality."""
+    """The pipeline without the equality, for documents that are already known to satisfy it."""
 
 
 def find_correlation(
     pipeline: RunnablePipeline, variables: frozenset[str], collation: Collation | None
 ) -> JoinCorrelation | None:
     """Return the first equality with a variable in the first `$match` of a pipeline."""
-    # A field path begins at `$$CURRENT`, which a `let` can redefine.
+    # Give up if the `let` redefines `$$CURRENT`, because field paths would then no longer refer to the document.
     nodes = () if pipeline.filter is None or "CURRENT" in variables else iter_conjuncts(pipeline.filter.root)
     specs: list[Value] = [node.spec for node in nodes if isinstance(node, ExprMatch)]
     is_alone = len(nodes) == 1 and all(isinstance(stage, Project) for stage in pipeline.stages[1:])
@@ -78,7 +78,7 @@ def filters_use_let(pipeline: RunnablePipeline, let: Iterable[tuple[str, Express
 def _remove_condition(
     pipeline: RunnablePipeline, condition: Value, variables: frozenset[str], collation: Collation | None
 ) -> RunnablePipeline:
-    """Return the pipeline without a part of an expression in its first `$match`, or unchanged if that is a search."""
+    """Return the pipeline with `condition` removed from its first `$match`. A search stage is left unchanged."""
     first, *later = pipeline.stages
     assert isinstance(first, Match), first
     if first.fields is None or first.filter.text or first.filter.spatial or first.filter.has_vector_search:
@@ -91,7 +91,7 @@ def _remove_condition(
 
 
 def _replace_with_true(spec: Value, condition: Value) -> Value:
-    """Replace a conjunct by an empty `$and`. The planner ignores that, and other conjuncts keep their pointers."""
+    """Replace a conjunct with an empty `$and`, which the planner ignores. The other conjuncts keep their pointers."""
     if spec is condition:
         return {"$and": []}
     if type(spec) is list:

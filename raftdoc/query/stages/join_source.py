@@ -55,12 +55,12 @@ TABLE_BYTES_MAX: Final = 32 * MIB
 EVENT_LOOP_VALUES_MAX: Final = 256
 """Planning a lookup of more values takes too long for the event loop."""
 JOINED_PER_PAUSE: Final = 16
-"""The number of input documents between two pauses. Each may have DOCUMENTS_PER_PAUSE matches from a table."""
+"""The number of input documents between two pauses. Each can have up to DOCUMENTS_PER_PAUSE matches in a table."""
 RUN_COST_DOCUMENTS: Final = 4
-"""For pausing, a document that is joined without a table counts as this many."""
+"""A document that is joined without a hash table counts as this many documents towards the next pause."""
 VALUES_PER_PAUSE: Final = 256
 _NO_FILTER: Final[list[Value]] = []
-"""Stands for the values of a document whose correlated value cannot be expressed as a filter."""
+"""A sentinel that replaces a document's join values if they cannot be expressed as a filter."""
 
 
 class JoinSpec(NamedTuple):
@@ -83,7 +83,7 @@ class JoinSpec(NamedTuple):
     needs_few_matches: bool
     """Whether the pipeline has a limit or a second condition, with which an index may skip some matches."""
     is_search: bool
-    """Whether the pipeline begins with `$text` or `$geoNear`. Only a plan can evaluate them, so no table helps."""
+    """Whether the pipeline begins with `$text` or `$geoNear`. These need an index plan, so a hash table cannot help."""
     seek_pipeline: RunnablePipeline | None
     """The pipeline without the equality, if one plan may serve it for all documents: see `JoinFinder.prepare_seek`."""
 
@@ -157,7 +157,7 @@ def _evaluate_let(join: JoinSpec, document: Document, context: EvaluationContext
 
 
 def _bind_filters(pipeline: RunnablePipeline | None, context: EvaluationContext) -> RunnablePipeline | None:
-    """Return a pipeline for many runs in one context, or None if it has no stages."""
+    """Compile a pipeline's filters once, for many runs in `context`. Return None if it has no stages."""
     if pipeline is None or not pipeline.stages:
         return None
     return pipeline.with_stages(
@@ -169,7 +169,7 @@ def _bind_filters(pipeline: RunnablePipeline | None, context: EvaluationContext)
 
 
 class _PipelineJoin:
-    """One run of a join without an equality that a hash table could serve."""
+    """Executes a join that has no equality for a hash table to serve."""
 
     def __init__(self, join: JoinSpec, context: EvaluationContext) -> None:
         self._join = join
@@ -212,7 +212,7 @@ class _EqualityJoin:
         self._inner = context if join.pipeline is None else context.with_variables({})
         """The context of all runs of the pipeline. Its variables are replaced for each document."""
         self._bound: dict[bool, RunnablePipeline | None] = {}
-        """The pipeline for the matches from a table, by whether they are known to satisfy the correlation."""
+        """The compiled pipeline for a table's matches, keyed by whether they are known to satisfy the correlation."""
         self._finder: JoinFinder | None = None
         self._whole: JoinHashTable | None = None
         self._may_read_whole = True
@@ -225,7 +225,7 @@ class _EqualityJoin:
         self._may_seek = join.seek_pipeline is not None
         self._seek: JoinSeek | None = None
         self._unpaused_count = 0
-        # The batch, as parallel lists. Documents leave it at the front, so that they are freed in steps.
+        # The current batch, as parallel lists. Joined documents are removed from the front, to free memory gradually.
         self._documents: list[Document] = []
         self._variables: list[Mapping[str, Value]] = []
         self._values: list[Sequence[Value]] = []
@@ -263,7 +263,8 @@ class _EqualityJoin:
         """Choose the join strategy. The other collection is not accessed before the first document."""
         join = self._join
         if self._context.budget.joined_reads is not None:
-            # Without this, the access would count as a read of the whole collection. Each batch adds its values.
+            # Record an empty read, so that opening the collection does not count as reading all of it. Each batch adds
+            # its own values later.
             record_join_read(join.collection, (), self._context, JoinEquality(self._path, (), join.collation))
         self._finder = None if join.own is not None else get_finder(join.collection, self._context)
         if self._finder is not None:
@@ -324,7 +325,7 @@ class _EqualityJoin:
             self._size = min(4 * self._size, self._size_max)
 
     def _try_add_column(self) -> bool:
-        """Fast path: add the values of the next documents of the batch, if each has one."""
+        """Fast path: extract the join values of the batch's next documents together, if each has a single value."""
         join, start = self._join, len(self._values)
         column = None
         if join.fields is not None:
@@ -363,7 +364,7 @@ class _EqualityJoin:
         try:
             value = evaluate(correlation.value, {}, self._inner)
         except InvalidQuery:
-            # The pipeline raises the same error if the other collection has any document.
+            # Defer the error to the pipeline, which raises it only if the other collection has a document.
             values = None
         else:
             values = value if correlation.is_list else [None if value is MISSING else value]
@@ -403,11 +404,11 @@ class _EqualityJoin:
             meter.set_soft_limit(TABLE_BYTES_MAX)
         documents = scan_collection(context, join.collection) if join.own is None else join.own.run((), context)
         if (yield from table.fill(documents, meter)):
-            # A larger batch would save nothing any more, and might read input that a `$limit` does not need.
+            # With the whole collection in the table, large batches save nothing, and may read input past a `$limit`.
             self._whole, self._size_max = table, DOCUMENTS_PER_PAUSE
 
     def _count_lookup_documents(self) -> int:
-        """Return the number of first documents of the batch whose values are looked up together."""
+        """Return how many documents at the front of the batch have their values looked up together."""
         assert self._finder is not None, self._join.pointer
         if self._seek is not None:
             return len([*takewhile(_can_seek, self._values[: self._size])]) or 1
@@ -457,7 +458,8 @@ class _EqualityJoin:
             if self._seek is not None:
                 return self._seek.rest.run(found, context)
             found = sort_by_id(found, self._context) if self._sorts_by_id else found
-            # Unlike the table, an expression distinguishes null from missing.
+            # Skip the `$expr` equality only if the table's matches are exact. Unlike the table, an expression
+            # distinguishes null from missing, and does not look into arrays.
             is_exact = join.correlation is not None and not table.may_have_arrays and None not in values
             if is_exact not in self._bound:
                 pipeline = join.correlation.rest if join.correlation is not None and is_exact else join.pipeline

@@ -34,7 +34,7 @@ _FREED_PER_PAUSE: Final = 4 * DOCUMENTS_PER_PAUSE
 def read_column(documents: list[Document], path: Path) -> list[Value] | None:
     """Return the value at a path of each document, with null for a missing one. No Python code runs per document.
 
-    Return None if a value is an array, or if a document has no object on the way.
+    Return None if a value is an array, or if the path leads through a value that is not an object.
     """
     column: list[Value] = documents
     kinds: set[type] = {dict}
@@ -47,7 +47,7 @@ def read_column(documents: list[Document], path: Path) -> list[Value] | None:
 
 
 def compute_keys(values: Sequence[Value], collation: Collation | None) -> Sequence[Hashable]:
-    """Return the keys of values in a hash table. They are equal exactly for equal values."""
+    """Return the hash table key of each value. Two keys are equal if and only if their values are equal."""
     if collation is not None:
         return [*map(with_collation(collation, _compute_key), values)]
     if _SELF_KEYED_TYPES.issuperset(map(type, values)):
@@ -89,7 +89,7 @@ class JoinHashTable:
         self._documents: list[Document] = []
         self._positions: dict[Hashable, list[int]] = {}
         self.may_have_arrays = False
-        """Whether a document may be listed under the elements of an array, which an expression does not look into."""
+        """Whether a document may be indexed under its array's elements. An `$expr` equality would not match those."""
 
     def fill(
         self, documents: DocumentStream, meter: StageMemoryMeter, count_max: int | None = None
@@ -138,7 +138,7 @@ class JoinHashTable:
             get_list(key, []).append(position)
 
     def clear(self) -> Iterator[None]:
-        """Free the documents and their keys in steps, except for the last few."""
+        """Free all but a few of the documents and keys, pausing between steps."""
         documents, positions = self._documents, self._positions
         while len(documents) > _FREED_PER_PAUSE or len(positions) > _FREED_PER_PAUSE:
             del documents[-_FREED_PER_PAUSE:]
@@ -151,7 +151,7 @@ class JoinHashTable:
             yield
 
     def find(self, keys: Sequence[Hashable]) -> Iterable[Document | None]:
-        """Return the documents for any of the keys, each once and in their order. If they are few, return a list."""
+        """Return the documents with any of the keys, once each and in table order, as a list if they are few."""
         if len(keys) == 1:
             positions = self._positions.get(keys[0], ())
             if len(positions) <= DOCUMENTS_PER_PAUSE:
@@ -175,7 +175,7 @@ class JoinHashTable:
         yield from with_periodic_pauses((document for _, document in sorter.rows()), self._context)
 
     def _iter_positions(self, keys: Sequence[Hashable]) -> Iterator[int | None]:
-        """Yield the positions of the documents for each different key, and None for each key, which costs time too."""
+        """Yield the document positions for each distinct key, and a None per key so that keys count towards pauses."""
         seen: set[Hashable] = set()
         for key in keys:
             if key not in seen:

@@ -85,7 +85,7 @@ class RunnablePipeline(Protocol):
         ...
 
     def with_stages(self, stages: Iterable[Stage]) -> RunnablePipeline:
-        """Return a pipeline of other stages."""
+        """Return a new pipeline that consists of `stages`."""
         ...
 
 
@@ -101,7 +101,7 @@ class JoinSeek(NamedTuple):
     """A pipeline whose head has one plan for all values of a join: see `JoinFinder.prepare_seek`."""
 
     find: Callable[[Iterable[JsonValue]], DocumentStream]
-    """Returns the output of the head for each of some different values, one after the other."""
+    """Takes distinct join values, and returns the head's output for each value in turn."""
     rest: RunnablePipeline
     """The stages after the head."""
 
@@ -138,10 +138,10 @@ class JoinFinder(Protocol):
     def prepare_seek(
         self, pipeline: RunnablePipeline, context: EvaluationContext, path: tuple[str, ...], value: JsonValue
     ) -> JoinSeek | None:
-        """Plan the head of a pipeline once, for the documents that have any one ordinary scalar at a path. Return None
-        if no plan serves all such values, or if the path may lead to an array.
+        """Plan a pipeline's head once, so that it can be run for any ordinary scalar at `path`.
 
-        `value` is the first value. The leading filters of the pipeline must be the same for all.
+        `value` is the first such value. The pipeline's leading filters must not depend on the value. Return None if no
+        single plan serves all values, or if the path may lead to an array.
         """
         ...
 

@@ -111,7 +111,8 @@ class CollectionRules:
             return SchemaViolation(f"takes more than {steps_max} steps to judge, or schemas too deep in each other", "")
 
     def _compile(self, level: int) -> _CompiledRules:
-        # Safety: read the attribute once. A reader's thread may replace it with the rules of another version.
+        # Safety: read `_compiled` only once, because a reader thread may replace it with rules for another cluster
+        # version.
         compiled = self._compiled
         if compiled is not None and compiled.level == level:
             return compiled
@@ -119,7 +120,8 @@ class CollectionRules:
         spec, validator = options.get("schema"), options.get("validator")
         parsed = parse_filter(validator, limits=SHORT_QUERY_LIMITS) if validator else None
         is_collated = False
-        # A time series has no index of its ids, which is what ensures that all replicas have the same ICU tables.
+        # Ignore the collation in a time series. It has no id index, and only that index ensures that all replicas have
+        # the same ICU tables.
         if (
             parsed is not None
             and "collation" in options
@@ -161,7 +163,7 @@ def _compile_stored_schema(level: int, spec: JsonValue) -> Schema:
 
 def _estimate_steps(validator: Filter, body: bytes, *, is_collated: bool) -> int:
     """Estimate the steps that a validator needs. Only arrays and long strings increase them."""
-    # Computing the collation key of a string takes far longer than comparing the string.
+    # A collation raises the estimate, because computing a collation key takes far longer than comparing strings.
     size = 1 + len(body) // (4 if is_collated else 64) + (body.count(b",") if b"[" in body else 0)
     # An expression can go over an array for each element of another one.
     return validator.condition_count * size * (size if validator.uses_expressions else 1)

@@ -126,7 +126,7 @@ def encode_call(
     later = *asks, is_divided, parent, request.required_collection, is_queued
     optional: tuple[Any, ...] = (request.routes,) if request.routes and kind.has_routes else ()
     if kind.is_write and (request.label or request.on_behalf_of):
-        # Release 0.6.0 ignores what follows the routes.
+        # Put the label and the user after the routes, because release 0.6.0 ignores any fields from there on.
         optional = optional[0] if optional else (), request.label, request.on_behalf_of
     arguments = kind.encode_arguments(arguments)
     return _pack((kind.name, database, arguments, (*terms, request.attempt, request.now_ms, *later, *optional)))
@@ -136,7 +136,8 @@ def _encode_snapshot(at: RecentSnapshot | PastTime) -> MsgpackValue:
     if isinstance(at, PastTime):
         return {"past": at.time}
     if not at.time:
-        # The state of an unsharded database is identified by its index. An empty list would mean the present.
+        # An unsharded database has no snapshot time, so send its index. Never send an empty list, which would mean the
+        # current state.
         return [*at] or [(CATALOG_GROUP, 0)]
     return {"recent": (at.layout, at.time, at.is_time_final, [*at], sorted(at.commits), at.is_lasting)}
 

@@ -33,7 +33,7 @@ class UserRecord(NamedTuple):
     quota: tuple[int | None, ...] = ()
     """The fields of the user's Quota, or empty if it has none."""
     database: str = ""
-    """The database in which a driver has created the user, if known. It has no effect on logins or rights."""
+    """The database in which a MongoDB driver created the user, if known. It has no effect on logins or rights."""
 
     @property
     def password_keys(self) -> PasswordKeys | None:

@@ -173,7 +173,8 @@ class CatalogSlice:
         }[kind]
         fields: tuple[object, ...] | None = record
         if isinstance(record, RoleRecord | UserRecord):
-            # Invariant: empty trailing fields are omitted, so the record is stored as before those fields existed.
+            # Invariant: omit empty trailing fields, so that the record has the same bytes as before those fields
+            # existed.
             fields = record[: max(at for at, value in enumerate(record, 1) if value not in ((), ""))]
         if isinstance(record, IssuerRecord):
             fields = record.name, record.settings.to_fields(), *record[2:]

@@ -76,7 +76,7 @@ def configure_log(
 ) -> Outcome:
     """Apply SET_CHANGES, on its own or as a step of another command.
 
-    KEEP turns history off unless `with_history` is true. `is_alone` means that the entry does nothing else.
+    KEEP turns history off unless `with_history` is true. `is_alone` means that this is the log entry's only command.
     """
     with_old = with_history or with_old
     staged, before = target.staged, target.log

@@ -18,9 +18,9 @@ from raftdoc.storage.keyspace import GroupKeys
 
 HOLD_META_NAME: Final = "hold"
 HELD_LABELS: Final = ("migration ", "undo ")
-"""The beginnings of the labels of held writes. An undo needs its own changes in order to resume."""
+"""The label prefixes of held writes. An undo is held too, because it reads its own changes to resume."""
 PERIOD_MS: Final = CHANGES_HOLD_MS // 32
-"""Migrations within this time of each other expire together. That bounds the number of periods."""
+"""Migrations within this time of each other share one expiry period, which bounds the number of periods."""
 
 
 def is_held_author(author: Sequence[Any] | None) -> bool:
@@ -28,7 +28,7 @@ def is_held_author(author: Sequence[Any] | None) -> bool:
 
 
 def is_held(id_key: bytes, author: Sequence[Any] | None) -> bool:
-    """Return whether a hold retains a change. Those without a document show drops, and order the shards."""
+    """Return whether a hold retains a change. Changes without a document (drops, ordering markers) always count."""
     return not id_key or is_held_author(author)
 
 
@@ -48,7 +48,7 @@ class Hold(NamedTuple):
         return self.periods[-1][1]
 
     def extend(self, position: int, until_ms: int) -> Hold:
-        """Return the hold that also retains the changes after a position until a time."""
+        """Return a copy of the hold that also retains the changes after `position` until `until_ms`."""
         if self.periods and self.until_ms // PERIOD_MS >= until_ms // PERIOD_MS:
             return self._replace(periods=(*self.periods[:-1], (self.periods[-1][0], max(until_ms, self.until_ms))))
         return self._replace(periods=(*self.periods, (position, until_ms)))
@@ -57,7 +57,7 @@ class Hold(NamedTuple):
         return time_ms >= self.periods[0][1]
 
     def trim(self, time_ms: int) -> Hold | None:
-        """Return the hold without its expired periods, or None if that is all of them."""
+        """Return the hold without its expired periods, or None if all periods have expired."""
         periods = tuple([period for period in self.periods if time_ms < period[1]])
         return self._replace(periods=periods) if periods else None
 

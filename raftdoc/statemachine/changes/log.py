@@ -63,7 +63,7 @@ Feeds use these markers to order the changes of all groups.
 """
 RENAME_COLLECTION: Final = 10
 FOLLOW: Final = 11
-"""Marks the point from which a shard's changes come after a log index of another shard, from which it may get ids.
+"""A marker: this shard's later changes come after a log index of another shard, which may hand ids over to it.
 `revision` is that index times SHARD_NUMBERS, plus the number of the other shard.
 """
 SHARD_NUMBERS: Final = 1 << 8
@@ -110,20 +110,20 @@ class DocumentWrite(NamedTuple):
 
 
 class MoveRole(IntEnum):
-    """Both shards log the writes of a transaction to a document that it moves, as if the document had stayed."""
+    """A change's role in a move. Both shards log the transaction's writes to the document, as if it had not moved."""
 
     LEAVES = 0
     REMOVED = 1
-    """The deletion that follows these writes in the old shard. No feed reports it."""
+    """The deletion from the old shard, which follows the transaction's writes. Feeds do not report it."""
     ARRIVES = 2
-    """The first of these writes has an old document that the new shard never had."""
+    """A write logged in the new shard. The old document of the first such write was never in that shard."""
 
 
 class MoveTag(NamedTuple):
     role: int
     shard_key: str
     place: int
-    """A place of the shard that has logged the change."""
+    """A place that belongs to the shard that logged the change. It identifies that shard."""
 
 
 class LoggedChange(NamedTuple):
@@ -162,9 +162,9 @@ class LoggedChange(NamedTuple):
     paths: bytes = b""
     """The `Update.paths` of an update, if they are known and old documents are kept."""
     author: Sequence[Any] | None = None
-    """The fields of an `Author`, or None without history. Empty for a transaction that was prepared before that."""
+    """The fields of an `Author`. None without history, and empty for a transaction prepared before history was on."""
     atomic_command: int | None = None
-    """With history, the number of the command within its entry, if it has applied all of its writes or none."""
+    """With history, the command's number within its entry if the command is atomic. Otherwise None."""
 
     @property
     def byte_count(self) -> int:
@@ -193,7 +193,7 @@ class ChangeWriter(NamedTuple):
     """Adds changes to the log, for the commands of one entry."""
 
     is_on: bool
-    """False if only a hold needs changes."""
+    """Whether the change log is enabled. If False, only the changes that a hold retains are logged."""
     keeps_old: bool
     keeps_history: bool
     has_hold: bool
@@ -285,7 +285,7 @@ class ChangeWriter(NamedTuple):
 WRITERS: Final[Mapping[tuple[bool, ...], ChangeWriter]] = {
     fields: ChangeWriter(*fields) for fields in product((False, True), repeat=len(ChangeWriter._fields))
 }
-"""Every writer by its fields, which saves a call for each entry."""
+"""Every possible writer, keyed by its fields. Looking one up saves a constructor call for each log entry."""
 
 
 class ChangeView:
@@ -481,7 +481,7 @@ def decode_change(position: int, value: bytes) -> tuple[LoggedChange, int]:
 
 
 def delete_trimmed(staged: StagedWrites, trimmed: list[bytes], hold: Hold | None) -> list[bytes]:
-    """Delete trimmed changes that are not held, and all their VERSION keys. Return the keys as far as it got."""
+    """Delete the VERSION keys of trimmed changes, and the changes that are not held. Return the keys processed."""
     bytes_left = SCAN_SLICE_BYTES
     for count, key in enumerate(trimmed):
         if bytes_left <= 0:

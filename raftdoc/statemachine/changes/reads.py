@@ -33,7 +33,7 @@ class ChangeLogReads:
         return None if log is None else ChangeView(state.engine.snapshot(), state.keys, log, applied_index)
 
     def held_view(self) -> ChangeView:
-        """Like `change_view`, but it is complete only in the held changes, and empty without a hold."""
+        """Like `change_view`, but only the held changes are guaranteed to be present. Empty without a hold."""
         state = self._state
         state.check_open()
         applied_index = state.progress.applied_index

@@ -34,8 +34,8 @@ def rename_over(target: DatabaseSlice, collection: Collection, name: str) -> Non
     """Rename a collection, and drop the one that has the new name."""
     old, level = target.collection(name), target.staged.progress.feature_level
     is_switch = is_temporary_staging(collection.name) and level >= Feature.ATOMIC_OUTPUTS
-    # Safety: with a shard key, one shard's late `delete` could follow another's `insert` of the id. So a feed of such
-    # a target gets the drop and the rename.
+    # Safety: don't log a switch for a target with a shard key, so its feeds see a drop and a rename. One shard's late
+    # `delete` could otherwise follow another shard's `insert` of the same id.
     is_switch &= target.service is None or collection.bindings is None
     feeds = FOR_DATABASE_FEEDS if is_switch and target.writer is not None and target.log is not None else 0
     if old is not None:

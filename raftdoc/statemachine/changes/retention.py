@@ -87,7 +87,7 @@ class ChangeLog(NamedTuple):
     has_versions: bool = False
     """Whether history has ever been on, so that trimmed changes may have VERSION keys."""
     late: tuple[tuple[int, int], ...] = ()
-    """With history, pairs of times for the commits that were logged late: see `times.record_commit`."""
+    """With history, (commit time, log time) pairs of commits that were logged late: see `times.record_commit`."""
 
     @property
     def keeps_history(self) -> bool:
@@ -152,7 +152,7 @@ def trim_expired(log: ChangeLog, time_ms: int, data_bytes: int, bounds: ChangeLo
     byte_count, bytes_max = log.closed_segment_bytes, max(bounds.bytes_max, data_bytes // DATA_SIZE_DIVISOR)
     bytes_max, age_ms_min = (VALIDATION_BYTES_MAX, 0) if log.is_for_validation else (bytes_max, CHANGES_KEEP_MS_MIN)
     if log.first_history:
-        # History is a promise about time, so its size never shortens it.
+        # History is guaranteed for the whole retention time, so the size limit never trims it earlier.
         age_ms_min = log.keep_ms
     first, count = log.first, 0
     for segment in log.segments:

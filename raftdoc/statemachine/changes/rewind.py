@@ -85,7 +85,8 @@ def select_old_documents(
             elif old != REMOVED or name not in created:
                 raise _build_compacted_error(index, f"the collection {name} was dropped or renamed since the snapshot")
             continue
-        # A kept transaction had locked its documents by then, so its writes precede all others.
+        # Don't undo the writes of a kept transaction. It held its locks at the snapshot, so no other write precedes
+        # them.
         if ((keys := wanted[name]) is None or id_key in keys) and transaction_of(record) not in kept:
             found[name, id_key] = OldDocument(old and old[DOCUMENT_HEADER.size :], number)
     return found

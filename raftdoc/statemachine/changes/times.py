@@ -20,14 +20,14 @@ from raftdoc.statemachine.operation_time import (
 FINISH_LAG_MS: Final = 1000
 """A shard normally logs its part of a cross-shard transaction within this time of the commit."""
 LATE_COMMITS_MAX: Final = 16
-"""The number of pairs in `ChangeLog.late`. With fewer, a feed to a time reads further past it."""
+"""The most pairs in `ChangeLog.late`. Further pairs are merged, which makes a feed read further past its end time."""
 
 
 def record_commit(log: ChangeLog, commit_ms: int, time_ms: int) -> ChangeLog:
-    """Return the log of a shard that logs a commit at `time_ms`, such that `find_logged_ms` covers it."""
+    """Return `log`, updated so that `find_logged_ms` covers a commit at `commit_ms` that is logged at `time_ms`."""
     if time_ms <= find_logged_ms(log, commit_ms):
         return log
-    # The margin covers the other transactions that the same outage has delayed.
+    # Add FINISH_LAG_MS as a margin, so that one pair covers all transactions that the same outage has delayed.
     retained = [each for each in log.late if each[1] >= operation_time_to_ms(log.first_time)]
     late = [*retained, (commit_ms, time_ms + FINISH_LAG_MS)]
     if len(late) > LATE_COMMITS_MAX:
@@ -67,7 +67,7 @@ class ChangeTimeline(NamedTuple):
         return self._last_index_before(time if self._is_own_entry_time(time) else earliest)
 
     def feed_end_index(self, time_ms: int) -> Index:
-        """Return the index of an entry that follows all retained changes up to a log time, and no later one."""
+        """Return the log index that separates the retained changes up to `time_ms` from the later changes."""
         return self._search_by_time(first_operation_time_at(time_ms + 1))
 
     def _is_own_entry_time(self, time: int) -> bool:

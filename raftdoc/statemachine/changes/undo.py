@@ -33,24 +33,24 @@ TRANSACTIONS: Final = ""
 TRANSACTION_ID_BYTES: Final = 16
 RECORD_OVERHEAD_BYTES: Final = 200
 INLINE_RECORDS_MAX: Final = 2000
-"""Scanning this many records takes about a millisecond. More are scanned in a thread."""
+"""The most records to scan on the event loop, which takes about a millisecond. Longer scans run in a thread."""
 
 _INDEX: Final = itemgetter(0)
 _END_OFFSET: Final = attrgetter("end_offset")
 
 
 class _Batch(NamedTuple):
-    """The entries that were applied together."""
+    """Describes a batch of log entries that were applied together."""
 
     last_index: Index
     end_offset: int
-    """The bytes of all records that the log has ever had, up to this batch."""
+    """The total size of all records ever appended, up to and including this batch."""
     prepared: Sequence[bytes]
-    """The transactions that were prepared after it."""
+    """The transactions that were in the prepared state at the end of this batch."""
 
 
 class UndoLog:
-    """It can hold hundreds of thousands of records, so a lookup only bisects and copies them."""
+    """The undo records of one replica. There can be hundreds of thousands, so lookups use binary search."""
 
     __slots__ = ("_batches", "_collection_records", "_records", "_start_offset", "byte_count", "first_index")
 
@@ -60,11 +60,11 @@ class UndoLog:
         """The records that are about a whole collection."""
         self._batches: list[_Batch] = []
         self.first_index = applied_index
-        """The earliest entry whose state can be restored."""
+        """The earliest log index to which the state can be rewound."""
         self._start_offset = self.byte_count = 0
 
     def append(self, applied_index: Index, records: Sequence[UndoRecord] | None, prepared: Iterable[bytes]) -> None:
-        """Add the records of the entries that were just applied. None means that these cannot be undone."""
+        """Add the records of the entries just applied. `records` is None if those entries cannot be undone."""
         if records is None:
             if self._batches:
                 self.trim(applied_index, 0)
@@ -78,7 +78,7 @@ class UndoLog:
             self._batches.append(_Batch(applied_index, self._start_offset + self.byte_count, tuple(prepared)))
 
     def trim(self, index: Index, bytes_max: int) -> None:
-        """Drop the records up to an entry, and more until the rest fits in `bytes_max`."""
+        """Drop the records up to `index`, and then the oldest ones until the log fits in `bytes_max`."""
         count, end_offset = bisect_right(self._batches, index, key=_INDEX), self._start_offset + self.byte_count
         if self.byte_count > bytes_max:
             count = max(count, bisect_left(self._batches, end_offset - bytes_max, key=_END_OFFSET) + 1)
@@ -92,7 +92,7 @@ class UndoLog:
         """Return the records of the entries after `index`, in order, or the first `count_max` of them.
 
         Raises:
-            Compacted: some of them are gone. The other methods require that they are not.
+            Compacted: some of these records have been trimmed. The other methods assume that they have not.
         """
         if index < self.first_index:
             raise Compacted(index, self.first_index, "the snapshot has expired: this node no longer has its documents")
@@ -100,7 +100,7 @@ class UndoLog:
         return self._records[start : None if count_max is None else start + count_max]
 
     def list_collection_records(self, index: Index) -> list[UndoRecord]:
-        """Return those of the records after `index` that are about a whole collection."""
+        """Return the records after `index` that describe a whole collection, not a document."""
         return self._collection_records[bisect_right(self._collection_records, index, key=_INDEX) :]
 
     def count_bytes_after(self, index: Index) -> int:
@@ -109,7 +109,7 @@ class UndoLog:
         return self.byte_count - (self._batches[count - 1].end_offset - self._start_offset if count else 0)
 
     def find_prepared(self, index: Index, prepared_now: Iterable[bytes]) -> set[bytes]:
-        """Return the transactions that were prepared after an entry, in a shard other than the primary one."""
+        """Return the transactions that were in the prepared state at `index`. Not for the primary shard."""
         if (position := bisect_right(self._batches, index, key=_INDEX)) == len(self._batches):
             return set(prepared_now)
         batch = self._batches[position]

@@ -44,7 +44,7 @@ def apply_permitted(target: DatabaseSlice, command: Command) -> Outcome:
 
 
 def needs_claim_ledger(target: DatabaseSlice, command: Command, collections: Iterable[Collection]) -> bool:
-    """Return whether a command's unique keys concern anything but the documents that this shard stores."""
+    """Return whether a command's unique keys must be checked against other shards or prepared transactions."""
     progress = target.staged.progress
     is_in_transaction = progress.prepared_count > 0 or command.op == Op.PREPARE or target.strays is not None
     checks_all = is_in_transaction or progress.feature_level < Feature.LOCAL_UNIQUE_KEYS
@@ -74,7 +74,7 @@ def run_with_claim_ledger(
             ledger.owner_hashes[collection.name] = target.service.span.lo
         for index in list_local_indexes(staged, collection):
             assert index.claims is not None, index.definition.name
-            # A build does not wait for prepared documents, but checks them at its end.
+            # An index build does not wait for prepared transactions here. It checks their documents when it finishes.
             check = partial(check_new_keys, target, collection.name, index, waits=command.op != Op.BUILD_INDEX)
             ledger.local_checks[collection.id, index.claims.id] = check
     savepoint = None if is_eager else target.savepoint()

@@ -29,12 +29,12 @@ def compute_value_keys(maker: KeyMaker, body: bytes | None) -> Many[bytes]:
 
 
 def estimate_keys_effort(body: bytes) -> int:
-    """Return the effort of `compute_value_keys`."""
+    """Return the estimated effort of calling `compute_value_keys` on a document."""
     return DOCUMENT_EFFORT + len(body) // PARSED_BYTES_PER_US + INDEX_ENTRY_EFFORT * estimate_element_count(body)
 
 
 def fresh_key_maker(index: CollectionIndex) -> KeyMaker:
-    """Return a key maker for work that not every replica does.
+    """Return a key maker that shares no state with apply, for work that only some replicas do.
 
     Safety: a partial filter keeps internal evaluation counters, and those affect the result of apply.
     """

@@ -99,7 +99,7 @@ class ClaimLedger:
         self.local_checks: dict[tuple[int, int], Callable[[bytes, Many[bytes]], int | None]] = {}
         """`local.check_new_keys` for each local index, by collection id and table id."""
         self._local_keys: dict[bytes, tuple[int, bytes]] = {}
-        """The place and the value key of each key that a document gets in a local index of another shard."""
+        """For each key that a document gets in another shard's local index: the place and the value key."""
 
     def begin_step(self) -> None:
         if self._counts_steps:

@@ -6,9 +6,10 @@ duplicates among stored documents. Two more rules cover the documents that are n
 1. A write waits while a prepared transaction is about to give its key to another document.
 2. A document arrives from another shard only if its keys are free. Otherwise the move is aborted, and starts again.
 
-These rules keep the index unique. But a move is evaluated in its old shard, which also has to report a duplicate. So a
-write that gives a document the key of another shard still needs a permit. The proposer sends its TAKE_CLAIMS to that
-shard, which looks the key up in its index and stores nothing. Such a permit reserves nothing, and lasts one attempt.
+These rules keep the index unique. But a move is evaluated in the old shard, which must report a duplicate key error
+itself. So a write that gives a document a key that belongs to another shard still needs a permit. The proposer sends
+its TAKE_CLAIMS to that shard, which looks the key up in its index and stores nothing. Such a permit reserves nothing,
+and lasts one attempt.
 
 Each shard starts to use these rules when it reaches cluster version 7, whatever the others do, because it has never
 depended on the claims for another shard's values. Nothing may read the claims that are left over.
@@ -41,7 +42,7 @@ def list_local_indexes(staged: StagedWrites, collection: Collection) -> list[Col
 def check_new_keys(
     target: DatabaseSlice, name: str, index: CollectionIndex, id_key: bytes, value_keys: Many[bytes], *, waits: bool
 ) -> int | None:
-    """Return the place of a document's new keys if it is in another shard, and otherwise None.
+    """Check a document's new keys in a local index. Return their place if it is in another shard, or else None.
 
     Raises:
         RetryableConflict: the command `waits`, and a prepared transaction gives one of the keys to another document.
@@ -65,7 +66,8 @@ def can_keys_arrive(target: DatabaseSlice, transaction: bytes, name: str, bodies
         if len({*keys}) < len(keys) or not all(each.isdisjoint(keys) for each in prepared):
             return False
         for holder in filter(None, [find_stored_holder(staged, index, value_key) for value_key in keys]):
-            # If the same transaction rewrites the holder, `prepared` has the keys that it keeps.
+            # A stored holder is no duplicate if this transaction rewrites it: any keys that it keeps were checked
+            # above.
             lock = lock_of(staged, (name, holder))
             if lock is None or not lock.revision or transaction not in lock.holders:
                 return False
@@ -81,7 +83,7 @@ def find_stored_holder(staged: StagedWrites, index: CollectionIndex, value_key: 
 def _map_prepared_keys(
     staged: StagedWrites, transaction: bytes, name: str, index: CollectionIndex
 ) -> Mapping[bytes, bytes]:
-    """Return the id key of each document that a prepared transaction will store, by its keys in an index."""
+    """Map each key that a prepared transaction will store in an index to the id key of its document."""
     locked = staged.prepared[transaction]
     if (holders := locked.cache.unique_keys.get(index.prefix)) is None:
         staged.check_effort_budget(DOCUMENT_EFFORT * len(locked.documents))

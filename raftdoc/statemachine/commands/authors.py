@@ -1,7 +1,7 @@
 """The author of a command, which a database with history stores with each change.
 
-Only such a database needs authors, and a node may not know yet that history was turned on. So apply rejects a command
-without one as UNATTRIBUTED, and the router sends it again: see `routing.authors`.
+Only a database with history needs authors, and a node may not know yet that history was turned on. So apply rejects a
+command without an author as UNATTRIBUTED, and the router resends it with one: see `routing.authors`.
 """
 
 from __future__ import annotations
@@ -19,9 +19,9 @@ UNATTRIBUTED: Final = "unattributed"
 
 class Author(NamedTuple):
     user: str = ""
-    """Empty in a cluster without users, and for the work of the cluster itself."""
+    """The user's name. Empty in a cluster without users, and for the cluster's own work."""
     label: str = ""
-    """Any text that the caller has chosen."""
+    """A free-form string that the caller has chosen."""
     is_expiry: bool = False
 
 

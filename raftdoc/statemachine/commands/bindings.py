@@ -17,34 +17,34 @@ Places: TypeAlias = Mapping[bytes, int | None]
 
 
 class Permit(NamedTuple):
-    """A binding as a command carries it. Below cluster version 7, it is encoded as the place alone."""
+    """A binding in the form that a command carries. Below cluster version 7, only the place is encoded."""
 
     place: int
     ballot: int = 0
     home: int = 0
     seen: int = 0
-    """For a write by id alone, `Binding.seen`. Otherwise 0."""
+    """`Binding.seen` for a write that names only the id, without the shard key. Otherwise 0."""
     target: int | None = None
     """The place to which the document may move."""
 
 
 class Binding(NamedTuple):
-    """Where the document of an id is, if there is one."""
+    """Records which shard has the document with a given id, if such a document exists."""
 
     place: int
-    """Only its shard counts: the document may have any value of that shard."""
+    """Identifies the shard. The document's shard key may hash to any place of that shard."""
     ballot: int = 0
-    """The revision of the home at which the binding was last granted."""
+    """The home shard's revision when it last granted the binding."""
     target: int | None = None
     """The place that the document is moving to, or has just moved to."""
     formers: Sequence[Sequence[int]] = ()
-    """The places in other shards that the id has had, each with the log time at which its shard gave the id up."""
+    """The id's earlier places in other shards, each with the log time at which that shard released the id."""
     vacant_ms: int = 0
     """The log time at which the shard confirmed that there is no document, or 0 if the binding was granted since."""
     home: int = 0
     """Not stored: the group that reports the binding. 0 below cluster version 7."""
     seen: int = 0
-    """Not stored: a revision of the home that is above this ballot, and not above any later one."""
+    """Not stored: the home's revision when it reported the binding. Above `ballot`, and at most any later ballot."""
 
     def to_permit(self, *, is_by_id: bool = False) -> Permit | int:
         return (
@@ -67,7 +67,7 @@ class ShardPosition(NamedTuple):
     """The position of the shard in its layout."""
     log_index: int
     revision: int
-    """No earlier write of the shard has a higher revision."""
+    """An upper bound on the revisions of the shard's writes up to this point."""
 
 
 class Route(NamedTuple):
@@ -76,7 +76,7 @@ class Route(NamedTuple):
     collection: str
     shard_key: str
     bindings: Mapping[bytes, Any]
-    """The encoded `Permit` of each id, or None if it is unbound. They hold for `collection_id`, in one layout."""
+    """The encoded `Permit` of each id, or None if it is unbound. Valid only for `collection_id` and one layout."""
     collection_id: int = 0
     """0 if no home was asked."""
     place: int | None = None
@@ -90,8 +90,7 @@ def wrap_with_routes(command: bytes, routes: Sequence[Route]) -> bytes:
 
 
 def bind(collection: str, shard_key: str, places: Places) -> bytes:
-    """Bind each unbound id to its place, in the ids' home. Grant the other bindings again, unless
-    another place is wanted.
+    """Bind each unbound id to its place, and renew existing bindings unless a different place is wanted.
 
     Outcome: ok, data = [collection id, [the binding of each id, or nil]]; moved; locked.
     """
@@ -101,7 +100,7 @@ def bind(collection: str, shard_key: str, places: Places) -> bytes:
 def revoke_ids(
     route: Route, floors: Mapping[int, int], id_keys: Sequence[bytes] = (), follows: Sequence[ShardPosition] = ()
 ) -> bytes:
-    """Make a shard reject each home's permits below a ballot, and order its later writes after `follows`.
+    """Make a shard reject permits below each home's ballot in `floors`, and order later writes after `follows`.
 
     Outcome: ok, data = `RevocationResult`; moved; locked (a prepared transaction decides whether a document exists).
     """

@@ -42,7 +42,7 @@ class ClaimUpdate(NamedTuple):
     owner_hash: int | None = None
     """In a collection with a shard key, a hash in the owner's shard."""
     value_key: bytes | None = None
-    """The key in a local index. It is only looked up there: see `claims.local`."""
+    """For a local index, the value key. The shard only looks it up, and stores no claim: see `claims.local`."""
 
 
 class ListedClaim(NamedTuple):

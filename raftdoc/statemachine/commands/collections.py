@@ -111,7 +111,7 @@ def sweep(keys_max: int) -> bytes:
 
 
 def erase_index_failures() -> bytes:
-    """Replace the failure messages of all indexes, which quote documents that may have been deleted. Outcome: ok."""
+    """Erase the failure messages of all indexes, because they may quote deleted documents. Outcome: ok."""
     return encode(Op.SWEEP, None, 0, True, needs=Feature.ERASED_FAILURES)
 
 

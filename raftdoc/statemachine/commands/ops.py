@@ -203,7 +203,8 @@ class Op(IntEnum):
         10, f"{_TRANSACTION_FIELDS} transaction numbers", _TRANSACTION_TRAITS, documents=_documents_in_writes
     )
     """`numbers` is [[position of each check], [position of each write]] in the whole request. In a group commit,
-    [member of each write] follows. With an `answer`, it adds arriving documents instead: see `transactions.moves`.
+    [member of each write] follows. A PREPARE with an `answer` instead adds documents that arrive from other shards: see
+    `transactions.moves`.
     """
     DECIDE = OpSpec(
         11,
@@ -231,7 +232,7 @@ class Op(IntEnum):
     ROUTED = OpSpec(25, "routes inner", OpTrait.WRITES)
     """`routes` is [`bindings.Route`], and `inner` is an encoded command: see `shards.bindings`."""
     MOVE = OpSpec(26, "transaction inner", OpTrait.WRITES)
-    """`inner` is an encoded command, which is only prepared if it moves a document: see `transactions.moves`."""
+    """`inner` is an encoded command. If it moves a document, it is prepared, not applied: see `transactions.moves`."""
     AUTHORED = OpSpec(27, "author inner", OpTrait.WRITES)
     """`author` is an `authors.Author`, and `inner` is an encoded command. No other op wraps this one."""
     FOLLOWING = OpSpec(23, "previous_key previous_count mode inner", OpTrait.WRITES)

@@ -170,7 +170,7 @@ def _replace_documents(
 def _try_delete_batch(
     target: DatabaseSlice, collection: Collection, steps: Sequence[WriteStep], get_change: Callable[[int], ParsedChange]
 ) -> list[StepResult] | None:
-    """Apply deletes that all have the same filter, or none."""
+    """Apply a batch of deletes. They must all have the same filter, or no filter."""
     staged, count, (guard, *others) = target.staged, len(steps), {step[3] for step in steps}
     is_supported = guard == NO_CHANGE or staged.progress.feature_level >= Feature.PREPARED_BATCHES
     old = _read_targets(staged, collection, steps) if is_supported and not others else None
@@ -194,7 +194,7 @@ def _try_delete_batch(
 
 
 def _log_writes(target: DatabaseSlice, collection: Collection, writes: Iterable[_LoggedWrite]) -> None:
-    """Add writes to the change log, and to those that a prepared transaction collects."""
+    """Add writes to the change log, and to `target.written` if a transaction is being prepared."""
     writer, written = target.writer, target.written
     if writer is None and written is None:
         return
@@ -208,7 +208,7 @@ def _log_writes(target: DatabaseSlice, collection: Collection, writes: Iterable[
 def _can_batch(target: DatabaseSlice, collection: Collection, count: int) -> bool:
     if collection.is_capped or collection.is_view:
         return False
-    # A vote reports the unique keys of each step, so a prepared command with a ledger is applied step by step.
+    # Don't batch a prepared command that has a claim ledger, because its vote reports the unique keys of each step.
     may_prepare = target.ledger is None and target.staged.progress.feature_level >= Feature.PREPARED_BATCHES
     if target.written is not None and not may_prepare:
         return False

@@ -68,7 +68,7 @@ def check_id_not_elsewhere(target: DatabaseSlice, name: str, id_key: bytes) -> N
         return
     permit = parse_permit(route.bindings.get(id_key))
     if permit is not None and not service.serves_place(permit.place):
-        # An upsert that searches only this shard must be told that another search is pointless.
+        # If the upsert searched only this shard, add a detail that tells the proposer not to repeat the search.
         data = None if route.place is None else {"detail": TAKEN_ID_DETAIL}
         raise CommandRejected(Outcome(DuplicateKey.code, data=data, time_ms=staged.time_ms))
 
@@ -89,7 +89,7 @@ def _describe_valid_values(field: str) -> str:
 def _check_fixed_value(
     target: DatabaseSlice, collection: Collection, field: str, id_key: bytes, old: bytes | None, document: bytes
 ) -> None:
-    """Like `check_shard_key` below cluster version 7, where a value never changes, and an id keeps its first place."""
+    """`check_shard_key` for cluster versions below 7, where a shard key value and an id's place never change."""
     target.staged.charge_effort((len(document) + len(old or b"")) // PARSED_BYTES_PER_US)
     value = read_shard_value(document, field)
     # A document from before the collection had its key may have an invalid value, which has to be replaced.

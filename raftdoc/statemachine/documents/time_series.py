@@ -17,7 +17,7 @@ from raftdoc.statemachine.refusal import CommandRejected
 
 
 def sort_meta_fields(target: DatabaseSlice, collection: Collection | None, document: bytes) -> bytes:
-    """Return a document (normalised JSON) as its collection stores it. A restore keeps the bytes of its source.
+    """Sort the subfields of a time series' meta field in a document (normalised JSON). A restore is not sorted.
 
     Raises:
         CommandRejected: sorting would change the shard key, by which the write was routed to this shard.
@@ -38,7 +38,7 @@ def sort_meta_fields(target: DatabaseSlice, collection: Collection | None, docum
 def _sort_fields(value: JsonValue) -> JsonValue:
     if isinstance(value, list):
         return [*map(_sort_fields, value)]
-    # A tagged scalar or a DBRef has a fixed order.
+    # Don't sort a tagged scalar or a DBRef, because the order of its fields is fixed.
     if not isinstance(value, dict) or next(iter(value), "").startswith("$"):
         return value
     return {name: _sort_fields(value[name]) for name in sorted(value)}

@@ -71,7 +71,7 @@ class ParsedChange:
         self._body: JsonValue = decode_json(body)
         self._guard: Filter | None = None
         self._row_filter: Filter | None = None
-        """Under a collation, the part of the guard to which the collation does not apply."""
+        """Under a collation, the row filters in the guard. They are evaluated without the collation."""
         if guard is not None:
             spec, reading = orjson.loads(rewrite_query_for_version(level, guard)), None
             if collation is not None:

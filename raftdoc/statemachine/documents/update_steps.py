@@ -198,8 +198,9 @@ def encode_change(
 def with_default_collation(change: EncodedChange) -> EncodedChange:
     """Return an UPDATE as a COLLATED_UPDATE. It needs `Feature.COLLATED_CHANGES`.
 
-    Safety: no collation may widen a row filter. So the caller's guard becomes the only operand of an `$and`, which
-    distinguishes it from the row filters that are later put in front of it: see `split_collated_guard`.
+    Safety: the collation must not apply to row filters, because it could widen them. So the caller's conditions are
+    wrapped in a one-element `$and`, which distinguishes them from row filters that are prepended later: see
+    `split_collated_guard`.
     """
     _, body, array_filters, guard = change
     return int(ChangeKind.COLLATED_UPDATE), body, array_filters, guard and b'{"$and":[%b]}' % guard

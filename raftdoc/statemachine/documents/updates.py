@@ -236,7 +236,8 @@ class StepApplier:
         self, id_key: bytes, change: ParsedChange, base: bytes, answer: ReturnDocument
     ) -> tuple[StepResult, bytes | None]:
         if self._target.routes:
-            # As without shards, a duplicate id takes precedence over an update that cannot be applied.
+            # Check for a duplicate id first, so that this error precedes an invalid update's, as it does without
+            # shards.
             check_id_not_elsewhere(self._target, self._name, id_key)
         after = self._to_stored(change.apply_to(orjson.loads(base), is_insert=True) or base)
         shown = self._build_returned_document(answer, None, after)

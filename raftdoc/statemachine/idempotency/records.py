@@ -229,11 +229,12 @@ class IdempotencyRecords:
     ) -> Outcome:
         """Return the stored outcome for the request's key. If the key is new, run the handler and store its outcome.
 
-        A key `is_admitted` if it was accepted when its command was prepared, and so can no longer be rejected.
+        `is_admitted` means that the key was accepted when its command was prepared, and must not be rejected now.
         """
         key, fingerprint, retention_ms, *more = request
         if staged.prepared and key in map(_KEY_OF, staged.prepared.values()):
-            # Safety: another attempt is prepared, and is recorded only when it commits.
+            # Safety: another attempt with this key is prepared. Wait for it, because its outcome is stored only when it
+            # commits.
             return Outcome(LOCKED, time_ms=staged.time_ms)
         record_key = self._keys.idempotency_key(key)
         slot = session = None

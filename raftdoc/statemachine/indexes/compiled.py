@@ -28,7 +28,7 @@ from raftdoc.query.indexes.work import SHORT_KEY_BYTES, SMALL_ENTRIES_MAX
 from raftdoc.statemachine.indexes.records import KEY_LENGTH, CollectionIndex
 
 PATH_COMPONENTS_MAX: Final = 64
-"""An index with more names in all its paths is not compiled. This keeps a compilation below about 10 ms."""
+"""An index with more path components in total is not compiled, which keeps a compilation below about 10 ms."""
 
 _ENCODE_FIELD: Final = (
     r'if kind is str and "\0" not in value# and "\1" not in value#:',
@@ -44,7 +44,7 @@ _ENCODE_FIELD: Final = (
     "else:",
     "    key#, is_lossy# = ascending_field_key(value#), needs_exact_value(value#)",
 )
-"""`ascending_field_key` and `needs_exact_value` for field number `#`, with the common types inlined.
+"""Source lines that inline `ascending_field_key` and `needs_exact_value`. `#` stands for the field's number.
 
 Stored dates are valid, so the characters at 19 and 23 show whether a date is in UTC, with seconds or milliseconds.
 """
@@ -72,13 +72,13 @@ class ComputedEntries:
     """The stored keys and values of a batch's entries in one index."""
 
     single: dict[bytes, bytes] = field(default_factory=dict)
-    """The entries of the documents that have one entry."""
+    """The entries of the documents that have exactly one entry."""
     several: dict[bytes, bytes] = field(default_factory=dict)
-    """The entries of the other documents."""
+    """The entries of the documents that have more than one entry."""
     count: int = 0
-    """The number of entries. The dictionaries have fewer if documents share a key of a unique index."""
+    """The number of entries. The two dicts hold fewer in total if documents collide in a unique index."""
     multikey_fields: set[int] = field(default_factory=set)
-    """The numbers of the fields that have an array on their path in some document."""
+    """The numbers of the index fields whose path leads through an array in at least one document."""
 
     def add(self, entries: dict[bytes, bytes]) -> None:
         """Add the entries of one document."""
@@ -131,7 +131,7 @@ def _find_array_path(document: dict[str, Any], paths: Sequence[Path]) -> Path:
 def _compile(
     paths: tuple[Path, ...], descending: tuple[bool, ...], array_path: Path, *, is_sparse: bool, is_unique: bool
 ) -> Callable[..., list[int]]:
-    """Return the function for the documents whose only array is at `array_path`. If that is empty, they have no array.
+    """Compile the function for documents whose only array is at `array_path`, or that have none if it is empty.
 
     The function adds to a `ComputedEntries`, and returns the positions of the documents that it has skipped.
     """
@@ -169,11 +169,12 @@ def _compile(
 def _generate_field(number: int, depths: range, on_array: list[str], is_descending: bool) -> list[str]:
     """Return the lines that follow the names at `depths` of a field's path, and encode the value.
 
-    They start from the document at depth 0, and otherwise from an element of the array.
+    The lines start from the document if `depths` starts at 0, and otherwise from an array element.
     """
     lines = ["value# = element"] if depths.start else []
     for at in depths:
-        # An array on the way becomes the value, unless it is an element of the array that is being expanded.
+        # If the path runs into an array, keep the array as the value, for the check below. But a field of an array
+        # nested in the expanded array is MISSING.
         otherwise = "MISSING" if at == depths[0] else "value# if type(value#) is list else MISSING"
         nested = f"value#.get(name#_{at}, MISSING) if type(value#) is dict else {otherwise}"
         lines.append(f"value# = {nested if at else 'document.get(name#_0, MISSING)'}")

@@ -1,4 +1,4 @@
-"""Finds a document with a given key in an index: for a transaction's early checks, and the option `prepare_unique`."""
+"""Finds a document with a given index key. Used by a transaction's early checks and the option `prepare_unique`."""
 
 from __future__ import annotations
 

@@ -28,13 +28,13 @@ from raftdoc.storage.keyspace import prefix_stop
 
 
 class StepEntries(NamedTuple):
-    """The entries of a build step, as BUILD_INDEX has them."""
+    """The index entries of a build step, in the form that BUILD_INDEX carries."""
 
     documents_digest: bytes
-    """The digest of all documents of the collection, when the leader read those of the step."""
+    """The digest of the whole collection at the time when the leader read the step's documents."""
     document_count: int
     keys: list[bytes]
-    """The keys without the index's prefix, which differs between replicas. The engine writes sorted keys faster."""
+    """The keys, sorted for faster writes. They omit the index's prefix, which differs between replicas."""
     values: list[bytes]
     digest: bytes
     room_bytes: int
@@ -48,18 +48,19 @@ class LongStep:
     """A step that the leader will propose. Create it on the event loop, and call `compute` once, in any thread."""
 
     def __init__(self, staged: StagedWrites, collection: Collection, index: CollectionIndex, build: IndexBuild) -> None:
-        """`staged` has the applied state, and is never written."""
+        """`staged` is a read-only view of the applied state."""
         self._staged, self._prefix = staged, collection.prefix
         self._documents_max = scale_step_documents(collection, build.ref, INDEX_LONG_STEP_DOCUMENTS_MAX)
-        # Threads must not share a key maker, and the keys in the log have no prefix.
+        # Copy the index with a new key maker, which threads must not share, and without the prefix, which the log
+        # omits.
         self._index = replace(index, maker=index.definition.create_key_maker(), prefix=b"")
         self._index_prefix = index.prefix
-        # Safety: a scan shows the state at its creation, so it has exactly the documents of this digest.
+        # Safety: take the digest and open the scan together. A scan sees the state at its creation, so the two agree.
         self._digest = collection.digest.to_bytes(DIGEST_BYTES)
         self._scan = staged.engine.scan(self._prefix + build.built_to, prefix_stop(self._prefix))
 
     def compute(self, level: int) -> tuple[bytes | None, StepEntries | None]:
-        """Return the end of the step, as `find_step_end` does, and its entries unless apply has to compute them."""
+        """Return the step's end, as `find_step_end` does, and its entries, or None if apply must compute them."""
         id_keys, bodies, stop = self._read_documents()
         index = self._index
         if level < Feature.PRECOMPUTED_STEPS or index.definition.prepare_unique:
@@ -103,7 +104,7 @@ class LongStep:
 def try_store_step_entries(
     staged: StagedWrites, collection: Collection, index: CollectionIndex, step: StepEntries
 ) -> bool:
-    """Store the entries that the leader has computed, unless they are stale, or the index has one of their keys."""
+    """Store the leader's precomputed entries. Return False if they are stale, or if a key is already taken."""
     if not step.is_current(collection) or index.definition.prepare_unique:
         return False
     staged.charge_effort(len(step.keys) * STORED_ENTRY_EFFORT * (1 + index.definition.unique))

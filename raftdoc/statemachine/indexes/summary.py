@@ -1,4 +1,4 @@
-"""What follows from the definitions of a collection's indexes. It is computed once, and not for each request."""
+"""Facts derived from a collection's index definitions, computed once instead of for each request."""
 
 from __future__ import annotations
 

@@ -80,7 +80,7 @@ class IndexWorkReads:
         return LongStep(StagedWrites(state.engine, state.keys, state.progress), collection, index, build)
 
     def discard_if_stale(self, ref: IndexRef, entries: StepEntries | None) -> StepEntries | None:
-        """Return a step's entries unless the collection has changed. They may then quote a document that was erased."""
+        """Return a step's entries, or None if the collection has changed: stale entries may hold erased data."""
         collection = self._state.collections.get(ref.collection)
         return entries if entries and collection and entries.is_current(collection) else None
 

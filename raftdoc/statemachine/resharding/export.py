@@ -8,10 +8,10 @@ The scan has its own budget, STEP_BYTES or a third of the step, so writers canno
 above the watermark is left to the scan, and its size moves from the log's budget to the scan's. So as long as the copy
 keeps up with the log, the scan gains in each step, even against writers that append to a collection.
 
-With a shard key, a document goes to its place, and its binding to its home. An earlier version may have had another
-value, and the next one may come from another old shard, whose steps can overtake these. The revisions of an id only
-rise, so the new shards keep the highest one, and a logged update or delete tells all of them to remove any copy below
-its revision.
+With a shard key, a document goes to its place, and its binding to its home. An earlier version of the document may have
+had another shard key value, and its next version may come from another old shard, whose steps can overtake this
+shard's. The revisions of an id only rise, so the new shards keep the version with the highest revision, and a logged
+update or delete instructs every new shard to remove any copy below its revision.
 """
 
 from __future__ import annotations
@@ -72,14 +72,14 @@ class CopyStep(NamedTuple):
     """One msgpack share for each new shard. It contains the documents, [[collection id, [id key, stored value or nil,
     ...]]]; their claims, [[table, claims]]; and the claim tables that the old group has. A table is a collection id and
     a table id. Only the tables of the step's collections are listed, and then those collections: [[id, name]]. If there
-    are bindings, they follow: [[collection id, [id key, place or nil, ...]]]. From cluster version 7 on, a last
-    element lists the collections that have or had a shard key. In those, a revision stands for nil, and a place is
-    [place or nil, revision].
+    are bindings, they follow: [[collection id, [id key, place or nil, ...]]]. From cluster version 7 on, a last element
+    lists the collections that have or had a shard key. In those collections, a removed document has a revision instead
+    of nil, and a binding is [place or nil, revision].
     """
     change_count: int
     """The number of changes that the step read."""
     read_bytes: int
-    """The size of those changes."""
+    """The size of the changes that the step has read from the change log."""
     log_bytes: int
     """The size of the whole change log."""
 
@@ -205,7 +205,8 @@ class SplitExport:
         if collection is None:
             return True
         key = self._keys.document_key(collection.id, change.id_key)
-        # Safety: deletes and moves are copied even above the watermark, because a shard may be ahead of this cursor.
+        # Safety: copy deletes and possible moves even above the watermark. A new shard may be ahead of this cursor, and
+        # already have the document.
         may_move = self._has_free_ids and change.operation != "insert"
         if _has_shard_key(collection) and (change.document is None or may_move):
             is_known = (collection.id, change.id_key) in found.superseded
@@ -319,7 +320,7 @@ def _compute_shard_claims(found: _StepDocuments, shard_count: int, places: Mappi
         if not any(index.definition.rejects_duplicates for index in found.collections[id_].indexes):
             continue
         bodies = [(key, value[DOCUMENT_HEADER.size :]) for key, value in documents.items() if value is not None]
-        # The split may apply a placement under which an index is no longer local.
+        # Include the claims of local indexes, because such an index may not be local under the split's new placement.
         for table, holdings in compute_claims(found.collections[id_], bodies, includes_local=True).items():
             for holding in holdings:
                 its = claims[shard_of(hash_of(holding[0]), shard_count)]

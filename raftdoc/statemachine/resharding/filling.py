@@ -99,7 +99,7 @@ def _find_collections(target: DatabaseSlice, scope: Sequence[tuple[int, str]]) -
 
 
 def _select_newer(target: DatabaseSlice, collection: Collection, items: Sequence[Any]) -> list[Any]:
-    """Return the id keys and values that supersede the stored copies. A revision removes a copy that is older."""
+    """Return the id keys and values that are newer than the stored copies. A bare revision deletes an older copy."""
     id_keys, newer = items[::2], list[Any]()
     stored = target.staged.get_many([collection.prefix + id_key for id_key in id_keys])
     for id_key, value, old in zip(id_keys, items[1::2], stored, strict=True):
@@ -113,7 +113,7 @@ def _select_newer(target: DatabaseSlice, collection: Collection, items: Sequence
 def _store_copied_binding(
     target: DatabaseSlice, collection: Collection, id_key: bytes, place: int | None, revision: int | None
 ) -> None:
-    """Store or remove a binding, unless it is for a newer version. That version's revision serves as its ballot."""
+    """Store or remove a binding, unless the stored one is newer. The document's revision serves as the ballot."""
     old = read_binding(target.staged, target.staged.keys, collection.id, id_key)
     if old is None or revision is None or old.ballot < revision:
         store_binding(target.staged, collection, id_key, None if place is None else Binding(place, revision or 0))
@@ -180,6 +180,6 @@ def _continue_change_log(target: DatabaseSlice, logs: Sequence[Sequence[Any]], g
         action = ChangesAction.KEEP if any(are_kept) else ChangesAction.FOLLOW
         configure_log(target, action, any(have_old), max(kept_ms), any(any(log[3:4]) for log in logs))
     if holds := [log[4:] for log in logs if log[4:]]:
-        # If an old group had no hold, the held changes have a gap, and must not claim to have begun earlier.
+        # If any old group had no hold, the held changes have a gap, so the new hold counts as starting now.
         since_ms = max(each[0] for each in holds) if len(holds) == group_count else target.staged.time_ms
         extend_hold(target, since_ms, min(each[1] for each in holds))

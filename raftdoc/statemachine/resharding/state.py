@@ -78,7 +78,7 @@ class RetiredGroupState(NamedTuple):
 
     @property
     def retention_ms(self) -> int:
-        """How long the group retains some of its changes, or 0."""
+        """How long the group retains changes, under its log settings or a hold. 0 if it retains none."""
         return 0 if self.log is None else int(max(self.log[2], CHANGES_HOLD_MS if self.log[4:] else 0))
 
 

@@ -1,4 +1,4 @@
-"""Applies BIND and REBIND in an id's home, and REVOKE_IDS in its place. See `bindings` for the rules."""
+"""Applies BIND and REBIND in an id's home shard, and REVOKE_IDS in its bound shard. `bindings` has the rules."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def bind(target: DatabaseSlice, command: Command) -> Outcome:
     ballot = staged.allocate_revisions() if staged.progress.feature_level >= Feature.FREE_IDS else 0
     granted = {id_key: Binding(places[id_key], ballot) for id_key in new}
     for id_key, old in bound.items() if ballot else ():
-        # A writer that wants another place must not renew the ballot, or competing takeovers could all fail.
+        # Don't renew the ballot for a writer that wants another place, or competing takeovers could all keep failing.
         if old is not None and old.target is None and places[id_key] in (None, old.place):
             granted[id_key] = old._replace(ballot=ballot, vacant_ms=0)
     for id_key, binding in granted.items():
@@ -54,11 +54,12 @@ def rebind(target: DatabaseSlice, command: Command) -> Outcome:
         if old is not None and old.ballot == expected:
             if fields is not None:
                 new = Binding(*fields)
-                # A vacant binding keeps its void ballot, because it must not serve as a permit.
+                # A vacant binding keeps its old, voided ballot, so that it cannot serve as a permit.
                 new = new._replace(ballot=expected if new.vacant_ms else ballot)
             store_binding(staged, collection, id_key, new)
         results.append(new)
-    # A retry whose binding is gone comes here. Like the shard that has evicted its record, this one must reject it.
+    # Raise the idempotency horizon. Once a binding is removed, retries reach the home, which must reject the old keys
+    # whose records the bound shard has evicted.
     horizon_ms = min(command.horizon_ms, staged.time_ms - IDEMPOTENCY_KEY_AGE_MS_MIN)
     staged.progress.request_horizon_ms = max(staged.progress.request_horizon_ms, horizon_ms)
     return _report_bindings(target, collection, results, ballot)
@@ -71,7 +72,7 @@ def revoke_ids(target: DatabaseSlice, command: Command) -> Outcome:
     for id_key in command.id_keys:
         is_stored = staged.get(collection.prefix + id_key) is not None
         lock = lock_of(staged, (collection.name, id_key)) if staged.progress.prepared_count else None
-        # A prepared transaction may create the document, rely on its absence, or remove it.
+        # Wait if a prepared transaction may create the document, rely on its absence, or remove it.
         if lock is not None and (not is_stored or (lock.revision and lock.document is None)):
             raise RetryableConflict(Outcome(LOCKED, time_ms=staged.time_ms))
         are_stored.append(is_stored)
@@ -86,7 +87,7 @@ def revoke_ids(target: DatabaseSlice, command: Command) -> Outcome:
 
 
 def follow_shard(target: DatabaseSlice, position: ShardPosition) -> None:
-    """Order the later writes of this shard after a position of another one. A savepoint cannot undo this."""
+    """Order this shard's later writes after a position in another shard. A savepoint cannot undo this."""
     staged = target.staged
     if (
         lag := (position.revision >> REVISION_ORDINAL_BITS) - (staged.allocate_revisions(0) >> REVISION_ORDINAL_BITS)

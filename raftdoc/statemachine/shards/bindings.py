@@ -9,7 +9,7 @@ have it without a key. The home stores a *binding* from the id to a place.
 A command carries what the home has reported as a *permit*. A binding has a *ballot*, which rises whenever the home
 grants it, and each shard has a *floor* for each home. A permit is void once its ballot is below that floor. As in
 Paxos, one number thus revokes a permit that may still be in flight, without a clock and without a record for the id.
-Other permits that it voids are only requested again.
+Raising the floor also voids the permits of other ids, which are simply requested again.
 
 1. A shard creates a document, or records that an id has none, only with a valid permit. A home needs none for an
    unbound id, nor does a request with a filter on one value. A command that lacks one returns UNBOUND, and the router
@@ -52,8 +52,9 @@ from raftdoc.storage.keyspace import GroupKeys
 UNBOUND: Final = "unbound"
 """The outcome code for a command that lacks bindings. It is not recorded. Its data is the fields of a BIND."""
 MOVING: Final = "moving"
-"""The outcome code for a command that would move documents, although their bindings do not announce that. It
-is not recorded. Its data is a place of this shard, and [[collection, shard key, id key, new place]].
+"""The outcome code for a command that would move documents whose bindings have no matching `target` yet.
+
+The outcome is not recorded. Its data is a place of this shard, and [[collection, shard key, id key, new place]].
 """
 PLACE_BYTES: Final = 4
 BALLOT_END: Final = PLACE_BYTES + 8
@@ -110,7 +111,7 @@ def _encode_binding(binding: Binding) -> bytes:
 
 
 def report_binding(binding: Binding | None, home: int, seen: int, level: int) -> Binding | int | None:
-    """Return a binding as its home reports it at a cluster version."""
+    """Return a binding in the form in which its home reports it. Below cluster version 7, that is only the place."""
     if binding is None or level < Feature.FREE_IDS:
         return None if binding is None else binding.place
     return Binding(*binding[:-2], home, seen)
@@ -131,7 +132,7 @@ def raise_floors(staged: StagedWrites, floors: Iterable[Sequence[int]]) -> None:
 
 
 def is_void(permit: Permit, floors: Mapping[int, int]) -> bool:
-    # A permit of cluster version 6 does not name its home.
+    # A permit of cluster version 6 does not name its home, so any floor voids it.
     return permit.ballot < floors.get(permit.home, 0) if permit.home else bool(floors)
 
 
@@ -172,7 +173,8 @@ def merge_routes(known: Mapping[str, Route], routes: Iterable[Sequence[Any]]) ->
     merged = dict(known)
     for route in map(Route._make, routes):
         if (other := merged.get(route.collection)) is not None:
-            # The later route is newer. But a binding of cluster version 6 is never removed.
+            # The later route wins, except that it never unbinds an id of cluster version 6, where bindings are
+            # permanent.
             bound = {
                 key: place
                 for key, place in other.bindings.items()

@@ -291,7 +291,7 @@ def _record_index_request(target: DatabaseSlice, name: str, index_name: str) -> 
 
 
 def set_changes_on_primary(target: DatabaseSlice, command: Command) -> Outcome:
-    """Apply SET_CHANGES, and mark changed settings for the shards. Readers and holds go to each group directly."""
+    """Apply SET_CHANGES, and mark changed settings for sending to the shards. Readers and holds are not forwarded."""
     if command.action in (ChangesAction.KEEP, ChangesAction.STOP):
         _mark_unsettled(target, LOG_SETTINGS)
     return set_changes(target, command)

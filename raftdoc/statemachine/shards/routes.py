@@ -40,11 +40,13 @@ def apply_routed(target: DatabaseSlice, command: Command) -> Outcome:
             raise build_moved_error(target, collection)
         for id_key, permit in route.bindings.items():
             if permit is None:
-                # The command may record that nothing matched without naming the id, so check here that it is unbound.
+                # Check here that the id is still unbound, because the command may record "no match" without naming the
+                # id.
                 bound = read_binding(staged, staged.keys, collection.id, id_key)
                 is_outdated = bound is not None and (bool(bound.formers) or not service.serves_place(bound.place))
             else:
-                # Safety: another attempt may have run in another shard, before the document came back.
+                # Safety: reject an old permit. The document may have left and come back, while another attempt ran in
+                # the other shard.
                 is_outdated = type(permit) is not int and _predates_floor(target, Permit(*permit))
             if is_outdated:
                 raise build_moved_error(target, collection)
@@ -97,7 +99,7 @@ def check_bindings(target: DatabaseSlice, command: Command, collections: Many[Co
 
 
 def _has_all_permits(target: DatabaseSlice, route: Route, id_keys: Sequence[bytes]) -> bool:
-    """Return whether each id has a valid permit for this shard. The command may then do anything with them."""
+    """Return whether every id has a valid permit for this shard, so that no further check is needed."""
     service, staged = target.service, target.staged
     if not route.bindings or service is None or staged.progress.feature_level < Feature.FREE_IDS:
         return False
@@ -113,11 +115,12 @@ def _has_all_permits(target: DatabaseSlice, route: Route, id_keys: Sequence[byte
 def _bind_own_ids(
     target: DatabaseSlice, collection: Collection, route: Route, lacking: dict[bytes, int | None]
 ) -> dict[bytes, int | None]:
-    """Bind the unbound ids whose home is this shard, as a BIND just before the command would. Return the others."""
+    """Bind the unbound ids whose home is this shard, which saves a BIND. Return the ids that still lack a permit."""
     staged, service = target.staged, target.service
     assert service is not None, collection.name
     if target.strays is not None:
-        # Safety: a MOVE rolls back everything that its command has stored, although its documents may be committed.
+        # Safety: bind nothing during a MOVE. It rolls back its command's writes, so the binding would be lost while the
+        # document still commits.
         return lacking
     rest, ballot = {}, 0
     for id_key, place in lacking.items():
@@ -147,7 +150,7 @@ def require_route(target: DatabaseSlice, collection: Collection) -> None:
 def _list_lacking_permits(
     target: DatabaseSlice, collection: Collection, route: Route, uses: dict[bytes, IdUse], steps: Sequence[WriteStep]
 ) -> dict[bytes, int | None]:
-    """Return what the proposer has to BIND before this shard can run the steps."""
+    """Return the ids that the proposer must BIND before this shard can run the steps, each with its wanted place."""
     staged, service, lacking = target.staged, target.service, dict[bytes, int | None]()
     assert service is not None, collection.name
     floors, created = None, {step[1] for step in steps if creates_document(step)}
@@ -159,7 +162,7 @@ def _list_lacking_permits(
                 raise build_moved_error(target, collection)
             continue
         if (use.is_insert_only and use.place is None) or (route.place is not None and not creates):
-            # The value is invalid, or the filter allows only documents of this shard.
+            # No permit is needed: the shard key value is invalid, or the filter matches only documents of this shard.
             continue
         stored = None if permit else read_binding(staged, staged.keys, collection.id, id_key)
         if stored is not None and stored.target is None and service.serves_place(stored.place):

@@ -66,7 +66,7 @@ def unchanged_check(
 
 
 def with_unknown_rights(check: Check) -> Check:
-    """Return a check whose read, if it is a query, appears to be older than every change of access."""
+    """Return a query's check with its catalog index set to 0, so that its read predates every change of rights."""
     if check[0] != CheckKind.SINCE:
         return check
     return *check[:2], tuple((dict(check[2]) | {CATALOG_GROUP: 0}).items()), *check[3:]

@@ -43,7 +43,7 @@ T = TypeVar("T")
 
 CONFLICT: Final = "transaction_conflict"
 RESUME_PREFIX: Final = b"\xc1"
-"""Begins an answer that is the resume state of an update's chunk, from cluster version 7 on. No JSON has this byte."""
+"""From cluster version 7 on, the prefix of an answer that holds an update's resume state. JSON never has this byte."""
 
 
 def apply_transaction(target: DatabaseSlice, command: Command) -> Outcome:

@@ -124,9 +124,9 @@ class PreparedTransaction(NamedTuple):
     field and the next are stored only if there are moves.
     """
     request: tuple[Any, ...] | None = None
-    """The idempotency key of a MOVE. If it commits, the outcome in its vote is recorded under that."""
+    """The idempotency key of a MOVE. If the move commits, the outcome in its vote is recorded under this key."""
     author: Sequence[Any] = ()
-    """See `LoggedChange.author`. If it is not empty, all fields are stored."""
+    """See `LoggedChange.author`. If it is not empty, the record is stored with all of its optional fields."""
 
     @property
     def held_locks(self) -> TransactionLocks:

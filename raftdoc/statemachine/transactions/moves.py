@@ -29,9 +29,9 @@ from raftdoc.statemachine.shards.bindings import is_void, raise_floors, read_flo
 from raftdoc.statemachine.transactions.locks import BUSY, DocumentRef, check_can_arrive, read_stored_document
 
 DEPARTING: Final = "departing"
-"""The outcome code for a MOVE that was prepared. It is not recorded. Its data is a vote, with the field `outcome`."""
+"""The outcome code of a prepared MOVE. It is not recorded. Its data is a vote with the extra field `outcome`."""
 DEPARTURES: Final = "departures"
-"""The field of a vote that has its log index, its `LoggedChange.session` and [`Departure`], if documents move."""
+"""The vote field that is present if documents move: (log index, session, author, list of `Departure`)."""
 
 
 class Departure(NamedTuple):
@@ -42,13 +42,13 @@ class Departure(NamedTuple):
     place: int
     old: bytes | None
     writes: Sequence[Sequence[Any]]
-    """The fields of each `DocumentWrite` to the document. The last one stores it."""
+    """The fields of each `DocumentWrite` to the document, in order. The last write has the final document."""
     claims: Sequence[Sequence[Any]]
     """The fields of a `ClaimTableRef`, and a claim key, for each unique value of the document that needs a claim."""
 
 
 def list_leaving(target: DatabaseSlice, strays: Iterable[DocumentRef]) -> dict[DocumentRef, int]:
-    """Return the place of each stray that the command's last write has left with a value of another shard."""
+    """Return the new place of each stray whose final shard key value belongs to another shard."""
     leaving = {}
     for name, id_key in strays:
         collection, stored = target.collection(name), read_stored_document(target, (name, id_key))
@@ -79,7 +79,8 @@ def find_departures(
         assert collection.shard_key is not None, name
         body = own[-1].document or b""
         if any(each.claims and each.definition.state == "building" for each in collection.indexes):
-            # Safety: the document could escape the build, by arriving where that has already passed.
+            # Safety: wait for the index build. The document could arrive in a range that the new shard's build has
+            # already passed, and so escape the uniqueness check.
             raise RetryableConflict(Outcome(LOCKED, time_ms=target.staged.time_ms))
         route = target.routes.get(name)
         permit = parse_permit(route and route.bindings.get(id_key))
@@ -92,7 +93,7 @@ def find_departures(
         departures.append(Departure(name, collection.id, collection.shard_key, id_key, place, old, own, claims))
     if unannounced:
         raise build_moving_error(target, unannounced)
-    # Safety: once the document has left, an earlier permit would let this shard create a second one.
+    # Safety: void the permits now. Once the document has left, an old permit would let this shard create a duplicate.
     raise_floors(target.staged, voided)
     return departures
 

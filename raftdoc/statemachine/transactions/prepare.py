@@ -134,7 +134,7 @@ def prepare_if_moving(target: DatabaseSlice, command: Command) -> Outcome:
     record = _build_record(target, vote, getattr(fields, "session", b""), departures, work_before)
     named = [(name, step[1]) for name, step in list_named_steps(fields)]
     _store_prepared(target, id, record._replace(request=command.request), _list_checks(fields), named, written)
-    # The state has changed, but the outcome must not be recorded yet.
+    # Raise instead of returning, so that the outcome is not recorded under the idempotency key before the commit.
     raise RetryableConflict(Outcome(DEPARTING, data=record.vote, time_ms=staged.time_ms))
 
 
@@ -234,7 +234,7 @@ def _store_prepared(
     named: Iterable[DocumentRef],
     written: Sequence[DocumentWrite],
 ) -> None:
-    """Lock what a transaction checks, names and writes, add that to its record, and store the record."""
+    """Lock the documents that a transaction checks, names or writes, and store its record with those locks."""
     staged, checked = target.staged, [(name, id_key) for name, kind, id_key in checks if kind != SINCE_CHECK]
     locks = dict.fromkeys([*checked, *named], DocumentLock((id,)))
     for revision, operation, name, id_key, document in written:
