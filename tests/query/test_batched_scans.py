@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
 from functools import cache
 from itertools import product
 from random import Random
@@ -43,7 +42,7 @@ def match_one_by_one(patch: pytest.MonkeyPatch) -> None:
 
 
 def read_pages(database: InProcessDatabase, body: dict[str, Any], bytes_max: int) -> list[Any]:
-    query, pages = replace(READ_KINDS["find"][0](body).query, bytes_max=bytes_max), []
+    query, pages = READ_KINDS["find"][0](body).query._replace(bytes_max=bytes_max), []
     while True:
         page = database.read("find", query, body, "c", EvaluationContext())
         pages.append((page.documents, page.stats))
