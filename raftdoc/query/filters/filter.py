@@ -119,9 +119,9 @@ class BoundFilter:
             self._selector, self._required = build_selector(self._node), find_required_text(self._node)
         positions = None
         if self._required is not None:
-            # Prefilter with a byte search, which costs a fifth as much as decoding and testing a document.
-            positions = [*compress(count(), map(bytes.count, bodies, repeat(self._required)))]
-            if len(positions) > max(USELESS_SEARCH_DOCUMENTS_MIN, len(bodies) * 4 // 5):
+            # Prefilter with a byte search, which costs a third as much as decoding and testing a document.
+            positions = [*compress(count(), map((-1).__ne__, map(bytes.find, bodies, repeat(self._required))))]
+            if len(positions) > max(USELESS_SEARCH_DOCUMENTS_MIN, len(bodies) // 2):
                 self._required = None
             bodies = [*map(bodies.__getitem__, positions)]
         if is_whole := len(bodies) < DECODED_TOGETHER_MIN:
