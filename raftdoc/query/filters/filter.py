@@ -10,8 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace
-from itertools import compress, count, repeat
-from typing import Final, TypeAlias
+from typing import Final
 
 import orjson
 
@@ -46,14 +45,8 @@ from raftdoc.query.filters.fields import fields_of_filter, iter_conjuncts
 from raftdoc.query.filters.matcher import Predicate, compile_filter
 from raftdoc.query.filters.parser import FilterParser
 from raftdoc.query.filters.position import ArrayPositions, CountCallback, find_positions, position_at
-from raftdoc.query.filters.selector import Selector, build_selector, find_required_text
+from raftdoc.query.filters.selector import Selector, build_selector
 from raftdoc.query.spec_size import LONG_QUERY_LIMITS, SizeLimits, check_spec_size
-
-DecodedDocuments: TypeAlias = list[dict[str, JsonValue]] | dict[int, dict[str, JsonValue]]
-"""Decoded documents, indexed by their position in the batch."""
-
-USELESS_SEARCH_DOCUMENTS_MIN: Final = 8
-"""The search for the required text is abandoned as useless only if it passes more than this many documents."""
 
 
 def parse_filter(
@@ -84,7 +77,7 @@ def parse_filter(
 class BoundFilter:
     """A filter with the state for one scan of stored documents. Not thread-safe."""
 
-    __slots__ = ("_context", "_decode", "_node", "_predicate", "_required", "_selector", "can_select", "filter")
+    __slots__ = ("_context", "_decode", "_node", "_predicate", "_selector", "can_select", "filter")
 
     def __init__(self, filter: Filter, node: FilterNode, context: EvaluationContext | None) -> None:
         """`node` is the part of `filter` to test: its root, or a subtree."""
@@ -92,8 +85,6 @@ class BoundFilter:
         self._predicate: Predicate | None = None
         self._selector: Selector | None = None
         self._decode: FieldsDecoder | None = None
-        self._required: bytes | None = None
-        """Bytes that every match contains (`find_required_text`). Reset to None if they reject few documents."""
         self.can_select = not filter.uses_expressions and filter.fields is not None
         """Whether `select` may run: the filter reads known fields, and has no expressions, so retesting is safe."""
 
@@ -108,7 +99,7 @@ class BoundFilter:
         """See `Filter.match_stored`."""
         return self.filter.match_stored(body, self.matches)
 
-    def select(self, bodies: list[bytes]) -> tuple[list[int] | None, DecodedDocuments | None]:
+    def select(self, bodies: list[bytes]) -> tuple[list[int] | None, list[dict[str, JsonValue]] | None]:
         """Test a batch of short documents. Return the matches' positions, and the documents if fully decoded.
 
         The positions are None if the caller has to test the documents one by one.
@@ -116,14 +107,7 @@ class BoundFilter:
         if not self.can_select:
             return None, None
         if self._selector is None:
-            self._selector, self._required = build_selector(self._node), find_required_text(self._node)
-        positions = None
-        if self._required is not None:
-            # Prefilter with a byte search, which costs a third as much as decoding and testing a document.
-            positions = [*compress(count(), map((-1).__ne__, map(bytes.find, bodies, repeat(self._required))))]
-            if len(positions) > max(USELESS_SEARCH_DOCUMENTS_MIN, len(bodies) // 2):
-                self._required = None
-            bodies = [*map(bodies.__getitem__, positions)]
+            self._selector = build_selector(self._node)
         if is_whole := len(bodies) < DECODED_TOGETHER_MIN:
             documents = [*map(orjson.loads, bodies)]
         else:
@@ -131,13 +115,10 @@ class BoundFilter:
             documents = self._decode(bodies)
         loop, operands = self._selector
         try:
-            found = loop.select(documents, self.matches, *operands)
+            return loop.select(documents, self.matches, *operands), documents if is_whole else None
         except QueryOverBudget:
             # A whole document has a larger test budget than its fields, and the query may end before this document.
             return None, None
-        if positions is None:
-            return found, documents if is_whole else None
-        return [*map(positions.__getitem__, found)], dict(zip(positions, documents, strict=True)) if is_whole else None
 
 
 class Filter:

@@ -20,7 +20,6 @@ The source depends only on the *forms* of the conditions. Their names and values
 
 from __future__ import annotations
 
-import re
 from collections.abc import Callable
 from functools import lru_cache
 from itertools import compress, count
@@ -44,8 +43,6 @@ _HASHED_TYPES: Final = _NUMBERS | {str}
 """The types whose values are their own keys in `In.value_sets`."""
 _SCALARS: Final = _HASHED_TYPES | {bool}
 _SCALARS_AND_NULL: Final = _SCALARS | {type(None)}
-_UNESCAPED_PATTERN: Final = re.compile(r'[^"\\\x00-\x1f\x7f\ud800-\udfff]{0,256}')
-"""Matches the short strings that JSON encodes without escapes."""
 
 
 class _Test(NamedTuple):
@@ -118,19 +115,6 @@ def build_selector(root: FilterNode) -> Selector:
             forms.append((test, node is not whole, len(node.path)))
             operands += *node.path, types, value
     return _get_loop(tuple(forms), len(forms) == len(nodes)), operands
-
-
-def find_required_text(root: FilterNode) -> bytes | None:
-    """Return bytes that the JSON of every matching document contains, or None if no such bytes are known.
-
-    Only string equalities qualify, because a string has a single JSON spelling. Numbers and tagged scalars are compared
-    by value, but stored as written.
-
-    Source: Palkar, Abuzaid, Bailis and Zaharia, "Filter Before You Parse".
-    """
-    equal = [node.value for node in iter_conjuncts(root) if type(node) is Compare and node.op == "$eq"]
-    texts = [value for value in equal if type(value) is str and _UNESCAPED_PATTERN.fullmatch(value)]
-    return f'"{max(texts, key=len)}"'.encode() if texts else None
 
 
 def _compile_loop(forms: tuple[_Form, ...], *, is_whole: bool) -> Callable[..., list[int]]:

@@ -119,7 +119,7 @@ def parse_entries(index: CollectionIndex, pairs: Iterable[tuple[bytes, Any]]) ->
 
 
 def parse_id_keys(index: CollectionIndex, pairs: Iterable[tuple[bytes, bytes]]) -> list[bytes]:
-    """Like `parse_entries`, but return only the id keys, which takes a third of the time."""
+    """Like `parse_entries`, but return only the id keys, which takes half of the time."""
     if index.definition.unique:
         return [value[2 : 2 + (value[0] << 8 | value[1])] for _, value in pairs]
     length = len(index.prefix)
