@@ -16,9 +16,9 @@ bucket's `upkeep` collection reserves the file id for one user:
 Callers with the right to all files make no owner records. Their chunks are protected because an id with chunks is not
 unused.
 
-Files of one name are versions of one file. So a caller may not use a name that a file outside its rights has: for those
-who can read both, it would replace that file. This check is not atomic with the write, so two users that concurrently
-store the first files of a name can both succeed.
+Files of one name are versions of one file. So a caller may not use the name of a file that it cannot access: for users
+who can read both files, the new file would replace that one. This check is not atomic with the write, so two users that
+concurrently store the first files of a name can both succeed.
 """
 
 from __future__ import annotations
@@ -268,7 +268,7 @@ class _Bucket:
     async def build_name_filter(self, writes: Sequence[DocumentWrite]) -> dict[str, Any]:
         """Return a filter for the file documents whose names these writes may use.
 
-        It lists the permitted names instead of the taken ones, so it also rejects a name that an update computes.
+        The filter lists the permitted names, not the taken ones, so it also rejects any name that an update computes.
         """
         names = {name for name in _iter_stored(writes, "filename") if isinstance(name, str)}
         may_read = _rights_of(self._request).is_allowed(Verb.READ, self._database, self.files)
@@ -277,10 +277,10 @@ class _Bucket:
         found = await self._find(self.files, taken, "filename", FILTERED_FILES_MAX)
         if len(found) >= FILTERED_FILES_MAX:
             names.clear()
-        # An array has been matched by one of its elements.
+        # Remove the taken names. A `filename` that is an array takes each of its elements.
         for value in [each["filename"] for each in found]:
             names.difference_update(map(str, value if isinstance(value, list) else [value]))
-        # A file keeps its name even if another user's file has it too, which an administrator can cause.
+        # Always permit a file's current name, even if an administrator has given another user's file the same name.
         changed = [_id_of(write) for write in writes if write.step[0] != StepKind.INSERT]
         stored = await self._find_among(self.files, self._build_granted_filter((Verb.WRITE,)), "filename", changed)
         names |= {name for each in stored if isinstance(name := each.get("filename"), str)}
@@ -446,7 +446,7 @@ def _may_set_name(write: DocumentWrite) -> bool:
 
 
 def _iter_stored(writes: Iterable[DocumentWrite], field: str) -> Iterator[JsonValue]:
-    """Yield each value that the writes store in a field. The guards reject one that an update computes another way."""
+    """Yield each literal value that the writes store in a field. Computed values are rejected later, by the guards."""
     for write in writes:
         for text in (*write.step[2:], write.update):
             if isinstance(text, bytes) and text.startswith(b"{"):

@@ -126,7 +126,7 @@ class NodeSettings:
     erase_interval_ms: int = ERASE_INTERVAL_MS
     """See `Eraser`."""
     idempotency_retention_ms: int = IDEMPOTENCY_RETENTION_MS
-    """See `BindingSweeper`."""
+    """How long idempotency records are kept. `BindingSweeper` keeps vacant bindings for at least as long."""
     snapshot_bytes_per_s: int = SNAPSHOT_BYTES_PER_S
     replica_count: int = REPLICAS
     """The number of replicas of a new database."""

@@ -188,7 +188,7 @@ class DatabaseHistory:
                 )
 
     async def find_feed_end(self, request: Request, database: str, time_ms: int) -> tuple[tuple[GroupId, Index], ...]:
-        """Return the end of a feed that has all of each write with a time up to `time_ms`, and few later changes.
+        """Return the log indexes at which a feed has reported every write up to `time_ms`, and few later ones.
 
         Raises:
             Conflict: the database keeps no history.
@@ -196,7 +196,8 @@ class DatabaseHistory:
         return await self._retries.run(self._find_feed_end, request, database, time_ms)
 
     async def _find_feed_end(self, request: Request, database: str, time_ms: int) -> tuple[tuple[GroupId, Index], ...]:
-        # Safety: only a finished commit has a record of its delay. The snapshot has no other, so never end after it.
+        # Safety: never end after this snapshot, in which every commit is finished. A shard records how late it logged a
+        # commit only when that commit finishes.
         now = dict((await self._snapshots.take(request, database)).indexes)
         record = await self._get_record(request, database)
         groups, limits = (record.group, *record.parts), [*now.values()]

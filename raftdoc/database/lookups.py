@@ -82,7 +82,7 @@ class LookupBinder:
         self._cached_bytes = 0
 
     def bind(self, owner: RequestOwner) -> Awaitable[None] | None:
-        """Give an owner's caller the current results of its lookups. Return an awaitable if that takes time.
+        """Update the lookup results of the caller in `owner.request`. Return an awaitable if that needs a read.
 
         Raises:
             Unavailable, DeadlineExceeded: a lookup cannot be run now.

@@ -124,7 +124,7 @@ class MetadataReads:
     async def get_shard_sizes(
         self, request: Request, database: str, shards: Sequence[ShardInfo], only: str | None = None
     ) -> tuple[ShardInfo, ...]:
-        """Return the shards, with sizes for those that respond in time. Consistency `snapshot` requires all of them.
+        """Return the shards, with sizes for those that respond in time. A strict snapshot requires all sizes.
 
         `only` selects a single collection.
         """

@@ -46,7 +46,7 @@ class QueryReadSet:
     def __init__(
         self, store: DocumentStore, request: Request, database: str, collection: str, read: ReadRequest[Any]
     ) -> None:
-        """The query has to run with `self.request`, which collects what it reads."""
+        """Run the query with `self.request`, which records the data that the query reads."""
         self._store = store
         self._database = database
         self._collection = collection

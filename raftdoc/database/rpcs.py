@@ -81,7 +81,7 @@ shard's index as of which this holds.
 
 
 class Cut(NamedTuple):
-    """The state of a group during an interval of the cluster clock."""
+    """A group's state during an interval of the cluster clock in which the group committed nothing."""
 
     last_index: Index
     since: int
@@ -89,9 +89,9 @@ class Cut(NamedTuple):
     prepared: Sequence[bytes]
     """The cross-shard transactions that are prepared in that state."""
     node: NodeId
-    """The node by whose clock these times are."""
+    """The node whose cluster clock measured these times."""
     changed_after: int | None
-    """The next change was committed after this time. None if there is none yet."""
+    """A lower bound on the commit time of the group's next change, or None if there is no next change yet."""
 
 
 # Results ------------------------------------------------------------------------------------------
@@ -264,7 +264,7 @@ FEED_START_AT_TIME: Final[RpcKind[tuple[Index, int]]] = RpcKind("start_at", pass
 RETIRED_FEED_START_AT_TIME: Final[RpcKind[tuple[Index, int]]] = RpcKind("earlier_start_at", passthrough, passthrough)
 """Like FEED_START_AT_TIME, but for a group of an earlier layout."""
 FEED_END_AT_TIME: Final[RpcKind[Index]] = RpcKind("end_at", passthrough, passthrough)
-"""A time in milliseconds -> an entry after all writes that had committed by then, in a group of any layout."""
+"""Takes a time in milliseconds, and returns an index after all writes committed by then. Retired groups respond too."""
 ARE_READS_OUTDATED: Final[RpcKind[bool]] = RpcKind("outdated", passthrough, passthrough)
 UNIQUE_KEY_HOLDERS: Final[RpcKind[Sequence[bytes | None]]] = RpcKind("holders", passthrough, passthrough)
 ARE_UNCLAIMED: Final[RpcKind[bool]] = RpcKind("unclaimed", passthrough, passthrough)

@@ -315,7 +315,7 @@ class DocumentStore:
         self, request: Request, database: str, collection: str, spec: UpdateSpec
     ) -> Awaitable[FilterUpdateResult]:
         if spec.named is not None and self.level < Feature.COLLATED_CHANGES:
-            # A node of 0.6.0 would apply the collation to the id too.
+            # Disable the collation for an update by id, because a node of 0.6.0 would apply it to the id too.
             spec = spec._replace(collation=specification_of(None))
         if not spec.uses_default_collation:
             return self.components.split_aware_updates.change(request, database, collection, spec)
@@ -425,7 +425,8 @@ class DocumentStore:
     ) -> dict[str, Any]:
         """Add the default for `sorted_meta` to the options of a time series.
 
-        An existing or restored one does not get it, because its new documents would no longer group with the old ones.
+        An existing or restored time series does not get the default, because its new documents would no longer group
+        with the old ones.
         """
         is_supported = self.level >= Feature.SORTED_META
         if request.attempt is not None or staging.RESTORING_SUFFIX.search(name):
@@ -558,7 +559,7 @@ class DocumentStore:
                 machine = database_machine(replica)
                 if machine.applied_index >= index and (known := machine.keeps_insertion_order(name)) is not None:
                     return known
-        # This passes a new read barrier: the read may have run on a replica that is ahead of the local one.
+        # Use a new read barrier, because the read may have run on a replica that is ahead of the local one.
         step = self.build_internal_request(request)
         with suppress(NotFound):
             return all(

@@ -11,9 +11,9 @@ transaction that goes on to write would conflict on anything older. Then:
 
 Reads by id need no change log for this, because the node caches the snapshot's state (`reads.earlier_states`).
 
-On busy shards, the first run has no snapshot, and the commit validates its reads. If a run that only reads fails that,
-the next one holds back the writes for a snapshot, which is frozen from the start. A snapshot by the clock would not do:
-it is serializable, but not strictly so.
+On busy shards, the first run has no snapshot, and the commit validates its reads. If a read-only run fails that
+validation, the next run takes a strict snapshot, which is frozen from the start. A clock snapshot is not enough: it is
+serializable, but not strictly serializable.
 
 The gateway keeps a `ReadPhase` for each transaction. The Python client keeps the same state itself, and uses the
 methods after `finish_read` over HTTP.
@@ -109,7 +109,7 @@ class TransactionSnapshots:
         latest: Sequence[TransactionRead],
         reads: Sequence[TransactionRead],
     ) -> bool:
-        """Return whether the `latest` of the `reads` may stand. If not, begin the read again: it then has an `at`."""
+        """Return whether the `latest` reads are valid. If not, repeat them: `begin_read` then sets a snapshot."""
         phase.read_count += 1
         if phase.is_frozen:
             return True
@@ -135,7 +135,7 @@ class TransactionSnapshots:
         return request.report.indexes
 
     async def take_from_local_shards(self, request: Request, database: str) -> Snapshot:
-        """Return a snapshot of the present that needs no hold and no change log, or () if there is none."""
+        """Return a current snapshot if that is possible without pausing writes or the change log, or else ()."""
         if not self._standstill.list_local_shards(database):
             return ()
         return await self._standstill.try_take_locally(self._build_short_request(request), database)
@@ -168,7 +168,8 @@ class TransactionSnapshots:
     ) -> bool:
         collection, _, (kind, subject, argument, *rest) = read
         if kind == CheckKind.SINCE:
-            # A large filter is too slow to check here. A refresh adds entries, and so would cause the next refresh.
+            # Try the undo log first, because a large filter is too slow to check here. A needless refresh would add log
+            # entries, and so cause the next refresh.
             if _is_surely_unchanged(database_machine(replica), collection, index):
                 return True
             read = read._replace(check=(kind, subject, ((replica.group, index),), *rest))
@@ -232,7 +233,7 @@ class TransactionSnapshots:
 
 
 def _is_surely_unchanged(machine: DatabaseMachine, collection: str, index: Index) -> bool:
-    """Return whether a brief scan of a shard's undo log shows that a collection has not changed since an entry."""
+    """Return whether a brief scan of a shard's undo log shows that a collection is unchanged since `index`."""
     with suppress(Compacted):
         records = machine.list_undo_records(index, INLINE_RECORDS_MAX)
         return len(records) < INLINE_RECORDS_MAX and all(record[1] != collection for record in records)

@@ -86,7 +86,7 @@ class ChangeFeedEvent(NamedTuple):
     paths: bytes = b""
     """See `LoggedChange.paths`."""
     history: tuple[Sequence[Any], int | None] | None = None
-    """The `LoggedChange.author` and `atomic_command`, or None if the change was logged without history."""
+    """The change's `LoggedChange.author` and `atomic_command`, or None if it was logged without history."""
 
     @property
     def byte_count(self) -> int:
@@ -192,9 +192,9 @@ def read_batch(
 ) -> Generator[EventBatch | None, None, None]:
     """Yield None at pause points, then the batch that follows `start`, which is empty if there is nothing new.
 
-    `documents` is required during the initial snapshot. The snapshot skips the documents that `head_start` covers, but
-    reports their changes. It pauses before a `departing` document, because its new shard may already have reported a
-    later version.
+    `documents` is required during the initial scan. The scan skips the documents that `head_start` covers, but reports
+    their changes. It pauses before a `departing` document, because its new shard may already have reported a later
+    version.
 
     Raises:
         Compacted: the changes after `start` are no longer retained.
@@ -342,7 +342,8 @@ class _BatchBuilder:
             key = rank_collection(watermark, change.collection, change.collection_id), change.id_key
             is_to_come = key > watermark and not self._was_reported(*key, change.document)
         if is_to_come and change.is_arrival and operation in ("update", "replace"):
-            # Safety: the old shard may have sent the document, and the snapshot of this one will send it again.
+            # Safety: report the move as a `leave`. The reader may have the document from the old shard, and this
+            # shard's initial scan will send it again.
             operation = "leave"
         if operation is not None and (not is_to_come or operation in OPERATIONS_ABOVE_WATERMARK):
             self._append_event(build_event(change, operation, scope, watermark))

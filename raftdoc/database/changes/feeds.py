@@ -322,7 +322,8 @@ class FeedService:
             if not await self._wait_for_position(replica, reached, until_ns, deadline_ns):
                 return EventBatch((), reached)
             if scope.subject.is_held:
-                # Such a feed has an end, so it need not wait. The log cannot confirm the time of its last change.
+                # A feed of held changes has a fixed end, so it never waits. Its token omits the time of the last
+                # change, which the log could not confirm later.
                 batch = await self._read_from_log(replica, scope, reached, deadline_ns)
                 return EventBatch(batch.events, FeedPosition(batch.reached.position))
             await self._ensure_change_log(replica, scope, deadline_ns)

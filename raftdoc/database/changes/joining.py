@@ -59,7 +59,7 @@ class _GroupMergeState:
         self.aligned = feed_batch.aligned
 
     def has_passed(self, index: Index) -> bool:
-        """Return whether all of this group's events up to an entry have been merged, or lie after the feed's end."""
+        """Return whether all of this group's events up to `index` have been merged, or lie after the feed's end."""
         if self.events:
             return self.events[0].reached.position > entry_end_position(index)
         return self.aligned == INDEX_AFTER_ALL or self.end.position >= entry_end_position(index)
@@ -132,15 +132,16 @@ def merge_batches(
             heappush(ready, (group.events[0].time_ms, number))
 
     def find_awaited(shard: _GroupMergeState) -> _GroupMergeState | None:
-        """Return the shard whose earlier changes hold back the next event of a shard, if there is one."""
+        """Return the shard whose earlier changes must be reported before the next event of `shard`, or None."""
         if not shard.events or shard.events[0].operation != FOLLOW_OPERATION:
             return None
         index, number = divmod(shard.events[0].revision, SHARD_NUMBERS)
         return None if shards[number].has_passed(Index(index)) else shards[number]
 
     def has_caught_up(shard: _GroupMergeState, index: Index) -> bool:
-        # A marker that waits for a shard past its alignment was logged after the drop, and so after the collection was
-        # closed. Holding the drop for that shard would be a deadlock.
+        # If `shard` is waiting for another shard, check that other shard instead. If the other shard is past its
+        # alignment, the `follow` marker was logged after the drop, and holding the drop back for `shard` would
+        # deadlock.
         other = find_awaited(shard)
         return shard.has_caught_up_to(index) if other is None else has_caught_up(other, index)
 

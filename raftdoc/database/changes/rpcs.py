@@ -21,7 +21,7 @@ GroupBaseline: TypeAlias = tuple[Index, int, Index, dict[str, str] | None]
 
 
 def _encode_batch(found: FeedBatch) -> MsgpackValue:
-    # Release 0.6.0 does not know the last field.
+    # Omit the `history` field if it is empty, because release 0.6.0 does not know it.
     events = [event if event.history else event[:-1] for event in found.batch.events]
     return found.epoch, (events, found.batch.reached), *found[2:]
 
@@ -36,7 +36,7 @@ def _decode_batch(value: MsgpackValue) -> FeedBatch:
 
 def _encode_feed_arguments(arguments: Sequence[Any]) -> MsgpackValue:
     scope, *rest = arguments
-    # Release 0.6.0 does not know the last field.
+    # Omit the `history` field if it is empty, because release 0.6.0 does not know it.
     return scope.subject if scope.subject.is_held else scope.subject[:-1], *rest
 
 

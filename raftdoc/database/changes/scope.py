@@ -78,7 +78,7 @@ class FeedScopeParameters(NamedTuple):
     Unlike `filter`, this renames no operation. It is for a reader that filters the events itself.
     """
     is_held: bool = False
-    """Whether the feed reports the held changes instead of the change log: see `statemachine.changes.hold`."""
+    """Whether the feed reports only the changes that a hold retains: see `statemachine.changes.hold`."""
 
 
 class FeedScope:
@@ -209,7 +209,7 @@ class FeedScope:
         return operation if operation == "delete" else "leave"
 
     def _reports_move(self, tag: MoveTag) -> bool:
-        """Return whether this shard reports a move. The new one does, unless the feed may read only the old one."""
+        """Return whether this shard reports a move: the new shard does, unless the feed is confined to one shard."""
         if tag.role == MoveRole.REMOVED or not (count := self.subject.shard_count):
             return tag.role != MoveRole.REMOVED
         sole = self.find_sole_shard(tag.shard_key, count)

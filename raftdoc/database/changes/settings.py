@@ -51,7 +51,7 @@ class ChangeLogSettings:
         )
 
     async def hold(self, request: Request, database: str) -> Outcome:
-        """Begin or extend the hold of each group. A repeat is harmless, so it has no idempotency key."""
+        """Begin or extend the hold in every group. This is idempotent, so it needs no idempotency key."""
         record = await self._placements.fetch_record(database, deadline_ns=request.deadline_ns)
         command = commands.set_changes(ChangesAction.HOLD)
 
@@ -96,11 +96,11 @@ class ChangeLogSettings:
         return outcome
 
     async def _propagate_to_retired_shards(self, request: Request, record: DatabaseRecord) -> None:
-        """Apply the retention to the changes from before a split, which would otherwise outlast an erasure."""
+        """Apply the retention to the retired shards too, so that their old changes do not outlast an erasure."""
         layouts = [each for each in record.resharding.layouts if each.keep_ms and not each.is_forgotten]
         if not (shards := [shard for layout in layouts for shard in layout.parts]):
             return
-        # Safety: use the present settings. The request may be the late retry of one that they have replaced.
+        # Safety: read the current settings instead of using the request's, which may be a late retry of old settings.
         own = self._dispatcher.internal_subrequest(request)
         info = await self._dispatcher.dispatch_to_group(record.group, CHANGE_LOG_INFO, own, record.name)
         action = ChangesAction.KEEP if info.always else ChangesAction.STOP

@@ -1,8 +1,8 @@
 """The history of one document: its changes with their authors, newest first.
 
-The change log is indexed by document, so a page examines no change of another document. The versions can be in any
-group that has held the document, also one that a split has retired. Finding none there takes one seek, so all groups
-are asked. Their pages are merged by revision, which grows across groups without the help of a clock.
+The change log is indexed by document, so a page never examines the changes of other documents. The versions can be in
+any group that has held the document, including retired groups. All groups are queried, because a miss costs only one
+seek. Their pages are merged by revision, which grows across groups without the help of a clock.
 """
 
 from __future__ import annotations
@@ -36,26 +36,26 @@ from raftdoc.statemachine.commands.authors import Author
 from raftdoc.statemachine.operation_time import operation_time_to_ms
 
 PAGE_BYTES: Final = MIB
-"""A page ends with the version that reaches this size."""
+"""The size limit of a page. The version that reaches it is the page's last."""
 
 
 class VersionQuery(NamedTuple):
     collection: str
     id_key: bytes
     row_filter: bytes
-    """The JSON of the filter that a version must match, or of null."""
+    """The caller's row filter as JSON, or `null`. Only the versions that match it are returned."""
     limit: int
     collection_id: int = 0
-    """0 until the primary shard has looked up the name. History follows the id, so it survives a rename."""
+    """The collection's id, or 0 until the primary shard has looked it up. Using the id lets history survive renames."""
 
 
 class Version(NamedTuple):
     revision: int
     position: int
     text: bytes
-    """The JSON for the client. Empty for a change that the reader may not see, if a group's page ends there."""
+    """The version as JSON. Empty if the caller may not see it, and it only marks the end of a group's page."""
     collection: str
-    """The name of the collection at that time."""
+    """The name that the collection had at the time of the change."""
 
 
 class GroupVersions(NamedTuple):
@@ -65,7 +65,7 @@ class GroupVersions(NamedTuple):
     first_history: int
     """See `ChangeLog.first_history`."""
     layout: int
-    """For the primary shard, the current layout."""
+    """The current shard layout. Meaningful only in the primary shard's response."""
 
 
 class VersionPage(NamedTuple):
@@ -110,7 +110,7 @@ class DocumentHistory:
 
         async def read(group: GroupId) -> GroupVersions:
             is_retired = group != record.group and group not in record.parts
-            # A session's token must not name a retired group.
+            # Use a subrequest for a retired group, so that the group does not appear in the session's token.
             sender = request.subrequest() if is_retired else request
             arguments = query, before.get(group, UNBOUNDED), is_retired
             return await self._dispatcher.dispatch_to_group(group, VERSIONS, sender, database, *arguments)
@@ -122,13 +122,14 @@ class DocumentHistory:
             raise build_no_history_error(database)
         query, shards = query._replace(collection_id=primary.collection_id), [*record.parts]
         for layout in record.resharding.layouts:
-            # A layout from before history was last turned on would leave a gap.
+            # Skip the layouts that ended before history was last turned on, because a gap follows their versions.
             if not layout.is_forgotten and entry_end_position(layout.ends[0]) > primary.first_history:
                 shards += layout.parts
         pages = dict(zip([record.group, *shards], [primary, *await fan_out(map(read, shards))], strict=True))
 
         def may_read(name: str) -> bool:
-            # Safety: a rename publishes the present documents, and not what was removed from them before it.
+            # Safety: versions from before a rename need the right to read the old name. A rename exposes the current
+            # documents, but not data that was removed from them earlier.
             return name == query.collection or can_read_all(request, database, name)
 
         return _merge_pages(pages, before, query.limit, may_read)
@@ -166,11 +167,11 @@ def build_no_history_error(database: str) -> Conflict:
 def _describe_versions(
     changes: Iterator[LoggedChange], query: VersionQuery, empty: GroupVersions, first_hash: int | None
 ) -> Iterator[GroupVersions | None]:
-    """Yield None after each change, and then the page."""
+    """Build one group's page. Yield None after each change as a pause, and finally the page."""
     scope = FeedScope(FeedScopeParameters(filter=decode_json(query.row_filter)))
     versions, page_bytes, examined_bytes = list[Version](), 0, 0
     for count, change in enumerate(changes):
-        # Both shards log a move, and the new one reports it.
+        # Report a move only from the new shard, although both shards log it.
         operation = None if change.move and not change.is_arrival else scope.operation_of(change)
         if operation is not None and (len(versions) == query.limit or page_bytes >= PAGE_BYTES):
             yield empty._replace(versions=versions, is_complete=False)
@@ -187,11 +188,11 @@ def _describe_versions(
 def describe_write(
     first_hash: int | None, position: int, time_ms: int, atomic_command: int | None, over_groups: bytes
 ) -> dict[str, Any]:
-    """Identify the write that a change belongs to. `first_hash` is None for the primary shard, also before a split."""
+    """Describe the write that made a change. `first_hash` is None for the primary shard or an unsharded database."""
     transaction, commit_time = decode_transaction_tag(over_groups)
     place = position if atomic_command is None else f"{position >> REVISION_ORDINAL_BITS}.{atomic_command}"
     return {
-        # The time tells apart the shards of different layouts.
+        # The id includes the time, because shards of different layouts can have the same `first_hash`.
         "id": transaction.hex() or f"{'home' if first_hash is None else first_hash}:{time_ms}:{place}",
         "time_ms": operation_time_to_ms(commit_time) or time_ms,
         "atomic": bool(transaction) or atomic_command is not None,
@@ -199,7 +200,8 @@ def describe_write(
 
 
 def _describe_change(change: LoggedChange, operation: str, first_hash: int | None) -> bytes:
-    # Safety: the document on the other side of an `enter` or a `leave` is outside the reader's row filter.
+    # Safety: omit the old document of an `enter` and the new one of a `leave`. They are outside the reader's row
+    # filter.
     old = None if operation == "enter" else change.old
     new = None if operation == "leave" else change.document
     user, label, is_expiry = Author(*change.author or ())
@@ -228,6 +230,7 @@ def _merge_pages(
             byte_count += len(version.text)
         reached[group] = version.position
         if not pages[group].is_complete and version is pages[group].versions[-1]:
-            # The next version of this group may be newer than those that the other groups have left.
+            # End the page here: this group's next version is not fetched yet, and may be newer than the remaining
+            # versions of the other groups.
             return VersionPage(texts, reached)
     return VersionPage(texts, None)

@@ -1,4 +1,4 @@
-"""The errors that end an interactive transaction. They never leave its node, and the gateway gives them their codes."""
+"""The errors that end an interactive transaction. They stay on its node, where the gateway maps them to error codes."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ class NoSuchTransaction(TransactionAborted):
 
 
 class TransactionFailed(RaftdocError):
-    """An earlier error has ended the transaction. A rerun would only hit that error again."""
+    """An earlier error has ended the transaction. It is not retryable: a rerun would hit the same error."""
 
     code: str = "transaction_failed"
 
@@ -51,7 +51,7 @@ class translate_pending_write_errors:  # noqa: N801  # named like `contextlib.su
 
 
 class translate_snapshot_errors:  # noqa: N801  # named like `contextlib.suppress`
-    """Wraps a read of a transaction's snapshot, and makes the client rerun the transaction if the snapshot is lost."""
+    """Wraps a read at a transaction's snapshot. If the snapshot is lost, raises an error that causes a rerun."""
 
     def __enter__(self) -> None:
         pass

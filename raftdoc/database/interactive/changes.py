@@ -118,11 +118,11 @@ def make_shared_search(plans: Sequence[UpdatePlan], query: FindQuery) -> ReadWor
 def compute_statements(
     plans: Sequence[UpdatePlan], found: FoundDocuments, held_count: int
 ) -> ReadSteps[list[BufferedStatement]]:
-    """Yield None at pause points, and finally the effects of the first statements. Each sees the earlier ones.
+    """Compute the effects of consecutive statements. Yield None at pause points, and finally the results.
 
-    For one statement, `found` has its targets. For several, it has every document that any of them matches. They stop
-    before a statement that fails, or that matches several documents, whose order only its own search knows.
-    `held_count` is the number of writes that the transaction has.
+    Each statement sees the effects of the earlier ones. For one statement, `found` has its targets. For several, it has
+    every document that any of them matches. The results end before the first statement that fails or matches several
+    documents, because only its own search can order those. `held_count` is the number of writes already buffered.
 
     Raises:
         InvalidRequest: the only statement fails.

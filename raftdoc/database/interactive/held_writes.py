@@ -50,7 +50,10 @@ INLINE_PARSE_VALUES_MAX: Final = 256
 BATCH_STATEMENTS_MAX: Final = 32
 """How many statements of a bulk share one search. Each tests all documents that the search has found."""
 BATCH_BYTES_MAX: Final = 8 * LARGE_DOCUMENT_BYTES
-"""The size of the documents that a shared search may find. They are tested on the event loop, in about 1 ms."""
+"""The most bytes of documents that one search for several statements may return.
+
+They are tested on the event loop, which takes about 1 ms.
+"""
 CHUNK_WRITES: Final = 500
 """A statement's writes are buffered and tried in chunks of this size, yielding to the loop in between."""
 STATEMENTS_PER_CONFLICT_CHECK: Final = 256
@@ -144,7 +147,7 @@ class StatementBuffer:
         on_loop = largest <= LARGE_DOCUMENT_BYTES and is_cheap
         steps, request = compute_statements(plans, found, len(self._transaction.writes)), self._request
         if on_loop and len(plans) == 1 and len(found) <= 1:
-            # One document is a single step, which needs no time slice.
+            # Fast path: a single document takes one step, so it needs no time slicing.
             return next(filter(None, steps))
         budget = QueryBudget(on_loop=on_loop)
         return await self._database.finish_steps(steps, budget, request.deadline_ns, cancellation=request.cancellation)
@@ -195,7 +198,7 @@ class StatementBuffer:
         return self._database.aside_if_large(0, parse, is_brief=not has_too_many_parts(asked, INLINE_PARSE_VALUES_MAX))
 
     async def _build_read(self, plans: Sequence[UpdatePlan], limit: int, bytes_max: int) -> ReadRequest[FindQuery]:
-        """Return the request for the first page of the documents that any of some statements matches."""
+        """Return the request for the first page of the documents that match any of the `plans`."""
         limit, bytes_max = min(limit, LIST_LIMIT_MAX), min(bytes_max, LIST_BYTES_MAX)
         body = plans[0].to_find_body() | {"limit": limit}
         if len(plans) > 1:

@@ -88,7 +88,7 @@ class TransactionQueryState(Record):
 
 
 class TransactionReader:
-    """Reads for one transaction. `bytes_max` limits the size of a document."""
+    """Runs the reads of one transaction. `bytes_max` limits the size of a document."""
 
     def __init__(self, database: DocumentStore, bytes_max: int, transaction: InteractiveTransaction) -> None:
         self._transaction = transaction
@@ -108,14 +108,14 @@ class TransactionReader:
         return transaction.collations[collection]
 
     def find_key(self, collection: str, filter: Filter, *, takes_any: bool) -> DocumentId | None:
-        """Return the id to pass to `find_by_id` with a cheap filter that fixes an id or a unique key, or else None.
+        """Return an id for `find_by_id` if a cheap filter fixes the id or a unique key. Otherwise return None.
 
-        That is cheaper than a query, and needs no change log. A unique
-        key counts only if the caller `takes_any` match, because more may appear once the index is dropped.
+        A read by id is cheaper than a query, and needs no change log. A unique key is used only if the caller accepts
+        any one match (`takes_any`), because more matches may appear if the index is dropped.
         """
         if not _is_decided_by_document(filter):
             return None
-        # `fields` is known from the filter's shape, whereas `fixed_value` builds its tree.
+        # Test `fields` first because it is cheap: `fixed_value` has to build the filter's tree.
         may_name_id = filter.fields is None or "_id" in filter.fields
         if may_name_id and (named := filter.fixed_value(ID_PATH)) is not MISSING and can_be_id(named):
             return id_from_stored_value(named)

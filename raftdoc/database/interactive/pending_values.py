@@ -1,7 +1,7 @@
-"""Rejects a read whose pending writes duplicate a unique value in another shard, as one group would.
+"""Rejects a read whose pending writes duplicate a unique value in another shard, as an unsharded database would.
 
-Each shard tries only its own pending writes, so it cannot see such a duplicate. An open transaction has already checked
-its writes (`write_checks`), but a client that buffers them itself has not.
+Each shard tries only its own pending writes, so it cannot see such a duplicate. A driver's transaction has already
+checked its writes (`write_checks`), but an HTTP client, which buffers its own writes, has not.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ from raftdoc.statemachine.commands.ops import Command, decode, reencode_transact
 async def check_pending_values(store: DocumentStore, request: Request, database: str, pending: bytes) -> None:
     """Raise the error of the first rejected write, if any collection has a unique index in several shards."""
     if request.snapshot is not None or (request.at and store.level < Feature.KEY_HOLDERS_AT):
-        # The present holders of a value must not fail a read of an earlier state.
+        # Skip the check: it could only use the current holders of the values, but the read is of an earlier state.
         return
     indexes = {
         name: unique
@@ -44,14 +44,14 @@ async def check_pending_values(store: DocumentStore, request: Request, database:
     while indexes:
         name, unique = next(iter(indexes.items()))
         try:
-            # A caller that may not read the collection cannot see its versions, and gets the error from the commit.
+            # Skip the check if the caller may not read the collection. The commit will report any duplicate.
             with suppress(AccessDenied):
                 await _ValueCheck(store, request, database, name, unique).run(fields)
             del indexes[name]
         except RaftdocError as error:
             if (position := rejected_write_position(error)) is None:
                 raise
-            # An earlier write may be a duplicate too.
+            # Check again without the failed write and its successors, because an earlier write may be a duplicate too.
             fields, first = fields._replace(writes=fields.writes[:position]), error
     if first is not None:
         raise first
@@ -61,9 +61,10 @@ async def _fetch_unique_indexes(
     store: DocumentStore, request: Request, database: str, name: str
 ) -> UniqueIndexSet | None:
     own = store.build_internal_request(request)
-    # Fast path: the local replica shows that there is none, without an RPC.
+    # Try a stale read first, so that a collection without unique indexes needs no RPC.
     for step in (own._replace(consistency="stale"), own):
-        # Other indexes that reject duplicates may already have some, which a write is allowed to keep.
+        # Use only ready unique indexes. Other indexes that reject duplicates may already contain some, which a write is
+        # allowed to keep.
         indexes = await fetch_indexes(store, step, database, name)
         if not (ready := [index for index in indexes if index.unique and index.state == "ready"]):
             return None
@@ -71,7 +72,7 @@ async def _fetch_unique_indexes(
 
 
 class _ValueCheck:
-    """Follows the unique values of one collection through the pending writes."""
+    """Tracks the unique values of one collection as the pending writes are applied in order."""
 
     def __init__(
         self, store: DocumentStore, request: Request, database: str, name: str, unique: UniqueIndexSet
@@ -82,12 +83,12 @@ class _ValueCheck:
         self._name = name
         self._unique = unique
         self._values: dict[bytes, Sequence[bytes]] = {}
-        """The values of each document after its last write so far, by id key."""
+        """The unique values of each written document after its latest write, by id key."""
         self._owners: dict[bytes, bytes] = {}
-        """The id key of the written document that has each of these values."""
+        """Maps each value in `_values` to the id key of the document that has it."""
 
     async def run(self, fields: Command) -> None:
-        # A query shows only the last version of a document, so a repeated id starts another batch.
+        # Start a new batch whenever an id repeats, because a query returns only the last version of a document.
         batch: dict[bytes, int] = {}
         for position, (number, step) in enumerate(fields.writes):
             if fields.collections[number] == self._name:
@@ -117,7 +118,10 @@ class _ValueCheck:
                 self._owners[value] = key
 
     async def _read_documents(self, fields: Command, keys: Sequence[bytes]) -> dict[bytes, bytes]:
-        """Return the documents after some writes. Safety: read as the caller, because the error quotes their values."""
+        """Return the documents with the pending writes in `fields` applied.
+
+        Safety: read with the caller's rights, because a duplicate key error quotes the documents' values.
+        """
         ids, documents = [id_to_json_value(decode_id_key(key)) for key in keys], dict[bytes, bytes]()
         body = {"filter": {"_id": {"$in": ids}}, "collation": {"locale": "simple"}, "limit": LIST_LIMIT_MAX}
         read = parse_find(body)._replace(pending=reencode_transaction(fields))
@@ -135,7 +139,8 @@ class _ValueCheck:
             return False
         if self._request.at:
             return True
-        # The lookup does not wait for a committed transaction that releases the value, but a read does.
+        # Confirm by reading the holder. Unlike the index lookup, a read waits for a committed transaction that releases
+        # the value.
         own = self._store.build_internal_request(self._request)
         stored = await get_document_or_none(self._store, own, self._database, self._name, decode_id_key(holder))
         return stored is not None and value in await self._list_values(stored.body)

@@ -1,8 +1,8 @@
 """Begins a run of a transaction: waits for its turn, binds it to its database, and takes its snapshot.
 
-A driver does not mark a rerun. So a session's next transaction is taken for one if it begins soon after a conflict. It
-keeps the age of the first run, and its first command waits for the documents that the lost run competed for
-(`database.waits.turns`). A wrong guess only costs that wait, and a lease on these documents.
+Drivers do not mark a retry (a *rerun*). So a session's next transaction is treated as a rerun if it begins soon after a
+conflict. A rerun keeps the age of the first run, and its first command waits for the documents that the lost run
+competed for (`database.waits.turns`). A wrong guess only costs that wait, and a lease on these documents.
 """
 
 from __future__ import annotations
@@ -83,7 +83,7 @@ async def bind_database(
 async def take_snapshot(
     database: DocumentStore, transaction: InteractiveTransaction, request: Request, at: Snapshot | None
 ) -> None:
-    """Put a new transaction under snapshot isolation, `at` an earlier snapshot or at one of the present.
+    """Give a new transaction its snapshot for snapshot isolation: `at` if that is given, or else the current state.
 
     Raises:
         NotFound: the database has just been dropped or renamed.
@@ -107,7 +107,7 @@ async def enable_change_log_for_query(
         # If the database does not exist, the query itself will detect that.
         with suppress(NotFound):
             await _enable_change_log(database, transaction, request, collection)
-        # The query has to read a state in which the change log is enabled.
+        # Drop the cached read barriers, so that the query reads a state in which the change log is enabled.
         drop_read_barriers(request)
 
 
@@ -158,7 +158,8 @@ def record_failure(
     checks, rejected = [read.check for read in reads], transaction.rejected_keys
     lost.outdated_count += not rejected
     if rejected:
-        # No read is known to be outdated, so delay only the writers that the rerun would delay anyway.
+        # The run lost to a hold, not to an outdated read. So queue only for the documents that it writes, which the
+        # rerun would hold anyway.
         found = [(name, item.step[1]) for name, item in writes if item.step[0] != StepKind.INSERT]
     else:
         found = select_documents(transaction.failed_checks, checks, writes, has_lost_before=lost.outdated_count > 1)

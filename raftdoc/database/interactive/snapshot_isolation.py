@@ -1,7 +1,7 @@
 """The one snapshot that all reads of a transaction see under snapshot isolation.
 
-It is normally one by the clock, pinned in this node's replicas (`database.snapshots.by_clock`). Where that is not
-available, it is one that the change log can reconstruct (`database.history`).
+The snapshot is normally taken by the cluster clock, and pinned in this node's replicas (`database.snapshots.by_clock`).
+If that is not available, it is reconstructed from the change log (`database.history`).
 
 The reads are never checked at the commit. For the writes, see `write_conflicts`.
 """
@@ -36,7 +36,7 @@ class TransactionSnapshot:
         self._name = name
         self._is_closed = False
         self.at: Snapshot | PinnedSnapshot = ()
-        """Empty only for a caller who cannot see the database."""
+        """The snapshot's position. Empty only if the caller cannot see the database."""
         record = database.record_of(name)
         self.is_sharded = record is not None and bool(record.parts)
 
@@ -55,13 +55,14 @@ class TransactionSnapshot:
     async def get(
         self, request: Request, collection: str, id: DocumentId, key: bytes, filter: Filter | None
     ) -> list[bytes] | None:
-        """Return a document in a list, if it exists, for a caller who may read the whole collection.
+        """Return [document], or [] if it does not exist. The caller must have the right to read the whole collection.
 
-        None means that it takes a query, which can use the `filter` that the document has to match to choose a shard.
+        Return None if a query is needed instead. `filter` is the filter that the document must match, and helps to
+        choose a shard.
         """
         if not isinstance(at := self.at, PinnedSnapshot):
             return None
-        # Any shard that has the document is the right one, so a guess will do.
+        # Guessing the shard is safe: an id is unique, so a document found in any shard is the right one.
         shard = self._database.find_shard(self._name, collection, key, filter) if self.is_sharded else None
         if shard is None and self.is_sharded:
             shard = self._database.route_to_local_shard(request, self._name, collection, id).shard
@@ -84,20 +85,20 @@ class TransactionSnapshot:
     async def has_any(
         self, request: Request, collection: str, shard: GroupId | None, ids: Sequence[DocumentId]
     ) -> bool:
-        """Return whether one of these documents exists in a shard, or with None in an unsharded database."""
+        """Return whether any of these documents exists in `shard`, which is None for an unsharded database."""
         keys, at = [*map(id_key, ids)], self.at
         if isinstance(at, PinnedSnapshot) and (state := await self._open_state(request, shard, collection, keys)):
             return any(state.get(collection, key, at.commits) for key in keys)
         return bool(at and await self._get_first(request, collection, {"ids": [*ids], "projection": {"_id": 1}}, shard))
 
     async def peek(self, request: Request, collection: str, id: DocumentId) -> bytes | None:
-        """Return a document, in whichever shard it is."""
+        """Return a document from the snapshot, whichever shard has it."""
         return await self._get_first(request, collection, {"ids": [id]}, None)
 
     async def _open_state(
         self, request: Request, shard: GroupId | None, collection: str, keys: Sequence[bytes]
     ) -> PinnedState | None:
-        """Without a `shard`, try the first group that the transaction has read."""
+        """Return the pinned state of `shard`, or by default of the first group that the transaction has read."""
         if (group := shard or next(iter(self.at), (None,))[0]) is None:
             return None
         step = request._replace(at=self.at)

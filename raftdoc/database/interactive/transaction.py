@@ -40,7 +40,7 @@ HELD_BYTES_MAX: Final = 256 * MIB
 UNIQUE_VALUE_OVERHEAD_BYTES: Final = 100
 """The memory charged for a unique value, besides its key."""
 STATEMENT_TIMES_MAX: Final = 64
-"""A document that is invalid at the time of the commit is validated again for each of these times."""
+"""The most statement times kept. A document that is invalid at commit time is validated again at each of them."""
 
 
 class UncheckedAccesses(Record):
@@ -60,18 +60,18 @@ class LostRuns:
 
     age: Age
     outdated_count: int = 0
-    """The number of runs that lost because a read was outdated, and not to an older writer's hold."""
+    """The number of runs that failed on an outdated read, as opposed to an older writer's hold."""
     ended_ns: int = 0
     turn_ns: int = LEASE_NS
     granted_ns: int = 0
-    """When the current run got its turn, or 0 if it has none or no run has been outdated."""
+    """When the current run got its turn. 0 if it has no turn, or if no run has failed on an outdated read."""
     documents: Sequence[DocumentKey] = ()
     """The documents for which the next run has to queue."""
 
 
 @dataclass(slots=True)
 class SharedState:
-    """What the transactions of a node have in common."""
+    """The state that all transactions of a node share."""
 
     now_ns: Callable[[], int]
     memory: SharedBudget = field(default_factory=SharedBudget)
@@ -125,7 +125,7 @@ class InteractiveTransaction:
     """The number of points in time that the reads observed. Each read, and each shard of a read, may differ."""
     writes: list[TransactionWrite] = field(default_factory=list)
     times_ms: list[int] = field(default_factory=list)
-    """The times of the latest statements that may have stored theirs. See `record_time`."""
+    """The `$$NOW` of the latest statements that may have stored the time in a document. See `record_time`."""
     has_driver: Callable[[], bool] | None = None
     """Returns whether the driver may still continue the transaction.
 
@@ -142,10 +142,10 @@ class InteractiveTransaction:
     will_rerun: bool = False
     """Whether the transaction has ended with an error after which drivers run it again."""
     rejected_keys: Sequence[DocumentKey] = ()
-    """The keys on which the transaction could not take holds."""
+    """The document keys that the transaction failed to hold, which caused its conflict."""
     failed_checks: Sequence[TransactionCheck] = ()
     writer: Writer | None = None
-    """Has the holds on the documents that the transaction has written."""
+    """The `Writer` that owns the holds on the documents that the transaction has written."""
     collations: dict[str, dict[str, Any] | None] = field(default_factory=dict)
     """The default collations of the collections that the transaction has used."""
     written: dict[str, WriteSet] = field(default_factory=dict)
@@ -208,19 +208,19 @@ class InteractiveTransaction:
         return self.started_ns + LIFETIME_S_MAX * NS_PER_S + self.step_count * LIFETIME_PER_STEP_MS * NS_PER_MS
 
     def take_over_from(self, previous: InteractiveTransaction) -> None:
-        """If this is probably a rerun of the session's previous transaction, keep what that has learned."""
+        """If this is probably a rerun of the session's `previous` transaction, inherit its conflict history."""
         if previous.will_rerun and previous.database == self.database:
             self.lost, has_only_read = previous.lost, previous.read_phase is not None
             self.read_phase = ReadPhase(needs_snapshot=has_only_read, wants_snapshot=has_only_read)
             self.has_lost_snapshot = previous.has_lost_snapshot
 
     def record_time(self, now_ms: int) -> None:
-        """Let validators and grants take a statement's time as the present, although its writes are applied later."""
+        """Record a statement's `$$NOW`, so that validators and grants also accept that time at the later commit."""
         if now_ms not in self.times_ms:
             self.times_ms = [*self.times_ms[1 - STATEMENT_TIMES_MAX :], now_ms]
 
     def record_reached(self, indexes: Snapshot) -> None:
-        """Record the states that have served a write statement, for its next conflict check."""
+        """Record the log indexes at which a write statement has read, for the next conflict check."""
         if self.unchecked is not None:
             self.unchecked.reached.update(indexes)
 
@@ -249,7 +249,7 @@ class InteractiveTransaction:
         self.check_not_failed()
 
     def check_capacity(self, writes: Sequence[BufferedWrite]) -> None:
-        """Raise TooLarge if the commit would exceed the limits of a command with these further writes."""
+        """Raise TooLarge if adding these writes would make the commit exceed the limits of a command."""
         LARGE_LIMITS.check_counts(0, len(self.writes) + len(writes))
         LARGE_LIMITS.check_bytes(self.byte_count + sum([write.item.byte_count for write in writes]))
 
@@ -258,8 +258,10 @@ class InteractiveTransaction:
             raise TransactionFailed(f"an error has ended the transaction: {self.failure}")
 
     def check_same_rights(self, command: RequestOwner) -> None:
-        """Raise a write conflict if the grants have changed, or a lookup has lost a value. Otherwise give the command
-        the values that the transaction began with, so that all statements and the commit see the same documents.
+        """Raise a write conflict if the caller's grants have changed, or if a lookup result has lost a value.
+
+        Otherwise give the command the lookup results from the start of the transaction, so that all statements and the
+        commit see the same documents.
         """
         caller = command.request.caller
         if caller is None or caller is self.caller:
@@ -382,7 +384,7 @@ def no_such_transaction_error(key: str) -> NoSuchTransaction:
 
 
 def drop_read_barriers(request: Request) -> None:
-    """Make the next read of a command pass a new barrier, instead of one that an earlier step has passed."""
+    """Clear a command's cached read barriers, so that its next read waits for a new one."""
     if request.barriers:
         request.barriers.clear()
 

@@ -13,7 +13,7 @@ from raftdoc.query.indexes.work import IndexingBudget
 from raftdoc.statemachine.indexes.maintenance import format_key
 
 Decoded: TypeAlias = dict[bytes, dict[str, Any]]
-"""Maps the JSON of documents to their values, if the caller has already decoded them."""
+"""A cache of the documents that the caller has already decoded, keyed by their JSON."""
 
 
 class UniqueValueDelta(NamedTuple):
@@ -36,7 +36,7 @@ class UniqueIndexSet:
     """The unique indexes of a collection."""
 
     def __init__(self, indexes: Iterable[tuple[IndexDefinition, KeyMaker | None]]) -> None:
-        """Keep the unique indexes that are ready or being built. Each may come with a maker that threads can share."""
+        """Keep the unique indexes that are ready or being built. A given key maker must be thread-safe."""
         kept = [(index, maker) for index, maker in indexes if index.rejects_duplicates and index.state != "failed"]
         self._makers = [(index.name.encode(), maker or index.create_key_maker()) for index, maker in kept]
         self.indexes = {index.name: index for index, _ in kept}

@@ -44,9 +44,9 @@ from raftdoc.routing.requests import Request
 UNTRIED_WRITES_MAX: Final = 64
 """More writes than this always get a trial, which can leave the event loop while it looks up their keys."""
 UNTRIED_BYTES_MAX: Final = 8 * LARGE_DOCUMENT_BYTES
-"""Writes with more bytes of documents always get a trial. Comparing this much on the event loop takes about 1 ms."""
+"""Larger writes always get a trial run, because comparing this many bytes on the event loop takes about 1 ms."""
 UNHELD_MAX: Final = 500
-"""The later statements of a command take their holds together, once they lack this many."""
+"""After a command's first statement, holds are taken in batches of this many documents."""
 
 
 class RejectedWrite(NamedTuple):
@@ -66,7 +66,7 @@ async def fetch_indexes(
 
 
 class WriteChecks:
-    """The checks of one chunk of writes, which has at most one write of any document."""
+    """Checks one chunk of writes. A chunk contains at most one write per document."""
 
     def __init__(
         self,
@@ -88,10 +88,10 @@ class WriteChecks:
         """The unique values that each write takes and releases."""
 
     async def run(self) -> RejectedWrite | None:
-        """Hold the documents, and return the first write that fails, if any. Only those before it stay in `writes`.
+        """Hold the documents, and return the first failing write, if any. `writes` is truncated before it.
 
         Raises:
-            TransactionAborted: a write conflicts with that of another client.
+            TransactionAborted: a write conflicts with another client's write.
         """
         transaction, written = self._transaction, self._written
         changed = self._find_changed_keys()
@@ -165,7 +165,8 @@ class WriteChecks:
                 return None
             all_changed |= changed
         if all_changed and self._written.unique is None and replica.is_leader:
-            # A leader needs no read to know all indexes. If it has been deposed, the commit finds the duplicate.
+            # The leader can use its local indexes without a read barrier. If it has been deposed and misses an index,
+            # the commit finds the duplicate.
             self._written.unique = UniqueIndexSet(database_machine(replica).key_makers(self._collection))
         return all_changed
 
@@ -173,7 +174,7 @@ class WriteChecks:
         return self._database.find_shard(self._name, self._collection, write.key, write.before or write.after)
 
     def _find_shard_for_indexes(self) -> GroupId | None:
-        """Return the shard of the first write, or one that knows the same indexes and needs no RPC."""
+        """Return the shard to query for the indexes: the first write's shard, or a local one to save an RPC."""
         shard, checks = self._find_shard(self.writes[0]), self._database.precommit_checks
         # Without a snapshot, the statement also has to learn how far the shard is, to check the earlier reads.
         led = self._transaction.snapshot and shard and checks.find_led_shard(self._name, self._collection, shard)
@@ -272,7 +273,7 @@ class WriteChecks:
         return None
 
     async def _find_duplicate_in_other_shards(self, count: int) -> RejectedWrite | None:
-        """Return the first of `count` writes that duplicates a unique value in a shard that its trial has not seen."""
+        """Return the first of the first `count` writes that duplicates a unique value in another shard."""
         written, spanning = self._written, self._list_spanning_indexes()
         moves = self.moves[:count]
         taken = [[each for each in move.taken if split_unique_value(each)[0] in spanning] for move in moves]

@@ -94,20 +94,20 @@ async def take_holds(database: DocumentStore, transaction: InteractiveTransactio
     """Hold the ids and unique values that a transaction has just written, so that other writers wait for it.
 
     Raises:
-        WriteConflict: an older writer holds or awaits one of them, or a younger one keeps it for too long.
+        WriteConflict: an older writer holds or awaits one of them, or a younger writer holds it for too long.
     """
     unchecked, waits = transaction.unchecked, database.waits
     if unchecked is None or not unchecked.unheld:
         return
     documents, unchecked.unheld = unchecked.unheld, {}
-    # The next read has to see what the previous holder has committed.
+    # Drop the cached read barriers, so that the next read sees what the previous holder committed.
     drop_read_barriers(request)
     if transaction.writer is not None and len(documents) == 1:
         ((group, own),) = documents.items()
         if waits.try_extend(transaction.writer.terms.name, group, own):
             return
     if request.slot.continues_transaction:
-        # This may wait for another transaction, whose next statement needs a slot in the same lane.
+        # Free the slot before waiting, because the holder's next statement may need a slot in the same lane.
         waits.free_slot(request)
     if transaction.writer is None:
         if transaction.is_over:
@@ -196,8 +196,8 @@ async def check_conflicts(database: DocumentStore, transaction: InteractiveTrans
         return
     transaction.unchecked = None
     if transaction.snapshot:
-        # The only reads with checks are those of written documents, which nobody else may write now. The documents of
-        # the command's first statement were compared with the snapshot after they were held.
+        # Under snapshot isolation, only written documents have checks, and they are held now. A single statement needs
+        # no recheck: its documents were compared with the snapshot after they were held.
         if unchecked.statement_count == 1:
             return
         reads = []

@@ -152,7 +152,7 @@ class WriteSet:
         return [TransactionWrite(self.collection, item) for item in items]
 
     def has_used_any(self, keys: Iterable[bytes], values: Sequence[bytes]) -> bool:
-        """Return whether a write has had one of these ids, or has taken or released one of these unique values."""
+        """Return whether any write has used one of these ids, or has taken or released one of these unique values."""
         is_new = self._takers.keys().isdisjoint(values) and self._givers.keys().isdisjoint(values)
         return not (is_new and self.documents.keys().isdisjoint(keys))
 

@@ -34,7 +34,7 @@ from raftdoc.routing.outcomes import mark_errors_not_applied
 from raftdoc.routing.requests import Request
 
 PipelineRunner = Callable[[Request], Awaitable[FindResult | Sequence[bytes]]]
-"""Runs the pipeline with the request of the write, which has its `$$NOW` and is bound to its database.
+"""Runs the pipeline. It takes the write's request, which fixes `$$NOW` and is bound to the database.
 
 Returns either the first page of the result, possibly with a bookmark, or all of its documents.
 """

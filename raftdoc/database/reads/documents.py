@@ -251,7 +251,7 @@ class DocumentReads:
         return await maybe_await(look_up(replica))
 
     def _may_ask_follower(self, request: Request, replica: Replica) -> bool:
-        """Return whether a fast path may wait for a read barrier on a local follower."""
+        """Return whether a fast path may serve the request from a local follower, after a read barrier."""
         if request.consistency != "linearizable" or request.min_index or request.bound_to:
             return False
         return request.barriers is None and not self._directory.is_lagging_read_replica(replica)
@@ -331,7 +331,7 @@ class DocumentReads:
     async def get_many_here(
         self, request: Request, database: str, collection: str, id_keys: Sequence[bytes], bytes_max: int
     ) -> list[StoredDocument | None]:
-        """Return documents for an internal request, or None for those that are not here. Stop beyond `bytes_max`."""
+        """Return this group's documents for an internal request, None for each missing one. Stop after `bytes_max`."""
         if uncached := self.find_uncached_documents(request, database, collection, id_keys):
             await self.prefetch(uncached)
         await self.read_barrier(request, database)
@@ -345,7 +345,7 @@ class DocumentReads:
     def run_under_lease(
         self, look_up: Callable[..., Coroutine[Any, None, U]], request: Request, *arguments: Any
     ) -> MaybeAwaitable[U]:
-        """Fast path of a peer's lookup that waits for nothing but a read barrier. Under a lease, it needs no task."""
+        """Run a peer's lookup that awaits only a read barrier. Under a valid lease, run it inline without a task."""
         replica = None if request.shard is None else self._directory.group_replica(request.shard)
         if replica is None or request.consistency != "linearizable" or not self._confirm_lease_read(request, replica):
             return look_up(request, *arguments)

@@ -65,11 +65,11 @@ class RecentStateCache:
         self.keep(replica, replica.machine.applied_index)
 
     def keep(self, replica: Replica, index: Index) -> PinnedState:
-        """Cache the state after an entry, or renew its lifetime. Raise Compacted if it cannot be restored."""
+        """Cache the state at `index`, or renew its lifetime. Raise Compacted if it cannot be restored."""
         state = self._find(replica, index) or self._add_state(replica, index)
         state.kept_ns = state.used_ns = self._now_ns()
         if self._undo_bytes > PINNED_UNDO_BYTES_MAX:
-            # Only a new state can have exceeded the limit. Once closed, it serves no read.
+            # Evict the state that was just added, since it exceeded the limit. The caller gets it closed and unusable.
             self._evict(replica, state)
         else:
             self._evict_excess(replica)
@@ -83,7 +83,7 @@ class RecentStateCache:
     def find_source(
         self, snapshot: RecentSnapshot, replica: Replica, collections: Collection[str]
     ) -> PinnedState | DatabaseMachine:
-        """Return the state with the fewest changes to undo for a snapshot by the clock. The replica has reached it."""
+        """Return the state with the fewest changes to undo for a clock snapshot, which the replica has reached."""
         index = snapshot.indexes[replica.group]
         if isinstance(snapshot, PinnedSnapshot):
             state = snapshot.get_state(replica, collections)
@@ -91,7 +91,8 @@ class RecentStateCache:
             state = self.keep(replica, index)
         else:
             state = cached.pinned if (cached := self._find(replica, index)) else None
-        # A query that started again for a replaced collection would never end if `$out` refreshes that often enough.
+        # Let a short query read a collection that has since been replaced. If it restarted instead, a frequent `$out`
+        # could starve it.
         if state and state.can_serve(replica, collections, allows_replaced=not snapshot.is_lasting):
             return state
         return database_machine(replica)

@@ -1,6 +1,6 @@
 """States of local replicas that are pinned in the engine, so that later reads see them again without a change log.
 
-`database.snapshots` chooses the states. A shard may be pinned somewhat later than the entry that a snapshot asks for.
+`database.snapshots` chooses the states. A shard may be pinned somewhat later than the log entry that a snapshot needs.
 The state then keeps the undo records in between (`statemachine.changes.undo`).
 """
 
@@ -27,22 +27,23 @@ from raftdoc.statemachine.transactions.locks import DocumentLock, read_lock
 from raftdoc.storage.overlay import BorrowedSnapshot
 
 STATES_MAX: Final = 8192
-"""The states that a node pins for transactions. Each has an engine snapshot, and a copy of the table of collections."""
+"""The most states that a node pins for transactions. Each holds an engine snapshot and a copy of the collections."""
 COLLECTIONS_PER_STATE: Final = 256
 """A state counts once more towards STATES_MAX for each this many collections."""
 PINNED_UNDO_BYTES_MAX: Final = 256 * MIB
-"""The undo records of the states that a node pins for transactions, and likewise of those that it caches. A state keeps
-its records after the undo log has dropped them, and builds its own table of them. A read without a state uses that log.
+"""The size limit of the undo records in a node's pinned states. The same limit applies to its cached states.
+
+A state keeps its records after the undo log has dropped them, and indexes them. Other reads use the undo log.
 """
 PINNED_BY_PREVIOUS_RELEASE: Final = CATALOG_GROUP, Index(1)
-"""Marks the `Request.at` of a node of 0.6.0 if only that node can serve it."""
+"""A marker in `Request.at`, sent by a node of 0.6.0, which means that only that node can serve the snapshot."""
 
 
 class PinnedState:
     """The state of one replica after the entry `index`, for one reader at a time."""
 
     def __init__(self, replica: Replica, index: Index) -> None:
-        """Raise Compacted if the replica has advanced too far since that entry."""
+        """Pin the state. Raise Compacted if the undo log no longer reaches back to `index`."""
         self.replica, self.index = replica, index
         machine = self._machine = database_machine(replica)
         self._undo = machine.list_undo_records(index)
@@ -75,10 +76,10 @@ class PinnedState:
     def can_serve(self, replica: Replica, collections: Collection[str], *, allows_replaced: bool = False) -> bool:
         """Return whether the state is available for a read of these collections.
 
-        With `allows_replaced`, a collection may have been dropped or replaced, if reads are still routed alike.
+        With `allows_replaced`, a collection may have been dropped or replaced since, if its distribution is unchanged.
 
         Raises:
-            Compacted: one of them was dropped or renamed.
+            Compacted: one of the collections was dropped or renamed.
         """
         if self._is_closed or self.is_lent or replica.machine is not self._machine:
             return False
@@ -90,20 +91,21 @@ class PinnedState:
                     raise Compacted(0, 0, f"the collection {name} was dropped or renamed since the snapshot")
             if self._collection_undo:
                 select_old_documents(self._collection_undo, {name: ()}, ())
-            # A new collection reaches the shards one by one, and others may already have had documents in it.
+            # Don't serve a collection that had not reached this shard yet. A new collection reaches the shards one by
+            # one, so other shards may already have had documents in it.
             if self._role is not None and (name in self._role.arriving or (then is None and id_now is not None)):
                 return False
         return True
 
     def find_writer(self, collection: str, key: bytes) -> bytes | None:
-        """Return the first cross-shard transaction that changes a document after the state's entry, if it is known."""
+        """Return the first cross-shard transaction that changes a document after `index`, if one is known."""
         if self._undo and (records := self.index_undo_records().get((collection, key))):
             return transaction_of(records[0])
         lock = self._find_write_lock(collection, key)
         return lock and lock.holders[0]
 
     def get(self, collection: str, key: bytes, commits: Container[bytes]) -> bytes | None:
-        """Return a document or None, with the writes of these prepared transactions."""
+        """Return a document or None. The writes of the prepared transactions in `commits` count as applied."""
         for record in self.index_undo_records().get((collection, key), ()) if self._undo else ():
             if transaction_of(record) not in commits:
                 return record[3] and decode_stored_document(record[3]).body
@@ -119,7 +121,7 @@ class PinnedState:
         return lock if lock and lock.revision else None
 
     def is_only_place(self, collection: str, key: bytes) -> bool:
-        """Return whether no other group can have a document with this id."""
+        """Return whether this is the only group that can have a document with this id."""
         if self._role is None or (found := self.source.collections.get(collection)) is None:
             return self._role is None
         distribution = distribution_of(found.options)
@@ -184,12 +186,12 @@ class PinnedSnapshot(RecentSnapshot):
 
     pinner: StatePinner
     begun_by: Mapping[NodeId, int] = field(default_factory=dict)
-    """For each node that has responded, a time on its clock at which the transaction had already begun."""
+    """For each node that has responded, a reading of its clock that was taken after the transaction began."""
     states: dict[GroupId, PinnedState] = field(default_factory=dict)
     is_closed: bool = False
 
     def get_state(self, replica: Replica, collections: Collection[str]) -> PinnedState | None:
-        """Return the state of a replica that has reached the snapshot, if it can serve a read of these collections."""
+        """Return the pinned state of a replica that has reached the snapshot, or None if it cannot serve the read."""
         group = replica.group
         if self.is_closed or not self.pinner.is_hosting(replica):
             return None

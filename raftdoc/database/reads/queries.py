@@ -188,7 +188,7 @@ class QueryRunner:
     async def _resolve_rights(
         self, request: Request, database: str, collection: str, read: ReadSpec | None, body: JsonValue
     ) -> tuple[Request, Filter | None]:
-        """Return the request with the files that its caller may read, if it needs them, and the caller's row filter."""
+        """Return the request, extended with the readable files for a query on chunks, and the caller's row filter."""
         asked, pending = ({"filter": body}, None) if read is None else (read.body, read.pending)
         permitted = await self._reads.chunk_access.for_query(request, database, collection, asked, [pending])
         if permitted is request:
@@ -359,8 +359,8 @@ class QueryRunner:
             raise
         if pending is not None:
             return await self.apply_pending_writes(draft, pending, command, numbers)
-        # Safety: only a reader that is not provisional has its collection's epoch, by which a merge or a later page
-        # notices that the collection was replaced.
+        # Safety: avoid a provisional reader where possible. It lacks the collection's epoch, by which a merge or a
+        # later page detects that the collection was replaced.
         return draft.reader(is_provisional=old is None)
 
     async def _rewind(self, draft: Draft, index: Index, wanted: WantedDocuments, old: OldDocuments | None) -> None:
@@ -421,7 +421,7 @@ class QueryRunner:
         """Run the steps until they yield a result: inline if they are brief, otherwise in time slices.
 
         `group` is the group that is charged for the load. `cancellation` belongs to the write that needs the result.
-        `unpinned` is the reader of a caller on the fast path, which has no task until the first suspension.
+        `unpinned` is the deferred reader of a caller on the fast path. It is pinned before the first suspension.
 
         Raises:
             DeadlineExceeded: the deadline passed.

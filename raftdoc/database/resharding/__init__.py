@@ -1,7 +1,7 @@
 """Online resharding: a *split* changes the number of shards of a database.
 
-It replaces all groups but the primary shard. It also places the collections that have got a shard key since the last
-one, and leaves the bindings of deleted documents behind.
+A split replaces all groups except the primary shard. It also applies the shard keys that were set since the last split,
+and discards the bindings of deleted documents.
 
     splits                starts and cancels a split, and reports its progress
     disk_space            checks that the nodes have space for the new shards

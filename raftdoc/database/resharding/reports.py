@@ -58,7 +58,7 @@ class SplitGroupReporter:
         scan_factor: int,
         *placing: int,
     ) -> CopyStep | None:
-        """Return the step of the copy after a cursor, or None if the change log has lost what follows.
+        """Return the copy step that follows a cursor, or None if the change log no longer reaches back to it.
 
         `_is_scoped` is always true. Nodes of release 0.6.0 send and expect it.
 

@@ -63,7 +63,7 @@ class ShardedOperations:
     async def _get_keyed(
         self, request: Request, database: str, collection: str, shard_key: str, id: DocumentId
     ) -> StoredDocument | None:
-        """Follow an id's binding. The document is absent only if that has not changed while its shards were read."""
+        """Read a document by following its id's binding. A miss counts only if the binding has not changed since."""
         key, known = id_key(id), None
         is_current = request.consistency == "linearizable" and request.snapshot is None and not request.at
         if is_current and (guess := self._placements.guess_shard(request, database, collection, shard_key, id)):
@@ -85,7 +85,8 @@ class ShardedOperations:
                 if place is not None and (stored := await get_at(place)) is not None:
                     return stored
             if not is_current:
-                # The home's state may be earlier or later than that of the other shards.
+                # Search all shards. In a stale or snapshot read, the home's binding may be older or newer than their
+                # state.
                 places = [place_of_hash(span.lo) for span in shard_hash_ranges(len(found.shards))]
                 return next(filter(None, await fan_out(map(get_at, places))), None)
             known = bound

@@ -54,7 +54,7 @@ class ShardedPendingWrites:
         """Divide the writes among the groups. `locators` has one function per collection. May run in a thread."""
         self._all = fields
         self.strayed = strayed
-        """The collections in which a write may give a document a value of another shard, before it has moved."""
+        """The collections in which a pending write may give a document a shard key value of another shard."""
         self.collections: Sequence[str] = fields.collections
         numbers: dict[GroupId, list[int]] = {}
         self._groups: dict[tuple[str, bytes], GroupId] = {}
@@ -119,7 +119,7 @@ async def divide_pending_writes(
 
 
 def _may_stray(fields: Command, collection: int, located: LocatedIds) -> bool:
-    """Return whether a write may leave a document in another shard than that of its value."""
+    """Return whether a pending write may give a document a shard key value that belongs to another shard."""
     shard_key, shards = located.route.shard_key, located.shards
     for step in [step for number, step in fields.writes if number == collection and step[0] != StepKind.DELETE]:
         if step[0] == StepKind.UPDATE and may_change_field(fields.changes[step[3]], shard_key):
@@ -134,7 +134,7 @@ def _may_stray(fields: Command, collection: int, located: LocatedIds) -> bool:
 def _reject_misplaced_writes(
     fields: Command, collection: int, shard_key: str, uses: Mapping[bytes, IdUse], places: Places
 ) -> None:
-    """Below cluster version 7, reject the first insert whose id is bound elsewhere, or upsert without a place."""
+    """Below cluster version 7, reject an insert whose id is bound to another shard, or an upsert without a place."""
     for position, (number, step) in enumerate(fields.writes):
         kind, key, *_ = step
         if number != collection:

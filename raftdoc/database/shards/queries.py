@@ -1,8 +1,8 @@
 """Queries on a sharded database. Each shard runs its share, and the node that received the request merges the results.
 
 `query.sharded` defines the shards' work and how their results are merged. This module sends the requests, with one RPC
-for all groups on the same node. All shards read one snapshot (`database.snapshots`): by the clock, or with consistency
-`snapshot` by a hold. Only a stale read takes each shard as it is.
+for all groups on the same node. All shards read one snapshot (`database.snapshots`): it is taken by the cluster clock,
+or for a strict snapshot by pausing writes. Only a stale read sees each shard at a different time.
 
 A query that concerns one shard needs no merge: see `reads.sole_shard`.
 """
@@ -120,7 +120,7 @@ class _ShardedRead:
     @property
     def shards(self) -> CollectionShards:
         shards = to_query_shards(self.groups, self.distribution)
-        # No filter can name this field, so the query goes to every shard.
+        # Pending writes may have changed a shard key, so query every shard: no filter can name the field `$`.
         return replace(shards, shard_key="$") if self.pending and self.collection in self.pending.strayed else shards
 
     @property
@@ -245,7 +245,8 @@ class ShardedQueries:
                 if claim and (found := await self._locate_value(request, record, collection, claim, filter)):
                     group, has_owner = found
                     answer = await in_shard(group, ShardRoute(distribution, collection_id=claim.collection_id))
-                    # Safety: since the lookup, a transaction may have moved the value to a document in another shard.
+                    # Safety: if the owning shard found nothing, query all shards. A transaction may have moved the
+                    # value to a document in another shard since the lookup.
                     if not has_owner or answer.stats.documents_examined or answer.stats.keys_examined:
                         return answer
         if work.paging is not None:
@@ -341,7 +342,7 @@ class ShardedQueries:
 
         async def run_and_merge(subrequest: Request) -> Any:
             if not plans:
-                # Look up the placements again: the snapshot may belong to another database of this name.
+                # Look up the placements again, because the database may have been recreated under the same name.
                 reading = self._prepare_read(database, collection, shared, spill, pending)
                 plans.append((reading, split_query(shared, reading.shards, paging)))
             return await self._query_and_merge(subrequest, *plans.pop())
@@ -374,7 +375,8 @@ class ShardedQueries:
         share_context = reading.shared.value.moment
         terms, answers = plan.first, dict[int, ShardResponse]()
         if plan.joined and isinstance(request.at, RecentSnapshot) and not request.at.indexes:
-            # Only the groups that choose a snapshot's time are certain to show all that they have acknowledged.
+            # Include the joined collections' groups when the snapshot's time is chosen. A group that is added later
+            # might not show all the writes that it has acknowledged.
             names = map(reading.resolve_collection_name, plan.joined)
             groups = [group for name in names for group in self._placements.shard_groups(reading.database, name)]
             await self._clock_snapshots.cover(request, reading.database, [*[reading.groups[n] for n in terms], *groups])

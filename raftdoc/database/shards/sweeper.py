@@ -1,8 +1,9 @@
-"""Removes the bindings of ids without a document, on the leader of their home: see `statemachine.shards.bindings`.
+"""Removes the bindings of deleted documents. Runs on each home shard's leader: see `statemachine.shards.bindings`.
 
-Writers take such a binding over themselves, so this only frees disk space. A pass marks each binding whose shard
-confirms that it has no document as vacant. The binding still leads a retry to its idempotency record, so a later pass
-removes it only once that has expired. A pass starts only if the collection has more bindings than documents.
+Writers can take over such a binding on their own, so sweeping only frees disk space. A pass marks a binding as vacant
+if its shard confirms that the document is absent. A vacant binding still leads a retry to its idempotency record, so a
+later pass removes the binding only once that record has expired. A pass starts only if the collection has more bindings
+than documents.
 """
 
 from __future__ import annotations
@@ -32,19 +33,21 @@ from raftdoc.statemachine.idempotency.sessions import SESSION_RETENTION_MS_MAX
 ROUND_INTERVAL_S: Final = 10.0
 INTERVAL_NS_MIN: Final = 60 * NS_PER_S
 INTERVAL_NS_MAX: Final = 3600 * NS_PER_S
-"""The time between the checks of a home. It doubles whenever a check finds nothing to do."""
+"""The bounds on the time between two checks of a home. The time doubles whenever a check finds nothing to do."""
 DOCUMENT_INTERVAL_NS: Final = 10 * NS_PER_MS
 PASS_INTERVAL_NS_MAX: Final = 24 * INTERVAL_NS_MAX
-"""A pass reads the bindings of all documents too. So it delays the next one, which keeps it below 0.5 % of a core."""
+"""The longest delay after a pass. A pass reads every binding, so the delay grows with the number of documents, which
+keeps the sweeper below 0.5 % of a core.
+"""
 
 
 @dataclass(slots=True)
 class _Schedule:
-    """A leader's in-memory state. A new leader starts from scratch."""
+    """The sweep schedule of one home. It is kept in the leader's memory, so a new leader starts from scratch."""
 
     due_ns: int
     revision: int
-    """The home's revision at the last check. A younger binding probably belongs to an insert that is still running."""
+    """The home's revision at the last check. Newer bindings are skipped, because their inserts may be running."""
     interval_ns: int
 
 
@@ -52,7 +55,7 @@ class _Clearance(NamedTuple):
     """Which vacant bindings a pass may remove."""
 
     before_ms: Sequence[int]
-    """For each shard, the log time before which they must have become vacant."""
+    """For each shard, a log time. Only the bindings that became vacant before it may be removed."""
     horizon_ms: int
 
 
@@ -111,7 +114,7 @@ class BindingSweeper:
             vacant = {key: each for key, each in old.items() if each.vacant_ms}
             stale = await self._find_stale(record, route, {key: old[key] for key in old if key not in vacant})
             if stale and not all(each.home for each in stale.values()):
-                # This home has applied no command of cluster version 7 yet. This one makes it report ballots.
+                # The home reports no ballots until it has applied a command of cluster version 7, so send it one.
                 await binder.revoke_in(replica.group)
                 return True
             await binder.settle(stale, {})
@@ -131,7 +134,7 @@ class BindingSweeper:
     async def _find_stale(
         self, record: DatabaseRecord, route: Route, bindings: Mapping[bytes, Binding]
     ) -> dict[bytes, Binding]:
-        """Return the bindings that an interrupted move has left, or whose shards lack their documents."""
+        """Return the bindings that an interrupted move has left behind, or whose document is absent from its shard."""
         by_shard: dict[int, list[bytes]] = {}
         for key, each in bindings.items():
             by_shard.setdefault(shard_of_place(each.place, len(record.parts)), []).append(key)
@@ -144,15 +147,16 @@ class BindingSweeper:
         }
 
     async def _obtain_clearance(self, record: DatabaseRecord, binder: IdBinder, home: GroupId) -> _Clearance:
-        """Make every shard follow every other, because any of them may get an id whose binding is gone."""
+        """Order each shard's later writes after all other shards, since any shard may get an id once it is unbound."""
         *shards, _ = groups = await fan_out(map(binder.revoke_in, (*record.parts, record.group)))
         positions = [ShardPosition(number, each.log_index, each.revision) for number, (each, _) in enumerate(shards)]
-        # Following is transitive, so this takes two markers for each shard instead of one for each pair.
+        # Use the home as a hub. The ordering is transitive, so each shard needs two markers instead of one per pair.
         hub, _ = await binder.revoke_in(home, follows=positions)
         follows = [ShardPosition(record.parts.index(home), hub.log_index, hub.revision)]
         await fan_out(binder.revoke_in(shard, follows=follows) for shard in record.parts if shard != home)
         results = [each for each, _ in groups]
-        # Even without any idempotency record, a snapshot may still need the binding.
+        # Keep a vacant binding for a minimum time even if no shard has idempotency records, because a snapshot may
+        # still need it.
         kept_ms = IDEMPOTENCY_KEY_AHEAD_MS_MAX + self._retention_ms * any(each.has_records for each in results)
         return _Clearance([time_ms - kept_ms for _, time_ms in shards], max([each.horizon_ms for each in results]))
 

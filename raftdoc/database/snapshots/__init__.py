@@ -13,7 +13,7 @@
     holds         the part of each group's leader: it holds back writes, and pins the state
     pins          the pinned states, retained for requests on the nodes that led the groups
 
-The rest of this text is about the hold.
+The rest of this text describes the coordinator's protocol, which holds back writes.
 
     snapshot = await snapshots.take(request, "shop")          `snapshot.pinned` has each group's last included entry
     await snapshots.run_with_snapshot(request, "shop", act)   `act` reads all groups as of one snapshot

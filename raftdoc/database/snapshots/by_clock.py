@@ -5,19 +5,21 @@
     await snapshots.cover(request, "shop", groups)              before a read of these groups
 
 A snapshot is a time on the cluster clock (`node.cluster_clock`). Its *cut* in a group is the last entry that was
-committed by then. A cross-shard transaction belongs to it if the cut of the primary shard has its decision. The
-decision has caused every FINISH, and was caused by every PREPARE. So at the cut of each shard such a transaction is
-finished or prepared, and no other is finished. A read treats the prepared ones as finished.
+committed by then. A cross-shard transaction belongs to the snapshot if the primary shard's cut contains its decision.
+Every PREPARE precedes the decision, and every FINISH follows it. So at each shard's cut, a transaction that belongs to
+the snapshot is finished or prepared, and no other transaction is finished. A read treats the prepared ones as finished
+if they belong to the snapshot.
 
-A cut is looked up only when a read needs its group, so a snapshot depends on no other group. The first read chooses
-the time: the latest commit of its groups, or later. So it sees all that they have acknowledged. A query needs no more.
+A cut is looked up only when a read needs its group, so a snapshot depends on no other group. The first read chooses the
+time: the latest commit of its groups, or later. So it sees every write that those groups have acknowledged, which is
+all that a query needs.
 
 A transaction cannot know which groups it will read, and their leaders' clocks may be ahead. So it first catches up
 with the clocks of all of them (`peer_clocks`). If a leader has not responded in time, its cut may lack a write that was
 acknowledged before the transaction began. A read that needs such a cut loses the snapshot.
 
 A transaction that reads only one local shard needs no time. It pins the state after a read barrier, as without shards.
-Only for a second shard does it ask until when that state was current.
+If it then reads a second shard, it looks up the latest time at which the pinned state was current.
 
 `tests/database/snapshots/test_model.py` checks these rules in every order of events.
 """
@@ -80,10 +82,10 @@ class ClockSnapshots:
     # On the node that received the request --------------------------------------------------------
 
     async def run_with_snapshot(self, request: Request, database: str, act: Callable[[Request], Awaitable[T]]) -> T:
-        """Run `act` with a new snapshot in its request, and again if that is lost.
+        """Run `act` with a new snapshot in its request, and retry if the snapshot is lost.
 
-        If `act` takes long, the shards keep their states for it. It may read a shard late or again: a node scans its
-        shards one by one, a merge can ask for more rows, and a join reads in rounds.
+        If `act` takes long, the shards retain the snapshot's states, because `act` may read a shard late or repeatedly:
+        a node scans its shards one by one, a merge can request more rows, and a join reads in rounds.
         """
         report, attempt = request.report, 0
         before = report.indexes, report.oldest
@@ -94,7 +96,7 @@ class ClockSnapshots:
 
         while True:
             reading = request._replace(at=RecentSnapshot())
-            # Most queries end before the timer, and so need no task.
+            # Use a timer instead of a task, because most queries end before it fires.
             keeping.append(asyncio.get_running_loop().call_later(TRIM_INTERVAL_S, start_keeping))
             try:
                 return await act(reading)
@@ -107,12 +109,12 @@ class ClockSnapshots:
             attempt += 1
 
     async def _keep_states(self, request: Request, database: str) -> None:
-        """Keep the cuts readable for longer than the undo logs would, wherever the query may be sent."""
+        """Periodically make the replicas cache the snapshot's states, so that they outlive the undo logs."""
         assert isinstance(request.at, RecentSnapshot), database
         step, dispatcher = _build_step(request), self._dispatcher
         while True:
             cuts = [*request.at]
-            # If a state is lost, the query finds out when it needs it.
+            # Ignore errors: if a state is lost, the query fails when it reads that state.
             with suppress(RaftdocError):
                 await fan_out_best_effort(
                     dispatch(group, rpcs.KEEP_STATE, step, database, index)
@@ -122,9 +124,10 @@ class ClockSnapshots:
             await asyncio.sleep(KEEP_INTERVAL_S if cuts else TRIM_INTERVAL_S)
 
     async def begin(self, request: Request, database: str) -> PinnedSnapshot | None:
-        """Begin the snapshot of a transaction. With shards, its first read takes it.
+        """Begin a transaction's snapshot. With shards, the first read chooses the snapshot's time.
 
-        Return None if the cluster version is too old for that, or this node cannot pin an unsharded database.
+        Return None if the cluster version is too old for clock snapshots, or this node cannot pin an unsharded
+        database.
         """
         snapshot, record = (
             PinnedSnapshot(pinner=self._pinner, is_lasting=True),
@@ -151,7 +154,7 @@ class ClockSnapshots:
         return snapshot if snapshot.get_state(replica, ()) else None
 
     async def cover(self, request: Request, database: str, groups: Iterable[GroupId]) -> None:
-        """Prepare the request's snapshot, if it is one by the clock, for any read of these groups.
+        """If the request has a clock snapshot, look up everything that a read of these groups needs.
 
         Raises:
             Compacted: the snapshot is lost.
@@ -163,9 +166,9 @@ class ClockSnapshots:
     async def open_state(
         self, request: Request, database: str, group: GroupId, collection: str, keys: Sequence[bytes]
     ) -> PinnedState | None:
-        """Return the pinned state of a group, ready for `get` of these documents. None means that it takes a query.
+        """Return a group's pinned state, ready for a `get` of these documents, or None if a query is needed.
 
-        Unlike `cover`, this asks the primary shard only if a cross-shard transaction writes one of them.
+        Unlike `cover`, this contacts the primary shard only if a cross-shard transaction writes one of the documents.
         """
         if not isinstance(snapshot := request.at, PinnedSnapshot):
             return None
@@ -223,7 +226,7 @@ class ClockSnapshots:
     async def _take(
         self, request: Request, database: str, snapshot: RecentSnapshot, groups: Sequence[GroupId]
     ) -> dict[GroupId, Cut]:
-        """Choose a time at which the groups have all that they have acknowledged, and return their cuts."""
+        """Choose a time that covers all writes that the groups have acknowledged, and return the groups' cuts."""
         for attempt in count():
             try:
                 cuts = await self._find_cuts(request, database, groups, None)
@@ -240,12 +243,12 @@ class ClockSnapshots:
     async def _take_in_shard(
         self, request: Request, database: str, snapshot: PinnedSnapshot, group: GroupId
     ) -> dict[GroupId, Cut]:
-        """Like `_take`, but if the shard is local, only pin it. Its cut is then not returned, but added at once."""
+        """Like `_take`, but a local shard is only pinned. Its cut is added to the snapshot instead of returned."""
         if self._find_usable_replica(group) is None:
             return await self._take(request, database, snapshot, [group])
         replica = await self._reads.read_barrier(request.subrequest().for_shard(group), database, lambda _: ())
         snapshot.time = self._clock.now()
-        # Under a lease the state is still current.
+        # With a valid lease, no newer entry can be committed, so the state is current at `snapshot.time`.
         is_current = replica.can_serve_lease_read(self._reads.now_ns())
         snapshot.is_time_final = is_current and self._time_until_steady_ns() <= 0
         _add_cut(snapshot, group, replica.machine.applied_index, database_machine(replica).prepared)
@@ -265,7 +268,8 @@ class ClockSnapshots:
         cuts, *settled = await fan_out(finding)
         if settled:
             snapshot.time, snapshot.is_time_final = settled[0][first].until, True
-            # The time has usually gone back by too little to change a cut.
+            # The snapshot's time may have moved back, so fetch again the cuts that begin after it. Usually there are
+            # none.
             cuts |= await find_cuts([group for group, cut in cuts.items() if cut.since > snapshot.time])
         if snapshot.time < self._clock.jumped_to:
             raise Compacted(0, 0, "the node's clock was behind those of its peers when it took the snapshot")
@@ -276,7 +280,7 @@ class ClockSnapshots:
         return cuts
 
     async def _find_commits(self, request: Request, database: str, snapshot: RecentSnapshot) -> None:
-        """Find out which of the transactions that are prepared at the snapshot's cuts belong to it."""
+        """Determine which of the transactions that are prepared at the snapshot's cuts are part of the snapshot."""
         if ids := sorted(snapshot.undecided):
             primary = snapshot.layout[0]
             await self._add_cuts(request, database, snapshot, [primary])
@@ -317,7 +321,7 @@ class ClockSnapshots:
         return known | dict(chain.from_iterable(await fan_out(map(ask_leader, batches.values()))))
 
     async def _ask_replicas(self, request: Request, database: str, group: GroupId, *terms: Any) -> Cut:
-        """Find the replica that led a group at the time of a cut."""
+        """Request a cut from each replica in turn, to find the one that led the group at that time."""
         for node in self._placements.group_placement(group).hosts:
             try:
                 (cut,) = await self._dispatcher.dispatch_to_replica(
@@ -336,7 +340,7 @@ class ClockSnapshots:
     async def find_cuts_here(
         self, request: Request, database: str, groups: Sequence[GroupId], time: int | None, index_max: Index | None
     ) -> list[Cut | None]:
-        """Return the cuts of groups at a time or, with None, now. A cut is None if this node does not know it.
+        """Return each group's cut at `time` (now if None), or None for a cut that this node does not know.
 
         With `index_max`, go back in time until the cut has no later entry.
         """
@@ -351,17 +355,17 @@ class ClockSnapshots:
     def _time_until_steady_ns(self) -> int:
         """Return how long a leader has to wait before it serves a cut.
 
-        Safety: the next leader's clock must be past the time of the cut. Under a lease that holds, unless this clock
-        has jumped since the followers last heard it.
+        Safety: the next leader's clock must be past the time of the cut. A lease guarantees that, unless this node's
+        clock has jumped since the followers last received it.
         """
         return self._clock.jumped_to + self._node.election_timeout_ns - self._clock.now()
 
     def _find_cuts_under_lease(
         self, database: str, groups: Sequence[GroupId], time: int | None, index_max: Index | None
     ) -> dict[GroupId, Cut]:
-        """Fast path of `_find_cut`, for those of the groups that need no read barrier."""
+        """Fast path of `_find_cut`: return the cuts of the groups that hold a lease, and need no read barrier."""
         cuts: dict[GroupId, Cut] = {}
-        # Safety: the lease is checked after the time is chosen.
+        # Safety: choose the time before checking the lease, so that the lease is known to cover that time.
         at, now_ns = time or self._clock.now(), self._reads.now_ns()
         for group in groups if self._time_until_steady_ns() <= 0 else ():
             replica = self._node.replicas.get(group)
@@ -379,13 +383,13 @@ class ClockSnapshots:
         if self._directory.group_replica(request.shard) is None:
             return None
         if time is None:
-            # This also finishes the transactions that the primary shard has acknowledged.
+            # Besides catching up, this barrier finishes the transactions that the primary shard has acknowledged.
             await self._reads.read_barrier(request, database)
             time = self._clock.now()
         return self._compute_cut(await self._reads.read_barrier(request, database, lambda _: ()), time, index_max)
 
     def _compute_cut(self, replica: Replica, time: int, index_max: Index | None) -> Cut | None:
-        """Return the cut of a replica that has passed a read barrier since `time`, or None if it cannot tell."""
+        """Return the cut at `time`, or None if unknown. The replica must have passed a read barrier since `time`."""
         times, machine = replica.commit_times or self.retention.track(replica), database_machine(replica)
         if index_max is not None:
             time = times.find_time_before_next(index_max, time)
@@ -404,7 +408,7 @@ class ClockSnapshots:
         return Cut(found.first, found.since, time, prepared, self._node.node, changed_after)
 
     async def find_commits_here(self, request: Request, database: str, ids: Sequence[bytes]) -> list[bytes]:
-        """Return those of the transactions that the primary shard had committed at `request.at`."""
+        """Return the `ids` of the transactions that the primary shard had committed at `request.at`."""
         replica, index = await self._reads.wait_for_snapshot(request, database)
         machine = database_machine(replica)
         records, decided = machine.list_undo_records(index), [*filter(machine.transactions.decision, ids)]

@@ -1,10 +1,10 @@
 """Reads the cluster clocks of the nodes that can lead a database's shards, when a transaction begins.
 
 A write that was acknowledged by then has an earlier time than the reading of the node that committed it. The responses
-advance this node's clock, so a snapshot that is taken afterwards has all such writes, in whichever shard.
+advance this node's clock, so a snapshot that is taken afterwards contains all such writes, in every shard.
 
 That costs one small message and its response for each node, and the transactions that begin together share them. A node
-that does not respond fails nothing here. Its reading is missing, and `by_clock` checks for that if it needs the node.
+that does not respond causes no error here. `by_clock` notices the missing reading if it needs that node.
 
 Source: the observed timestamps in R. Taft et al., CockroachDB: The Resilient Geo-Distributed SQL Database (2020).
 """
@@ -24,7 +24,7 @@ from raftdoc.statemachine.catalog.records import DatabaseRecord
 from raftdoc.wire.messages import ClockRequest, ClockResponse
 
 PATIENCE_FRACTION: Final = 2
-"""A round lasts at most this part of an election timeout. A node that is slower is about to lose its leaderships."""
+"""A round times out after an election timeout divided by this. A slower node is about to lose its leaderships."""
 
 
 @dataclass(slots=True)
@@ -32,7 +32,7 @@ class _Round:
     readings: dict[NodeId, int] = field(default_factory=dict)
     unanswered: set[NodeId] = field(default_factory=set)
     awaited: set[NodeId] = field(default_factory=set)
-    """The part of `unanswered` that the transactions wait for."""
+    """The nodes in `unanswered` that the transactions are waiting for."""
     is_ready: asyncio.Event = field(default_factory=asyncio.Event)
     timer: asyncio.TimerHandle | None = None
 
@@ -45,21 +45,24 @@ class PeerClocks:
         self._directory = services.directory
         self._router = services.router
         self._unsent: dict[GroupId, _Round] = {}
-        """By primary shard. Safety: a transaction may share only requests that are sent after it has begun."""
+        """The rounds that have not been sent yet, by primary shard.
+
+        Safety: a transaction may join only such a round, because it needs readings from after it began.
+        """
         self._sent: dict[int, _Round] = {}
-        """By this node's time when it was sent, so that a response to an earlier run of this node matches no round."""
+        """The rounds in flight, keyed by their send time, so that a response from before a restart matches none."""
         self._overdue: set[NodeId] = set()
-        """The peers that have let a round expire. Nobody waits for them until they respond in time again."""
+        """The peers that have let a round time out. Later rounds don't wait for them until they respond in time."""
         node.register_handler(ClockRequest, self._on_request)
         node.register_handler(ClockResponse, self._on_response)
         node.add_peer_listener(self)
 
     async def read(self, record: DatabaseRecord, deadline_ns: int) -> Mapping[NodeId, int]:
-        """Return readings that were taken after this call began. Those that arrive late are added to the result."""
+        """Return clock readings that were taken after this call began. Late readings are added to the result."""
         if (current := self._unsent.get(record.group)) is None:
             current = self._unsent[record.group] = _Round()
             asyncio.get_running_loop().call_soon(self._send, record)
-        # Leave the request time for its read, which may not need the node that is late.
+        # Wait for only half of the remaining time, because the read may not need the node that is late.
         wait_s = (deadline_ns - self._node.clock.now_ns()) / 2 / NS_PER_S
         with suppress(TimeoutError):
             async with asyncio.timeout(wait_s):
@@ -73,7 +76,7 @@ class PeerClocks:
         current.unanswered = {*filter(node.is_peer_connected, voters - {node.node})}
         current.awaited = {*filter(node.is_peer_responsive, current.unanswered - self._overdue)}
         if remote := current.awaited & node.round_trips.remote:
-            # Do not wait for another region if it only has followers.
+            # Don't wait for a node in another region unless it leads one of the groups.
             current.awaited -= remote - {self._router.leader_and_applied_index(group)[0] for group in groups}
         for peer in sorted(current.unanswered):
             node.send(peer, CATALOG_GROUP, ClockRequest(number))

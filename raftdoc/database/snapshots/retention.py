@@ -1,4 +1,4 @@
-"""Bounds how much of their recent past the local shards retain for snapshots: their commit times and undo logs."""
+"""Limits the commit times and undo logs that the local shards retain for snapshots."""
 
 from __future__ import annotations
 
@@ -12,9 +12,9 @@ from raftdoc.node.replica import Replica
 from raftdoc.routing.directory import database_machine
 
 RETENTION_NS: Final = 70 * NS_PER_S
-"""Somewhat longer than a transaction lives."""
+"""How long commit times and undo records are retained: slightly longer than a transaction may live."""
 UNDO_BYTES_MAX: Final = 64 * MIB
-"""For the whole node. That is 10 s of 10,000 updates a second, of documents of 450 bytes."""
+"""The size limit of all undo logs of a node. It covers 10 s of 10,000 updates per second to 450-byte documents."""
 TRIM_INTERVAL_S: Final = 0.25
 
 
@@ -22,11 +22,11 @@ class RecentPastRetention:
     def __init__(self, node: Node) -> None:
         self._node = node
         self._active: dict[Replica, CommitTimes] = {}
-        """The replicas that have something to trim."""
+        """The replicas that have commit times or undo records to trim."""
         self._has_work = asyncio.Event()
 
     def track(self, replica: Replica) -> CommitTimes:
-        """Note that a replica in a sharded database has advanced, and return its commit times."""
+        """Register a shard's replica for trimming after it has advanced, and return its commit times."""
         if replica.commit_times is None:
             replica.commit_times = CommitTimes(self._node.cluster_clock, replica.core.commit_index)
             self._node.cluster_clock.is_shared = True
@@ -46,7 +46,7 @@ class RecentPastRetention:
     def trim(self) -> None:
         logs = {replica: database_machine(replica).undo_log for replica in self._active}
         bytes_left, oldest = UNDO_BYTES_MAX, self._node.cluster_clock.now() - RETENTION_NS
-        # The smallest logs come first, and leave what they do not need of their share to the others.
+        # Divide the budget fairly. The smallest logs go first, so that their unused share passes to the larger ones.
         for number, replica in enumerate(sorted(logs, key=lambda each: logs[each].byte_count)):
             log, times = logs[replica], self._active[replica]
             log.trim(times.trim(oldest), bytes_left // (len(logs) - number))

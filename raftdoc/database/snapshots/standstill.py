@@ -1,6 +1,6 @@
-"""Snapshots at a standstill: the last entry of each group at one instant, at which no transaction was half finished.
+"""Snapshots at a standstill: each group's last entry at a single instant when no transaction was half finished.
 
-If no group advances between two looks, they stood still in between. Otherwise `coordinator` makes them stand still.
+If no group advances between two checks, all groups stood still in between. Otherwise `coordinator` pauses their writes.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ Snapshot: TypeAlias = tuple[tuple[GroupId, Index], ...]
 LOCAL_ATTEMPTS_MAX: Final = 3
 """The first attempt lets the replicas catch up, and the second one finishes the transactions that this has revealed."""
 LOCAL_BACKOFF_NS: Final = 100 * NS_PER_MS
-"""After all attempts have failed, none is made for this long. Each can wait for a log entry."""
+"""How long to stop trying local snapshots after all attempts have failed. Each attempt may wait for a log entry."""
 
 
 class HistorySnapshot(NamedTuple):
@@ -75,7 +75,7 @@ class StandstillSnapshots:
         return HistorySnapshot(tuple(zip(groups, indexes, strict=True)), max(time for _, time, _ in states))
 
     async def try_take_locally(self, request: Request, database: str) -> Snapshot:
-        """Like `take`, without a hold or the change log. Return () unless all shards are local and stand still."""
+        """Like `take`, but without pausing writes or the change log. Return () unless all shards are local and idle."""
         replicas = self.list_local_shards(database)
         if not replicas or None in replicas or self._reads.now_ns() < self._backoff_until_ns.get(database, 0):
             return ()

@@ -77,7 +77,7 @@ class EvaluatedBatch(NamedTuple):
 
 
 class CandidateDocuments:
-    """The documents that any of some statements matches, including the changes of the statements so far."""
+    """The documents that match any statement of a batch, updated with the changes of the statements so far."""
 
     def __init__(
         self, stored: Iterable[MatchedDocument], order: InsertionOrder | None, by_statement: Sequence[Sequence[bytes]]
@@ -97,7 +97,7 @@ class CandidateDocuments:
     def iter_matches(self, plan: UpdatePlan, position: int) -> Iterator[MatchedDocument]:
         """Yield the documents that a statement matches now, in the order in which it would find them alone."""
         is_known = bool(self._by_statement) and (plan.only_id_key is not None or plan.has_same_matches(self._changed))
-        # An earlier statement may have upserted the id.
+        # Add the statement's own id to the known matches, because an earlier statement may have upserted it.
         keys = {*self._by_statement[position], plan.only_id_key or b""} if is_known else self._look_up(plan)
         keys = self._current.keys() & keys
         is_oldest_first = len(keys) > 1 and follows_insertion_order(PlanRequirements(plan.filter), self._order)
@@ -118,7 +118,7 @@ class CandidateDocuments:
         return candidates
 
     def write(self, key: bytes, after: bytes | None, fields: Set[str] | None) -> None:
-        """Store the new JSON of a document. None deletes it. `fields` may differ from the old one, or any if None."""
+        """Store a document's new JSON, or delete it if None. `fields` are the changed fields, or None if unknown."""
         self._changed = None if self._changed is None or fields is None else self._changed | fields
         if after is None:
             del self._current[key]
@@ -261,7 +261,8 @@ def _evaluate_statement(
         return StatementEffect()
     effect = plan.compute_effect(None if found is None else found.body)
     documents.write(effect.key, effect.after, plan.written_fields if found else None)
-    # The state machine stops at the first rejected step, so a document that the batch has written needs no revision.
+    # A document that this batch has already written needs no revision check, because the state machine stops at the
+    # first rejected step.
     step = plan.build_effect_step(
         effect, None if found is None or found.revision == WRITTEN_REVISION else found.revision
     )

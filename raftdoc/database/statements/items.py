@@ -73,8 +73,9 @@ def encode_items(
 ) -> tuple[list[WriteStep], list[EncodedChange]]:
     """Return the steps and changes of a command. Each step refers to the position of its own change.
 
-    With `shares_changes`, consecutive equal changes have one position, so their steps can be applied as a batch. The
-    pending writes of a read must not share, because the caller's rights restrict each of their changes separately.
+    With `shares_changes`, consecutive equal changes have one position, so their steps can be applied as a batch. Don't
+    use that option for the pending writes of a read, because the caller's rights restrict each of their changes
+    separately.
     """
     steps: list[WriteStep] = []
     changes: list[EncodedChange] = []

@@ -100,7 +100,7 @@ class UpdateSpec(FrozenRecord, kw_only=True, frozen=True):
     new_id: DocumentId = ""
     """The id of an upserted document, if neither the filter nor the update provides one."""
     is_new_id_random: bool = False
-    """Whether `new_id` is a generated ObjectId or UUID whose last digits may be changed. It is not sent to peers."""
+    """Whether `new_id` is a generated ObjectId or UUID whose last digits may be changed. Not sent to peers."""
     named: DocumentId | None = None
     """Set if the caller addressed the document by this id alone. A missing document is then an error."""
     if_match: int | None = None
@@ -145,7 +145,7 @@ class UpdateSpec(FrozenRecord, kw_only=True, frozen=True):
 
     @property
     def compares_strings(self) -> bool:
-        """Whether a collation can change what a valid statement does to the document that has its `_id`."""
+        """Whether a collation can affect the statement's result, apart from the match on `_id`."""
         assert isinstance(self.filter, dict)
         conditions = [condition for path, condition in self.filter.items() if path != "_id"]
         update = self.update if self.has_operators and isinstance(self.update, dict) else {}
@@ -153,7 +153,7 @@ class UpdateSpec(FrozenRecord, kw_only=True, frozen=True):
 
     @property
     def has_operators(self) -> bool:
-        """False for a deletion, a replacement and a pipeline."""
+        """Whether the update consists of operators. False for a deletion, a replacement and a pipeline."""
         return isinstance(self.update, dict) and next(iter(self.update), "").startswith("$")
 
     @property
@@ -235,17 +235,17 @@ class DocumentEffect(NamedTuple):
     id: DocumentId
     key: bytes
     before: bytes | None
-    """None if an upsert creates the document."""
+    """The document before the statement, or None if an upsert creates it."""
     after: bytes | None
-    """None if the document is deleted. It may equal `before`."""
+    """The document after the statement, or None if it is deleted. It may equal `before`."""
 
 
 class UpdatePlan:
     def __init__(self, spec: UpdateSpec, now_ms: int, seed: int = 0, *, is_any_size: bool = False) -> None:
         """Parse and validate the request.
 
-        `seed` is for `$rand`: requests with the same seed draw the same numbers. `is_any_size` means that the caller
-        can only use the state machine, so that even a large change runs there.
+        `seed` is for `$rand`: requests with the same seed draw the same numbers. `is_any_size` means that the change
+        must run in the state machine, however large it is.
 
         Raises:
             InvalidQuery: the filter, the update, the array filters or the sort is not valid.
@@ -375,7 +375,8 @@ class UpdatePlan:
         if spec.sort is None and spec.collation is None and spec.own_filter is None:
             return {"filter": self.normal_filter}
         body = {"filter": self.normal_filter, "sort": spec.sort, "collation": spec.collation}
-        # Send the grants separately if a collation would widen them, or if their `_id` would decide what is first.
+        # Send the grants' conditions separately if the collation would widen them, or if an `_id` among them would
+        # change which document is found first.
         if spec.own_filter is not None and (spec.is_collated or b'"_id"' in encode_json(spec.grant_conditions)):
             body |= {"filter": spec.own_filter, "exact_filter": spec.grant_conditions}
         elif spec.own_filter is not None:
@@ -383,7 +384,7 @@ class UpdatePlan:
         return {name: value for name, value in body.items() if value is not None}
 
     def to_find_query(self, limit: int, bytes_max: int) -> FindQuery | None:
-        """Return the query that `to_find_body` parses to, or None if it differs from what this plan has parsed."""
+        """Build the query for `to_find_body` from this plan's parsed parts. Return None if it must be parsed anew."""
         spec, filter = self.spec, self.filter
         is_search = filter.text is not None or filter.spatial is not None
         if is_search or self.sorts_by_metadata or spec.collation is not None or spec.own_filter is not None:
@@ -398,7 +399,7 @@ class UpdatePlan:
         )
 
     def has_same_matches(self, changed: Set[str] | None) -> bool:
-        """Return whether updates of these top-level fields leave the matches, and their order, as they are."""
+        """Return whether changing the top-level fields in `changed` cannot affect the matches or their order."""
         if changed is None or self.only_id_key is not None:
             return changed is not None
         if (tested := self.filter.fields) is None or self.sorts_by_metadata or not changed.isdisjoint(tested):
@@ -609,7 +610,7 @@ class UpdatePlan:
         return self.build_effect_step(self.compute_effect(found.body), found.revision)
 
     def compute_effect(self, before: bytes | None) -> DocumentEffect:
-        """Apply the statement to a matching document. For None, return the document that an upsert creates.
+        """Apply the statement to a matching document. If `before` is None, compute the insert of an upsert.
 
         Call `count_and_should_yield` before the next document.
 
@@ -661,7 +662,7 @@ class UpdatePlan:
         return self.build_effect_step(self._upserted), self._upserted.id
 
     def upserted_document(self) -> bytes:
-        """Return the document of the last `build_upsert_step`. With `$rand`, computing it again would give another."""
+        """Return the document of the last `build_upsert_step`. It is cached, because `$rand` is not repeatable."""
         after = (self._upserted or self.compute_effect(None)).after
         assert after is not None
         return after

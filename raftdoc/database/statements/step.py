@@ -1,4 +1,4 @@
-"""The step of a statement: from the documents that it has found to their new versions and its result. No I/O.
+"""Applies a statement to the documents that it has found, giving their new versions and its result. No I/O.
 
 Its callers differ only in what they do with the effects. A plain write proposes them, conditional on the revisions that
 it has read. A driver's transaction buffers them on the node, and a transaction over HTTP gets them as its next writes.
@@ -18,7 +18,7 @@ from raftdoc.statemachine.documents.update_steps import ReturnDocument
 class ComputedStatement(NamedTuple):
     result: FilterUpdateResult
     effects: list[DocumentEffect]
-    """Only those that change their document."""
+    """The effects that actually change a document."""
 
 
 def compute_statement(

@@ -92,7 +92,7 @@ gaps, so it might otherwise never finish. It always yields to an older snapshot,
 
 
 class Mover(Protocol):
-    """Takes the documents that the votes list as departures to their new shards."""
+    """Moves documents to their new shards, for the departures that the participants' votes list."""
 
     def list_destinations(self, votes: Mapping[GroupId, Outcome]) -> Collection[GroupId]: ...
 
@@ -101,7 +101,7 @@ class Mover(Protocol):
         ...
 
     async def settle(self, votes: Mapping[GroupId, Outcome]) -> None:
-        """Update the bindings after the commit. If that fails, the next writer of each id does it."""
+        """Update the bindings after the commit. If this fails, the next writer of each id updates its binding."""
         ...
 
 
@@ -147,7 +147,7 @@ class DistributedTransaction(NamedTuple):
         return any(share.validates_search for share in self.participants.values())
 
     def add_destinations(self, votes: Mapping[GroupId, Outcome]) -> DistributedTransaction:
-        """Return the transaction with the shards that its documents move to as participants."""
+        """Return the transaction with the destination shards of its moving documents added as participants."""
         if self.mover is None or not (groups := self.mover.list_destinations(votes)):
             return self
         return self._replace(
@@ -340,7 +340,7 @@ class TwoPhaseCoordinator:
     async def _deliver(
         self, id: bytes, work: DistributedTransaction, votes: Mapping[GroupId, Outcome], deadline_ns: int
     ) -> dict[GroupId, Outcome]:
-        """Return the votes of the shards that documents move to, or raise _AttemptAborted if one of them objects."""
+        """Send the moving documents to their new shards, and return the votes. Raise _AttemptAborted on a rejection."""
         if work.mover is None or not work.moved:
             return {}
         try:
@@ -351,7 +351,8 @@ class TwoPhaseCoordinator:
             _check_decided(vote)
             if not vote.is_ok:
                 raise _AttemptAborted(f"the new shard of a moving document responded {vote.code}")
-        # A shard's first vote has its schema violations, and its second one the later log index.
+        # If a shard has voted twice, keep its first vote, which has the schema violations, with the second vote's
+        # index.
         return {
             group: votes.get(group, vote).with_entry_index(vote.entry_index)._replace(time_ms=vote.time_ms)
             for group, vote in arrivals.items()

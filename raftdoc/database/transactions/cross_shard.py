@@ -13,8 +13,8 @@ transaction that needs a missing collection searches all groups for an earlier a
 it creates the collection.
 
 With a shard key, an id changes its shard with its binding. So the primary shard decides a transaction that names an
-unbound id, or one that has recently left a shard, and the id's home or those shards are told first. An attempt that
-finds the id bound learns that from its lookup.
+unbound id, or an id that has recently left a shard. The id's home, or its former shards, first record that the primary
+shard decides. A later attempt that finds the id bound sees that record in its lookup.
 """
 
 from __future__ import annotations
@@ -134,7 +134,7 @@ class CrossShardTransactions:
         their results are recorded under the key with the others. For the other options, see `ParticipantShare`.
 
         `places` replaces the lookup of all ids, if they are in one collection: see `DocumentLocator.locate_seen`. It
-        needs `undecided`, with which no home has to learn that the primary shard decides.
+        requires `undecided`, because then no home needs to record that the primary shard decides.
 
         Raises:
             TooLarge: a group's share is too large for one command.
@@ -245,7 +245,7 @@ class CrossShardTransactions:
         key = request.idempotency
         if key is None:
             raise error
-        # If the collection has or had a shard key, a shard may have executed the request. So the record names it.
+        # Name the collection in the record: if it has or had a shard key, a shard may have executed the request.
         reason, named = error_to_reason(error), [] if collection is None else [collection]
         command = commands.record_rejection(error.code, reason, other_collections=named, idempotency=key)
         outcome = await self._record_in_primary(request, database, command)

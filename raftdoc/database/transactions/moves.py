@@ -30,7 +30,7 @@ from raftdoc.statemachine.transactions.moves import DEPARTURES, Departure
 
 
 class _EveryHolding:
-    """The old shard has checked a moving document's unique values, so no other entry of their claims is a conflict."""
+    """Contains every holding, so that no claim counts as a conflict: the old shard has checked the unique values."""
 
     def __contains__(self, _: object) -> bool:
         return True
@@ -79,7 +79,8 @@ class DocumentMover:
                 WantedUniqueKey(destination, ClaimTableRef(*table), key, each.id_key, owner_hash=owner_hash)
                 for table, key in each.claims
             ]
-        # Safety: use a new ticket. Entries are removed by id and ticket, so those of the two shards must differ.
+        # Safety: use a new ticket. Claim entries are removed by id and ticket, so the new shard's entries must differ
+        # from the old shard's.
         claimer = self._router.create_claimer(next(iter(votes)), deadline_ns)
         if wants:
             await claimer.acquire_permits(wants, (), _EveryHolding())

@@ -86,7 +86,7 @@ class PrecommitChecks:
     ) -> tuple[Replica, list[frozenset[str]]] | None:
         """Return the local replica of a database or shard, and its `DatabaseMachine.constrained_fields`, or None.
 
-        The fields include the shard key by which this node places documents. A change of it has to be tried.
+        The fields include the shard key, because a write that changes the shard key needs a trial run.
         """
         replica = self._directory.group_replica(shard) if shard else self._directory.database_replica(database)
         if replica is None:
@@ -108,8 +108,8 @@ class PrecommitChecks:
     ) -> bool:
         """Return whether a database or shard is known to accept new documents and (index name, value key) pairs.
 
-        The documents are given by id key. The keys are those of the `known` unique indexes, so return False if there is
-        another one.
+        `inserted` maps id keys to documents. `keys` covers only the `known` unique indexes, so return False if the
+        collection has any other unique index.
         """
         distribution = self._placements.distribution(database, collection)
         shard_key = distribution.shard_key

@@ -1,9 +1,9 @@
 """Runs a multi-document update over all shards at once, in id order, as one group would.
 
-If each shard changed its own documents, one that any client moves meanwhile could be changed twice, or not at all, and
-chance would decide which document gets a unique value. Here a query of one snapshot lists each range of ids with their
-places, and each chunk is a transaction that the primary shard records like a chunk of its own. So `MultiUpdate` and
-`AtomicUpdate` need only another search, and another way to write.
+If each shard changed its own documents, a document that moves meanwhile could be changed twice or not at all, and
+chance would decide which document gets a unique value. Instead, a snapshot query lists the matches in each range of
+ids, with their places. Each chunk is then a transaction, which the primary shard records like one of its own chunks. So
+this module reuses `MultiUpdate` and `AtomicUpdate`, and replaces only their search and their write.
 """
 
 from __future__ import annotations
@@ -64,18 +64,20 @@ from raftdoc.statemachine.transactions.decide import is_commit_decision
 from raftdoc.statemachine.transactions.handlers import RESUME_PREFIX
 
 IDS_MAX: Final = 1_000_000
-"""The most matches of a filter that cannot be read in id order, such as `$near`. Their ids take about 200 MiB."""
+"""The limit on the matches of a filter that cannot be read in id order, such as `$near`. They take about 200 MiB."""
 PAGE_IDS_MAX: Final = LIST_LIMIT_MAX
 WINDOW_IDS_MAX: Final = 2000
 WINDOW_BYTES_MAX: Final = 256 * KIB
-"""The size of a range of ids that a slow search tests in one step. The ids become a part of the filter."""
+"""These limit the ids that a slow search tests in one step. The ids become part of the filter."""
 SCALE_MIN: Final = 1 / 16
 SCALE_MAX: Final = 8
-"""The bounds of a chunk's size, relative to a chunk of one group. It doubles while all steps succeed, so that the
-shards get full commands. A failed step halves it, because the steps after that one are prepared again.
+"""The bounds on a chunk's size, as a multiple of an unsharded chunk's size.
+
+The size doubles while all steps succeed, so that each shard gets full commands. A failed step halves it, because all
+later steps of the chunk have to be prepared again.
 """
 READ_BYTES_MAX: Final = MIB
-"""The size of the documents that one RPC returns from a shard."""
+"""The most bytes of documents that one RPC returns from a shard."""
 ALL_IDS: Final[Mapping[str, JsonValue]] = {"projection": {"_id": 1}, "collation": {"locale": "simple"}}
 
 
@@ -99,7 +101,7 @@ class AllShardUpdates:
         self._updates = updates
 
     async def change(self, request: Request, database: str, collection: str, spec: UpdateSpec) -> FilterUpdateResult:
-        """Change all matches, but insert nothing."""
+        """Change all matches. The insert of an upsert is left to the caller."""
         request = self._updates.with_fixed_time(request, spec)
         plan = await self._updates.build_plan(request, database, collection, spec._replace(upsert=False))
         loop = UpdateLoop(self._updates.waits, request, database, collection)
@@ -125,11 +127,11 @@ class _Search(UpdateTargetSearch):
         self._primary = primary
         self._keys: list[bytes] | None = None
         self._listed_to: bytes | None = None
-        """The id key up to which `_keys` has all matches, or None if no more follow."""
+        """`_keys` has all matches up to this id key. None once the search has reached the end."""
         self._is_slow = False
         self._placements = service.services.placements
         self.places: dict[bytes, int] = {}
-        """Where the queries have seen the matches, by id key. A document may have moved since."""
+        """The place at which the search saw each match, by id key. The document may have moved since."""
         self.scale = 1.0
 
     async def next_batch(self, after: bytes | None, bounds: CommandLimits) -> Batch:
@@ -152,7 +154,7 @@ class _Search(UpdateTargetSearch):
         return await self._load_matches(keys), keys[-1] if start + len(keys) < len(self._keys) else self._listed_to
 
     def _limit_chunk(self, keys: list[bytes], bounds: CommandLimits) -> list[bytes]:
-        """Return the first id keys, so that no shard's share exceeds the bounds, and one record holds all the keys."""
+        """Return as many leading `keys` as fit into each shard's `bounds`, and into one idempotency record."""
         size = max(1, self._placements.mean_document_bytes(self._database, self._collection))
         share_max, count_max = min(bounds.documents, bounds.document_bytes // size), CHUNK_RESULT_BYTES // size
         shard_count, shares = len(self._placements.shard_groups(self._database, self._collection)), Counter[int]()
@@ -171,13 +173,13 @@ class _Search(UpdateTargetSearch):
     async def _load_matches(self, keys: list[bytes]) -> list[MatchedDocument]:
         """Return the documents that a query has just listed, except those that no longer match."""
         if self._is_guarded:
-            # The commit of a guarded step evaluates the filter itself.
+            # Don't read the documents: the steps carry the filter as a guard, so the commit evaluates it.
             return [*map(_build_stub, keys)]
         plan, stored = self._plan, await self._read_documents(keys)
         found = [
             MatchedDocument(key, each.revision, each.body, plan.estimate_effort(each.body)) for key, each in stored
         ]
-        # Safety: match after reading. If the commit finds the same revision, that is the version that has matched.
+        # Safety: test the filter after reading, so that the revision that the commit checks is one that matched.
         if plan.filter.text is not None:
             matching = {*await self._select_matches(keys)}
             return [each for each in found if each.key in matching]
@@ -196,7 +198,7 @@ class _Search(UpdateTargetSearch):
         return matches
 
     async def _read_documents(self, keys: list[bytes]) -> list[tuple[bytes, StoredDocument]]:
-        """Read documents from the shards where they were seen, and by id those that a shard does not return."""
+        """Read documents from the shards where the search saw them. Look up any missing document by its id."""
         own, target = self._dispatcher.internal_subrequest(self._loop.request), (self._database, self._collection)
         groups, shares = self._placements.shard_groups(*target), dict[GroupId, list[bytes]]()
         for key in keys:
@@ -223,7 +225,7 @@ class _Search(UpdateTargetSearch):
         return self._plan.can_be_guarded and not self._plan.spec.atomic
 
     async def _list_next_matches(self, after: bytes, search_ns: int) -> tuple[list[bytes], bytes | None]:
-        """Return the id keys of the next matches, and the id key up to which they are complete, or None at the end."""
+        """Return the next matches' id keys, and the id key up to which the list is complete (None at the end)."""
         spec = self._plan.spec
         read = self._parse_search(None, PAGE_IDS_MAX)
         if spec.atomic or read.query.sort is not None:
@@ -235,7 +237,8 @@ class _Search(UpdateTargetSearch):
             except DeadlineExceeded:
                 self._is_slow = True
         if self._is_slow:
-            # A query has no partial result, so no retry would get further. Search a bounded range of ids instead.
+            # Search a bounded range of ids instead. A query that times out has no partial result, so retrying it would
+            # make no progress.
             window = parse_find({**ALL_IDS, "limit": WINDOW_IDS_MAX}, bytes_max=WINDOW_BYTES_MAX)
             candidates, end = await self._query_after(window, after, NO_LIMIT, lists_matches=False)
             keys = await self._select_matches(candidates)
@@ -245,10 +248,10 @@ class _Search(UpdateTargetSearch):
         return keys, None if end is None or end >= (self._stop or b"") else end
 
     async def _select_matches(self, keys: Sequence[bytes]) -> list[bytes]:
-        """Return those id keys whose documents match."""
+        """Return the `keys` whose documents match the filter."""
         ids = [id_to_json_value(decode_id_key(key)) for key in keys]
         found = await self._list_all(ids, IDS_MAX)
-        # Under a collation, other ids may be equal to these.
+        # Keep only the requested keys, because under a collation the query also matches other, equal ids.
         return sorted({*found}.intersection(keys))
 
     async def _list_all(self, ids: list[JsonValue] | None, count_max: int) -> list[bytes]:
@@ -264,7 +267,7 @@ class _Search(UpdateTargetSearch):
             read = read._replace(query=resume_query_after(read.query, position))
 
     def _parse_search(self, ids: list[JsonValue] | None, limit: int, **options: JsonValue) -> ReadRequest[FindQuery]:
-        """Return a query for the matches, optionally among some ids. It reads only the fields that place them."""
+        """Return a query for the matches, among `ids` if given. It returns only `_id` and the shard key."""
         body = self._plan.to_find_body() | options | {"limit": limit}
         if ids is not None:
             body["filter"] = {"$and": [body["filter"], {"_id": {"$in": ids}}]}
@@ -276,8 +279,9 @@ class _Search(UpdateTargetSearch):
     async def _query_after(
         self, read: ReadRequest[FindQuery], after: bytes, duration_ns: int, *, lists_matches: bool = True
     ) -> tuple[list[bytes], bytes | None]:
-        """Return the page of an unsorted query that follows an id key, and the id key at which it ends."""
-        # Without a cursor, a single shard could respond in the order of an index. No id key begins with a zero byte.
+        """Return the id keys of the page after `after` in an unsorted query, and the id key at which it ends."""
+        # Always pass a cursor, which forces id order: a single shard could otherwise use an index's order. b"\0" sorts
+        # before every id key.
         read = read._replace(query=resume_query_after(read.query, CursorPosition("p", 0, b"", after or b"\0")))
         keys, position = await self._query(read, duration_ns, lists_matches=lists_matches)
         return keys, position and position.id_key
@@ -287,7 +291,7 @@ class _Search(UpdateTargetSearch):
     ) -> tuple[list[bytes], CursorPosition | None]:
         """Return the id keys of a page, and its cursor.
 
-        If the query `lists_matches`, record their places, and leave out those that were changed before a split.
+        With `lists_matches`, also record each document's place, and omit the documents already changed before a split.
         """
         own = self._dispatcher.internal_subrequest(self._loop.request)
         own = own._replace(
@@ -342,7 +346,7 @@ class _Task(UpdateTask):
         mode: BulkMode,
         search: SearchCheck | None = None,
     ) -> Outcome:
-        """Commit the steps up to the first rejected one. That and the rest count as changed, and are read again."""
+        """Commit the steps before the first rejected one. The others are reported as stale, and are read again."""
         database, name, changes = self.loop.database, self._collection, self.plan.changes_used_by(steps)
         items = [
             BulkItem(decode_id_key(step[1]), step, None if (at := change_position_of(step)) is None else changes[at], 0)
@@ -368,7 +372,7 @@ class _Task(UpdateTask):
             self.loop.request.report.merge(request.report)
             reason = {} if outcome.is_ok or outcome.replayed else dict(outcome.data or {})
             if outcome.code == PreconditionFailed.code and not reason:
-                # A document has moved, or this node has only now learned the distribution.
+                # Retry, because a document has moved, or this node has just learned the collection's distribution.
                 await self._service.services.router.back_off(attempt, request.deadline_ns, Moved())
                 attempt += 1
             elif "position" not in reason or mode == BulkMode.ATOMIC:
@@ -384,9 +388,10 @@ class _Task(UpdateTask):
 def _skip_from_failure(
     writes: list[TransactionWrite], code: str, reason: dict[str, Any], mode: BulkMode
 ) -> tuple[list[TransactionWrite], list[StepResult]]:
-    """Return the writes of the next attempt after one has failed, and the results of the last ones, which it skips."""
+    """After a failed attempt, return the writes for the next attempt, and the results of the writes that it skips."""
     if position := reason.pop("position"):
-        # Safety: the locks are released, so the rejection is final only if no step precedes it.
+        # Safety: report the rejected step as stale unless it is the first. The locks are released, so the rejection may
+        # no longer hold when the earlier steps commit.
         return writes, [STALE] * (len(writes) - position)
     writes = writes if mode == BulkMode.UNORDERED or mode.should_continue(code) else writes[:1]
     return writes, [StepResult(code, 0, 0, reason or None), *[STALE] * (len(writes) - 1)]

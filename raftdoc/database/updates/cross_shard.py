@@ -88,17 +88,17 @@ SEARCH_AGAIN_CODES: Final = STALE_MATCH_CODES | {CONFLICT, LOCKED, BUSY}
 
 
 class _InOneGroup(Exception):
-    """This node has just learned that the change belongs to a single group."""
+    """Raised when this node learns, during an attempt, that the change concerns only a single group."""
 
 
 class _Decision(NamedTuple):
-    """The transaction of one attempt. If it is empty, the primary shard records only the target id, or no match."""
+    """The transaction of one attempt. Without writes, the primary shard records only the target id, or "no match"."""
 
     target_id: DocumentId | None = None
     checks: Sequence[TransactionCheck] = ()
     writes: Sequence[TransactionWrite] = ()
     undecided: frozenset[str] = SEARCH_AGAIN_CODES
-    """The rejections that are not recorded."""
+    """The rejection codes that are not recorded under the idempotency key."""
     response: bytes | None = None
     stored_response: bytes | None = None
 
@@ -195,7 +195,7 @@ class ShardedSingleUpdates:
         key = request.idempotency
         if changed.modified or changed.upserted_id is not None or (changed.matched and key is None):
             return changed
-        # The insert's idempotency record must expire together with the records of the shards.
+        # Inherit `begun_ms`, so that the insert's idempotency record expires together with the shards' records.
         key = key and key._replace(key=_upsert_key(key.key), begun_ms=request.report.key_begun_ms or key.begun_ms)
         with request.merging(request.fork()._replace(idempotency=key, is_key_fresh=False)) as step:
             if not changed.matched:
@@ -271,19 +271,20 @@ class CrossShardUpdate:
         self._lost = lost
         self._ticket = ""
         self._duplicate_count = 0
-        """How often a unique index has rejected the upsert. The filter may match the other document, so it retries."""
+        """How often a unique index has rejected the upsert. It is retried, as the filter may match the duplicate."""
         self._is_match_reused = False
         self._shared: SharedSearch | None = None
         """Set if the update may continue by the id that it finds. Only the first attempt shares its search."""
 
     async def change(self, *, may_target: bool) -> Outcome:
-        """Attempt the change, and after a loss take turns with its competitors."""
+        """Attempt the change. After a lost race, queue behind the competing writers and try again."""
         loop, plan, subject = self._loop, self._plan, (self._database, self._collection, b"")
         if self._lost is not None and self._lost.total >= TARGETS_MAX:
-            # An update that has lost all its targets would lose an attempt without a reservation too.
+            # Start with a reservation: an update that has lost all its targets would lose an unreserved attempt too.
             loop.lost_count = 1
         elif may_target:
-            # The plan's filter includes the caller's row filters. The search for a second target holds the collection.
+            # Share the search with equal updates. The plan's filter includes the caller's row filters. First and second
+            # searches are kept apart, because a second search holds the collection.
             key = *subject, self._loop.request.user, encode_json(plan.spec.filter), self._lost is None
             self._shared = SharedSearch(key)
         # A sorted write would probably want the same document as the writers in the queue.
@@ -365,8 +366,8 @@ class CrossShardUpdate:
             # An id is rarely taken, and the commit would find out. So look only if an attempt has failed.
             await self._check_upsert_id_free(id)
         responses = await run(max(size, len(after)), _build_responses, plan, effect, is_brief=plan.is_entirely_cheap)
-        # Safety: in a transaction for a single group, the primary shard would record a rejection under the key if
-        # another write changed the document or took a unique value first.
+        # Safety: stop if the collection turns out to be in a single group. The primary shard would then record a lost
+        # race for the document or a unique value as the key's final outcome.
         self._check_spans_shards()
         # A unique index rejects the new document if another match appears, so the other shards need no locks.
         is_guarded_by_index = match.is_unique and stays_matching and not self._loop.lost_count
@@ -440,7 +441,8 @@ class CrossShardUpdate:
             # Safety: nothing has validated the document that rejects the change.
             raise LostRace
         if is_collection_not_found(error) and request.idempotency is not None and request.has_fresh_key:
-            # The shard of a value of the dropped collection's key may have executed the change.
+            # Look for an earlier attempt first. If the dropped collection had a shard key, a shard may have applied the
+            # change.
             primary = (await self._placements.fetch_record(self._database, deadline_ns=request.deadline_ns)).group
             await self._service.primary.reject_if_applied_elsewhere(request, self._database, primary)
         # An earlier attempt may have succeeded on another document, or before the collection was dropped.

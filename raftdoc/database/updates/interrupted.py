@@ -3,8 +3,8 @@
 Each old group processes its documents in id order, so its `ResumeState` says which documents it has handled. The new
 shards run the same change, and skip those documents. Without an idempotency key, the error that ends the change in the
 old groups carries that progress. With a key, the old groups' records hold the progress, so a retry finds it too. The
-rest then runs under a derived key. A change over all shards at once has its records in the primary shard, which no
-split retires, so it continues under its own key.
+rest then runs under a derived key. A change that runs through `all_shards` has its records in the primary shard, which
+no split retires, so it continues under its own key.
 """
 
 from __future__ import annotations
@@ -99,7 +99,7 @@ class SplitAwareUpdates:
     async def _run_with_targets(
         self, request: Request, database: str, collection: str, spec: UpdateSpec
     ) -> FilterUpdateResult:
-        """Run an update, and if its result is a target, the remaining steps: see `updates.targets`."""
+        """Run an update. If it only chooses a target id, also run the remaining steps: see `updates.targets`."""
         changed = await self._run_step(request, database, collection, spec)
         if changed.target_id is None:
             return changed
@@ -141,10 +141,11 @@ class SplitAwareUpdates:
         if is_retry and earlier is None and (found := await self._primary.find_outcomes(request, database)):
             return await self._replay_earlier_result(request, database, collection, spec, next(iter(found)))
         if earlier is None and lost is not None:
-            # Only a sharded database has targets, and this is the handler that the dispatcher would choose there.
+            # Call the sharded handler directly: only a sharded database has targets, so the dispatcher would choose it
+            # too.
             return await self._single_updates.change(request, database, collection, spec, lost)
         if earlier is None and spec.multi and await self._is_registered_before_key(request, database, collection):
-            # No old shard has a record, so all of the change is left for the new ones.
+            # No old shard has a record of the change, so run all of it in the new shards.
             changed = FilterUpdateResult(operation=await self._find_operation_id(request, database))
             return await self._resume_in_new_shards(request, database, collection, spec, [ResumeState()], changed, 0)
         if earlier is None:
@@ -192,7 +193,8 @@ class SplitAwareUpdates:
             return await self._dispatcher.dispatch_once(CHANGE_BY_FILTER, request, database, collection, spec)
         assert request.idempotency is not None
         if not spec.atomic and is_chunk_of_all_shards(earlier.status.outcome):
-            # Safety: the attempt may have begun after the split, and still be running. Only its own keys exclude it.
+            # Safety: continue under the same keys. The earlier attempt may have begun after the split and still be
+            # running, and only its own keys prevent applying a chunk twice.
             changed = await self._all_shards.change(request, database, collection, spec)
             if changed.matched or not spec.upsert:
                 return changed
@@ -218,9 +220,9 @@ class SplitAwareUpdates:
         return operation_id(record.group, request.idempotency.key)
 
     async def _is_registered_before_key(self, request: Request, database: str, collection: str) -> bool:
-        """Return whether a change was only registered for the shards when a split placed its collection by a key.
+        """Return whether a change was registered but never started, before a split gave its collection a shard key.
 
-        The primary shard has to record its chunks then, but the registration occupies the request's key.
+        The primary shard must now record the change's chunks, but the registration occupies the request's key.
         """
         key = request.idempotency
         if key is None or not self._placements.has_free_ids or not self._predecessors.may_predate_split(database, key):
@@ -228,7 +230,7 @@ class SplitAwareUpdates:
         status = await self._primary.get_key_status(request, database)
         if status is None or not is_key_registration(registration := status.outcome.data):
             return False
-        # Safety: once the change has begun under the derived key, it stays there, whatever a later split does.
+        # Safety: a change that has begun under the derived key must continue under it, whatever a later split does.
         rest = request._replace(idempotency=key._replace(key=remainder_key(key.key, 0)))
         if await self._primary.get_key_status(rest, database) is not None:
             return True

@@ -22,7 +22,7 @@ from raftdoc.statemachine.shards.bindings import IdUse
 
 
 def is_keyed_change(spec: UpdateSpec, shard_key: str | None) -> bool:
-    """Return whether a change goes to the shard of one value of a shard key."""
+    """Return whether a change's filter fixes the shard key, so that the change goes to a single shard."""
     return shard_key is not None and find_filter_place(spec, shard_key) is not None
 
 
@@ -37,7 +37,7 @@ def find_filter_place(spec: UpdateSpec, shard_key: str) -> int | None:
 
 
 def find_id_use(spec: UpdateSpec, shard_key: str) -> IdUse:
-    """Return what an update by id alone will probably create. Without a place, an upsert begins in the id's home."""
+    """Predict what an update that names only the id will create. With no place, an upsert starts in the id's home."""
     if not spec.upsert or not isinstance(spec.update, dict):
         return IdUse()
     is_replacement = not any(name.startswith("$") for name in spec.update)

@@ -136,7 +136,8 @@ class ExpensiveUpdates:
         # Wait for earlier changes to the same large document. Only one concurrent change could succeed.
         subject = database, modification.collection, modification.step[1]
         if self._turns.is_busy(subject):
-            # The running change will outdate the document, and each waiter would hold its own copy.
+            # Discard the document before waiting. The running change will make it outdated, and each waiter would keep
+            # its own copy in memory.
             method.seen = None
         return loop.run_in_turn(method, self._turns.take_turn(request, subject))
 
@@ -159,7 +160,7 @@ class ExpensiveUpdates:
 
 @dataclass(slots=True)
 class _PrecomputedChange:
-    """The `UpdateMethod` for an expensive change. Its step is the change itself if the state machine has to decide."""
+    """The `UpdateMethod` for an expensive change. It falls back to sending the change itself to the state machine."""
 
     loop: UpdateLoop
     change: DocumentModification

@@ -1,8 +1,8 @@
 """The loop of every update that reads its documents before it writes them.
 
-An attempt reserves what earlier attempts have lost, searches, computes its step, and commits that on the condition that
-nothing it depends on has changed. If it loses that race, the next attempt starts. An `UpdateMethod` provides the search
-and the commit, which depend on the statement and on where its documents are.
+Each attempt reserves the documents that earlier attempts lost, searches, computes its write, and commits on condition
+that nothing it depends on has changed. If it loses that race, the next attempt starts. An `UpdateMethod` provides the
+search and the commit, which depend on the statement and on where its documents are.
 """
 
 from __future__ import annotations
@@ -22,11 +22,11 @@ Result_co = TypeVar("Result_co", covariant=True)
 
 
 class LostRace(Exception):
-    """Another write has changed what an attempt has read, or is about to."""
+    """Another write has changed, or is about to change, the data that an attempt has read."""
 
 
 class UpdateMethod(Protocol[Step, Result_co]):
-    """Each of these functions may raise LostRace."""
+    """How one kind of update searches and commits. Each method may raise LostRace."""
 
     async def prepare(self) -> Step:
         """Find the documents, and compute what to write. This changes no document."""
@@ -34,11 +34,11 @@ class UpdateMethod(Protocol[Step, Result_co]):
     async def commit(self, step: Step, /) -> Result_co: ...
 
     async def reject(self, error: RaftdocError, /) -> Result_co:
-        """Raise an error of `prepare`, unless an earlier request with the same idempotency key has an outcome."""
+        """Raise `error`, which `prepare` raised, unless the idempotency key has an earlier outcome to return."""
 
 
 class UpdateLoop:
-    """The attempts of one update."""
+    """Runs the attempts of one update, and tracks its lost races and its reservation."""
 
     def __init__(self, waits: Waits, request: Request, database: str, collection: str) -> None:
         self.database = database
@@ -49,11 +49,11 @@ class UpdateLoop:
         self.has_turn = False
         """True once the update has reached the front of the line of competing writers."""
         self.keeps_losing = False
-        """True once it has lost a race although no other writer in that line can have been the cause."""
+        """True once the update has lost a race during its turn, so the winner was a writer outside the line."""
 
     @property
     def request(self) -> Request:
-        """The request, with the ticket of the reservation and the deadline that the search has extended."""
+        """The current request, with the reservation's ticket and any deadline extension."""
         return self.reservation.request
 
     def extend_for_size(self, byte_count: int) -> None:
@@ -99,7 +99,7 @@ class UpdateLoop:
         return await method.commit(step)
 
     def add_contention_cause(self, error: RaftdocError) -> None:
-        """Mention the lost races in a timeout. It would otherwise blame only what the last attempt was waiting for."""
+        """Add the lost races to a timeout's message, which would otherwise mention only the last attempt's wait."""
         if self.lost_count and isinstance(error, DeadlineExceeded):
-            # The leader may have added the message already.
+            # Avoid repeating the prefix, which the leader may have added already.
             error.detail = CONCURRENT_CHANGE_MESSAGE + error.detail.removeprefix(CONCURRENT_CHANGE_MESSAGE)

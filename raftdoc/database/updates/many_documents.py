@@ -74,19 +74,19 @@ class _Chunk(NamedTuple):
 
     steps: list[WriteStep]
     new_id: DocumentId | None = None
-    """Set if the only step is the insert of an upsert."""
+    """The id of the new document, if the chunk's only step is the insert of an upsert."""
     refused: Sequence[RejectedUpdate] = ()
     """The documents that were rejected on this node."""
     after: bytes | None = None
     is_last: bool = True
-    """See the fields of `ResumeState` with these names."""
+    """`after` and `is_last` mean the same as in `ResumeState`."""
 
 
 class MultiUpdate:
     """The `UpdateMethod` for all matches. Each attempt is one chunk, or the insert of an upsert."""
 
     def __init__(self, task: UpdateTask, shares: WriterLines | None) -> None:
-        """If `shares` is given, each new chunk waits for its turn there."""
+        """If `shares` is given, each new chunk first waits for its turn in that line."""
         self._task = task
         self._loop = task.loop
         self._plan = task.plan
@@ -225,7 +225,7 @@ class MultiUpdate:
         self._loop.lost_count = 0
 
     async def _upsert(self, step: WriteStep, id_: DocumentId) -> None:
-        """Insert the new document. If its id exists, that is a rejection, unless the filter matches that document."""
+        """Insert the upsert's document. A duplicate id is an error, unless the filter matches that document."""
         number, key = self._task.number, self._next_chunk_key()
         resume = self._build_resume_state(None, [id_key(id_)], (), is_last=True)
         resume = resume._replace(upserted=encode_json(id_), upserts=False)

@@ -70,7 +70,7 @@ class FirstMatchUpdate:
         return step, new_id
 
     async def _build_step(self, found: MatchedDocument) -> WriteStep:
-        """Return the step for a match. Raise LostRace if another writer is changing it, or has been waiting for it."""
+        """Return the step for a match. Raise LostRace if another writer is changing or awaiting the document."""
         subject = self._database, self._collection, found.key
         if not self._loop.has_turn and self._contention.is_wanted_by_holder(subject, found):
             raise LostRace
@@ -99,7 +99,7 @@ class FirstMatchUpdate:
             reason = None if error.index is None else {**error_to_reason(error), "index": error.index}
             return await self._record_rejection(error, reason)
         except PreconditionFailed:
-            # The search has already checked the caller's preconditions.
+            # The search has already checked the caller's preconditions, so this failure means a concurrent write.
             raise LostRace from None
 
     async def _modify_found(self, step: WriteStep) -> FilterUpdateResult:
@@ -146,7 +146,7 @@ class FirstMatchUpdate:
 
         Raises:
             NotFound: the collection is missing.
-            Moved: another group of a sharded database has to record that.
+            Moved: another group of a sharded database has to record the missing collection.
             LostRace: the collection exists by now.
         """
         key = self._search.routing_key or id_key("")

@@ -115,7 +115,7 @@ class UpdateTargetSearch:
         self._first: FirstMatch | None = None
         self._is_repeated = False
         self.check: SearchCheck | None = None
-        """What apply has to validate about the last `query_first`, if anything."""
+        """The check with which apply validates the last `query_first`, or None if it needs no check."""
         self._ids: _Candidates | None = None
         self._counters: QueryCounters | None = None
         """The costs of the id query and of the subsequent scan, for the slow query log."""

@@ -113,7 +113,8 @@ class ShardedUpdates:
                 await self._primary.register_key(request._replace(is_key_fresh=False), database, collection)
             group = await locator.locate_place(request, database, place)
             if spec.upsert and spec.is_new_id_random and not spec.multi:
-                # A retry may get another id, because the stored outcome has the id of the first attempt.
+                # Choosing another id is safe on a retry, because the stored outcome returns the id of the first
+                # attempt.
                 alone = alone._replace(new_id=locator.choose_id(database, place, spec.new_id))
             return await send(group, Route(collection, shard_key, {}, place=place))
         if id is None:
@@ -164,7 +165,8 @@ class ShardedUpdates:
                 request, database, collection, whole, distribution, must_exist=True
             )
         except KeyExpired:
-            # An earlier attempt may have run in id order, because it knew a unique index that this one does not.
+            # An earlier attempt may have run through `all_shards`, because it saw a unique index that this attempt does
+            # not.
             earlier = await self._primary.get_key_status(request, database)
             if earlier is None or not is_chunk_of_all_shards(earlier.outcome):
                 raise
@@ -226,7 +228,7 @@ class ShardedUpdates:
     async def _needs_id_order(
         self, request: Request, database: str, collection: str, spec: UpdateSpec, shards: Sequence[GroupId]
     ) -> bool:
-        """Return whether a change could have another result than in one group, if each shard did its own share."""
+        """Return whether the shards must be updated together in id order, to get the same result as without shards."""
         shard_key = self._placements.shard_key(database, collection)
         if shard_key is not None and may_change_path(spec, shard_key):
             return True
@@ -234,16 +236,17 @@ class ShardedUpdates:
             len(shards) < 2 or not await self._may_take_values(request, database, collection, spec)
         ):
             return False
-        # An attempt from before an upgrade or a new index may have left it to the shards. Only they can continue it.
+        # But if an earlier attempt, before an upgrade or a new index, gave each shard its own share, only the shards
+        # can continue it.
         earlier = await self._primary.get_key_status(request, database)
         return earlier is None or not is_key_registration(earlier.outcome.data)
 
     async def _may_take_values(self, request: Request, database: str, collection: str, spec: UpdateSpec) -> bool:
-        """Return whether an update may give documents values of a unique index, for which they could compete."""
+        """Return whether an update may set fields of a unique index, so that documents compete for a value."""
         if spec.is_delete:
             return False
         record = await self._placements.fetch_record(database, deadline_ns=request.deadline_ns)
-        # A stale list needs no read barrier. If it lacks a new index, that still rejects every duplicate.
+        # A stale read saves a read barrier. Missing a new index is harmless, because it still rejects every duplicate.
         own, statuses = self._dispatcher.internal_subrequest(request)._replace(consistency="stale"), []
         with suppress_missing("collection"):
             statuses = await self._dispatcher.dispatch_to_group(record.group, INDEXES, own, database, collection)
@@ -275,7 +278,7 @@ class ShardedUpdates:
     async def _change_on_primary(
         self, request: Request, database: str, collection: str, spec: UpdateSpec
     ) -> FilterUpdateResult:
-        """Change documents in the primary shard if that has the collection, or else atomically in all shards."""
+        """Change documents in the primary shard if it has the collection, or else atomically in all shards."""
         primary = (await self._placements.fetch_record(database, deadline_ns=request.deadline_ns)).group
         try:
             return await self._dispatcher.dispatch_to_group(

@@ -1,13 +1,14 @@
 """Targeted updates: an update by filter in a sharded collection becomes a single command in its document's shard.
 
-A retry could find another document in another shard, so the primary shard has to record the request's key. It normally
-does that as the decision of a two-phase commit, whose lock admits one writer of a document at a time. Instead, it can
-record only the id of the document (the *target*). The update then runs by that id under a derived key, with its filter
-as a guard, and the shard records the result. Writers of one document then never conflict.
+A retry could find another document in another shard, so the primary shard has to record the request's key. Normally the
+key is recorded with the decision of a two-phase commit, whose lock admits only one writer of a document at a time. In a
+targeted update, the primary shard instead records only the id of the document (the *target*). The update then runs by
+that id under a derived key, with its filter as a guard, and the shard records the result. Writers of one document then
+never conflict.
 
-If the document no longer matches, the shard records that, and the search starts again under the next key. Every step
-is recorded before the next one begins, so a retry replays the same steps. The writer that has moved the match may take
-the second target too. So its search waits for the document and holds the collection, until the write by id is done.
+If the document no longer matches, the shard records that, and the search starts again under the next key. Every step is
+recorded before the next one begins, so a retry replays the same steps. The same competitor could also take the second
+target. So the second search waits for the document, and holds the collection until the write by id is done.
 
 `interrupted.SplitAwareUpdates` runs the steps, because a split can happen between any two of them.
 """
@@ -29,11 +30,11 @@ which can reserve its document.
 
 
 class LostTargets(NamedTuple):
-    """The number of targets that an update has lost, and its reservation for the next one."""
+    """How many of an update's targets no longer matched, and the update's reservation for the next target."""
 
     total: int
     hold: DocumentReservation
-    """The reservation for the next target. It lasts until the write by that id."""
+    """The reservation for the next target. It lasts until that target has been written."""
 
 
 def step_key(key: str, number: int) -> str:
@@ -44,5 +45,5 @@ def step_key(key: str, number: int) -> str:
 
 
 def build_shared_ticket(user: str, filter: JsonValue) -> str:
-    """Return the ticket with which the updates with one filter hold a collection together. They do not conflict."""
+    """Return a ticket shared by all updates with this user and filter, so that their holds don't block each other."""
     return "=" + blake2b(encode_json([user, filter]), digest_size=12).hexdigest()

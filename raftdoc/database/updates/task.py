@@ -1,4 +1,4 @@
-"""The steps that the updates with a search in one group share: `one_document` and `many_documents`.
+"""The steps shared by `one_document` and `many_documents`, the updates that search within one group.
 
 The result of each command is derived only from its outcome, never from what this attempt meant to send. Under an
 idempotency key, the outcome may be from an earlier attempt, which found different documents.
@@ -87,7 +87,7 @@ class UpdateTask:
             return [], None
 
     async def prepare_insert(self) -> tuple[WriteStep, DocumentId]:
-        """Return the insert of a multi-document upsert. Search once more, as its batches were not from one snapshot."""
+        """Return the insert of a multi-document upsert. Search again first, as the batches were not one snapshot."""
         if self.plan.can_check_search and not self.plan.spec.covered and await self.find_first() is not None:
             raise LostRace
         return await self.search.build_upsert_step()
@@ -101,9 +101,9 @@ class UpdateTask:
         return self.plan.spec.upsert and is_collection_not_found(error) and not isinstance(error, CollectionReplaced)
 
     def prepare_write(self, step: WriteStep) -> SearchCheck | None:
-        """Return the check that a step's command has to carry, and release the reservation if it needs none."""
+        """Return the search check that the step's command must carry. Release the reservation if it is not needed."""
         if self.search.check is None and step[2] is None:
-            # No other write can defeat a step that checks neither a search nor a revision.
+            # A step that checks neither a search nor a revision cannot lose a race, so it needs no reservation.
             self.loop.reservation.release()
         return self.search.check
 
@@ -134,7 +134,7 @@ class UpdateTask:
         return self.write_command(command)
 
     def record_rejection(self, code: str, reason: dict[str, Any] | None = None) -> Awaitable[Outcome]:
-        """Record a rejection under the request's key, and raise it. Return the outcome of an earlier success."""
+        """Record a rejection under the request's key and raise it, unless an earlier attempt has an outcome."""
         key, routing_key = self.loop.request.idempotency, self.search.routing_key
         assert key is not None
         about = None if routing_key is None else (self._collection, routing_key)

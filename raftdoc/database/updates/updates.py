@@ -102,7 +102,7 @@ class UpdateService:
             TooLarge: the change is atomic, and does not fit in one command.
         """
         if request.is_forwarded:
-            # A node of 0.6.0 forwards a change of one document without a time.
+            # Fix `$$NOW` here, because a node of 0.6.0 forwards a single-document change without it.
             request = self.with_fixed_time(request, spec)
         plan = await self.build_plan(request, database, collection, spec)
         id = None if request.shard is None else spec.single_target_id
@@ -114,7 +114,7 @@ class UpdateService:
             loop = UpdateLoop(self.waits, request, database, collection)
             batch = _StatementBatch(loop, plan, self._reads, self._queries, self._writes)
             changed = await loop.attempt(batch)
-            # One statement at a time would search once for each. So after a loss, try once more without competition.
+            # After a lost race, retry the batch once with a reservation. That is cheaper than one search per statement.
             if loop.lost_count:
                 changed = await loop.attempt(batch)
             if changed is not None:
@@ -131,7 +131,7 @@ class UpdateService:
         if not spec.multi:
             first_match = FirstMatchUpdate(task, self._long_changes, self._queries, self._contention)
             changed = await first_match.try_without_turn()
-            # `spec` is not restricted to the caller's rights, so it can be forwarded.
+            # Forward `spec`, not the plan's spec, which is already restricted to the caller's rights.
             return changed or await self._forward_to_leader(loop, spec) or await first_match.change_in_turn()
         if spec.atomic:
             return await loop.run(AtomicUpdate(task))
@@ -162,7 +162,7 @@ class UpdateService:
             return None
 
     def with_fixed_time(self, request: Request, spec: UpdateSpec) -> Request:
-        """Fix `$$NOW` if a validator must agree with the time that an update stores, or if it may search repeatedly."""
+        """Pin `$$NOW` if a validator must see the time that the update stores, or if the update searches repeatedly."""
         if not request.now_ms and (spec.multi or spec.may_store_time):
             return request._replace(now_ms=self._reads.wall_ms())
         return request
@@ -186,7 +186,7 @@ class UpdateService:
 
 @dataclass(slots=True)
 class _StatementBatch:
-    """The `UpdateMethod` for a statement and some following ones. Its result is None if the first has to run alone."""
+    """The `UpdateMethod` for consecutive statements. Its result is None if the first statement must run alone."""
 
     loop: UpdateLoop
     first: UpdatePlan

@@ -1,4 +1,4 @@
-"""Where writers wait for each other: in one table, on the leader of the document's shard (`node.wait_table`).
+"""Queues the writers that compete for a document, in a table on the leader of its shard (`node.wait_table`).
 
 A plain write or a commit takes no hold: its command waits for the holds that it finds. These writers take one:
 
@@ -12,12 +12,13 @@ The table is advisory. It is kept only in memory, and is lost with its leader. T
 result, because apply checks whatever a write depends on.
 
 There is one rule of fairness: the oldest writer goes first, and a rerun keeps its age. An open transaction keeps its
-documents while it waits for more, so it waits only for younger writers, and gets a conflict from an older (wait-die).
+documents while it waits for more, so it waits only for younger writers, and aborts if it meets an older writer
+(wait-die).
 
 There is one time limit, `leader.LEASE_NS`, from which the others are derived. A hold ends after its lease, unless the
-node of an open transaction confirms that it is still writing. A command goes back to its sender after that time, which
-sends it again until its deadline (`routing.router`). A waiter gives up if its line does not move for two leases. Only a
-writer that is known to be slow gets a longer lease.
+node of an open transaction confirms that it is still writing. A command that has waited for that long is returned to
+its sender, which resends it until its deadline (`routing.router`). A waiter gives up if its line does not move for two
+leases. Only a writer that is known to be slow gets a longer lease.
 
     leader            grants holds, and ends holds and waits
     writers           takes and releases a writer's holds, on whichever nodes lead its shards

@@ -27,29 +27,32 @@ from raftdoc.routing.pacing import wait_for_event
 from raftdoc.routing.requests import Request
 
 LEASE_NS: Final = 500 * NS_PER_MS
-"""Many times what a read and a commit take, and yet a small part of a write's timeout if the holder has vanished."""
+"""How long a hold lasts. Far longer than a read and a commit take, but short against a write's timeout, in case the
+holder has vanished.
+"""
 STALL_NS: Final = 2 * LEASE_NS
-"""A waiter gives up if nobody ahead of it releases a hold for this long. Leases that expire do not count, so the places
-of vanished clients are gone within this time, however many there are.
+"""A waiter gives up if nobody ahead of it releases a hold for this long.
+
+An expired lease does not count as a release, so any number of vanished clients delays a waiter by at most this time.
 """
 WAITERS_MAX: Final = CALLS_MAX // 4
-"""A waiter may occupy an RPC. The other RPCs are left to the holders, and to all other work."""
+"""The most waiting writers. Each may occupy an RPC, so the limit leaves RPCs for the holders and for other work."""
 DOCUMENTS_MAX: Final = 131_072
-"""A table with more documents keeps no further holds of open transactions. Their commits detect the conflicts."""
+"""A table with more documents than this stops keeping holds for open transactions. Commits still detect conflicts."""
 WATCHED_BLOCKERS_MAX: Final = 8
-"""How many holds at the front of its lines a waiter watches, to tell whether the lines move."""
+"""How many of the holds ahead of it a waiter watches, to detect whether its lines are moving."""
 UNWATCHED_NS: Final = LEASE_NS // 5
-"""A waiter starts to watch only after this time. Nearly all waits are shorter."""
+"""A waiter starts watching for a stall only after this time, because nearly all waits are shorter."""
 
 
 def find_last_moment(now_ns: int, deadline_ns: int) -> int:
-    """Return when a wait has to end, so that the waiter's node learns before its deadline that nothing was applied."""
+    """Return when a wait must end, so that the waiter's node gets "not applied" before its deadline."""
     return deadline_ns - min(LEASE_NS // 5, (deadline_ns - now_ns) // 4)
 
 
 @dataclass(slots=True, eq=False)
 class _Holder:
-    """The holds with one name."""
+    """All holds of one writer, which share a name."""
 
     terms: HoldTerms
     holds: list[Hold] = field(default_factory=list)
@@ -57,7 +60,7 @@ class _Holder:
     end_ns: int = 0
     has_blocked_commands: bool = False
     is_released: bool = False
-    """True if the writer is done, as opposed to a lease that has expired."""
+    """True if the writer has released its holds. False if they are still active, or if their lease expired."""
 
 
 class WaitTables:
@@ -88,7 +91,7 @@ class WaitTables:
         return self.take_in(terms, led, deadline_ns)
 
     def try_extend(self, name: str, group: GroupId, documents: Sequence[DocumentKey]) -> bool:
-        """Fast path of `take` for an open transaction that has a hold in a group. It fails if a wait may be needed."""
+        """Fast path of `take` that adds documents to an open transaction's hold. Return False if it might wait."""
         holder, replica = self._by_name.get(name), self._node.replicas.get(group)
         if holder is None or replica is None or not replica.is_leader:
             return False
@@ -110,7 +113,8 @@ class WaitTables:
         try:
             if not (hold.grant_if_first() or await self._wait_in_line(terms, hold, granted, deadline_ns)):
                 return False
-            # After a handover, a lock belongs to a transaction that has been decided. A driver's reads see its writes.
+            # A driver's transaction that takes over from another holder need not wait for locks. They belong to a
+            # decided transaction, whose writes the driver's reads already see.
             awaits_locks = is_new or not terms.ticket.startswith(SESSION_TICKET_PREFIX)
             is_full = False
             for replica, own in shares:
@@ -137,7 +141,8 @@ class WaitTables:
         self._by_hold[hold] = holder
         hold.join()
         if earlier is not None and earlier is not holder:
-            # Leave only now, so that no younger writer gets in between.
+            # Release the writer's earlier holds only after joining the lines, so that no younger writer gets in
+            # between.
             earlier.is_released = True
             self._remove(earlier, earlier.holds)
         return holder, hold, granted
@@ -146,12 +151,13 @@ class WaitTables:
         end_ns = find_last_moment(self._now_ns(), deadline_ns)
         holders = [*dict.fromkeys([self._by_hold[each] for each in hold.find_holders() if each.delays(hold.ticket)])]
         if terms.owner is not None:
-            # The release of a transaction that has ended may be late or lost, which must not cause a conflict.
+            # First check that the holders are still writing. A late or lost release must not cause a conflict.
             await fan_out(self._check_owner(each, terms.owner) for each in holders if each.terms.owner)
             if any(self._is_older_rival(each, hold) for each in hold.find_blockers()):
                 return False
         elif not terms.is_transaction:
-            # The client of a turn may have vanished. It blocks a reservation no longer than it would block the write.
+            # Shorten the leases of transactions' turns, whose clients may have vanished. They must not block a
+            # reservation for longer than they would block the write itself.
             for holder in holders:
                 if holder.terms.is_transaction:
                     self._shorten_lease(holder, end_ns)
@@ -170,7 +176,7 @@ class WaitTables:
             self._waiter_count -= 1
 
     def _is_older_rival(self, other: Hold, hold: Hold) -> bool:
-        """Return whether an older writer is going to change a document of an open transaction's hold."""
+        """Return whether `other` belongs to an older writer that will change a document of the open `hold`."""
         covers_collection = not other.is_open and any(not key for own in other.documents.values() for _, key in own)
         return other.age < hold.age and not covers_collection and not self._by_hold[other].is_released
 
@@ -189,9 +195,9 @@ class WaitTables:
             await self._wait_while(is_busy, replica, find_last_moment(self._now_ns(), deadline_ns))
 
     async def _wait_while(self, condition: Callable[[], bool], replica: Replica, end_ns: int) -> None:
-        """Wait until applied entries have ended a condition, but at most for a lease."""
+        """Wait until applying entries makes `condition` false, but for at most one lease."""
         end_ns = min(end_ns, self._now_ns() + LEASE_NS)
-        # The writer may still succeed after a timeout or without this replica, and apply has the last word.
+        # Ignore errors, because this wait is advisory: apply checks the write anyway.
         with suppress(RaftdocError):
             while self._node.is_hosting(replica) and condition():
                 await self._node.wait_applied(replica, Index(replica.machine.applied_index + 1), end_ns)
@@ -215,7 +221,10 @@ class WaitTables:
                 yield replica, documents
 
     async def _remove_when_unlocked(self, holder: _Holder) -> None:
-        """Outlast the holder's two-phase commit. Its locks would reject the commands, and cost them their place."""
+        """Remove a holder once its two-phase commit has unlocked the documents.
+
+        If the waiting commands ran earlier, the locks would reject them, and they would lose their place in line.
+        """
         end_ns = self._now_ns() + LEASE_NS
         for replica, documents in self._find_locked(holder):
             await self._wait_while(partial(_has_locks, replica, documents), replica, end_ns)
@@ -237,7 +246,10 @@ class WaitTables:
             self._recheck_commands(group)
 
     def _shorten_lease(self, holder: _Holder, deadline_ns: int) -> None:
-        """Leave a blocked writer half of its time. A holder may have vanished, and only a driver's node can tell."""
+        """End a lease halfway to a blocked writer's deadline, since the holder may have vanished.
+
+        A driver's open transaction is exempt, because its node can confirm that it is still alive.
+        """
         if holder.terms.owner is None:
             self._expire_by(holder, (self._now_ns() + deadline_ns) // 2)
 
@@ -259,7 +271,8 @@ class WaitTables:
         owner, request = holder.terms.owner, self._dispatcher.internal_request(self._now_ns() + 4 * LEASE_NS)
         assert owner is not None, holder.terms
         is_writing = False
-        # A session has one transaction at a time, so its next one ends the previous, on whichever node that is.
+        # Skip the RPC if the rival is from the same session. A session has one transaction at a time, so the holder has
+        # ended.
         if rival is None or rival[1] != owner[1]:
             with suppress(*TRANSIENT_ERRORS):
                 is_writing = await self._dispatcher.dispatch_to_node(owner[0], ARE_OWNERS_WRITING, request, [owner])
@@ -271,38 +284,41 @@ class WaitTables:
             self.release(holder.terms.name)
 
     def _on_block(self, blockers: Sequence[Hold], group: GroupId, proposal: Proposal) -> None:
-        """Limit the wait of a command."""
+        """Handle a newly blocked command: shorten the holders' leases, and schedule the end of its wait."""
         for holder in map(self._by_hold.__getitem__, blockers):
             holder.has_blocked_commands = True
             self._shorten_lease(holder, proposal.deadline_ns)
         if (request := proposal.request) is not None:
-            # Waiting is no work, so leave the slot to the holder.
+            # Free the request's slot while it waits, because the holder may need that slot.
             self._node.admission.finish(request.slot)
         if proposal.ticket:
-            # The sender's own holds now let this holder pass, whose command may be in the queue already.
+            # The sender's own holds now yield to the blockers, so recheck any of their commands that are already
+            # queued.
             asyncio.get_running_loop().call_soon(self._recheck_commands, group)
         now_ns, error = self._now_ns(), self._choose_return_error(proposal)
         end_ns = now_ns + LEASE_NS
         is_new_forward = request is None and not proposal.ticket and self._node.level >= Feature.WAIT_TABLES
         if error and is_new_forward and any(hold.is_open for hold in blockers):
-            # The wait may be long, and would delay the responses to all commands that were forwarded in the same
-            # message. The sender frees its slot, and comes back with a ticket, which gives it another message.
+            # Return the command to its sender immediately. A long wait would delay the responses to all commands in the
+            # same forwarded message. The sender frees its slot and resends the command with a ticket, in a message of
+            # its own.
             end_ns = now_ns
         if (last_ns := find_last_moment(now_ns, proposal.deadline_ns)) <= end_ns:
             end_ns, error = last_ns, DeadlineExceeded(f"the deadline passed while {HELD_DETAIL}")
         self._call_at(end_ns, self._end_wait, group, proposal, proposal.blockers, error)
 
     def _choose_return_error(self, proposal: Proposal) -> RaftdocError | None:
-        """Return the error that sends a waiting command back, or None if it has to wait here.
+        """Return the error that returns a waiting command to its sender, or None if it must keep waiting here.
 
-        A large command is expensive to send again, and the chunks of a bulk would lose their order.
+        A large command stays, because resending it is expensive, and the chunks of a bulk would lose their order.
         """
         is_chunk = proposal.footprint is not None and proposal.footprint.bulk is not None
         weight = command_weight(proposal.command) if is_chunk else len(proposal.command)
         return None if weight >= ENTRY_BYTES_MAX else Locked(HELD_DETAIL)
 
     def _end_wait(self, group: GroupId, proposal: Proposal, blockers: object, error: RaftdocError | None) -> None:
-        # A command that stays has to wait for the later holds too, as if it had just arrived.
+        # Reset the blockers, so that a command that keeps waiting also waits for newer holds, as if it had just
+        # arrived.
         if proposal.is_blocked and proposal.blockers is blockers:
             proposal.blockers, proposal.wait_error = None, error
             self._recheck_commands(group)
@@ -319,11 +335,11 @@ class WaitTables:
 def _is_outdated(replica: Replica, write: Footprint, documents: Container[DocumentKey]) -> bool:
     """Return whether a commit is certain to fail, because one of these documents has changed since it was read.
 
-    On a hot document, most first runs are. Waiting for one would add a commit's latency to every handover.
+    On a hot document, most first runs are outdated. Waiting for their commits would slow down every handover.
     """
     for collection, key, revision in write.revisions:
         if revision and (collection, key) in documents:
-            # The collection may have been dropped or moved, which the commit finds out for itself.
+            # Ignore errors: if the collection was dropped or moved, the commit itself reports that.
             with suppress(RaftdocError):
                 stored = database_machine(replica).get(collection, key)
                 if stored is not None and stored.revision > revision:

@@ -40,10 +40,10 @@ class TurnHolder(NamedTuple):
 
 
 class WriterLines:
-    """The lines of one kind, and what this node knows about its own writers in them."""
+    """One kind of line, and the state of this node's writers in those lines."""
 
     def __init__(self, waits: Waits, kind: bytes, reason: str = RIVALS_REASON, lease_ns: int = STALL_NS) -> None:
-        """`reason` completes the error of a writer that waits until its deadline."""
+        """`reason` is added to the error message of a writer that is still waiting at its deadline."""
         self._waits = waits
         self._prefix = b"\0\0%b\0" % kind
         self._reason = reason

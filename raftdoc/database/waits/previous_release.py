@@ -1,8 +1,8 @@
-"""Holds between nodes below `Feature.WAIT_TABLES`, where a peer may run release 0.6.0.
+"""Takes and serves holds across nodes below `Feature.WAIT_TABLES`, when a peer may run release 0.6.0.
 
 Such a peer knows only holds with a fixed lease, in order of arrival. So an open transaction holds its documents on
 another node for OPEN_LEASE_NS, and gets a conflict only after a stall. The open transactions of 0.6.0 name their
-documents by digests, and so meet only each other. The commit detects every conflict that is missed here.
+documents by digests, so they conflict only with each other. The commit detects every conflict that is missed here.
 """
 
 from __future__ import annotations
@@ -23,10 +23,10 @@ from raftdoc.routing.requests import Request
 
 OPEN_LEASE_NS: Final = 4 * LEASE_NS
 RELEASED_MAX: Final = 64
-"""Each hold needs its own RPC to be released. So a large transaction lets its earlier holds expire."""
+"""The most holds that a writer releases explicitly. Each needs its own RPC, so any earlier holds are left to expire."""
 
 Reserved: TypeAlias = tuple[GroupId, NodeId, int]
-"""A hold: its group, the node that has it, and its number there."""
+"""A hold on another node: its group, that node, and the hold's number on that node."""
 
 
 class PreviousReleaseLeaders:
@@ -54,7 +54,8 @@ class PreviousReleaseLeaders:
                 except DeadlineExceeded:
                     return False
                 except RaftdocError:
-                    # The leader is unreachable, or the group is gone. The write will find out which.
+                    # Continue without the hold. If the leader is unreachable or the group is gone, the write reports
+                    # that.
                     continue
                 if id is not None:
                     reserved.append((group, *id))
@@ -94,7 +95,7 @@ class PreviousReleaseCalls:
         self._tables.release(f"#{number}")
 
     async def take_write_intents(self, request: Request, owner: Any, digests: Sequence[bytes]) -> bool:
-        """A digest does not reveal its group, so all of them are kept in the catalog's table."""
+        """Hold documents by digest. A digest does not reveal its group, so the catalog's table keeps them all."""
         name, age = f"#{owner[1]}:{owner[2]}", owner[3] if len(owner) > 3 else ()
         terms = HoldTerms(name, name, age, LEASE_NS, is_transaction=True, owner=owner)
         shares = [(self._node.replicas[CATALOG_GROUP], [("", b"\0" + digest) for digest in digests])]

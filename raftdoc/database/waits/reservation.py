@@ -19,11 +19,14 @@ from raftdoc.statemachine.documents.searches import SearchReadSet
 
 HELD_DOCUMENTS_MAX: Final = 8
 LOST_DOCUMENTS_MAX: Final = 1
-"""The workers of a job queue often lose one document in their turn. If a search loses more, its match keeps moving."""
+"""A search that loses more documents than this holds the collection, because its match keeps moving.
+
+Losing one document is normal for the workers of a job queue.
+"""
 
 
 class DocumentReservation:
-    """The holds of one update, which its request's commands pass. Each replaces the last. Call `release` in the end."""
+    """The holds of one update. Each reservation replaces the previous one. Call `release` when done."""
 
     __slots__ = (
         "_collection",
@@ -40,7 +43,7 @@ class DocumentReservation:
     def __init__(self, waits: Waits, request: Request, database: str, collection: str) -> None:
         self._waits = waits
         self.request = request
-        """The request for the update's commands. It gets the ticket of the holds, so read it after reserving."""
+        """The request for the update's commands. Reserving replaces it to add the ticket, so read it afterwards."""
         self._database = database
         self._collection = collection
         self._writer: Writer | None = None
@@ -67,7 +70,7 @@ class DocumentReservation:
         keeps_losing: bool,
         has_moved: bool = False,
     ) -> bool:
-        """Hold what would probably defeat the next attempt of a search. Return whether to repeat the search.
+        """Hold the document or collection whose changes would fail the next attempt. Return whether to search again.
 
         The search covers `groups`. `read_sets` are those that the write has to validate, and `document` is the one that
         it has to find unchanged. `has_moved` means that the match is known to have moved to another document.
@@ -87,7 +90,7 @@ class DocumentReservation:
         if document is None:
             await self.reserve_collection(groups)
             return True
-        # A hold on the collection alone would not wait for an open transaction that has written the document.
+        # Hold the document too, because a collection hold does not wait for an open transaction that has written it.
         documents = {group: [(self._collection, b"")] for group in groups if is_wide}
         documents.setdefault(document[0], []).append((self._collection, document[1]))
         await self._waits.wait(self._get_writer(), self.request, documents)
@@ -97,8 +100,8 @@ class DocumentReservation:
     def try_reuse(self) -> bool:
         """After a lost race, return whether to search once more under the same holds.
 
-        The holds on a collection in several groups are taken one node after another, and admit a transaction that has
-        begun in between. The winner of the race was the last such transaction, unless the holds are taken again.
+        Collection holds in several groups are taken node by node, so a transaction can slip in between and win the
+        race. No further transaction can do that while the holds are kept, whereas taking them again would allow it.
         """
         self._is_reused, self._may_reuse = self._may_reuse, False
         return self._is_reused
@@ -114,6 +117,6 @@ class DocumentReservation:
         self._may_reuse = self._is_reused = False
         if self._writer is not None:
             self._waits.release(self._writer)
-            # The release may reach a leader after the next hold, and must not end that one.
+            # Rename the writer's holds, so that a delayed release message cannot end its next hold.
             terms, count = self._writer.terms, self._writer.take_count
             self._writer.terms = terms._replace(name=f"{terms.name.partition('+')[0]}+{count}")

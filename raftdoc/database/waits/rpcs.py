@@ -12,26 +12,26 @@ from raftdoc.routing.rpc.encoding import RpcKind, passthrough
 Owner: TypeAlias = tuple[NodeId, str, int]
 """A driver's open transaction: its node, its session, and its number in that session."""
 Shares: TypeAlias = Sequence[tuple[GroupId, Sequence[DocumentKey]]]
-"""A writer's documents in each of some groups."""
+"""A writer's documents, by group."""
 
 
 class HoldTerms(NamedTuple):
     name: str
-    """Identifies the holds for their release."""
+    """The name by which the holds are released."""
     ticket: str
-    """The commands that are proposed with this ticket pass the holds."""
+    """Commands that are proposed with this ticket are not blocked by the holds."""
     age: Age
     lease_ns: int
     is_transaction: bool = False
-    """See `Hold.blocks_locks`."""
+    """Whether the writer is a transaction. Its holds start with `Hold.blocks_locks` off."""
     owner: Owner | None = None
-    """Set for the documents that an open transaction has written. They add to the earlier holds with the same name.
+    """The open transaction that has written the documents, if any.
 
-    Any other hold replaces those.
+    With an owner, the new holds are added to the earlier holds of the same name. Without one, they replace them.
     """
     admits_open: bool = False
     has_written: bool = False
-    """See the fields of `Hold` with these names."""
+    """`admits_open` and `has_written` mean the same as in `Hold`."""
 
 
 TAKE_HOLD: Final[RpcKind[bool]] = RpcKind("take_hold", passthrough, passthrough, is_of_node=True)

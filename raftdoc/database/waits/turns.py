@@ -4,7 +4,7 @@ A driver's rerun takes its turn at its first command (`database.interactive.runs
 only once it has the turn, and sends the ticket with its next commit. That commit may reach any node, so the leader of
 the primary shard takes the holds for it, and remembers its age and its lease.
 
-A transaction runs without a turn if it gets none. One that has no conflict and meets no lock never gets here.
+If no turn is granted, the transaction runs without one. A transaction that meets no conflict or lock never takes one.
 """
 
 from __future__ import annotations
@@ -38,11 +38,11 @@ from raftdoc.statemachine.documents.guards import parse_grant_filter
 from raftdoc.statemachine.documents.update_steps import StepKind
 
 TURN_NS_MAX: Final = 10 * LEASE_NS
-"""The longest lease. No write should fail because it waits for a turn, so this is half of a write's default timeout."""
+"""The longest lease of a turn. It is half of a write's default timeout, so that no write fails by waiting for it."""
 TURNS_MAX: Final = 4096
-"""The number of HTTP transactions that a node remembers. The least recently queued one is evicted."""
+"""The most HTTP transactions whose turns a node tracks. The least recently queued one is evicted."""
 TURN_DOCUMENTS_MAX: Final = 64
-"""The number of documents of one turn. Each has a line, so a transaction with more waits for their collections."""
+"""The most documents in one turn. Each needs a line, so a transaction with more queues for whole collections."""
 
 
 def select_documents(
@@ -90,7 +90,7 @@ class Turn:
 
     @property
     def name(self) -> str:
-        """The ticket of the holds. It includes the user, so no other can take the turn."""
+        """The ticket of the turn's holds. It includes the user's name, so that no other user can take the turn."""
         return f"{self.ticket}:{self.user}"
 
 
@@ -142,7 +142,7 @@ class TransactionTurns:
                 self.release(turn)
 
     async def take(self, turn: Turn, request: Request, documents: Sequence[DocumentKey]) -> bool:
-        """Wait in line for an HTTP transaction, for a limited time. Return False if there is no line to wait in."""
+        """Wait for an HTTP transaction's turn, for a limited time. Return False if it has nothing to queue for."""
         held = [each for each in documents if await self._may_delay_writes(request, turn.database, *each)]
         if not held:
             return False
@@ -172,8 +172,8 @@ class TransactionTurns:
     ) -> tuple[bool, bool]:
         """Take the holds of an HTTP transaction, and return whether they were granted.
 
-        The unused arguments, and the second result, are those of release 0.6.0. Its nodes also send turns without
-        `held` documents, for which there is nothing to wait for.
+        The unused arguments and the second result exist for nodes of release 0.6.0. Those nodes may also send an empty
+        `held`, which needs no wait.
         """
         writer, granted_ns = self._queued.pop(name) if name in self._queued else (self.create_writer(database, name), 0)
         if granted_ns:
@@ -203,8 +203,9 @@ class TransactionTurns:
         return self.waits.create_writer(database, ticket, age=age, lease_ns=lease_ns, is_transaction=True)
 
     async def take_for_driver(self, writer: Writer, request: Request, documents: Sequence[DocumentKey]) -> bool:
-        """Wait in line for a driver's rerun, for a limited time. Return whether it got its turn."""
-        # A driver holds any unused key by writing it, so it may also wait in line for one.
+        """Wait for the turn of a driver's rerun, for a limited time. Return whether the turn was granted."""
+        # Also queue for keys that have no document, even under a row filter, because a driver's transaction could hold
+        # such a key by writing it.
         database = writer.database
         held = [each for each in documents if await self._may_delay_writes(request, database, *each) is not False]
         self.waits.free_slot(request)
@@ -214,7 +215,7 @@ class TransactionTurns:
         self, writer: Writer, request: Request, documents: Sequence[DocumentKey], *, knows_collections: bool
     ) -> bool:
         self.statistics.record("waits", writer.database, *documents[0])
-        # Leave the transaction time for its run.
+        # Wait for only half of the remaining time, so that the transaction still has time to run.
         end_ns, located = (self._now_ns() + request.deadline_ns) // 2, dict[GroupId, list[DocumentKey]]()
         for collection in sorted({name for name, _ in documents}):
             keys = [key for name, key in documents if name == collection]
@@ -227,7 +228,7 @@ class TransactionTurns:
     async def _locate(
         self, database: str, collection: str, keys: Sequence[bytes], is_known: bool
     ) -> list[tuple[GroupId, bytes]]:
-        """Pair keys with their groups. Unless the collection `is_known`, this node may never have routed to it."""
+        """Pair each key with its group. Unless `is_known`, this node may not know the collection's distribution."""
         request = self._dispatcher.internal_request(self._now_ns() + LEASE_NS)
         record = await self._placements.fetch_record(database, deadline_ns=request.deadline_ns)
         if record.parts and not is_known:
@@ -269,9 +270,9 @@ class TransactionTurns:
 
 
 class CommitTurn:
-    """The holds of a two-phase commit. It is rejected instead of waiting with its locks, and then queues without them.
+    """The holds of a two-phase commit. A commit never waits with locks: it aborts, and then queues here.
 
-    Call `release` in the end.
+    Call `release` when done.
     """
 
     def __init__(
@@ -279,7 +280,7 @@ class CommitTurn:
     ) -> None:
         self._turns = turns
         self.request = request
-        """The request for the commit's commands. It gets the ticket of the holds, so that they pass them."""
+        """The request for the commit's commands. It gets the holds' ticket, so that the holds don't block them."""
         self._database = database
         self._shares = shares
         self._writer: Writer | None = None
@@ -295,7 +296,8 @@ class CommitTurn:
     async def take(self) -> bool:
         """Wait in line, and return whether the next attempt can start without a backoff. Raises like `Waits.wait`."""
         self._wait_count += 1
-        # Holding the existing documents that the commit changes is nearly always enough.
+        # For the first two waits, hold only the existing documents that the commit changes, which is nearly always
+        # enough.
         documents = self._list_documents(is_complete=self._wait_count > 2)
         if not documents or (self._has_holds and self._wait_count <= 2):
             return False
@@ -305,7 +307,7 @@ class CommitTurn:
         return self._wait_count == 1
 
     def _list_documents(self, *, is_complete: bool) -> dict[GroupId, list[DocumentKey]]:
-        """Return the existing documents that are changed. If `is_complete`, add the new ones and what is checked."""
+        """Return the existing documents that the commit changes. `is_complete` adds inserts and checked collections."""
         documents = {}
         for group, share in self._shares.items():
             written = ((name, step[1]) for name, step in share.writes if is_complete or step[0] != StepKind.INSERT)

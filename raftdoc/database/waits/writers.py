@@ -30,7 +30,7 @@ from raftdoc.statemachine.catalog.records import DatabaseRecord
 
 TICKET_BYTES: Final = 12
 ADMITTING_MAX: Final = 3
-"""How many of an update's holds across nodes admit open transactions. One or two are nearly always enough."""
+"""An update's first holds across nodes, up to this many, let open transactions pass: see `Hold.admits_open`."""
 PINNED_PREFIX: Final = b"\0\0"
 """No id key begins with a zero byte, and in a unique value the name of its index follows that byte."""
 GROUP_ID_BYTES: Final = 8
@@ -43,9 +43,9 @@ class Writer:
     database: str
     terms: HoldTerms
     nodes: set[NodeId] = field(default_factory=set)
-    """The nodes on which it may have holds."""
+    """The nodes on which the writer may have holds."""
     reserved: list[Reserved] = field(default_factory=list)
-    """Its holds on other nodes below `Feature.WAIT_TABLES`."""
+    """The writer's holds on other nodes, below `Feature.WAIT_TABLES`."""
     take_count: int = 0
 
 
@@ -59,7 +59,7 @@ def pin_to_shard(shard: GroupId, key: bytes) -> bytes:
 
 
 def find_home(record: DatabaseRecord, key: bytes) -> GroupId:
-    """Return the group for a unique value or a new id. All nodes agree on it, whatever they know of the collection."""
+    """Return the group in which a unique value or a new id is held. It does not depend on the collection's options."""
     if key.startswith(PINNED_PREFIX):
         shard = GroupId(int.from_bytes(key.removeprefix(PINNED_PREFIX)[:GROUP_ID_BYTES]))
         if shard in record.parts:
@@ -80,7 +80,7 @@ class Waits:
         self.try_extend = tables.try_extend
         self._previous = PreviousReleaseLeaders(services)
         self._open: dict[tuple[str, int], Callable[[], bool]] = {}
-        """For each transaction of this node that holds what it has written: whether it is still writing."""
+        """For each of this node's open transactions with holds, a function that returns whether it still writes."""
 
     def generate_ticket(self) -> str:
         return self._random.randbytes(TICKET_BYTES).hex()
@@ -88,7 +88,7 @@ class Waits:
     def create_writer(
         self, database: str, ticket: str = "", *, age: Age = (), lease_ns: int = LEASE_NS, is_transaction: bool = False
     ) -> Writer:
-        """Return a writer without holds. By default, it has a new ticket, and begins now."""
+        """Return a writer without holds. By default, it gets a new ticket, and its age starts now."""
         name = self.generate_ticket()
         return Writer(database, HoldTerms(name, ticket or name, age or self._get_age(), lease_ns, is_transaction))
 
@@ -98,7 +98,7 @@ class Waits:
     def create_open_writer(
         self, database: str, session: str, number: int, age: Age, is_writing: Callable[[], bool]
     ) -> Writer:
-        """Return the writer for what a driver's transaction writes. Its holds last while `is_writing` is true."""
+        """Return the writer for a driver's open transaction. Its holds last while `is_writing` returns True."""
         ticket, self._open[session, number] = build_session_ticket(session, number), is_writing
         owner = self._node.node, session, number
         return Writer(database, HoldTerms(ticket, ticket, age, LEASE_NS, is_transaction=True, owner=owner))
@@ -131,7 +131,8 @@ class Waits:
             if own and (leader := self._leaders.best_guess(group)) is not None:
                 by_node.setdefault(leader, []).append((group, own))
         if writer.terms.owner is None:
-            # A hold that keeps being defeated stops admitting, and leaves a deadlock across nodes to its lease.
+            # After ADMITTING_MAX attempts, stop letting open transactions pass, so that the update cannot starve. A
+            # deadlock across nodes then ends when the lease expires.
             writer.take_count += 1
             admits_open = len(by_node) > 1 and not writer.terms.is_transaction and writer.take_count <= ADMITTING_MAX
             writer.terms = writer.terms._replace(admits_open=admits_open)
@@ -139,8 +140,8 @@ class Waits:
             writer.terms = writer.terms._replace(has_written=True)
         if writer.terms.owner is not None and len(by_node) > 1:
             return all(await fan_out(map(partial(self._take_on, writer, deadline_ns), by_node, by_node.values())))
-        # All writers visit the nodes in the same order, so that they cannot deadlock. The first node replaces the
-        # writer's earlier holds in one step.
+        # All writers visit the nodes in the same order, so that they cannot deadlock. Keep the writer's earlier holds
+        # on the first node, which replaces them atomically.
         if writer.terms.owner is None:
             self._release_except(writer, min(by_node, default=None))
         for node in sorted(by_node):
@@ -151,7 +152,7 @@ class Waits:
     async def wait(
         self, writer: Writer, request: Request, documents: GroupDocuments, reason: str = HELD_DETAIL
     ) -> None:
-        """Like `take`, for a writer that cannot succeed without its documents, and so stays until its deadline.
+        """Like `take`, but keep waiting until the deadline, for a writer that cannot succeed without the documents.
 
         Raises:
             DeadlineExceeded: the request has no time left. The message has the `reason`.
@@ -167,10 +168,11 @@ class Waits:
             if request.deadline_ns - self._now_ns() < LEASE_NS // 2:
                 raise DeadlineExceeded(f"the deadline passed while {reason}", outcome="not_applied")
             if self._now_ns() - began_ns < LEASE_NS:
-                # The line cannot have stalled so soon, so the table has turned the writer away.
+                # A stall takes longer than a lease, so this early failure means that the table is full.
                 raise OverBudget("too many writers wait for documents")
             if any(not key for own in documents.values() for _, key in own):
-                # Go to the back, or this writer would block its whole collection while it waits for one document.
+                # Reset the writer's age to send it to the back of the line. Otherwise its collection hold would block
+                # all other writers while it waits for one document.
                 writer.terms = writer.terms._replace(age=self._get_age())
 
     def free_slot(self, request: Request) -> None:
@@ -191,7 +193,7 @@ class Waits:
             return not isinstance(error, DeadlineExceeded)
 
     def release(self, writer: Writer) -> None:
-        """Let the next writers continue. If a message is lost, the lease ends the hold."""
+        """Release the writer's holds. If a release message is lost, the hold ends when its lease expires."""
         if writer.terms.owner is not None:
             self._open.pop(writer.terms.owner[1:], None)
         self._release_except(writer, None)

@@ -1,7 +1,7 @@
 """Finds the shard of each id in a collection with a shard key. See `statemachine.shards.bindings` for the rules.
 
-An id that a request may create is bound first, unless it is inserted in its home, which binds it itself. Any other id
-is looked up in its home. Nothing is cached.
+An id that a request may create is bound first, unless it is inserted in its home shard, which binds the id in the same
+command. Any other id is looked up in its home. Nothing is cached.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ class LocatedIds(NamedTuple):
     """The homes that know the request's idempotency key or may have evicted it, each with the code that it replays."""
     bindings: Mapping[bytes, Binding | None]
     formers: Sequence[GroupId] = ()
-    """The shards that an earlier binding may have sent another attempt of the request to."""
+    """The ids' former shards, to which an earlier binding may have routed another attempt of the request."""
 
     def group_of(self, id: DocumentId) -> GroupId:
         return self.group_of_key(id_key(id))
@@ -50,7 +50,7 @@ class LocatedIds(NamedTuple):
         return self.shards[shard_of(hash_of(key) if place is None else hash_of_place(place), len(self.shards))]
 
     def list_other_deciders(self) -> set[GroupId]:
-        """Return the shards that another attempt of the request may involve or have involved instead of a place."""
+        """Return the other shards that another attempt of the request may use, or may have used."""
         unbound = [key for key, place in self.route.bindings.items() if place is None]
         return {
             *self.recorded,
@@ -99,9 +99,9 @@ class DocumentLocator:
     async def locate_seen(
         self, request: Request, database: str, collection: str, shard_key: str, places: Places
     ) -> LocatedIds:
-        """Send ids to the places where a query has seen their documents.
+        """Route ids to the places at which a query has seen their documents, without looking up their bindings.
 
-        A shard needs no permit for a document that it has. For any other, it has the router look up the binding.
+        A shard needs no permit for a document that it has. If the document has moved, the router looks up the binding.
         """
         shards = (await self._get_record(request, database)).parts
         return LocatedIds(shards, Route(collection, shard_key, {}), places, {}, {})
@@ -109,7 +109,7 @@ class DocumentLocator:
     def _find_formers(
         self, record: DatabaseRecord, key: Idempotency | None, bindings: Iterable[Binding | None]
     ) -> list[GroupId]:
-        """Return the shards that have given up one of these ids since a key may first have been used."""
+        """Return the shards that any of these ids has left since the idempotency key could first have been used."""
         formers = [former for each in bindings if each for former in each.formers]
         if key is None or not formers:
             return []
@@ -141,7 +141,7 @@ class DocumentLocator:
     async def locate_write(
         self, request: Request, database: str, collection: str, shard_key: str, id: DocumentId, use: IdUse
     ) -> tuple[GroupId, Route]:
-        """Return where a write of one id runs: in the shard of its binding, or in one that has to respond instead."""
+        """Return the shard for a write by id: the bound shard, or a shard that has recorded an earlier attempt."""
         located = await self.locate_writes(request, database, collection, shard_key, {id_key(id): use})
         recorded, route, key = dict(located.recorded), located.route, request.idempotency
         if key is not None and not use.is_insert_only:
@@ -157,24 +157,24 @@ class DocumentLocator:
         return next(iter(recorded), located.group_of(id)), route
 
     async def locate_place(self, request: Request, database: str, place: int) -> GroupId:
-        """Return the shard of a value of the shard key."""
+        """Return the shard that serves a place, which is the hash of a shard key value."""
         shards = (await self._get_record(request, database)).parts
         return shards[shard_of_place(place, len(shards))]
 
     async def find_creating_home(self, request: Request, database: str, key: bytes, use: IdUse) -> GroupId | None:
-        """Return the home of an id if a write would create its document there, and so probably needs no BIND."""
+        """Return the id's home if the write would create its document there, which saves a BIND. Otherwise None."""
         if use.place is None:
             return None
         record = await self._get_record(request, database)
         return find_home(record.parts, key) if self._is_home(record, key, use.place) else None
 
     def _is_home(self, record: DatabaseRecord, key: bytes, place: int) -> bool:
-        """Return whether the shard of a place is the home of an id, and can bind it while it creates its document."""
+        """Return whether `place` is in the id's home shard, which can then bind the id while creating the document."""
         count = len(record.parts)
         return shard_of(hash_of(key), count) == shard_of_place(place, count) and self._placements.has_free_ids
 
     def choose_id(self, database: str, place: int, generated: DocumentId) -> DocumentId:
-        """Return a variant of a generated ObjectId or UUID whose home is the shard of a place, so it needs no BIND."""
+        """Alter a generated ObjectId or UUID so that its home is the shard of `place`, which saves a BIND."""
         record = self._directory.database_record(database)
         if record is None or not record.parts or not self._placements.has_free_ids:
             return generated
@@ -240,7 +240,7 @@ def expose_inserted_fields(step: WriteStep, change: EncodedChange | None) -> Wri
 
 
 def guess_inserted_fields(base: JsonValue, update: JsonValue) -> JsonValue:
-    """Return the base of an upsert with the fields that its update sets. A wrong guess only causes a move."""
+    """Return an upsert's base with the fields that its update sets. A wrong guess only costs a move between shards."""
     fields = dict(base) if isinstance(base, dict) else {}
     for operator in ("$set", "$setOnInsert"):
         if isinstance(update, dict) and isinstance(values := update.get(operator), dict):
@@ -255,7 +255,7 @@ def guess_inserted_fields(base: JsonValue, update: JsonValue) -> JsonValue:
 
 
 def may_change_field(change: EncodedChange, path: str) -> bool:
-    """Return False if a change certainly leaves a field as it is, because it does not mention it."""
+    """Return whether a change may modify a field. False only for a partial update that does not mention it."""
     kind, body, *_ = change
     is_partial = kind == ChangeKind.MERGE_PATCH or body.startswith(b'{"$')
     name = encode_json(path.partition(".")[0])

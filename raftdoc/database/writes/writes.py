@@ -281,7 +281,8 @@ class CommandWriter:
             command, names = add_write_guards(request, database, command), (database, collection, id, *names[3:])
         key = id_key(id)
         if (home := await locator.find_creating_home(request, database, key, use)) is not None:
-            # The home rejects this attempt if the id has been in another shard, where a retry may have to go.
+            # Fast path: try the home without a BIND. It rejects the write as Moved if the id has been in another shard,
+            # where an earlier attempt may be recorded.
             try:
                 return await self._send_routed(request, command, names, home, Route(collection, shard_key, {key: None}))
             except Moved as moved:
@@ -321,7 +322,7 @@ class CommandWriter:
         )
 
     def _accept_outcome(self, request: Request, group: GroupId, names: WriteErrorContext, outcome: Outcome) -> Outcome:
-        """Record in the report an index at which this write is certainly applied, and return a successful outcome.
+        """Return the outcome if it is a success. Also report a log index at which the write is known to be applied.
 
         Raises:
             RaftdocError: the outcome is a failure.
