@@ -240,9 +240,9 @@ class Feature:
     LOCAL_UNIQUE_KEYS: Final = 7
     """A unique index that contains the shard key is checked in the shard of the value, and stores no claims."""
     PREPARED_BATCHES: Final = 7
-    """The writes of a PREPARE, and deletes with a filter, can be applied as a batch, whose effort may differ."""
+    """The writes of a PREPARE, and deletes with a filter, can be applied as a batch, which changes their effort."""
     CHOSEN_IDS: Final = 7
-    """An insert can record its generated id, so a node may choose one whose home is the shard of the document."""
+    """An insert can record its generated id, so a node may choose an id whose home is the document's own shard."""
     TIMED_TOKENS: Final = 7
     """The resume token of a change stream includes the cluster time and the stream's database and collection."""
     HISTORY: Final = 7

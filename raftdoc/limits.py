@@ -294,7 +294,7 @@ CHANGES_KEEP_MS_MIN: Final = 3600 * 1000
 """Changes are kept at least this long, whatever their size."""
 CHANGES_KEEP_MS_MAX: Final = 90 * 24 * 3600 * 1000
 CHANGES_HOLD_MS: Final = 7 * 24 * 3600 * 1000
-"""How long a hold retains the changes of a migration, and so how long that can be undone."""
+"""How long a hold retains a migration's changes, and therefore how long the migration can be undone."""
 CHANGES_BYTES_MAX: Final = 1024 * MIB
 """Changes are deleted early once their size exceeds both this limit and a tenth of the documents' size."""
 LABEL_CHARACTERS_MAX: Final = 200
@@ -352,11 +352,13 @@ APPLY_SLICE_MS: Final = 2
 APPLY_REST_MS: Final = 20
 """How long a replica batches committed entries before it applies them, if no request is waiting for it."""
 SATURATED_APPLY_REST_MS: Final = 100
-"""The same on a saturated node. With many shards, a group may get only one entry in APPLY_REST_MS, and the fixed cost
-of a batch is then a third of the time for apply.
+"""Replaces APPLY_REST_MS on a saturated node.
+
+With many shards, a group may get only one entry per APPLY_REST_MS, and the fixed cost of a batch is then a third of the
+time spent applying.
 """
 STALE_READS_EXPECTED_MS: Final = 10_000
-"""For this long after a stale read, a replica takes only the short rest, because the rest adds to its staleness."""
+"""For this long after a stale read, a replica keeps to APPLY_REST_MS, because a longer rest adds to its staleness."""
 DIGEST_INTERVAL_ENTRIES: Final = 1024
 """Replicas compare their states each time they have applied this many entries."""
 APPLY_FETCH_KEYS: Final = 32

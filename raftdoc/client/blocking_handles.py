@@ -141,7 +141,7 @@ class Cursor(PymongoHintsMixin, Tables, Generic[DocumentT]):
         return Cursor(self._portal, self._inner.hint(index))
 
     def at(self, snapshot: str | datetime) -> Cursor[DocumentT]:
-        """Return a cursor that reads from a snapshot, or at a time; see `AsyncCursor.at`."""
+        """Return a cursor that reads at a snapshot token or at a past time; see `AsyncCursor.at`."""
         return Cursor(self._portal, self._inner.at(snapshot))
 
     def split(self, count: int) -> list[Cursor[DocumentT]]:

@@ -74,10 +74,10 @@ def sort_document(sort: Sort, direction: int = 1) -> dict[str, Any]:
 
 
 def format_at(at: object) -> object:
-    """Return the `at` of a query as it is sent.
+    """Convert a query's `at` to the form in which it is sent.
 
     Raises:
-        InvalidUse: it is a datetime without a time zone.
+        InvalidUse: `at` is a datetime without a time zone.
     """
     if not isinstance(at, datetime):
         return at
@@ -178,7 +178,10 @@ class AsyncCursor(PymongoHintsMixin, AsyncTables, Generic[DocumentT]):
         return self._copy_with(hint=index)
 
     def at(self, snapshot: str | datetime) -> AsyncCursor[DocumentT]:
-        """Return a cursor that reads all its pages from an `AsyncDatabase.snapshot`, or at a time of the history."""
+        """Return a cursor that reads all pages at a token from `AsyncDatabase.snapshot`, or at a past time.
+
+        A past time requires a database that keeps history.
+        """
         return self._copy_with(at=snapshot)
 
     async def to_list(self, length: int | None = None) -> list[DocumentT]:

@@ -91,7 +91,7 @@ def _value_type(shape: _FieldTree) -> Any:
 
 
 def _get_decoder(shape: _FieldTree) -> msgspec.json.Decoder[Any]:
-    # A query may have a name of megabytes, which the cache must not retain.
+    # Bypass the cache for long field names, which can be megabytes long and must not be retained.
     return (_build_decoder if len(repr(shape)) <= NAMES_CHARS_MAX else _build_decoder.__wrapped__)(shape)
 
 

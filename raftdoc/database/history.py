@@ -7,7 +7,7 @@ A snapshot is just one log index per group. A replica reconstructs that state by
 (see `statemachine.changes.rewind`). So a snapshot survives the loss of any node and does not have to be closed. For a
 recent snapshot there is little to undo: see `reads.earlier_states`.
 
-If the database keeps history, a time will do instead of a snapshot: see `resolve_time`.
+If the database keeps history, queries can also read at a past time: see `resolve_time`.
 """
 
 from __future__ import annotations
@@ -144,7 +144,7 @@ class DatabaseHistory:
             end = last_operation_time_at(layout.ended_ms)
             retired = [(None, 0)] if layout.is_forgotten else await ask(layout.parts, None)
             starts += [end if start is None else min(start, end) for start, _ in retired]
-        # Before its creation, another database may have had the name.
+        # Never read before the database's creation, because another database may have had its name then.
         if time < (start := max(*starts, first_operation_time_at(record.created_ms))):
             earliest = datetime.fromtimestamp(0, UTC) + timedelta(milliseconds=operation_time_to_ms(start))
             text = earliest.isoformat(timespec="milliseconds").replace("+00:00", "Z")
@@ -250,7 +250,10 @@ class DatabaseHistory:
     async def find_history_start_here(
         self, request: Request, database: str, time: int | None
     ) -> tuple[int | None, int]:
-        """Return `find_history_start` and the group's layout, once it has passed a time. A retired group gets None."""
+        """Wait until the group has passed `time`, and return its `find_history_start` and its layout.
+
+        For a retired group, `time` is None.
+        """
         assert request.shard is not None, database
         replica = await self._router.read_barrier(request.shard, request.deadline_ns)
         log = database_machine(replica).change_log

@@ -34,7 +34,7 @@ def decode_fields(documents: list[bytes], names: Set[str]) -> list[dict[str, Any
 
 
 def choose_fields_decoder(names: Set[str] | None) -> FieldsDecoder:
-    """Return `decode_fields` for documents that are not wide. If `names` is None, it decodes all fields."""
+    """Return a function like `decode_fields`, for documents that are not wide. `names` of None means all fields."""
     if names is None or not can_build_decoder(names):
         return lambda documents: [*map(orjson.loads, documents)]
     decode_lines = build_fields_decoder(frozenset(names))

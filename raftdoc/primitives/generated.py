@@ -18,7 +18,7 @@ SOURCES_MAX = 1024
 
 
 def indent(lines: Sequence[str], depth: int = 1) -> list[str]:
-    """Return lines of source as the body of a block, or of `depth` nested blocks."""
+    """Indent lines of source code by `depth` levels."""
     return [f"{'    ' * depth}{line}" for line in lines]
 
 

@@ -107,7 +107,7 @@ class RecentSnapshot:
 
 @dataclass(frozen=True, slots=True)
 class PastTime:
-    """An operation time within a database's history, which all its groups have passed: see `database.reads.past`."""
+    """A past operation time to read at. All groups of the database have passed it: see `database.reads.past`."""
 
     time: int
 
@@ -305,7 +305,7 @@ class Request(FrozenRecord, frozen=True):
     written: LatestWriteTime | None = None
     """If set, collects the operation time of the request's writes."""
     at: tuple[tuple[GroupId, Index], ...] | RecentSnapshot | PastTime = ()
-    """The snapshot that queries read. Plain indexes are from `database.history`. If empty, they read the present."""
+    """The snapshot that queries read, or empty for the current state. `database.history` supplies plain indexes."""
     validates: bool = True
     """False if the request asks to bypass schemas and validators (see `auth.permissions`)."""
     deadline_max_ns: int = 0

@@ -479,7 +479,7 @@ class DatabaseSlice:
         """Undo everything since the savepoint. Collection copies that the caller still holds become invalid."""
         staged = self.staged
         staged.changes, staged.progress, staged.ordinal = savepoint.changes, savepoint.progress, savepoint.ordinal
-        # A command may have advanced the time, which never goes back.
+        # Keep the current log time: a command may have advanced it, and it must never go back.
         staged.progress.log_time_ms = staged.time_ms
         self.touched = savepoint.touched
         for name in savepoint.described_anew:

@@ -298,7 +298,7 @@ class StagedWrites:
         self.index_bytes = 0
 
     def advance_time(self, time_ms: int) -> None:
-        """Raise the log time, within an entry, to the time of its cause in another group."""
+        """Advance the log time within an entry, so that it is not before a causing event in another group."""
         self.progress.log_time_ms = self.time_ms = max(self.time_ms, time_ms)
 
     @property

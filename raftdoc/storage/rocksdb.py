@@ -387,7 +387,8 @@ class RocksSnapshot:
                 get_key, get_value, step = iterator.key, iterator.value, iterator.prev if reverse else iterator.next
                 key = self._seek(iterator, stop if reverse else start, reverse)
             elif key is not None and (key > stop if reverse else key < start):
-                # Otherwise the iterator has already passed the gap between the ranges, or all keys.
+                # Seek only if the iterator is still before this range. If it is already in or past the range, or at the
+                # end, it can stay.
                 key = self._seek(iterator, stop if reverse else start, reverse)
             if key is None:
                 continue

@@ -107,7 +107,8 @@ class InsertRoutes(Resource):
 
         def parse(body: bytes) -> tuple[DocumentId, bytes, bool]:
             parsed = self._parse(body)
-            # A key without a time can be used again after it has expired, and must then still lead to the same id.
+            # Don't vary the id if the key has no timestamp. Such a key can be reused after it expires, and must then
+            # still produce the same id.
             return *identify(parsed, 0), parsed.id is None and (key is None or not can_be_reused(key))
 
         return parse

@@ -321,7 +321,7 @@ class FeedRoutes(Resource):
 
     async def _parse_end(self, call: Call, database: str) -> tuple[tuple[GroupId, Index], ...]:
         until = call.query.get("until")
-        # No index has a T.
+        # An `until` with a "T" is a timestamp, because an index token never contains that letter.
         if until is None or "T" not in until:
             return () if until is None else parse_index_token("until", until.encode())
         time_ms = _parse_time_ms(until, "until")

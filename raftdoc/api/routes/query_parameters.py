@@ -93,7 +93,7 @@ def _parse_projection(parts: list[str]) -> dict[str, int]:
 
 
 def parse_time(text: str) -> timedelta | None:
-    """Return the time since 1970 of a text such as `2026-12-19T22:15:00Z`, or None if it is not such a time."""
+    """Parse a timestamp such as `2026-12-19T22:15:00Z` as the time since 1970. Return None if it is invalid."""
     with suppress(ValueError):
         if (time := datetime.fromisoformat(text)).tzinfo is not None and time >= EPOCH:
             return time - EPOCH

@@ -122,7 +122,8 @@ async def _mark(database: AsyncDatabase, folder: Path, name: str, state: str) ->
         if state == "done":
             record = _prepare_record(records.get(id), file)
             await store_record(lease, {"finished_ms": _now_ms(), "checksum": "", **record, "marked_ms": _now_ms()})
-        # The steps go before the record: otherwise, after a crash here, the next run would replay them.
+        # Discard the steps before deleting the record. Otherwise a crash in between would leave steps that the next run
+        # replays.
         await Journal(lease, id).discard_steps()
         if state == "due" and id in records:
             await lease.commit(lambda transaction: transaction[RECORDS_COLLECTION].delete(id))
@@ -149,14 +150,15 @@ async def _run_file(file: MigrationFile, id: str, database: AsyncDatabase, lease
     report(f"{file.name}: running")
     plain = _with_plain_json(database)
     hold = await place_hold(plain)
-    # A node of release 0.6.0 rejects labels.
+    # Send a label only if the database has a hold or keeps history, because a node of release 0.6.0 rejects labels.
     label = build_label(id) if hold or ((await plain.info()).get("changes") or {}).get("history") else None
     # Label the lease's handle too: most writes of a migration commit in the lease's transactions.
     lease.database = lease.database.with_options(label=label)
     stored = await lease.commit(lambda transaction: transaction[RECORDS_COLLECTION].get(id))
     record, journal = _prepare_record(stored, file), Journal(lease, id)
     if not hold:
-        # The changes of this run are not retained, and an undo must not revert only those of an earlier one.
+        # Disable the undo. Without a hold, this run's changes are not retained, so an undo would revert only an earlier
+        # run's changes.
         record.pop("undo", None)
     elif stored is None:
         record["undo"] = hold | {"before": "{}"}
@@ -209,7 +211,7 @@ async def store_record(lease: Lease, record: Document) -> None:
 async def _record_failure(
     lease: Lease, record: Document, failure: MigrationFailed, definitions: DefinitionRecorder
 ) -> None:
-    """Store the error for `--status` and the admin page. Give up early, because the cause may be a lost cluster."""
+    """Store the error for `--status` and the admin page, with a short timeout because the cluster may be down."""
     error = failure.detail.encode(errors="backslashreplace").decode()[:ERROR_CHARACTERS_MAX]
     try:
         async with asyncio.timeout(LEASE_S):

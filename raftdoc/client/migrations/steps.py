@@ -293,7 +293,7 @@ class MigrationDatabase(AsyncDatabase):
         return MigrationDatabase(self._caller, self.name, self._options.changed(changes))
 
     def attempts(self, isolation: Isolation = "serializable") -> TransactionAttempts:
-        # An undo finds the writes by the label of the migration, so `up` cannot choose another.
+        # Force the migration's label on the transaction, because an undo finds the migration's writes by that label.
         fixed = {"idempotency_key": None, "label": self._caller.journal.lease.database._options.label}
         return _StepAttempts(self._caller, self.name, self._options.changed(fixed), isolation)
 

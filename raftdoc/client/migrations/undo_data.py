@@ -27,7 +27,7 @@ def build_label(id: str) -> str:
 
 
 async def place_hold(database: AsyncDatabase) -> Document | None:
-    """Have the changes of migrations retained for a week, and return the hold. Return None if that is rejected."""
+    """Make the database retain migrations' changes for a week. Return the hold, or None if it is rejected."""
     try:
         info = (await database._change({"changes": {"hold": True}}, database=database.name)).json_object()
     except Refused as error:
@@ -67,7 +67,7 @@ class DefinitionRecorder:
             await self._store()
 
     async def add_after(self, side: str = "after") -> None:
-        """Add the final definitions, or those `at_failure`. By them, an undo recognizes later changes."""
+        """Save the current definitions under `side` (`after` or `at_failure`), so an undo can detect later changes."""
         if "undo" in self._record:
             await self._add(side, {}, [*orjson.loads(self._record["undo"]["before"])])
 

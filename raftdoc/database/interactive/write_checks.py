@@ -123,8 +123,8 @@ class WriteChecks:
             if write.before is None and write.key not in self._written.documents:
                 new.setdefault(self._find_shard(write) if self._is_sharded else None, []).append(write.item.id)
         if new and are_free and self._is_sharded and self._database.shard_key_of(self._name, self._collection):
-            # The ids are unbound, and a binding outlasts every snapshot that has its document. So only a shard that
-            # has not been read yet is left, to add it to the snapshot now.
+            # Free ids need no check: they are unbound, and a binding outlasts every snapshot that has its document.
+            # Query only the shards that have not been read yet, to add them to the snapshot now.
             new = {shard: ids for shard, ids in new.items() if shard not in dict(snapshot.at)}
         for shard, ids in new.items():
             with translate_snapshot_errors():

@@ -59,10 +59,10 @@ def record_unheld(
     moves: Sequence[UniqueValueDelta],
     spanning: Container[str],
 ) -> int:
-    """Record the ids and unique values that `take_holds` has to hold. Return the number of all that it lacks.
+    """Record the ids and unique values for `take_holds` to hold. Return how many are now unheld in total.
 
-    A value is held in its document's shard, unless its index is `spanning` shards. So is a new id, although another
-    shard may get it too. That conflict is rare, and left to the commit.
+    A unique value is held in its document's shard, unless its index is one of those `spanning` shards. A new id is held
+    in its document's shard too. An insert of the same id in another shard is rare, and left to the commit to detect.
     """
     unchecked, record, name = transaction.unchecked, transaction.record, transaction.database
     assert unchecked is not None, transaction.key
@@ -83,7 +83,8 @@ def record_unheld(
             continue
         others += [each if split_unique_value(each)[0] in spanning else pin_to_shard(shard, each) for each in values]
         if is_first and write.before is None:
-            # A rerun queues for the keys that it has lost, and an unbound id alone does not lead it to this shard.
+            # Also hold the new id under a key that names its shard. A rerun queues for the keys that it lost, and could
+            # not find this shard from an unbound id.
             others.append(pin_to_shard(shard, write.key))
     for key in others:
         unheld.setdefault(find_home(record, key), []).append((collection, key))

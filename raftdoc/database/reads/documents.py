@@ -503,13 +503,13 @@ class DocumentReads:
     async def wait_for_snapshot(self, request: Request, database: str) -> tuple[Replica, Index]:
         """Wait until the replica has reached the request's snapshot, and return it with the index.
 
-        Only a past time needs a leader. Its index is that of the present.
+        A read at a past time needs a read barrier, and so a leader. It gets the replica's current index.
 
         Raises:
             Compacted: the snapshot belongs to another database, or to the shards from before a split.
         """
         if isinstance(request.at, PastTime):
-            # The barrier finishes the transactions that had committed by that time.
+            # Use a read barrier, which finishes the transactions that had committed by the requested time.
             replica = await self.read_barrier(request._replace(consistency="linearizable", barriers=None), database)
             return replica, replica.machine.applied_index
         replica, at = await self.find_replica(request, database), dict(request.at)

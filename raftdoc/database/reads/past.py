@@ -2,7 +2,7 @@
 
 `DatabaseHistory.resolve_time` prepares the request. Queries are then routed as usual, by the present shards. So if the
 database was split after that time, each shard also fetches old documents from the groups of the earlier layouts, and
-takes those that would belong to it now.
+keeps the documents that would belong to it now.
 """
 
 from __future__ import annotations
@@ -32,16 +32,16 @@ from raftdoc.statemachine.shards.service import Distribution
 T = TypeVar("T")
 
 OLD_DOCUMENTS: Final[RpcKind[OldPage]] = RpcKind("old_documents", passthrough, passthrough)
-"""The arguments of `PastReads.read_page_here` -> the next documents of a collection as they were at a time."""
+"""Returns a page of a collection's documents as they were at a past time: see `PastReads.read_page_here`."""
 
 NO_COLLECTION: Final = WantedCollection(0, ())
-"""Stands for a collection of which a group has no documents. Its name is still checked."""
+"""A placeholder for a collection that has no documents in a group. Its name is still checked for drops and renames."""
 EXPIRED_DETAIL: Final = "the history no longer reaches back to that time"
 
 
 class PastReads:
     def __init__(self, services: NodeServices, run_steps: Callable[..., Awaitable[Any]]) -> None:
-        """`run_steps` is that method of `QueryRunner`."""
+        """`run_steps` is `QueryRunner.run_steps`."""
         self._directory = services.directory
         self._router = services.router
         self._dispatcher = services.dispatcher
@@ -63,7 +63,7 @@ class PastReads:
                 collections[name] = WantedCollection(collection_id, None if id_keys is None else [*id_keys])
             spread[name] = distribution
         with ExitStack() as on_failure:
-            # Safety: no `await` stands between the two, so the draft and the view have the same state.
+            # Safety: open the draft and the view without an `await` in between, so that both see the same state.
             draft = on_failure.enter_context(closing(machine.open_draft()))
             with _open_history(replica, time) as view:
                 if role is not None and role.span is not None:
@@ -86,7 +86,7 @@ class PastReads:
         placement: tuple[Distribution, HashRange],
         found: OldDocumentCollector,
     ) -> None:
-        """Add the documents of a collection that were changed after the time, but before a shard was opened."""
+        """Add the old versions of the documents that changed between the read's time and the opening of `shard`."""
         record = self._directory.owning_database(shard)
         if record is None or shard not in record.parts:
             raise Resharded
@@ -95,10 +95,12 @@ class PastReads:
         if any(layout.is_forgotten for layout in layouts):
             raise Compacted(0, 0, EXPIRED_DETAIL)
         own, (distribution, span) = self._dispatcher.internal_request(request.deadline_ns), placement
-        # The primary shard had the documents before the first split. It also logs a rename that a split overtakes.
+        # Query the primary shard too: it had the documents before the first split, and it logs any rename that a split
+        # overtakes.
         primary = (record.group,), NO_COLLECTION if layouts[0].parts else wanted
         for groups, asked in [primary, *[(layout.parts, wanted) for layout in layouts]]:
-            # The earliest layout that has changed a document decides. Only one of its shards can have had the document.
+            # Take each document's version from the earliest layout that changed it. Within a layout, prefer an existing
+            # version, since only one shard can have had the document.
             added: set[bytes] = set()
             for group in groups:
                 after_id: bytes | None = b""
@@ -123,7 +125,7 @@ class PastReads:
         distribution: Sequence[Any],
         hashes: Sequence[int],
     ) -> OldPage:
-        """See `PastChanges.read_page`. `hashes` are the first and the last one of the span."""
+        """See `PastChanges.read_page`. `hashes` holds the first and the last hash of the span."""
         assert request.shard is not None, database
         replica = await self._router.read_barrier(request.shard, request.deadline_ns)
         placement = Distribution(*distribution), HashRange(hashes[0], hashes[1] + 1)

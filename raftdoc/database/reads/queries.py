@@ -364,7 +364,7 @@ class QueryRunner:
         return draft.reader(is_provisional=old is None)
 
     async def _rewind(self, draft: Draft, index: Index, wanted: WantedDocuments, old: OldDocuments | None) -> None:
-        """Restore the old documents in a draft. If they are None, take them from the change log after `index`."""
+        """Restore the `old` documents in a draft. If `old` is None, rewind to `index` with the change log."""
         if old is None and not draft.rewind_inline(index, wanted):
             await self.run_in_thread(draft.rewind, index, wanted)
         elif old and not draft.restore_inline(old):
@@ -548,8 +548,9 @@ def documents_needed_by(request: Request, collection: str, body: Mapping[str, An
     if isinstance(query, GetManyQuery):
         return {collection: frozenset(query.keys)}
     stages, id_keys = body.get("pipeline"), None
-    # A recent snapshot has few changes, so only a past time repays this. A collation could match other ids. A hint
-    # could name a unique index, which fails if only some documents are restored.
+    # For a read at a past time, restore only the ids that the filter lists. A recent snapshot has too few changes for
+    # this to pay off. Don't do so with a collation, which could match other ids, or with a hint, which could name a
+    # unique index that fails if only some documents are restored.
     if isinstance(request.at, PastTime) and body.get("collation") is None and body.get("hint") is None:
         ids = extract_listed_ids(stages[0].get("$match") if stages else body.get("filter"), "_id", GET_MANY_IDS_MAX)
         id_keys = None if ids is None else {id_key(check_id(id)) for id in ids}

@@ -399,7 +399,7 @@ class UpdateTargetSearch:
         routes = self._loop.request.routes
         if self.routing_key is None and not routes:
             return
-        # A route alone needs no state that is newer than the one that the search has just read.
+        # Checking only routes needs no new read barrier: the state that the search has just read is recent enough.
         find = self._reads.find_replica if self.routing_key is None else self._reads.read_barrier
         machine = database_machine(await find(self._loop.request, self._database))
         for route in routes:

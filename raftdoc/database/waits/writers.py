@@ -32,7 +32,7 @@ TICKET_BYTES: Final = 12
 ADMITTING_MAX: Final = 3
 """An update's first holds across nodes, up to this many, let open transactions pass: see `Hold.admits_open`."""
 PINNED_PREFIX: Final = b"\0\0"
-"""No id key begins with a zero byte, and in a unique value the name of its index follows that byte."""
+"""The prefix of the keys from `pin_to_shard`. No id key or unique value begins with two zero bytes."""
 GROUP_ID_BYTES: Final = 8
 
 GroupDocuments: TypeAlias = Mapping[GroupId, Sequence[DocumentKey]]
@@ -54,7 +54,7 @@ def build_session_ticket(session: str, number: int) -> str:
 
 
 def pin_to_shard(shard: GroupId, key: bytes) -> bytes:
-    """Return the key of a hold on a unique value or a new id, for which `find_home` returns this shard."""
+    """Return a hold key for a unique value or a new id that `find_home` maps to `shard`."""
     return PINNED_PREFIX + shard.to_bytes(GROUP_ID_BYTES) + key
 
 

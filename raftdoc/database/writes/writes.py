@@ -116,7 +116,7 @@ class CommandWriter:
     ) -> Awaitable[Outcome]:
         """Create a document. Raises DuplicateKey if the id exists.
 
-        With `may_vary_id`, the id is a generated UUID. If the outcome has data, that is the id that was used instead.
+        `may_vary_id` means that the id is a generated UUID that may be altered. The outcome's data is then the id used.
         """
         reports_id = may_vary_id and self._can_choose_id(request, database, collection)
         command = commands.create(collection, id, document, idempotency=request.idempotency, reports_id=reports_id)
@@ -273,8 +273,9 @@ class CommandWriter:
         fields, locator = decode(unwrap_guard(command)), self._primary.locator
         use = list_id_uses(shard_key, [step for _, step in list_named_steps(fields)]).get(id_key(id), IdUse())
         if fields.op == Op.CREATE and fields.generated_id is not None and use.place is not None:
-            # Safety: vary the id only here. Every variant goes to the shard of the value, which has the record of any
-            # other attempt. Without a shard key, the id would decide the shard.
+            # Safety: alter the id only in a collection with a shard key. There every attempt goes to the same shard,
+            # whatever its id, and finds the record of any other attempt. Without a shard key, the id would decide the
+            # shard.
             id = locator.choose_id(database, use.place, id)
             document = with_id(fields.document, id)
             command = commands.create(collection, id, document, idempotency=request.idempotency, reports_id=True)

@@ -20,7 +20,7 @@ DOCUMENT_BYTES_MAX: Final = 64 * KIB
 """The maximum size of a cached JSON text. A few larger documents would evict all the others."""
 BATCH_DOCUMENTS_MAX: Final = 2000
 BATCH_BYTES_MAX: Final = 1 * MIB
-"""The largest batch that uses the cache, which takes about 2 ms on the event loop. A larger one counts as a scan."""
+"""The largest batch that uses the cache, which takes about 2 ms on the event loop. Larger batches bypass it."""
 ENTRY_OVERHEAD_BYTES: Final = 512
 """Twice the real overhead of an entry. Overcharging keeps the hash table small enough to resize quickly."""
 
@@ -28,9 +28,9 @@ ENTRY_OVERHEAD_BYTES: Final = 512
 class BsonCache:
     """An LRU map from JSON texts to their BSON. It may be used only on the event loop.
 
-    A doorkeeper keeps cold batches away from it. One document stands for each batch, and only its hash is recorded at
-    first. A batch uses the cache if that document is cached or recorded. The doorkeeper is reset whenever the recorded
-    batches would fill half of the cache.
+    An admission filter (the *doorkeeper*) keeps batches that are read only once out of the cache. It samples one
+    document of each batch, and records its hash. A batch uses the cache only if its sample is already cached or
+    recorded. The doorkeeper is reset whenever the recorded batches would fill half of the cache.
 
     Source: Einziger, Friedman and Manes, "TinyLFU: A Highly Efficient Cache Admission Policy".
     """
@@ -43,7 +43,7 @@ class BsonCache:
         self._seen_bytes = 0
 
     def look_up(self, texts: Sequence[bytes], byte_count: int) -> list[bytes] | None:
-        """Return the BSON of each text, or empty bytes for a miss. Return None if the batch is cold.
+        """Return the BSON of each text, or empty bytes for a miss. Return None if the batch is not admitted.
 
         `byte_count` is the size of the texts.
         """

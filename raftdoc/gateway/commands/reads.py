@@ -266,7 +266,7 @@ class ReadCommands:
     async def _continue_find(
         self, command: MongoCommand, name: str, request: ReadRequest[FindQuery], size: _FindSize, paging: Paging | None
     ) -> Body:
-        """Run a find that has missed the fast path, as most do in a large cluster, without trying that again."""
+        """Run a find as a general query, without retrying the fast path. In a large cluster, most finds get here."""
         page = self.run_query(command, command.database, name, request, answers.make_find_work, paging, has_missed=True)
         return await self._open_find_cursor(command, name, request, size, page)
 
@@ -392,7 +392,7 @@ class ReadCommands:
     ) -> T | None:
         """Run a query and return its result, or None if the collection or the database does not exist.
 
-        `has_missed` says that the caller has just tried the fast path.
+        `has_missed` means that the caller has already tried the fast path, so it is skipped.
         """
         transaction = self._transactions.get_for_running_command(command)
         asked = PreparedRead.from_request(request, work)

@@ -91,7 +91,7 @@ class SnapshotSessions:
     async def _find_state_at(
         self, command: MongoCommand, database: str, time: int
     ) -> HistorySnapshot | tuple[PastTime, int]:
-        """Like `_find_snapshot_at`, but use the history if the database keeps one. A transaction needs log indexes."""
+        """Like `_find_snapshot_at`, but use history if there is one. Not for transactions, which need log indexes."""
         if (stored := await self._load_snapshot(command, database, time)) is not None:
             return stored
         with suppress(Conflict):

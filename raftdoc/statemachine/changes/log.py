@@ -90,7 +90,7 @@ FOR_DATABASE_FEEDS: Final = 64
 _FEED_FLAGS: Final = FOR_COLLECTION_FEEDS | FOR_DATABASE_FEEDS
 _NAME_OPERATIONS: Final = DROP_COLLECTION, RENAME_COLLECTION
 NAME_CHANGES: Final = 0, b""
-"""The collection id and the id key under which history lists all drops and renames. No document has them."""
+"""The (collection id, id key) under which history indexes all drops and renames. No document has this pair."""
 VERSION_KEYS_PER_STEP: Final = 128
 TRANSACTION_ID_BYTES: Final = 16
 TIME_BYTES: Final = 8
@@ -344,12 +344,12 @@ class ChangeView:
                 yield decode_change(position, self._snapshot.get(keys.change_key(position)) or b"")[0]
 
     def scan_changed_ids(self, collection_id: int, after: int, after_id: bytes) -> Iterator[list[bytes]]:
-        """Yield the id keys above `after_id` that have history after a position, in order and in bounded steps."""
+        """Yield in batches the id keys above `after_id` of the documents that changed after the position `after`."""
         key_of, end = partial(self._keys.version_key, collection_id), entry_end_position(self.applied_index) + 1
         prefix = self._keys.version_prefix(collection_id)
         start = key_of(after_id, end) if after_id else prefix
         while keys := self._snapshot.keys(start, prefix_stop(prefix), VERSION_KEYS_PER_STEP):
-            # The step may end within the versions of a document. Seek past the rest, which can be millions.
+            # Seek past the last document's remaining versions, of which there can be millions.
             last_id = parse_version_id(keys[-1])
             start = key_of(last_id, end)
             keys += self._snapshot.keys(key_of(last_id, after + 1), start, 1)

@@ -1,11 +1,11 @@
-"""Finds what documents held at a past time, in a change log that keeps history.
+"""Finds the contents of documents at a past time, in a change log that keeps history.
 
 A document's first change after that time has its old version. A cross-shard transaction counts at its commit time in
 every group, so all groups include it or none does. With history, a commit is no earlier than any of its PREPAREs, and a
 FINISH is no earlier than its commit (`StagedWrites.advance_time`). So these times never decrease for one document.
 
-Times are operation times. Those of different groups are comparable only by their milliseconds, so a time in a sharded
-database must be the last one of a millisecond.
+Times are operation times. The times of different groups are comparable only to the millisecond, so a read of a sharded
+database must use the last operation time of a millisecond.
 """
 
 from __future__ import annotations
@@ -28,10 +28,10 @@ from raftdoc.statemachine.operation_time import operation_time
 from raftdoc.statemachine.shards.service import Distribution
 
 CHANGES_PER_STEP: Final = 32
-"""Decoding this many changes takes about as long as one step of `ChangeView.scan_changed_ids`."""
+"""The changes decoded per step. They take about as long as one step of `ChangeView.scan_changed_ids`."""
 PAGE_DOCUMENTS: Final = 2000
 PAGE_BYTES: Final = MIB
-"""A page ends with the document that reaches either size."""
+"""The limits of a page. The document that reaches either limit is the page's last."""
 
 OldPage: TypeAlias = tuple[list[tuple[bytes, bytes | None]], bytes | None]
 """Id keys with their old documents, and the id key after which the next page continues, or None at the end."""
@@ -40,11 +40,11 @@ OldPage: TypeAlias = tuple[list[tuple[bytes, bytes | None]], bytes | None]
 class WantedCollection(NamedTuple):
     id: int
     id_keys: Collection[bytes] | None
-    """None for all documents."""
+    """The id keys of the wanted documents, or None for all documents."""
 
 
 class PastChanges:
-    """The changes of one group after a time. Its generators yield None where the caller may pause."""
+    """Reads one group's changes after a given time. The generators yield None where the caller may pause."""
 
     def __init__(self, view: ChangeView, group: GroupId, time: int) -> None:
         self._view, self._group, self._time = view, group, time
@@ -53,7 +53,7 @@ class PastChanges:
     def find_old_documents(
         self, wanted: Mapping[str, WantedCollection], found: OldDocumentCollector
     ) -> Generator[OldDocuments | None]:
-        """Add the old version of each wanted document that has changed and is not `found` yet, and yield them all.
+        """Add to `found` the old version of each wanted document that has changed. Finally yield all of `found`.
 
         Raises:
             Compacted: a collection was dropped or renamed since, or too many documents have changed.
@@ -63,8 +63,8 @@ class PastChanges:
             after, id_keys = 0, {*(listed or ())}
             if listed is None:
                 after = self._find_last_position()
-                # Either source has all changed ids, and `zip` ends with the shorter one. That is the log for a recent
-                # time, and the index for a quiet collection or a few busy documents.
+                # Scan the log and the history index in lockstep. Each lists all changed ids, so `zip` can stop with the
+                # shorter scan: the log for a recent time, or the index for a quiet collection or a few busy documents.
                 from_index = self._view.scan_changed_ids(collection_id, after, b"")
                 for ids in chain.from_iterable(zip(self._scan_log(collection_id, after), from_index, strict=False)):
                     id_keys.update(ids)
@@ -109,9 +109,10 @@ class PastChanges:
             yield None
 
     def _find_old(self, collection_id: int, id_key: bytes, after: int) -> OldDocument | None:
-        """Return a document as it was, or None if it is unchanged. Its changes up to `after` are known to be earlier.
+        """Return a document's old version, or None if it has not changed since the time.
 
-        This bisects the document's own changes, and examines no others.
+        The changes up to the position `after` must predate the time. This is a binary search over the document's own
+        changes.
         """
         scan = partial(self._view.scan_versions, collection_id, id_key)
         start, stop, found = after + 1, self._end, None
@@ -130,7 +131,7 @@ class PastChanges:
         return found and OldDocument(None if found.is_arrival else found.old, found.order)
 
     def _find_last_position(self) -> int:
-        """Return the position up to which the changes were logged by the time. No later commit is among them."""
+        """Return the last position that was logged by the time. No change up to it was committed later."""
 
         def precedes_later_change(position: int) -> bool:
             change = self._view.first_after(position)
@@ -140,7 +141,7 @@ class PastChanges:
         return first + bisect_left(range(first, self._end), True, key=precedes_later_change)
 
     def _scan_log(self, collection_id: int, after: int) -> Iterator[list[bytes]]:
-        """Yield the ids in the changes of a collection after a position, in steps."""
+        """Yield in batches the id keys of a collection's changes after a position."""
         changes = ((each.collection_id, each.id_key) for each in self._view.scan(after))
         while step := [*islice(changes, CHANGES_PER_STEP)]:
             yield [id_key for its_collection, id_key in step if id_key and its_collection == collection_id]
@@ -153,7 +154,7 @@ class PastChanges:
 
 
 class OldDocumentCollector:
-    """The old documents of one read, within the limits of its memory."""
+    """Collects the old documents for one read, and enforces its memory limits."""
 
     def __init__(self) -> None:
         self.documents: OldDocuments = {}
@@ -173,6 +174,7 @@ def _check_size(document_count: int, byte_count: int) -> None:
 
 def _hash_old_document(distribution: Distribution, id_key: bytes, document: bytes) -> int:
     if (field := distribution.shard_key) is not None and read_shard_value(document, field) is None:
-        # Safety: a query for one element of an array would miss the document, in whichever shard it is put.
+        # Safety: reject the read. No shard is right for this document, so a query for one element of the array would
+        # miss it.
         raise Compacted(0, 0, f"{field} is the shard key now, but had an array or a regular expression at that time")
     return distribution.hash_of(id_key, document)

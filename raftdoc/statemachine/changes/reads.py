@@ -60,7 +60,7 @@ class ChangeLogReads:
         if log is None or not log.keeps_history:
             return None
         if log.first == log.first_history == entry_end_position(state.participation.opened):
-            # A split has opened this shard with history, and its changes from before are in the earlier groups.
+            # This shard has had history since a split opened it. Earlier changes are in the retired groups.
             return 0
         group, progress = state.keys.group, state.progress
         with ChangeView(state.engine.snapshot(), state.keys, log, progress.applied_index) as view:

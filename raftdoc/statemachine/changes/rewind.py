@@ -47,7 +47,7 @@ class OldDocument(NamedTuple):
 
 
 OldDocuments: TypeAlias = dict[tuple[str, bytes], OldDocument]
-"""By collection and id key."""
+"""The old versions of documents, by collection and id key."""
 
 
 def rewind(target: DatabaseSlice, log: ChangeLog | None, index: Index, wanted: WantedDocuments) -> None:

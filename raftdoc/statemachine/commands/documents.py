@@ -78,7 +78,7 @@ def create(
     idempotency: Idempotency | None = None,
     reports_id: bool = False,
 ) -> bytes:
-    """Create a document. Outcome: ok with revision, and the id if it `reports_id`; duplicate_key; limit_reached."""
+    """Create a document. Outcome: ok with revision (and the id, if `reports_id`); duplicate_key; limit_reached."""
     if reports_id:
         return encode(Op.CREATE, idempotency, collection, id_key(id), document, id, needs=Feature.CHOSEN_IDS)
     return encode(Op.CREATE, idempotency, collection, id_key(id), document)

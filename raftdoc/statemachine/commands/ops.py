@@ -169,7 +169,7 @@ class Op(IntEnum):
         documents=_single_document,
         defaults=(None,),
     )
-    """`generated_id` repeats the id if another attempt may choose another one. It is then the data of the outcome."""
+    """`generated_id` is set if a retry may choose a different id. The outcome then reports the id that was used."""
     CREATE_MANY = OpSpec(4, "collection items is_atomic", _INSERT_TRAITS | OpTrait.BULK, documents=_documents_in_items)
     """`items` is [id key, document, id key, document, ...]."""
     DELETE = OpSpec(

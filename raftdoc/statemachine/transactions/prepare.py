@@ -65,7 +65,7 @@ ABORTED: Final = "aborted"
 """The code for a transaction that ended without a commit, or whose deadline has passed. It can never commit."""
 
 KEEPS_HISTORY: Final = "history"
-"""A field of a vote. It means that the decision needs the time of the latest vote."""
+"""The vote field by which a shard with history requests a commit time no earlier than the latest vote."""
 
 LOCK_EFFORT: Final = 10
 """The effort of releasing one lock. See `effort`."""
@@ -300,12 +300,13 @@ def finish(target: DatabaseSlice, command: Command) -> Outcome:
 
 def _release_locks(target: DatabaseSlice, id: bytes, record: PreparedTransaction, verdict: Verdict) -> None:
     staged = target.staged
-    # If the two leaders' clocks disagree, the commit time could put a document's changes out of order. History needs it
-    # in every group, and so adjusts the log times: see `changes.past`. Otherwise use it only if it is plausible.
+    # If the two leaders' clocks disagree, the commit time could put a document's changes out of order. With history,
+    # every group needs that time, so advance the log time to it: see `changes.past`. Without history, use the commit
+    # time only if it is plausible.
     has_time = not isinstance(verdict, bool)
     if has_time and (log := target.log) is not None and log.keeps_history:
         staged.advance_time(commit_ms := operation_time_to_ms(verdict))
-        # An undo selects a transaction by its commit time, and must find all of its parts.
+        # Record a late commit, so that an undo that selects the transaction by its commit time finds all its parts.
         if (updated := record_commit(log, commit_ms, staged.time_ms)) is not log:
             target.set_change_log(updated)
     elif has_time:

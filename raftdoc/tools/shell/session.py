@@ -436,7 +436,7 @@ COMMANDS: Final[dict[str, Command]] = {
 NAMES: Final = frozenset({"COLLECTION", "NAME", "INDEX", "FIELD", "LEVEL", "TIME", "COMMAND", "upsert"})
 """The usage placeholders that take a name rather than JSON."""
 COMMANDS_IN_THE_PAST: Final = "at use dbs get history find search nearest count distinct aggregate explain status help"
-"""The commands that work while `at` is set. The others would change or show the present."""
+"""The commands that work while `at` is set. All others would write, or would show the current state."""
 
 
 def split_command(line: str) -> list[Part]:

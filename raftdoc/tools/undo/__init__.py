@@ -7,8 +7,8 @@
     migration   undoes the last migration, with its options and indexes
 
 A *write* is one change, or all changes of a transaction or an atomic bulk. The undo is an ordinary client, with its
-caller's rights. Each of its transactions reverts some writes, and lists them in one document of `_undo`. The history of
-that document thus says which writes are undone, so a later run skips them, whenever this one stopped. If such a
-transaction is itself undone, its list no longer counts. Neither does the list of another user, who could otherwise
-protect writes from the undo: that user's undo is a later write like any other.
+caller's rights. Each of its transactions reverts some writes, and lists them in one document of `_undo`. That
+document's history therefore shows which writes are already undone, so an interrupted undo can be resumed. If such a
+transaction is itself undone, its list no longer counts. Another user's list does not count either, because that user
+could otherwise shield writes from the undo. That user's undo is treated like any other later write.
 """

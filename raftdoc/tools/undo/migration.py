@@ -32,7 +32,7 @@ from raftdoc.tools.undo.selection import Selection
 _NO_SCHEMA: Final = {"schema": None, "validator": None}
 _DOCUMENTS: Final = "documents"
 _DEFINITIONS: Final = "definitions"
-"""The values of `is_undoing` in the record: what the undo is restoring."""
+"""The two values of the record's `is_undoing`, which names the phase that the undo is in."""
 
 
 class Restoration(NamedTuple):
@@ -92,13 +92,14 @@ def _undo_last(
     restorations, conflicts = _plan_definitions(database, record, wins)
     selection = Selection(build_label(id), since_ms=record["undo"]["until_ms"] - CHANGES_HOLD_MS)
     with closing(Undo(database, selection, wins)) as undo:
-        # The last steps can drop a collection, after which the documents could not be planned again.
+        # When resuming in the definitions phase, skip the documents. That phase can drop a collection, after which
+        # planning would fail.
         has_documents, documents = record.get("is_undoing") != _DEFINITIONS, UndoReport(undo.label)
         if has_documents:
             indexes = {(each.collection, each.name) for each in restorations if each.kind == "index"}
             _check_held(database, record)
             documents = undo.plan_held(indexes, show)
-            # The hold may have ended while the feed was read.
+            # Check the hold again, because it may have expired while the feed was being read.
             _check_held(database, record)
         documents.add(Inverse([], conflicts))
         if lease is None:
@@ -150,7 +151,7 @@ def _plan_definitions(
     final = orjson.loads(record["undo"].get("after") or record["undo"].get("at_failure", "{}"))
     for collection, before in orjson.loads(record["undo"]["before"]).items():
         present = database._portal.run(read_definition(database._inner, collection))
-        # A migration that was killed has not recorded its final definitions.
+        # A migration that was killed has not recorded its final definitions, so use the current ones.
         after = final.get(collection, present)
         created_ms = None if present is None else present["created_ms"]
         if before is not None and created_ms != before["created_ms"]:

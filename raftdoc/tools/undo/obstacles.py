@@ -24,7 +24,7 @@ class _UniqueIndex:
         self.name: str = description["name"]
         self.collation = description.get("collation", {"locale": "simple"})
         specification = definition_of(description) | {"positional": description.get("positional", False)}
-        # The keys are compared only with each other, so this machine's version of ICU will do.
+        # Use this machine's ICU version, even if the cluster's differs: these keys are only compared with each other.
         self._definition = parse_index_definition(specification)._replace(tables=collation_tables_version())
         self._maker = self._definition.create_key_maker()
 
@@ -33,7 +33,7 @@ class _UniqueIndex:
         return {} if document is None else self._maker.build_entries(document).entries
 
     def build_filter(self, entries: dict[bytes, bytes], document: Document) -> Document:
-        """Return a filter that the index can serve, and that matches every holder of these entries of a document."""
+        """Return a filter that can use the index, and that matches every document with one of these entries."""
         definition, choices = self._definition, []
         paths = [path for path, _ in definition.fields]
         for entry in entries.items():
@@ -78,7 +78,7 @@ class Obstacles:
         return None
 
     def _is_taken(self, collection: str, index: _UniqueIndex, before: Document | None, after: Document) -> bool:
-        """Return whether another document will hold a key that this step needs."""
+        """Return whether `after` would collide with another document in this unique index."""
         own, held = document_key(collection, after["_id"]), index.build_entries(before)
         needed = {key: exact for key, exact in index.build_entries(after).items() if key not in held}
         if not needed:

@@ -111,7 +111,7 @@ class Undo:
             raise InvalidUse("since must not be later than until")
         if wins not in (None, "later", "undo"):
             raise InvalidUse(f"wins must be later or undo, not {wins!r:.60}")
-        # A resumed undo has the same label.
+        # Derive the label from the selection, so that a resumed undo gets the same label.
         self.label = f"{LABEL_PREFIX}{hashlib.sha256(repr(selection).encode()).hexdigest()[:8]}"
         self._database = database.with_options(
             label=self.label,
@@ -127,7 +127,7 @@ class Undo:
         self._writes = SelectedWrites(selection)
         self._planned = UndoReport(self.label)
         self._report = UndoReport(self.label)
-        """Has the conflicts of the writes that the plan has left out, and then what was applied."""
+        """The result of `apply`. It starts with the conflicts of the writes that the plan left out."""
         self._progress: Document | None = None
 
     def close(self) -> None:
@@ -138,14 +138,15 @@ class Undo:
         database, selection = self._database, self._selection
         if not (settings := database.info().get("changes") or {}).get("history"):
             raise InvalidUse(f"the database {database.name} keeps no history")
-        # A feed that starts at a time has everything since, or fails. Otherwise, the shards may have trimmed different
-        # parts of a transaction that is older than the retention.
+        # Without a start time, the feed is complete only after `complete_ms`: the shards may have trimmed different
+        # parts of an older transaction. With a start time, the feed is complete or fails.
         complete_ms, start = round(time.time() * 1000) - (try_parse_duration(settings["keep"]) or 0), "start"
         if selection.since_ms is not None:
             complete_ms, start = 0, format_time(selection.since_ms)
         if selection.last_ms < complete_ms:
             raise InvalidUse(f"until is before the history: the earliest time is {format_time(complete_ms)}")
-        # Safety: read this first. If another undo commits later, the feed may lack it, and `_revert` must notice.
+        # Safety: read the progress document before the feed. `_revert` compares it again, and so detects another undo
+        # that committed too late to appear in the feed.
         self._progress = database[UNDO_COLLECTION].get(PROGRESS_ID)
         end = database.snapshot() if selection.until_ms is None else format_time(selection.until_ms)
         user = database._portal.run(_read_user(database._inner))
@@ -158,16 +159,17 @@ class Undo:
         return self._plan_writes(Obstacles(database, self._writes), show)
 
     def plan_held(self, dropped_indexes: Container[tuple[str, str]], show: Progress) -> UndoReport:
-        """Like `plan`, if a hold is known to cover the selection. The caller drops these indexes before `apply`.
+        """Like `plan`, for a selection that a hold covers. The caller must drop `dropped_indexes` before `apply`.
 
-        The hold lacks the writes of others, so these conflict only where they have left a different value.
+        A hold does not retain other clients' writes, so such a write is a conflict only if it left a different value.
         """
         database, inner = self._database, self._database._inner
         self._progress = database[UNDO_COLLECTION].get(PROGRESS_ID)
         watch = partial(AsyncWatch[Document], inner._caller, inner.name, build_path("dbs", inner.name), inner._options)
         end = database.snapshot()
         held = partial(watch, filter=None, snapshot=False, resume_after="start", previous=True, until=end, held=True)
-        # Whoever may write the whole database may also edit the record of the migration, so all undos count.
+        # Trust the undos of all users here: anyone who may write the whole database could also edit the migration's
+        # record.
         self._writes.load(Watch(database._portal, held))
         return self._plan_writes(Obstacles(database, self._writes, dropped_indexes), show)
 
@@ -197,7 +199,7 @@ class Undo:
         return inverse
 
     def apply(self, show: Progress = lambda *_: None) -> UndoReport:
-        """Revert the planned writes. Raises UndoConflicts like `undo`, also for one that is newer than the plan."""
+        """Revert the planned writes. Raises UndoConflicts like `undo`, also for conflicts that arose after planning."""
         self.check_decided(self._planned)
         done, total = 0, self._writes.count()
         for batch in _split_into_batches(self._writes):
@@ -206,7 +208,7 @@ class Undo:
         return self._report
 
     def check_decided(self, found: UndoReport) -> None:
-        """Raise UndoConflicts if a report has conflicts, and no side wins."""
+        """Raise UndoConflicts if a report has conflicts and `wins` was not given."""
         if found.conflict_count and self._wins is None:
             detail = f"the undo has {found.conflict_count} conflicts: choose which side wins"
             raise UndoConflicts(
@@ -279,7 +281,7 @@ async def _read_user(database: AsyncDatabase) -> str | None:
 
 
 def _read_versions(database: Database, documents: Sequence[tuple[str, Any]]) -> list[Iterator[Version]]:
-    """Read the first page of each history concurrently, and further pages as they are needed."""
+    """Return each document's versions. The first pages are read concurrently, and later pages on demand."""
 
     async def read_page(collection: str, id: Any, limit: int, cursor: str | None) -> _Page:
         with missing_is_answer("collection_not_found"):

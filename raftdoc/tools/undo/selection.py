@@ -25,9 +25,9 @@ from raftdoc.query.filters.filter import parse_filter
 from raftdoc.tools.undo.reverting import SelectedChange, SelectedWrite
 
 VersionReader: TypeAlias = Callable[[Sequence[tuple[str, Any]]], Sequence[Iterator[Version]]]
-"""Returns the versions of the document with each collection and id, newest first."""
+"""Takes (collection, id) pairs, and returns the versions of each of those documents, newest first."""
 CONCURRENT_HISTORIES: Final = 32
-"""One history after another would take a round trip for each selected document."""
+"""How many documents' histories are read concurrently. Reading them in turn would cost a round trip each."""
 
 UNDO_COLLECTION: Final = "_undo"
 PROGRESS_ID: Final = "progress"
@@ -107,7 +107,7 @@ class SelectedWrites:
         read_versions: VersionReader | None = None,
         is_trusted: Callable[[str | None], bool] = lambda _: True,
     ) -> None:
-        """Read a feed of the database with previous documents, which has all of each write in the selected time.
+        """Load a change feed that has previous documents, and every change of each write in the selected time.
 
         Before `complete_ms`, the feed may lack changes. If the selection has an end, the later changes come from
         `read_versions`. Otherwise the feed must reach the present. `is_trusted` says whether a user's undos count.
@@ -173,7 +173,7 @@ class SelectedWrites:
             self._run("insert or ignore into selected values (?, ?, null)", (write["id"], write["atomic"]))
 
     def _divide_chunks(self) -> None:
-        """Make each document of a chunk a write of its own, so that its conflict does not keep the others as they are.
+        """Split each backfill chunk into one write per document, so that one conflict does not block the others.
 
         A chunk is a transaction only in order to record the progress of its migration.
         """
@@ -198,11 +198,12 @@ class SelectedWrites:
 
     def _add_later_versions(self, key: bytes, collection: str, versions: Iterator[Version]) -> None:
         """Record the paths that were changed after the end of the selection, by writes that are not cancelled."""
-        # The feed has some changes after the selection, but may lack others that lie between them.
+        # Start from the document's last change within the selection. The feed has some later changes too, but with
+        # gaps.
         find_last = "select write from changes where key = ? and time_ms <= ? order by number desc"
         (last,) = self._run(find_last, (key, self._selection.last_ms)).fetchone()
         for version in versions:
-            # The second is its id if it belongs to a chunk.
+            # The second id is the one that `_divide_chunks` gives the write if it is part of a chunk.
             if last in (ids := (version.write["id"], f"{version.write['id']}/{key.hex().upper()}")):
                 return
             if not self._run("select 1 from cancelled where write in (?, ?)", ids).fetchone():
@@ -218,12 +219,13 @@ class SelectedWrites:
             number, write, user, listed = found
             reverted = zip(orjson.loads(listed))
             if not is_trusted(user):
-                # The user may have undone an undo. To disregard that one can only add conflicts.
+                # An untrusted user may have undone an earlier undo, so disregard that earlier undo. This can only add
+                # conflicts.
                 self._tables.executemany("delete from undos where write = ?", reverted)
             elif not self._run("select 1 from cancelled where write = ? and is_undone", (write,)).fetchone():
                 self._run("insert or ignore into cancelled values (?, false)", (write,))
                 self._tables.executemany("replace into cancelled values (?, true)", reverted)
-        # Without this rule, a selection by time would include its own first half when it is resumed.
+        # Skip earlier undos unless a label selects them. Otherwise a resumed undo by time would revert its own writes.
         has_label = self._selection.label is not None
         self._run(
             "delete from selected where write in (select write from cancelled where is_undone or not ?)", (has_label,)
@@ -305,7 +307,7 @@ class SelectedWrites:
 
 
 def _is_chunk_record(step: Document | None) -> bool:
-    """Of the steps that write documents, only `StepSender._backfill` commits them with an unfinished record."""
+    """Return whether a step's record is from a backfill chunk. Only those commit writes in the state `begun`."""
     return step is not None and step.get("state") == "begun"
 
 

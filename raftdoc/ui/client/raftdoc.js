@@ -982,7 +982,7 @@ async function withLock(name, act) {
   const onGranted = async () => {
     if (stolen.signal.aborted) return;
     clearInterval(probing);
-    // The previous holder may have left a probe unanswered.
+    // Answer any probe that the previous holder left unanswered, so that no waiting tab steals the lock.
     tabs.postMessage("alive");
     await Promise.allSettled([(acting = act(stolen.signal))]);
   };
@@ -998,13 +998,14 @@ async function withLock(name, act) {
     clearInterval(probing);
     tabs.close();
   }
-  // A tab that is suspended while it waits can lose the lock before it has used it.
+  // Try again if `act` never ran: a tab that is suspended while it waits can lose the lock before using it.
   return acting ?? withLock(name, act);
 }
 
 /** Return whether the lock of `withLock` is still held. @param {AbortSignal} stolen */
 async function holdsLock(stolen) {
-  // After a suspension, other events can arrive before the notice of the theft. That notice precedes the result of a later query.
+  // After a suspension, the notice that the lock was stolen can arrive late. It always precedes the result of a new
+  // query, so await one.
   for (;;) {
     const startedMs = Date.now();
     await navigator.locks.query();
@@ -1044,7 +1045,7 @@ class WriteStore {
       };
       opening.onsuccess = () => {
         const database = opening.result;
-        // An open connection would block the page from deleting the database.
+        // Close the connection on request, because it would block the page from deleting the database.
         database.onversionchange = () => database.close();
         resolve(database);
       };
@@ -1092,7 +1093,8 @@ class WriteStore {
         const result = act(transaction.objectStore("writes"));
         transaction.oncomplete = () => resolve(result);
         transaction.onabort = () => {
-          // A connection that has lost its storage process can stay open, and abort every transaction.
+          // Close the connection to force a reopen. If it has lost its storage process, it would abort every
+          // transaction.
           transaction.db.close();
           reject(transaction.error);
         };
@@ -1103,12 +1105,13 @@ class WriteStore {
   }
 
   async #begin() {
-    // Safety: after a power failure, a write that was sent must not seem unsent.
+    // Safety: use strict durability, so that a write that was sent cannot seem unsent after a power failure.
     const begin = (/** @type {IDBDatabase} */ database) => database.transaction("writes", "readwrite", { durability: "strict" });
     try {
       if (this.#database) return begin(this.#database);
     } catch {
-      // The connection is closed, which not every browser reports with an event. Any other error occurs again below.
+      // Reopen the connection: not every browser reports a closed one with an event. Any other error is thrown again
+      // below.
       this.#database?.close();
     }
     return begin((this.#database = await this.#open()));
@@ -1203,7 +1206,7 @@ class WriteQueue {
   async #abandon(write, error) {
     error.outcome = write.wasUnknown || write.isInFlight || write.isStored ? "unknown" : "not_applied";
     const deleting = write.isStored && !this.#login.isOver && this.#store?.discard(write.id);
-    // A tab that is sending the write must not store it again.
+    // Notify the other tabs, so that a tab that is sending the write does not store it again.
     if (deleting) this.#tabs?.postMessage({ id: write.id, status: error.status, problem: error.problem });
     this.#finish(write, error);
     await deleting;
@@ -1269,7 +1272,7 @@ class WriteQueue {
     if (this.#login.isOver) return [];
     const writes = entries.flatMap((entry) => {
       const { record } = entry;
-      // Release 0.6 stored a key only at the first attempt.
+      // A record from release 0.6 has no key until its first attempt, so use its id.
       record.key ??= record.id;
       const write = known.get(record.id) ?? this.#adopt(record);
       known.delete(record.id);
@@ -1313,7 +1316,8 @@ class WriteQueue {
     if (stolen && !(await holdsLock(stolen))) return 0;
     if (isStored) await this.#store?.update(unapplied().map((write) => [write, { wasUnknown: true }]));
     const { responses, failure } = await this.#exchange(batch, target, stolen);
-    // Safety: the new holder's attempt decides the outcome. It may have applied a write that was rejected here.
+    // Safety: discard the results if another tab has stolen the lock. Its attempt may have applied a write that was
+    // rejected here.
     if (stolen && !(await holdsLock(stolen))) return 0;
     /** @type {Map<Write, PlainResponse | Error>} */
     const results = new Map(responses.map((response, at) => [batch[at], response]));
@@ -1363,11 +1367,11 @@ class WriteQueue {
     try {
       let ageMsMax = RETRY_MS;
       if (Date.now() - first.createdMs >= ageMsMax) {
-        // Leave time for this attempt to arrive.
+        // Subtract RETRY_MS, so that the key is still retained when this attempt reaches the cluster.
         ageMsMax = (await this.#fetchKeyRetentionMs(target)) - RETRY_MS;
         isNodeUp = true;
       }
-      // Safety: a tab can be suspended for days in any wait. So nothing is waited for between these checks and the request.
+      // Safety: never await between these checks and the request, because a tab can be suspended for days in any wait.
       if (stolen && !(await holdsLock(stolen))) return { responses: [] };
       if (Date.now() - first.createdMs >= ageMsMax) {
         if (!isNodeUp) return { responses: [] };
@@ -1734,7 +1738,7 @@ class Writer {
 
   list() {
     const writes = [...this.#queues.values()].flatMap((queue) => queue.writes);
-    // A queue finds the stored writes of other tabs late.
+    // Sort by age, because a queue can discover the stored writes of other tabs after its own.
     return writes.sort((one, other) => one.createdMs - other.createdMs).map(describeWrite);
   }
 

@@ -110,7 +110,7 @@ export function promptForLogin() {
       pendingLogin = null;
       dialog.close();
     });
-    // In an open cluster, there was no session.
+    // If the cluster was open until now, the user had no session that could have ended.
     const title = store.get().me?.locked === false ? "The cluster is locked now" : "Your session has ended";
     const open = () => {
       dialog = openDialog(title, form, { onclose: () => (pendingLogin ? open() : resolve()) });

@@ -449,13 +449,13 @@ class DocumentList {
   async updateRow(id, document) {
     const { signal } = this.grid.loading;
     const isRow = (/** @type {any} */ row) => write(row.get("_id")) === write(id);
-    // Until the new count arrives, the old one could contradict the rows.
+    // Clear the total until the new count arrives, because the old count could contradict the rows.
     this.total = null;
     this.grid.replace(isRow, document);
     const isInDoubt = document && this.filter.size > 0;
     if (isInDoubt && !(await this.countMatches({ $and: [this.filter, { _id: { $eq: id } }] }))) this.grid.replace(isRow, null);
     await this.countAll();
-    // The change may have brought a document back into the filter.
+    // Reload if the rows and the count disagree: the change may have made a document match the filter again.
     if (isInDoubt && !signal.aborted && this.grid.isComplete && this.total !== this.grid.count) await this.reload();
   }
 

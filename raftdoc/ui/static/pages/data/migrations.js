@@ -27,7 +27,7 @@ function migrationTable({ documents }) {
 
 /** @param {any} record */
 function describeState({ started_ms: startedMs, finished_ms: finishedMs, marked_ms: markedMs, error }) {
-  // A runner of release 0.6 leaves the error of an earlier run in a finished record.
+  // Test `finishedMs` before `error`: release 0.6 leaves the error of an earlier run in a finished record.
   if (finishedMs) return markedMs ? "marked as done" : `done after ${duration(finishedMs - startedMs)}`;
   return error ? h("span", { class: "bad migration-error" }, `failed: ${error}`) : h("span", { class: "warn" }, "not finished: it is running, or was interrupted");
 }
