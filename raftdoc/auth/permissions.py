@@ -461,8 +461,8 @@ def require_whole_database(caller: Caller, verb: Verb, database: str, what: str)
 def require_rename(caller: Caller, database: str, name: str, to: str) -> None:
     """Require the rights to rename a collection.
 
-    The caller needs the right `define` for both names. The rename must not let it read more documents, or put documents
-    under the new name that it could not write there.
+    The caller needs the right `define` for both names. The rename must not let the caller read more documents, or
+    create documents that it could not write under the new name.
 
     Raises:
         AccessDenied: the caller lacks a right.

@@ -76,7 +76,7 @@ class Proposal:
     """The holds that have blocked the command, or None if it has never been blocked."""
     is_blocked: bool = False
     wait_error: RaftdocError | None = None
-    """Set once the command has waited for too long. It is rejected with this error if it is still blocked."""
+    """The error with which the command is rejected if it is still blocked. Set when its wait has timed out."""
 
     def read_footprint(self) -> Footprint:
         if self.footprint is None:

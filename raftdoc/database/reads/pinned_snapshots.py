@@ -40,7 +40,7 @@ PINNED_BY_PREVIOUS_RELEASE: Final = CATALOG_GROUP, Index(1)
 
 
 class PinnedState:
-    """The state of one replica after the entry `index`, for one reader at a time."""
+    """A replica's state as of the log entry `index`. Only one reader may use it at a time."""
 
     def __init__(self, replica: Replica, index: Index) -> None:
         """Pin the state. Raise Compacted if the undo log no longer reaches back to `index`."""

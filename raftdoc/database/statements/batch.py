@@ -95,7 +95,7 @@ class CandidateDocuments:
         self._next_number = count(max(self._numbers.values(), default=0) + 1)
 
     def iter_matches(self, plan: UpdatePlan, position: int) -> Iterator[MatchedDocument]:
-        """Yield the documents that a statement matches now, in the order in which it would find them alone."""
+        """Yield the documents that a statement matches now, in the order in which its own search would find them."""
         is_known = bool(self._by_statement) and (plan.only_id_key is not None or plan.has_same_matches(self._changed))
         # Add the statement's own id to the known matches, because an earlier statement may have upserted it.
         keys = {*self._by_statement[position], plan.only_id_key or b""} if is_known else self._look_up(plan)

@@ -67,7 +67,7 @@ class FilterUpdateResult(Record):
         self.revision = max(self.revision, outcome.revision)
 
     def count_step(self, result: StepResult, new_id: DocumentId | None = None) -> None:
-        """Count a step that has succeeded. `new_id` is the id of its document, if it may have created one."""
+        """Count a successful step. `new_id` is the document's id, if the step may have created the document."""
         if result.flags & StepFlag.CREATED:
             self.upserted_id = new_id
         else:

@@ -30,7 +30,7 @@ Reserved: TypeAlias = tuple[GroupId, NodeId, int]
 
 
 class PreviousReleaseLeaders:
-    """Takes holds on other nodes."""
+    """Takes holds on other nodes with the RPCs of release 0.6.0."""
 
     def __init__(self, services: NodeServices) -> None:
         self._now_ns = services.node.clock.now_ns
@@ -73,7 +73,7 @@ class PreviousReleaseLeaders:
 
 
 class PreviousReleaseCalls:
-    """Serves the RPCs of other nodes."""
+    """Serves the hold RPCs of release 0.6.0 from this node's wait tables."""
 
     def __init__(self, services: NodeServices, tables: WaitTables) -> None:
         self._node = services.node

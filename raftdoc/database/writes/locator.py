@@ -209,7 +209,7 @@ class DocumentLocator:
 
 
 def _iter_variants(generated: DocumentId) -> Iterator[DocumentId]:
-    """Yield an ObjectId or a UUID with each value of its last four digits, beginning with its own."""
+    """Yield a generated ObjectId or UUID, and then its variants with every other value of the last four digits."""
     text = generated[OBJECT_ID_TAG] if isinstance(generated, dict) else generated
     assert isinstance(text, str), generated
     first = int(text[-4:], 16)

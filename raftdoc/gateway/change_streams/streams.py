@@ -450,7 +450,8 @@ class ChangeStream:
     ) -> list[_QueuedEvent]:
         """Number and encode the fragments of an event, except those that were delivered before the stream resumed.
 
-        Only the last fragment has the event's token. The others have the previous position, and `revision.number`.
+        Only the last fragment has the event's token. The other fragments have the previous position, with the suffix
+        `revision.number`.
         """
         shown: list[_QueuedEvent] = []
         for number, fields in enumerate(fragments, 1):

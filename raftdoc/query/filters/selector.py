@@ -85,7 +85,7 @@ class SelectorLoop:
 
 
 Selector: TypeAlias = tuple[SelectorLoop, list[Any]]
-"""A loop and its operands."""
+"""A compiled loop, and the field names and values to call it with."""
 _get_loop: Final = lru_cache(SOURCES_MAX)(SelectorLoop)
 
 

@@ -85,7 +85,7 @@ class JoinSpec(NamedTuple):
     is_search: bool
     """Whether the pipeline begins with `$text` or `$geoNear`. These need an index plan, so a hash table cannot help."""
     seek_pipeline: RunnablePipeline | None
-    """The pipeline without the equality, if one plan may serve it for all documents: see `JoinFinder.prepare_seek`."""
+    """The pipeline without the equality, if a single plan may work for all values: see `JoinFinder.prepare_seek`."""
 
 
 JoinedDocuments: TypeAlias = tuple[Iterable[tuple[Document, Iterable[Document | None]]], bool]

@@ -22,8 +22,9 @@ from raftdoc.errors import Compacted
 from raftdoc.ids import Index
 
 UndoRecord: TypeAlias = tuple[Index, str, bytes, bytes | None, int, bytes | None]
-"""A plain tuple, because apply builds one for each write. The last field starts with the id of the cross-shard
-transaction that has written the document, if one has.
+"""One record of the undo log. It is a plain tuple for speed, because apply builds one for each write.
+
+If a cross-shard transaction wrote the document, the last field starts with that transaction's id.
 """
 
 CREATED: Final = None
@@ -118,7 +119,7 @@ class UndoLog:
 
 
 def find_open_transactions(records: Sequence[UndoRecord], open_after: Iterable[bytes]) -> set[bytes]:
-    """Return the transactions that were open before these records, given those that are open after them."""
+    """Return the transactions that were open before `records`, given the transactions that are open after them."""
     found = set(open_after)
     for _, collection, id, old, _, _ in reversed(records):
         if collection == TRANSACTIONS:

@@ -120,8 +120,8 @@ class PreparedTransaction(NamedTuple):
     members: tuple[int, ...] = ()
     """In a group commit, the member of each write that changes a document. Stored only if it is not empty."""
     moves: tuple[tuple[str, bytes, int, bytes | None], ...] = ()
-    """The collection, id key and `MoveRole` of each moving document, and for an arriving one its old version. This
-    field and the next are stored only if there are moves.
+    """The collection, id key and `MoveRole` of each moving document, and the old version if the document is arriving.
+    This field and the next are stored only if there are moves.
     """
     request: tuple[Any, ...] | None = None
     """The idempotency key of a MOVE. If the move commits, the outcome in its vote is recorded under this key."""
