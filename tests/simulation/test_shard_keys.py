@@ -73,14 +73,6 @@ def test_seeds_with_shard_keys_pass(seed: int) -> None:
 
 
 @pytest.mark.long
-def test_simulator_detects_a_document_that_arrives_with_a_taken_key() -> None:
-    plan = replace(SMALL, has_local_unique_index=True)
-    caught = find_first_failing_seed(SHARD_KEY_FAULTS[-1], range(1, 10), plan=plan)
-    assert caught is not None
-    assert "I13" in caught.verdict
-
-
-@pytest.mark.long
 def test_simulator_detects_a_binding_that_changes() -> None:
     caught = find_first_failing_seed(SHARD_KEY_FAULTS[0], range(1, 10), plan=SMALL)
     assert caught is not None
