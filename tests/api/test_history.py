@@ -273,11 +273,16 @@ async def test_undo_with_shards_examines_only_its_time_range(
         await shop.keep_changes(history=True)
         await shop["orders"].insert_many([{"_id": id, "n": 0} for id in IDS])
 
+        async def wait_for_later_time() -> None:
+            wall_ms = world.database("n1").wall_ms
+            later_ms = wall_ms() + 10
+            await world.wait_until("a later log time", lambda: wall_ms() >= later_ms)
+
         async def write_others() -> None:
-            await asyncio.sleep(0.01)
+            await wait_for_later_time()
             for _ in range(20):
                 await shop["others"].insert_many([{} for _ in range(50)])
-            await asyncio.sleep(0.01)
+            await wait_for_later_time()
 
         await write_others()
         await shop["orders"].update_many({}, {"$set": {"n": 1}}, atomic=True)

@@ -22,7 +22,11 @@ CATCH_ALL_MODULES = [
 READ_ONLY_IN_CONFIG = {"insecure", "secret_file"}
 """Settings that are read only in `config.py`, to validate other settings."""
 BLOCKING_SLEEP = "time.sleep"
-TIMED_BENCHMARKS = ("tests/benchmarks/compare_scale.py", "tests/benchmarks/compare_capacity.py")
+TIMED_BENCHMARKS = (
+    "tests/benchmarks/compare_scale.py",
+    "tests/benchmarks/compare_capacity.py",
+    "tests/benchmarks/measure_history.py",
+)
 """These assert nothing about time. They measure what nodes do in an interval."""
 
 
