@@ -33,6 +33,7 @@ class _Batch:
     deadline_ns: int
     is_sent: bool = False
     outcome: Outcome | None = None
+    """Set only on success. Its bindings are mapped by id key."""
     ended: asyncio.Event = field(default_factory=asyncio.Event)
 
 
@@ -47,18 +48,16 @@ class BindBatcher:
         """Return the outcome of a BIND for the ids and places in a route."""
         name, shard_key, places = route[:3]
         batch = self._latest.get(scope := (home, name, shard_key))
-        # Waiting for a batch has no timeout, so use batching only if the current batch's deadline is not after ours.
-        if len(places) <= SHARED_IDS_MAX and (batch is None or batch.deadline_ns <= deadline_ns):
-            if batch is not None and _can_join(batch, places):
-                start = len(batch.places)
+        if len(places) <= SHARED_IDS_MAX and (batch is None or _can_wait_for(batch, places, deadline_ns)):
+            if batch is not None and not batch.is_sent and len(batch.places) + len(places) <= KEYS_PER_COMMAND:
                 batch.places |= places
                 await batch.ended.wait()
             else:
-                start, previous, batch = 0, batch, _Batch({**places}, deadline_ns)
+                previous, batch = batch, _Batch({**places}, deadline_ns)
                 await self._run_batch(scope, batch, previous)
-            if (outcome := batch.outcome) is not None and outcome.is_ok:
-                collection_id, bindings = outcome.data
-                return outcome._replace(data=(collection_id, bindings[start : start + len(places)]))
+            if batch.outcome is not None:
+                collection_id, bindings = batch.outcome.data
+                return batch.outcome._replace(data=(collection_id, [bindings[key] for key in places]))
         return await self._send(home, bind(name, shard_key, places), deadline_ns, True)
 
     async def _run_batch(self, scope: tuple[GroupId, str, str], batch: _Batch, previous: _Batch | None) -> None:
@@ -68,13 +67,19 @@ class BindBatcher:
             # Wait for the previous batch, unless the home is in another region, where a round trip takes too long.
             await (asyncio.sleep(0) if previous is None or self._is_far(home) else previous.ended.wait())
             batch.is_sent = True
-            batch.outcome = await self._send(home, bind(name, shard_key, batch.places), batch.deadline_ns, False)
+            outcome = await self._send(home, bind(name, shard_key, batch.places), batch.deadline_ns, False)
+            if outcome.is_ok:
+                collection_id, bindings = outcome.data
+                batch.outcome = outcome._replace(data=(collection_id, dict(zip(batch.places, bindings, strict=True))))
         finally:
             batch.ended.set()
             if self._latest.get(scope) is batch:
                 del self._latest[scope]
 
 
-def _can_join(batch: _Batch, places: Places) -> bool:
-    has_capacity = len(batch.places) + len(places) <= KEYS_PER_COMMAND
-    return not batch.is_sent and has_capacity and batch.places.keys().isdisjoint(places)
+def _can_wait_for(batch: _Batch, places: Places, deadline_ns: int) -> bool:
+    """Return whether a request may join or follow a batch, instead of sending its own BIND."""
+    # A BIND names one place for an id. If each rival followed in a new batch, they would delay all later requests.
+    has_rival = not batch.is_sent and any(batch.places.get(key, place) != place for key, place in places.items())
+    # Waiting for a batch has no timeout, so the batch's deadline must not be after the request's.
+    return not has_rival and batch.deadline_ns <= deadline_ns

@@ -116,7 +116,8 @@ async def test_every_attempt_of_an_insert_reports_the_same_generated_id(desk: De
         assert count_entries(desk) == before + 2 or not all(varies)
 
 
-async def test_concurrent_inserts_share_a_bind(desk: Desk, monkeypatch: pytest.MonkeyPatch) -> None:
+def record_ops(monkeypatch: pytest.MonkeyPatch) -> list[int]:
+    """Return a list that gets the op of each command that `Router.write` sends."""
     write, ops = Router.write, list[int]()
 
     def record_op(router: Router, group: Any, command: bytes, *arguments: Any, **options: Any) -> Any:
@@ -124,6 +125,18 @@ async def test_concurrent_inserts_share_a_bind(desk: Desk, monkeypatch: pytest.M
         return write(router, group, command, *arguments, **options)
 
     monkeypatch.setattr(Router, "write", record_op)
+    return ops
+
+
+async def test_concurrent_inserts_of_one_id_share_a_bind(desk: Desk, monkeypatch: pytest.MonkeyPatch) -> None:
+    ops = record_ops(monkeypatch)
+    results = await asyncio.gather(*[desk.insert(X, A) for _ in range(10)], return_exceptions=True)
+    assert ops.count(Op.BIND) == 1
+    assert [type(each) for each in results if each] == [DuplicateKey] * 9
+
+
+async def test_concurrent_inserts_share_a_bind(desk: Desk, monkeypatch: pytest.MonkeyPatch) -> None:
+    ops = record_ops(monkeypatch)
     tenants = {id: (A, B)[n % 2] for n, id in enumerate(islice(find_values(4, 2), 10))}
     await asyncio.gather(*[desk.insert(id, tenant, n=id) for id, tenant in tenants.items()])
     assert ops.count(Op.BIND) == 1
