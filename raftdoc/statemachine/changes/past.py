@@ -3,6 +3,7 @@
 A document's first change after that time has its old version. A cross-shard transaction counts at its commit time in
 every group, so all groups include it or none does. With history, a commit is no earlier than any of its PREPAREs, and a
 FINISH is no earlier than its commit (`StagedWrites.advance_time`). So these times never decrease for one document.
+If a shard finishes its part before history is on, its history starts no earlier than that commit.
 
 Times are operation times. The times of different groups are comparable only to the millisecond, so a read of a sharded
 database must use the last operation time of a millisecond.

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from raftdoc.statemachine.changes.log import ChangeView, last_change_ms
-from raftdoc.statemachine.changes.retention import ChangeLog, entry_end_position
+from raftdoc.statemachine.changes.retention import EARLY_COMMIT_META_NAME, ChangeLog, entry_end_position
 from raftdoc.statemachine.changes.times import ChangeTimeline
 from raftdoc.statemachine.database_state import DatabaseState
 from raftdoc.statemachine.operation_time import last_operation_time_at, operation_time
@@ -67,7 +67,8 @@ class ChangeLogReads:
             now = operation_time(group, progress.applied_index, progress.log_time_ms)
             start = ChangeTimeline(view, group, now).complete_after_time()
         unindexed_ms = last_change_ms(state.engine, state.keys, log, log.first_history)
-        return max(start, last_operation_time_at(unindexed_ms or 0))
+        commit_ms = int(state.engine.get(state.keys.meta_key(EARLY_COMMIT_META_NAME)) or 0)
+        return max(start, last_operation_time_at(max(unindexed_ms or 0, commit_ms)))
 
     def changes_info(self) -> ChangesInfo:
         """Return the settings of the change log.

@@ -37,6 +37,10 @@ CHANGES_META_NAME: Final = "changes"
 """The name of the META record, which exists only while the log is enabled."""
 DISCARDED_META_NAME: Final = "changes_discarded"
 """The name of the META record with the position up to which the changes recorded for transactions were discarded."""
+EARLY_COMMIT_META_NAME: Final = "early_commit"
+"""The name of the META record with the latest commit time that a shard without history has finished before its own log
+time reached it. The shard's history cannot start earlier: see `changes.past`.
+"""
 
 SEGMENT_COUNT: Final = 32
 """The approximate number of segments into which the retention time, and the retained bytes, are divided."""

@@ -63,6 +63,9 @@ class ChangeTimeline(NamedTuple):
         A time issued by this group is located exactly. Any other time comes from another clock, so the feed starts
         `skew_ms` earlier. Raises the same errors as `index_at_time`.
         """
+        if time == self.now:
+            # The log time can rise within an entry (`StagedWrites.advance_time`), which is found by its first change.
+            time = self._next_change_time(self.view.applied_index - 1) or time
         earliest = first_operation_time_at(max(0, operation_time_to_ms(time) - skew_ms))
         return self._last_index_before(time if self._is_own_entry_time(time) else earliest)
 

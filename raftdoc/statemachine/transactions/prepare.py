@@ -18,7 +18,9 @@ from typing import Any, Final
 
 import msgpack
 
+from raftdoc.levels import Feature
 from raftdoc.statemachine.changes.log import DELETE, DocumentWrite, MoveRole, encode_transaction_tag, tag_for_member
+from raftdoc.statemachine.changes.retention import EARLY_COMMIT_META_NAME
 from raftdoc.statemachine.changes.times import record_commit
 from raftdoc.statemachine.changes.undo import TRANSACTIONS
 from raftdoc.statemachine.collection import DOCUMENT_HEADER, Collection
@@ -310,7 +312,10 @@ def _release_locks(target: DatabaseSlice, id: bytes, record: PreparedTransaction
         if (updated := record_commit(log, commit_ms, staged.time_ms)) is not log:
             target.set_change_log(updated)
     elif has_time:
-        has_time = record.since_ms <= operation_time_to_ms(verdict) <= staged.time_ms
+        has_time = record.since_ms <= (commit_ms := operation_time_to_ms(verdict)) <= staged.time_ms
+        if commit_ms > staged.time_ms and staged.progress.feature_level >= Feature.HISTORY:
+            key = staged.keys.meta_key(EARLY_COMMIT_META_NAME)
+            staged.put_meta(key, b"%d" % max(commit_ms, int(staged.get(key) or 0)))
     staged.transaction = encode_transaction_tag(id, verdict) if has_time else id
     staged.session, staged.author = record.session, record.author
     last = []

@@ -16,13 +16,14 @@ from raftdoc.database.changes.versions import describe_write
 from raftdoc.document import id_key, with_id
 from raftdoc.document.shard_hash import shard_hash_ranges
 from raftdoc.ids import REVISION_ORDINAL_BITS, GroupId, Incarnation, Index
+from raftdoc.levels import Feature
 from raftdoc.limits import ENTRY_BYTES_MAX, ENTRY_COMMANDS_MAX
 from raftdoc.node.proposals import Proposal, split_into_batches
 from raftdoc.query.indexes.kinds import parse_index_definition
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.changes.log import LoggedChange, decode_transaction_tag, tag_for_member
 from raftdoc.statemachine.changes.retention import load_log
-from raftdoc.statemachine.changes.times import find_logged_ms
+from raftdoc.statemachine.changes.times import ChangeTimeline, find_logged_ms
 from raftdoc.statemachine.commands import ChangesAction, ParticipantShare
 from raftdoc.statemachine.commands.authors import wrap_with_author
 from raftdoc.statemachine.database_machine import DatabaseMachine
@@ -30,7 +31,7 @@ from raftdoc.statemachine.digest import recompute_digest
 from raftdoc.statemachine.documents import update_steps
 from raftdoc.statemachine.documents.update_steps import ATOMIC_STEPS_MAX, ChangeKind, WriteStep, decode_results
 from raftdoc.statemachine.indexes.reads import IndexRef
-from raftdoc.statemachine.operation_time import first_operation_time_at, operation_time_to_ms
+from raftdoc.statemachine.operation_time import first_operation_time_at, operation_time, operation_time_to_ms
 from raftdoc.statemachine.outcome import Idempotency, Outcome
 from raftdoc.statemachine.transactions import checks
 from raftdoc.statemachine.transactions.checks import Check
@@ -559,6 +560,40 @@ def test_with_history_a_change_has_the_commit_time_and_the_log_knows_its_delay(r
     assert describe_write(0, change.position, change.time_ms, None, change.over_groups)["time_ms"] == commit_ms
     assert change.time_ms == runner.machine.log_time_ms == max(commit_ms, 9000)
     assert find_logged_ms(runner.machine.change_log, commit_ms) >= change.time_ms
+
+
+@pytest.mark.parametrize("is_log_on", [False, True])
+def test_history_starts_after_every_commit_that_was_finished_without_it(runner, is_log_on: bool) -> None:
+    """Another shard may finish the same transactions with history, and then counts them at their commit times."""
+    if not is_log_on:
+        runner.run_one(commands.set_changes(ChangesAction.STOP))
+    for id, commit_ms in ((T, 2020), (U, 2010)):
+        runner.run(
+            prepare_command(id), commands.finish(id, is_committed=first_operation_time_at(commit_ms)), time_ms=2000
+        )
+    runner.run_one(commands.set_changes(ChangesAction.KEEP, history=True), time_ms=2005)
+    assert operation_time_to_ms(runner.machine.changes.find_history_start()) == 2020
+    assert is_state_consistent(runner)
+
+
+def test_commit_from_a_faster_clock_stores_nothing_new_below_the_cluster_version_of_history() -> None:
+    on_time, ahead = MachineRunner(level=Feature.HISTORY - 1), MachineRunner(level=Feature.HISTORY - 1)
+    for runner, commit_ms in ((on_time, 1000), (ahead, 2000)):
+        runner.run_one(commands.put("stock", "ink", b'{"_id":"ink","qty":5}'))
+        runner.run(prepare_command(), commands.finish(T, is_committed=first_operation_time_at(commit_ms)))
+    assert ahead.machine.digest() == on_time.machine.digest()
+
+
+def test_feed_from_the_time_of_a_write_includes_it_if_the_log_time_rose_within_its_entry(runner) -> None:
+    runner.run_one(commands.set_changes(ChangesAction.KEEP, history=True))
+    runner.run_one(wrap_with_author(prepare_command(), "", ""), time_ms=2000)
+    put = wrap_with_author(commands.put("stock", "pen", b'{"_id":"pen"}'), "", "")
+    *_, written = runner.run(put, commands.finish(T, is_committed=first_operation_time_at(3020)), put, time_ms=3000)
+    index = runner.machine.applied_index
+    time = operation_time(KEYS.group, index, written.time_ms)
+    with runner.machine.changes.change_view() as view:
+        timeline = ChangeTimeline(view, KEYS.group, time)
+        assert [timeline.feed_start_index(each, 20) for each in (time, time + 1)] == [index - 1, index]
 
 
 def test_changes_of_a_group_commit_keep_their_members_after_a_write_that_changes_nothing(runner) -> None:
