@@ -45,10 +45,11 @@ Model = dict[str, dict[str, dict[str, Any]]]
 
 
 @pytest_asyncio.fixture
-async def world(request: pytest.FixtureRequest) -> AsyncIterator[InProcessCluster]:
+async def world(request: pytest.FixtureRequest, tmp_path: Any) -> AsyncIterator[InProcessCluster]:
     size = getattr(request, "param", 1)
     old = InProcessCluster(1, old=["n1"], old_level=Feature.HISTORY - 1) if size == "old" else None
-    async with old or InProcessCluster(size) as world:
+    searching = InProcessCluster(1, segments=tmp_path / "derived") if size == "search" else None
+    async with old or searching or InProcessCluster(size) as world:
         yield world
 
 
@@ -264,6 +265,92 @@ async def test_present_row_filter_applies_to_the_past(world: InProcessCluster, s
         assert await orders.aggregate([{"$unionWith": "orders"}], at=at) == mine * 2
         with pytest.raises(errors.AccessDenied):
             await orders.aggregate([JOIN], at=at)
+
+
+@pytest.mark.parametrize("parts", [1, pytest.param(2, marks=pytest.mark.extended)])
+async def test_fields_in_a_joined_collection_stay_hidden_in_the_past(
+    world: InProcessCluster, server: HttpServer, parts: int
+) -> None:
+    grants = [{"database": "shop", "collection": name, "verbs": ["read"]} for name in ("orders", "joined")]
+    grants += [{"database": "shop", "collection": "notes", "verbs": {"read": {"filter": {"tenant": "bob"}}}}]
+    await add_user(world, "ada", "root")
+    await add_user(world, "bob", grants=parse_grants(grants))
+    async with connect_as(server, "ada") as ada, connect_as(server, "bob") as bob:
+        shop = await ada.create_database("shop", {"parts": parts})
+        await shop.keep_changes(history=True)
+        await shop["orders"].insert_many([{"_id": "ada"}, {"_id": "bob"}])
+        await shop["notes"].insert_many([{"_id": tenant, "tenant": tenant, "card": 7} for tenant in ("ada", "bob")])
+        pipeline = [{"$sort": {"_id": 1}}, JOIN, {"$project": {"cards": "$notes.card"}}]
+        await shop.create_collection("joined", {"view_on": "orders", "pipeline": pipeline})
+        at = await mark_time(world)
+        await shop["notes"].update_many({}, {"$set": {"tenant": "bob", "card": 0}})
+        expected = [{"_id": "ada", "cards": []}, {"_id": "bob", "cards": [7]}]
+        assert await bob["shop"]["orders"].aggregate(pipeline, at=at) == expected
+        assert await bob["shop"]["joined"].find(at=at).to_list() == expected
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("parts", [1, 2])
+@pytest.mark.parametrize("world", ["search"], indirect=True)
+async def test_later_indexes_of_every_kind_find_the_old_documents(
+    world: InProcessCluster, server: HttpServer, parts: int
+) -> None:
+    def build_order(id: str, n: int) -> dict[str, Any]:
+        where = {"type": "Point", "coordinates": [n, 0]}
+        return {"_id": id, "n": n, "text": ["ink", "pen"][n], "where": where, "taste": [1 - n, n]}
+
+    async with connect_as(server) as client:
+        shop = await client.create_database("shop", {"parts": parts})
+        orders = shop["orders"]
+        await shop.keep_changes(history=True)
+        await orders.insert_many([build_order("a", 0), build_order("b", 1)])
+        at = await mark_time(world)
+        for id, n in (("a", 1), ("b", 0)):
+            await orders.put(id, build_order(id, n))
+        await orders.create_index("n", name="low", partial={"n": 0})
+        await orders.create_index("n", unique=True)
+        await orders.create_index({"text": "text"})
+        await orders.create_index({"where": "2dsphere"})
+        vectors = {"fields": {"taste": "vector"}, "vectors": {"taste": {"dimensions": 2}}}
+        await orders.create_indexes([vectors])
+        near = {"where": {"$near": {"$geometry": build_order("", 0)["where"], "$maxDistance": 10}}}
+        for time, id in ((at, "a"), (None, "b"), (at, "a")):
+            expected = [build_order(id, 0)]
+            assert await orders.find({"n": 0}, hint="low", at=time).to_list() == expected
+            assert await orders.find({"n": 0}, at=time).to_list() == expected
+            assert await orders.find({"_id": id, "n": 0}, at=time).to_list() == expected
+            assert await orders.search("ink", at=time).to_list() == expected
+            assert await orders.find(near, at=time).to_list() == expected
+            assert await orders.nearest("taste", [1, 0], limit=1, at=time) == expected
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("parts", [1, 2])
+async def test_time_before_a_restore_is_rejected_for_what_it_has_replaced(
+    world: InProcessCluster, server: HttpServer, tmp_path: Any, parts: int
+) -> None:
+    async def run_backup(action: str, *options: str) -> None:
+        arguments = ["backup", action, "shop", str(tmp_path), "--url", f"http://127.0.0.1:{server.port}", *options]
+        assert await asyncio.to_thread(main, arguments) == 0
+
+    async with connect_as(server) as client:
+        shop = await client.create_database("shop", {"parts": parts})
+        await shop.keep_changes(history=True)
+        for name in ("orders", "notes"):
+            await shop[name].put("a", {"n": 1})
+        await run_backup("create")
+        await shop["orders"].put("a", {"n": 2})
+        at = await mark_time(world)
+        await run_backup("restore", "--collection", "orders", "--replace")
+        with pytest.raises(errors.RaftdocError, match="dropped, replaced or renamed"):
+            await shop["orders"].get("a", at=at)
+        assert await shop["notes"].get("a", at=at) == {"_id": "a", "n": 1}
+
+        await client.drop_database("shop")
+        await run_backup("restore")
+        with pytest.raises(errors.RaftdocError, match="the earliest time is") as too_early:
+            await shop["notes"].get("a", at=at)
+        assert await shop["orders"].get("a", at=too_early.value.detail.split()[-1]) == {"_id": "a", "n": 1}
 
 
 async def test_shell_and_export_read_the_past(world: InProcessCluster, server: HttpServer, tmp_path: Any) -> None:
