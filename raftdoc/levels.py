@@ -210,39 +210,45 @@ class Feature:
     USER_DATABASES: Final = 7
     """A user's record stores the database in which a MongoDB driver created the user."""
     POSITIONAL_INDEXES: Final = 7
-    """A new index on a path such as `a.0.b` has no null entry for the objects in `a` that lack a field named `0`."""
+    """A new index on a path such as `a.0.b` treats `0` as an array position.
+
+    Older indexes also store a null entry for each object in `a` that has no field named `0`.
+    """
     PRECOMPUTED_STEPS: Final = 7
-    """A step of an index build can carry its entries, so that only the leader has to read the documents."""
+    """An index build can send computed index entries through the log, so that only the leader reads the documents."""
     COLLATED_VALIDATORS: Final = 7
     """A validator compares strings under the default collation of its collection."""
     SORTED_META: Final = 7
     """A time series can store the subfields of its meta field sorted by name. New time series do so."""
     TENANT_USERS: Final = 7
-    """If an issuer admits any tenant, the names of its users include the tenant."""
+    """If a JWT issuer accepts tokens from any tenant, the user names that are derived from them include the tenant."""
     ERASED_FAILURES: Final = 7
-    """A sweep can erase the failure messages of indexes, which quote documents."""
+    """A SWEEP command can erase the error messages of failed indexes, because they may quote deleted documents."""
     COLLATED_CHANGES: Final = 7
     """The conditions and operators of a write by id follow the default collation of its collection."""
     COMPUTED_UPDATES: Final = 7
-    """Every node accepts a transaction write that holds an update's computed result, so a dry run may return one."""
+    """A transaction's `replace` can be marked `as_update`. A dry run uses this to return the result of an update."""
     STATEMENT_TIMES: Final = 7
-    """The writes of a driver's transaction carry the times of its statements, for validators and grants."""
+    """A driver's transaction commits with the time of each statement, for validators and grants that test the time."""
     CLOCK_SNAPSHOTS: Final = 7
-    """Every node keeps the cluster clock, so queries and transactions read all shards at one time without a hold."""
+    """All nodes share a hybrid logical clock, so a read gets a snapshot of all shards without pausing their writes."""
     KEY_HOLDERS_AT: Final = 7
-    """Every node can look up the holder of a unique value in a snapshot, instead of the present."""
+    """Every node can look up which document had a unique value in a past snapshot, not only in the current state."""
     COMMIT_BY_READ_INDEX: Final = 7
-    """A follower commits up to its read index, so the leader sends no heartbeat with the response."""
+    """A follower advances its commit index from a ReadIndex response, so the leader sends no extra heartbeat."""
     WAIT_TABLES: Final = 7
-    """A writer's holds on another node are granted by age, and an open transaction keeps its holds until it ends."""
+    """Document locks on other nodes go to the oldest writer. An open transaction keeps its locks until it ends."""
     FREE_IDS: Final = 7
-    """An id can be rebound to another shard. So a deleted document's id is free, and a shard key value can change."""
+    """A document id can move to another shard, so a deleted id can be reused, and a shard key value can change."""
     LOCAL_UNIQUE_KEYS: Final = 7
-    """A unique index that contains the shard key is checked in the shard of the value, and stores no claims."""
+    """A unique index that contains the shard key is checked within one shard, without claiming values across shards."""
     PREPARED_BATCHES: Final = 7
-    """The writes of a PREPARE, and deletes with a filter, can be applied as a batch, which changes their effort."""
+    """The writes of a PREPARE, and deletes with a filter, can be applied as a batch.
+
+    This needs a version because batching changes the work that is counted for a command, on which replicas must agree.
+    """
     CHOSEN_IDS: Final = 7
-    """An insert can record its generated id, so a node may choose an id whose home is the document's own shard."""
+    """An insert can record its generated id, so a node may pick an id that hashes to the document's own shard."""
     TIMED_TOKENS: Final = 7
     """The resume token of a change stream includes the cluster time and the stream's database and collection."""
     HISTORY: Final = 7

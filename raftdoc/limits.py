@@ -223,12 +223,12 @@ INDEX_STEP_DOCUMENTS_MAX: Final = 400
 INDEX_STEP_BYTES_MAX: Final = 128 * KIB
 """One step of an index build is applied without yielding, and takes about 3 ms."""
 INDEX_LONG_STEP_DOCUMENTS_MAX: Final = 3000
-"""The most documents in a long step of an index build.
+"""The most documents in one step of an index build while no client is writing (a *long step*).
 
-A build takes long steps while no client writes. The leader computes them in a thread, for all replicas.
+The leader computes the index entries of such a step in a thread, and sends them to all replicas.
 """
 INDEX_STEPS_IN_FLIGHT_MAX: Final = 3
-"""The most long steps in flight. A client's first write may have to wait for all of them, at about 4 ms each."""
+"""The most index build steps in flight while no client writes. A new write may wait about 4 ms for each of them."""
 INDEX_STEPS_IN_FLIGHT_MAX_BUSY: Final = 8
 """Maximum build steps in flight while clients write. They run in the same cycles as client writes: 3 ms in total."""
 INDEX_STEP_DOCUMENTS_MAX_BUSY: Final = 52
@@ -294,7 +294,7 @@ CHANGES_KEEP_MS_MIN: Final = 3600 * 1000
 """Changes are kept at least this long, whatever their size."""
 CHANGES_KEEP_MS_MAX: Final = 90 * 24 * 3600 * 1000
 CHANGES_HOLD_MS: Final = 7 * 24 * 3600 * 1000
-"""How long a hold retains a migration's changes, and therefore how long the migration can be undone."""
+"""How long the change log retains a migration's changes, and therefore how long the migration can be undone."""
 CHANGES_BYTES_MAX: Final = 1024 * MIB
 """Changes are deleted early once their size exceeds both this limit and a tenth of the documents' size."""
 LABEL_CHARACTERS_MAX: Final = 200
@@ -352,13 +352,13 @@ APPLY_SLICE_MS: Final = 2
 APPLY_REST_MS: Final = 20
 """How long a replica batches committed entries before it applies them, if no request is waiting for it."""
 SATURATED_APPLY_REST_MS: Final = 100
-"""Replaces APPLY_REST_MS on a saturated node.
+"""How long a replica on a saturated node collects committed entries before it applies them as one batch.
 
-With many shards, a group may get only one entry per APPLY_REST_MS, and the fixed cost of a batch is then a third of the
-time spent applying.
+With many shards, a group may receive only one entry within the usual APPLY_REST_MS. The fixed overhead per batch would
+then be a third of the time spent applying.
 """
 STALE_READS_EXPECTED_MS: Final = 10_000
-"""For this long after a stale read, a replica keeps to APPLY_REST_MS, because a longer rest adds to its staleness."""
+"""For this long after a stale read, a replica does not use SATURATED_APPLY_REST_MS, which would make reads staler."""
 DIGEST_INTERVAL_ENTRIES: Final = 1024
 """Replicas compare their states each time they have applied this many entries."""
 APPLY_FETCH_KEYS: Final = 32
@@ -493,9 +493,10 @@ FLUSH_KEYS: Final = 100_000
 A limit in log bytes would not be enough: an indexed document changes many keys with few bytes.
 """
 FLUSH_PRECOMPUTED_DIVISOR: Final = 3
-"""Precomputed index entries replay this many times faster than other keys, so they count less towards FLUSH_KEYS.
+"""This many index entries that the leader has precomputed count as one key towards FLUSH_KEYS.
 
-Fewer flushes mean fewer compactions, which would take a sixth of a build's CPU time.
+They replay that much faster than other keys. Counting them in full would cause more flushes, and the resulting
+compactions would take a sixth of an index build's CPU time.
 """
 FLUSH_DELETION_WEIGHT: Final = 3
 """A deleted key counts this many times towards FLUSH_KEYS.

@@ -10,9 +10,10 @@ from raftdoc.document.path import is_object
 
 
 def compare_fields(old: dict[str, Any], new: dict[str, Any], path: Sequence[str] = ()) -> Iterator[dict[str, Any]]:
-    """Yield the `path` of each field that differs, and its `old` and `new` value where it has one.
+    """Yield a dict for each field that differs, with the keys `path`, `old` and `new`.
 
-    An array is one value, and the order of fields does not count.
+    `old` or `new` is omitted if that version lacks the field. Arrays are compared as a whole, and the order of fields
+    is ignored.
     """
     for name in {**old, **new}:
         values = {side: document[name] for side, document in (("old", old), ("new", new)) if name in document}

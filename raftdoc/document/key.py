@@ -118,7 +118,7 @@ def _try_encode_strings(values: Sequence[str]) -> list[bytes] | None:
 
 
 def try_encode_object_ids(values: Sequence[Any]) -> list[bytes] | None:
-    """Return the ascending keys of values, or None unless all of them are valid ObjectIds."""
+    """Return the ascending sort key of each value, or None unless all values are valid ObjectIds."""
     try:
         texts = [*map(itemgetter(OBJECT_ID_TAG), values)]
         keys = bytes.fromhex("68" + "68".join(texts))

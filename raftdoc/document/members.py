@@ -34,7 +34,10 @@ def decode_fields(documents: list[bytes], names: Set[str]) -> list[dict[str, Any
 
 
 def choose_fields_decoder(names: Set[str] | None) -> FieldsDecoder:
-    """Return a function like `decode_fields`, for documents that are not wide. `names` of None means all fields."""
+    """Return a function that decodes at least the fields `names` of a list of documents. None means all fields.
+
+    Use it only for documents of up to WIDE_DOCUMENT_BYTES. `decode_fields` handles longer ones.
+    """
     if names is None or not can_build_decoder(names):
         return lambda documents: [*map(orjson.loads, documents)]
     decode_lines = build_fields_decoder(frozenset(names))
@@ -42,7 +45,7 @@ def choose_fields_decoder(names: Set[str] | None) -> FieldsDecoder:
 
 
 def can_build_decoder(names: Set[str]) -> bool:
-    """Return whether `build_fields_decoder` may be called with these names."""
+    """Return whether msgspec can decode just these fields: the names must be few, short and ASCII."""
     if len(names) > NAMES_MAX or sum(map(len, names)) > NAMES_CHARS_MAX:
         return False
     # Safety: allow only ASCII names. msgspec 0.23 reads a TypedDict key from CPython's cached UTF-8 form, even if that

@@ -70,8 +70,8 @@ class Moved(Unavailable):
 class Resharded(Unavailable):
     """The request was routed to shards that a split has since replaced. The node retries the request itself.
 
-    `progress` records how far a write by filter got in each of the old groups
-    (`database.updates.interrupted`).
+    For a write by filter, `progress` records how far the write got in each old shard, so that the retry can continue
+    from there. `database.updates.interrupted` defines the format.
     """
 
     code = "resharded"

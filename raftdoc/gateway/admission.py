@@ -71,7 +71,7 @@ class CommandAdmission:
         self.check_privileges(command, row, caller)
 
     def check_privileges(self, command: MongoCommand, row: CommandSpec, caller: Caller) -> None:
-        """Check the privileges of a caller whose credentials are already verified. `check_rights` checks both."""
+        """Raise unless the caller has the privileges that the command needs. The credentials are not checked here."""
         body, needs = command.body, row.needs
         if "pipeline" in body:
             if row is self._aggregate and command.database == ADMIN_DATABASE and is_cluster_stream(body):

@@ -92,7 +92,7 @@ from raftdoc.routing.requests import LatestWriteTime
 SYSTEM_PREFIX: Final = "system."
 FORMS_MAX: Final = 1024
 FORM_CHARS_MAX: Final = 512
-"""The maximum total length of the field names in a cached form. Drivers' commands use less than half of this."""
+"""A command is cached only if its field names total at most this length. Drivers' commands use less than half."""
 TOO_FEW_NODES_ERROR: Final = {
     "code": UNSATISFIABLE_WRITE_CONCERN,
     "codeName": code_name_of(UNSATISFIABLE_WRITE_CONCERN),
@@ -106,7 +106,7 @@ MUTATING_VERBS: Final = ALWAYS_AUDITED_VERBS | {Verb.WRITE}
 class PreparedCommand:
     row: CommandSpec
     collection_field: str | None
-    """The name of the body field that holds `MongoCommand.diagnostic_collection_name`."""
+    """The body field that names the command's collection, for metrics and logs. None if there is no name to show."""
     steps: tuple[CommandStep, ...]
     """The functions that validate the option values and apply them to the command."""
     run: Callable[[MongoCommand, PreparedCommand], CommandResult]
@@ -252,7 +252,11 @@ class CommandDispatcher:
         return prepared
 
     def _prepare(self, name: str, body: Body, row: CommandSpec) -> PreparedCommand:
-        """Build the `PreparedCommand`. It is cached by form, so use only the field names and value types of `body`."""
+        """Build the `PreparedCommand` for `body`.
+
+        The result is reused for all commands with the same field names and value types, so it must not depend on
+        values.
+        """
         # Any boolean means `autocommit: false` here, because the field checks reject `autocommit: true`.
         is_in_transaction = type(body.get("autocommit")) is bool
         invoke: Callable[[MongoCommand, CommandSpec], CommandResult]
@@ -285,8 +289,8 @@ class CommandDispatcher:
         if row.is_of_account:
             yield _mark_as_of_account
         if name not in READ_COMMANDS or name in CANCELLABLE_WRITE_COMMANDS:
-            # Don't track writes for a read in a transaction: its operation time is the current time, even if beginning
-            # the transaction writes something.
+            # `_track_writes` makes a command report the time of its last write as its operation time. A read in a
+            # transaction must report the current time instead, even if beginning the transaction wrote something.
             yield _allow_cancellation if is_in_transaction and name in READ_COMMANDS else _track_writes
         # A transaction is always validated, because its writes are committed together, including those that did not
         # request the bypass.

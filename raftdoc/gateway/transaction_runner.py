@@ -231,7 +231,7 @@ class TransactionRunner:
             )
 
     async def _begin_transaction(self, command: MongoCommand, transaction: OpenTransaction, collection: str) -> None:
-        """Prepare a transaction for its first command. A driver can send `startTransaction` with several commands.
+        """Prepare a transaction for a command that has `startTransaction`. A driver may send several such commands.
 
         Raises:
             CommandRefused: a serializable transaction has `atClusterTime`.

@@ -94,7 +94,7 @@ class RequestParser:
         self._around_traceparent: tuple[bytes, bytes] | None = None
         """Replaces `_repeated` if that header has a traceparent: the bytes before and after its value."""
         self._around_length: tuple[bytes, bytes] | None = None
-        """The bytes of `_repeated` before and after the value of its Content-Length, if it has one."""
+        """The bytes of the cached raw header, `_repeated`, before and after its Content-Length value, if it has one."""
         self._header = _EMPTY_HEADER
         self._is_last = False
         """True if the latest request is the last one on this connection."""
@@ -202,7 +202,10 @@ class RequestParser:
         return value[0], value.end() + len(after)
 
     def _match_resized_header(self, data: bytes, start: int) -> tuple[Header, int] | None:
-        """Match the cached header with a different Content-Length. Return the header and its end offset, or None."""
+        """Check whether `data` repeats the cached header at `start`, apart from the value of Content-Length.
+
+        If so, return the header with the new length, and the offset at which the header ends. Otherwise return None.
+        """
         assert self._around_length is not None
         before, after = self._around_length
         digits = _LENGTH_DIGITS.match(data, start + len(before)) if data.startswith(before, start) else None

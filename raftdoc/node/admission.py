@@ -1,8 +1,9 @@
 """Decides whether a node accepts work: a client's request before it begins, and a command before it is queued.
 
-A node that starts every request under overload shares its time among so many that all callers give up. So each request
-needs a slot in its lane (`lanes`), and waits in the lane's queue if none is free. It leaves the queue without effect if
-its caller departs, or if it has waited too long. HTTP, the gateway and the RPC server all make these calls:
+If an overloaded node started every request, all of them would be so slow that their callers give up. So each kind of
+operation of a tenant has a concurrency limit, called a *lane* (`lanes`), and a running request occupies one of the
+lane's *slots*. A request waits in a queue if no slot is free. It is dropped from the queue if its caller disconnects,
+or if it has waited too long. HTTP, the gateway and the RPC server all make these calls:
 
     due = admission.admit(request, "update", cost_ns)    # None if the request may start now
     ...
@@ -13,7 +14,8 @@ rationed under overload. Further rejections are delayed, which slows down caller
 connections wait in the kernel.
 
 Only requests for documents have a lane. Raft's messages, health checks, metrics, logins and administration never wait
-here, and neither does the rest of work that has begun: a cursor's next batch, a driver's commit, or a shard's share.
+here. Neither does the continuation of admitted work, such as a cursor's next batch, a driver's commit, or one shard's
+part of a request.
 A request that has to wait for a transaction gives up its slot with an early `finish`.
 """
 
@@ -77,14 +79,23 @@ CALLER_LEFT_DETAIL: Final = "the client has left while its request was waiting t
 
 
 class Slot:
-    """A client request's position in a lane. The server sets the first two fields before it calls `admit`."""
+    """The admission state of one request: whether it is queued, or is running and counts against a concurrency limit.
+
+    The server sets the first two fields before it calls `admit`.
+    """
 
     departure: asyncio.Future[None] | None
-    """Completes when the client disconnects. A request without this future is never queued on a peer or dropped."""
+    """Completes when the client disconnects, so that a queued request can be dropped.
+
+    If it is None, the request is never dropped for that reason, and a peer that it is forwarded to does not queue it.
+    """
     continues_transaction: bool = False
     """True for a transaction's later statements, and for its reruns. Only the node that received them queues them."""
     queue: RequestQueue | None = None
-    """The queue of the request's lane. Set only while the request holds the slot or waits for it."""
+    """True for a transaction's statements after the first, and for a retried transaction.
+
+    Such a request may queue on the node that received it, but not again on a peer that it is forwarded to.
+    """
     queued_ns: int = 0
     started_ns: int = 0
 
@@ -98,7 +109,7 @@ class Slot:
 
 
 NO_SLOT: Final = Slot()
-"""The placeholder slot of all requests that never enter a lane. It is shared, so never modify it."""
+"""The placeholder for all requests that are exempt from concurrency limits. It is shared, so never modify it."""
 
 
 class AdmittedRequest(Protocol):
@@ -126,7 +137,7 @@ class RequestQueue:
     operation: str
     lane: Lane = field(default_factory=Lane)
     waiters: OrderedDict[Slot, _Waiter] = field(default_factory=OrderedDict)
-    """The requests that wait for a slot, oldest first."""
+    """The queue whose concurrency limit applies to the request. Set only while the request is queued or running."""
     is_full: bool = False
     """True if the waiters lack slots, so that a new request must not overtake them. Otherwise they start shortly."""
     since_ns: int = 0

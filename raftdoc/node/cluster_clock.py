@@ -1,9 +1,10 @@
 """The cluster clock (a hybrid logical clock), and the commit time of each entry of a group.
 
-The clock runs at the rate of the node's monotonic clock. Every frame between nodes carries its reading, and a receiver
-that is behind catches up. So an event has a later time than everything that has caused it, whatever the wall clocks
-say, and the clocks of all nodes stay within a message's delay of the fastest. No request waits for the clock, and its
-value is never persisted. `database.snapshots.by_clock` uses it to read all shards at one time.
+The clock runs at the rate of the node's monotonic clock. Every frame between nodes carries the sender's reading, and a
+receiver that is behind advances its clock to that reading. So an event has a later time than everything that caused it,
+whatever the wall clocks say, and every node's clock stays within one message delay of the fastest clock. No request
+waits for the clock, and its value is never persisted. `database.snapshots.by_clock` uses it to read all shards as of
+the same instant.
 
 Source: S. Kulkarni et al., Logical Physical Clocks and Consistent Snapshots in Globally Distributed Databases (2014).
 """
@@ -20,10 +21,11 @@ from raftdoc.node.clock import Clock
 from raftdoc.raft import Raft
 
 JUMP_FRACTION: Final = 16
-"""Catching up by more than an election timeout divided by this number counts as a *jump*.
+"""The clock *jumps* if a peer's reading advances it by more than `election timeout / JUMP_FRACTION`.
 
-A smaller lag is harmless. A lease ends a tenth of a timeout before another leader can be elected, so the new leader's
-clock is still ahead of every time that its predecessor has served.
+Times recorded before a jump are not trusted. A smaller lag is harmless: a leader's lease ends a tenth of an election
+timeout before a successor can be elected, which exceeds the lag. So the successor's clock is still ahead of every time
+at which the old leader served a read.
 """
 NO_TERM: Final = 0
 ANY_TERM: Final = -1
@@ -35,13 +37,14 @@ class ClusterClock:
     def __init__(self, clock: Clock, election_timeout_ns: int) -> None:
         self._now_ns = clock.now_ns
         self._jump_ns = election_timeout_ns // JUMP_FRACTION
-        # Start from the wall clock. Correctness does not depend on it, but a new cluster then usually needs no jump.
+        # Start from the wall clock, so that the nodes of a new cluster begin close together. Correctness does not
+        # depend on this.
         self._offset_ns = clock.wall_ms() * NS_PER_MS - clock.now_ns()
         self._last = 0
         self.is_shared = False
-        """Whether outgoing frames carry the clock. True once any node has a sharded database."""
+        """Whether outgoing frames carry this clock's reading. True once any node has a sharded database."""
         self.jumped_to = 0
-        """The time just after the last jump. Earlier readings of this node lagged, so they cannot be trusted."""
+        """The time to which a peer last advanced this clock by a large step. Earlier readings are not trusted."""
 
     def now(self) -> int:
         """Return the time in nanoseconds. It increases with every call."""
@@ -80,9 +83,10 @@ class CommitTimes:
         self._times = [clock.now()]
         self._indexes = [commit_index]
         self._terms = [NO_TERM]
-        """For each time, the term in which this node must still be the leader for that time to be exact.
+        """For each entry of `_times`, whether that time is exact or only an upper bound.
 
-        ANY_TERM means always exact (recorded under a lease), and NO_TERM means only an upper bound.
+        ANY_TERM: exact, because this node had a leader lease. NO_TERM: only an upper bound. Any other value is a Raft
+        term, and the time is known to be exact only while this node is still the leader in that term.
         """
 
     def __len__(self) -> int:
@@ -92,8 +96,8 @@ class CommitTimes:
         """Record that the commit index has advanced. Call this before sending any message with the new index."""
         known = self._indexes[-1]
         if core.commit_index > known:
-            # The time is exact only for entries of this leader's term. A previous leader may have committed older
-            # entries.
+            # The time is exact only if all newly committed entries are from this leader's term. Older entries may have
+            # been committed earlier, by a previous leader.
             is_own = 0 < core.term_start_index <= known + 1
             self._times.append(self._clock.now())
             self._terms.append(NO_TERM if not is_own else ANY_TERM if core.is_lease_valid(now_ns()) else core.term)
@@ -114,7 +118,7 @@ class CommitTimes:
         return CommitRange(self._indexes[first - 1], self._indexes[stop - 1], since)
 
     def find_time_before_next(self, index: Index, time_max: int) -> int:
-        """Return the latest time, up to `time_max`, at which no entry after `index` was committed."""
+        """Return the latest time, at most `time_max`, at which the commit index had not yet passed `index`."""
         position = bisect_right(self._indexes, index)
         return time_max if position == len(self._times) else min(time_max, self._times[position] - 1)
 

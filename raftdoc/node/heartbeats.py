@@ -69,10 +69,10 @@ def split_heartbeat_responses(message: HeartbeatResponseBatch) -> Iterator[Group
 def try_record_late_ack(
     replicas: Mapping[GroupId, Replica], peer: NodeId, items: list[tuple[GroupId, Any]], read_ns: Callable[[], int]
 ) -> bool:
-    """Record a frame that contains only acknowledgements that no request waits for. Return False for other frames.
+    """Fast path for a frame with only acknowledgements that no request is waiting for. Return False for other frames.
 
-    Such a frame, which is typical of the slower followers, need not start a cycle. `read_ns` reads the clock, to
-    measure the acknowledgements' latency.
+    Slower followers typically send such frames. Recording them here saves a pass of the node's main loop. `read_ns`
+    reads the clock, to measure the acknowledgements' latency.
     """
     for group, message in items:
         if type(message) is AppendResponse:

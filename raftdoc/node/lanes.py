@@ -65,7 +65,8 @@ class Lane:
         if took_ns < self.fastest_ns and not is_wasted:
             self.fastest_ns = took_ns
         if took_ns <= SLOWDOWN_NS_MAX and self.limit == USUAL_LIMIT >= 2 * self.running_count:
-            # Fast path: the rules below never change the limit of a lane that is fast and at most half full.
+            # Fast path: the request was fast, and at most half of the default limit is in use. The rules below would
+            # leave the limit unchanged.
             return
         floor = SHORT_REQUESTS_LIMIT if self.fastest_ns < SLOWDOWN_NS_MAX else USUAL_LIMIT
         if is_wasted:

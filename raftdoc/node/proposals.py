@@ -12,9 +12,11 @@ because clients expect that, of two documents with the same id or unique key, th
 A large command stays queued until its pieces are in the log (`large_commands`). Only one such command is sent at a
 time, and other commands overtake it too.
 
-While a group has a `GroupWriteHold`, only commands that end a multi-group transaction or claim keys enter the log. A
-command waits if it writes a document that is held in the group's `WaitTable`. Other commands overtake it, except for
-the later chunks of the same bulk.
+While a group's writes are paused (`GroupWriteHold`), only commands that end a multi-group transaction or claim unique
+keys enter the log.
+
+A command also waits if another writer has an advisory lock on one of its documents (a `Hold` in the `WaitTable`).
+Other commands overtake it, except for the later chunks of the same bulk.
 """
 
 from __future__ import annotations
@@ -51,7 +53,7 @@ from raftdoc.statemachine.transactions.locks import BUSY
 
 _DEADLINE_OF: Final = attrgetter("deadline_ns")
 BLOCKED_MAX: Final = PROPOSALS_WAITING_MAX // 2
-"""The most commands that may wait for holds. The rest of the queue is reserved for commands that can proceed."""
+"""The most commands that may wait for locked documents. The rest of the queue is kept for commands that can proceed."""
 
 
 class QueuedCommandInfo(NamedTuple):
@@ -67,13 +69,13 @@ class Proposal:
     waiter: ProposalWaiter
     deadline_ns: int
     ticket: str = ""
-    """The writer's hold ticket. Holds with the same ticket do not block the command."""
+    """Identifies the writer, so that the writer's own advisory document locks do not block this command."""
     request: Any = None
     """The `admission.AdmittedRequest` that has sent the command on this node, if any."""
     deferral: QueuedCommandInfo | None = None
     footprint: Footprint | None = None
     blockers: list[Hold] | None = None
-    """The holds that have blocked the command, or None if it has never been blocked."""
+    """The advisory locks that this command is waiting or has waited for. None if it has never been blocked."""
     is_blocked: bool = False
     wait_error: RaftdocError | None = None
     """The error with which the command is rejected if it is still blocked. Set when its wait has timed out."""
@@ -85,9 +87,10 @@ class Proposal:
 
 
 class GroupWriteHold(NamedTuple):
-    """Briefly keeps the writes of a group out of its log.
+    """Briefly pauses the writes of a group: they stay queued instead of entering the log.
 
-    See `raftdoc.database.snapshots` and `raftdoc.database.resharding.backpressure`.
+    Used while a consistent snapshot is taken (`raftdoc.database.snapshots`), and to throttle writes during a split
+    (`raftdoc.database.resharding.backpressure`).
     """
 
     name: str
@@ -132,7 +135,7 @@ class ProposalQueue:
     hold: GroupWriteHold | None = None
     waits: WaitTable = field(init=False)
     blocked_count: int = 0
-    """The number of queued commands that were blocked at the last `check_holds`."""
+    """The number of queued commands that were waiting for locked documents when `check_holds` last ran."""
     has_large: bool = False
     """True if a large command may be queued."""
     sending: LargeCommandTransfer | None = None
@@ -159,8 +162,8 @@ class ProposalQueue:
         whole.
         """
         large = [proposal for proposal in self.queued if self._is_large(proposal.command)]
-        # Sort blocked commands last, so that they cannot use up the budget or the turn to send pieces. The holder that
-        # blocks them may need both.
+        # Sort last the commands that wait for a locked document. Otherwise they could use up the byte budget, or be
+        # chosen for sending, ahead of the lock owner's own command, for which they are waiting.
         large.sort(key=attrgetter("is_blocked"))
         for proposal, byte_count in zip(large, accumulate([len(each.command) for each in large]), strict=True):
             if byte_count > LARGE_WAITING_BYTES_MAX:
@@ -270,7 +273,7 @@ class ProposalQueue:
         return taken, held
 
     def check_holds(self) -> None:
-        """Mark the queued commands that have to wait for a hold, and reject those that may not wait."""
+        """Mark the queued commands that must wait for an advisory document lock. Reject those that may not wait."""
         queued, self.queued, self.blocked_count = self.queued, [], 0
         waiting_bulks: dict[tuple[str, str | None] | None, list[Hold]] = {}
         for proposal in queued:
@@ -293,19 +296,19 @@ class ProposalQueue:
         ticket, found = proposal.ticket, proposal.blockers
         if found is not None and (left := [hold for hold in found if hold.delays_command(ticket)]):
             return left
-        # Do not decode a command unless it may have to wait.
+        # `read_footprint` decodes the command, so call it only if another writer has a lock in this group.
         has_rival = self.waits.has_rival(ticket)
         blockers = self.waits.find_blockers(proposal.read_footprint(), ticket) if has_rival else []
         if found is not None:
-            # A command that is already waiting goes before newer holds. The exception is a blocker's own retried
-            # transaction, which has written the document again during its turn.
+            # A command that is already waiting ignores locks that were granted after it arrived. The exception is a new
+            # lock of the same transaction that blocked it, which has been retried and has written the document again.
             return [hold for hold in blockers if hold.is_open and hold.ticket in [each.ticket for each in found]]
         if ticket and self.waits.leases:
             self.waits.on_holder_command(ticket, blockers)
         return blockers
 
     def _block(self, proposal: Proposal, blockers: list[Hold]) -> bool:
-        """Make a command wait for holds, or reject it. Return whether it waits."""
+        """Make a command wait for the advisory locks in `blockers`, or reject it. Return whether it waits."""
         # A two-phase commit must not wait with its locks in other groups, which the holder may need.
         if proposal.read_footprint().is_decision:
             # Safety: not BUSY. LOCKED tells the coordinator that an earlier copy of the DECIDE may have committed.
@@ -324,7 +327,10 @@ class ProposalQueue:
         return False
 
     def find_writes_ahead(self, documents: set[DocumentKey], ticket: str) -> list[Footprint]:
-        """Return the writes to `documents` that will be applied before a hold that was just granted to `ticket`."""
+        """Return the pending writes to `documents` that a newly granted lock does not block.
+
+        These are already in the log, or were waiting before the lock was granted. `ticket` identifies the lock's owner.
+        """
         ahead = [proposal for batch in self.in_flight for proposal in batch.proposals]
         ahead += [
             proposal

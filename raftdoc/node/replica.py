@@ -112,7 +112,7 @@ class Replica:
     rests_until_ns: int = 0
     """After catching up, the replica batches new entries until this time, unless a request is waiting."""
     stays_fresh_until_ns: int = 0
-    """Until this time, stale reads are expected, so a saturated node does not extend `rests_until_ns`."""
+    """Stale reads are expected until this time, so the replica does not apply less often even on a saturated node."""
     is_busy: bool = False
     """True if the engine rejected the last apply. The next tick retries."""
     is_working_out: bool = False
@@ -133,7 +133,7 @@ class Replica:
     matched_everywhere: Index = NO_INDEX
     """Every member is known to hold the log durably up to here."""
     commit_times: CommitTimes | None = None
-    """The cluster times of this replica's commits. None unless the group belongs to a sharded database."""
+    """The cluster clock's time at each advance of the commit index. None unless the database is sharded."""
     is_parked: bool = False
     """The node does not tick this replica: see `quiescent_groups`."""
     quiesced_index: Index = NO_INDEX

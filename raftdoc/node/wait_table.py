@@ -1,19 +1,20 @@
-"""The wait table of a group: who holds which documents, and who waits for them. Only the leader's table is in use.
+"""The advisory document locks of a group, and the writers that wait for them. Only the leader's table is in use.
 
-Each document has a *line*, which is a queue of writers. A `Hold` is one writer's place in the lines of some documents.
-It is granted for all of them atomically, when no conflicting hold is granted and no older one is waiting. All lines
-have the same order, and a waiting hold has none of its documents, so waiting holds cannot form a cycle. A writer never
-waits for another writer that is known to be waiting for it.
+A `Hold` is one writer's lock on some documents, either granted or still waiting. Each document has a queue of holds,
+called its *line*. A hold is granted for all its documents atomically, when no conflicting hold is granted and no older
+one is waiting. Waiting holds cannot deadlock, because all queues are ordered by age and a waiting hold locks nothing. A
+writer never waits for another writer that is known to be waiting for it.
 
-A command has nothing left to compute, so it needs no hold. It stays in the proposal queue until the holds that were on
-its documents when it arrived have ended, and it goes before all later holds. The holder's own commands pass, because
-they are proposed with the hold's ticket, which never enters the log.
+A plain write takes no hold, because its command is already computed. The command stays in the proposal queue until the
+holds that it found on arrival have ended, and it goes before all later holds. A hold does not block its owner's
+commands, which it recognizes by a string called the *ticket*. The ticket never enters the log.
 
-A hold on a collection is for a writer whose search other writes keep invalidating. It does not wait for open
-transactions, which may last a minute, but their further writes and their commits wait for it, unless it `admits_open`.
-Expiry and the eviction from a capped collection name no documents, so only a hold on the collection delays them.
+A writer locks a whole collection if other writes keep invalidating its search. Such a hold does not wait for open
+transactions, which may last a minute. Their further writes and their commits wait for the hold, unless it has
+`admits_open` set. Commands that expire documents or evict them from a capped collection list no ids, so only a hold on
+the whole collection delays them.
 
-This module has no timers. `raftdoc.database.waits` ends holds and waits, and explains who takes them.
+This module has no timers. `raftdoc.database.waits` enforces the time limits, and explains which writers take holds.
 """
 
 from __future__ import annotations
@@ -32,28 +33,34 @@ from raftdoc.statemachine.commands.ops import TRANSACTION_ENDING_OPS, WRITING_OP
 from raftdoc.statemachine.transactions.checks import CheckKind
 
 DocumentKey: TypeAlias = tuple[str, bytes]
-"""A collection name and an id key. An empty key stands for the whole collection.
+"""What a writer can lock: a collection name and an id key. An empty key stands for the whole collection.
 
-A key that begins with a zero byte is not an id, but for example a unique value. Holds on such a key wait for each
-other, but never block a command.
+A key that begins with a zero byte is not an id, but for example a value of a unique index. Locks on such a key exclude
+each other, but never block a command.
 """
 Age: TypeAlias = tuple[int, ...]
 """The time at which a writer began, as a sort key: the lowest value is the oldest writer."""
 
 SESSION_TICKET_PREFIX: Final = "/"
-"""The prefix of the ticket of a driver's transaction. Tickets from HTTP clients cannot contain this character."""
+"""A ticket is the string that identifies a lock's owner. This prefix marks the owner as a driver's transaction.
+
+HTTP clients cannot imitate it, because their tickets cannot contain this character.
+"""
 WAITER_TICKET: Final = "?"
-"""The ticket of a command that is resent after waiting for a hold. It matches no hold."""
+"""The ticket (lock owner id) of a command that owns no lock, and is resent after it has waited for one."""
 HELD_DETAIL: Final = "an open transaction or another writer holds the document"
 
 
 def is_held_error(error: RaftdocError) -> bool:
-    """Return whether an error means that a write was blocked in a wait table, and was not applied."""
+    """Return whether an error means that a write was not applied because another writer had locked its document."""
     return HELD_DETAIL in error.detail and error.outcome == "not_applied"
 
 
 class Footprint(NamedTuple):
-    """The documents that a command writes or locks. Each set also contains the keys of their collections."""
+    """The documents that a command writes or locks.
+
+    For each document, the sets also contain `(collection, b"")`, so that a lock on the whole collection matches.
+    """
 
     written: frozenset[DocumentKey] = frozenset()
     locked: frozenset[DocumentKey] = frozenset()
@@ -97,35 +104,39 @@ class Hold:
     ticket: str
     age: Age
     documents: dict[WaitTable, list[DocumentKey]]
-    """The held documents, without duplicates, by the wait table of their group on this node."""
+    """The documents to lock, without duplicates, keyed by the wait table of their Raft group."""
     on_grant: Callable[[], None]
     on_block: Callable[[Sequence[Hold], GroupId, Any], None]
-    """Called with the blockers, the group and the `Proposal` when this hold is a command's oldest blocker."""
-    is_open: bool = False
-    """Whether an open transaction of a driver has written the documents."""
-    blocks_locks: bool = False
-    """Whether this hold also blocks a PREPARE that only checks the documents, without writing them.
+    """Called when a command starts to wait, on the oldest of the locks that block it.
 
-    A transaction may validate its own reads with such a PREPARE, so this is set only once the transaction commits.
+    The arguments are all the blocking locks, the group, and the command's `Proposal`.
+    """
+    is_open: bool = False
+    """Whether this lock belongs to a driver's open transaction, which has written the documents but not committed."""
+    blocks_locks: bool = False
+    """Whether this lock also blocks a two-phase PREPARE that only validates reads of the documents.
+
+    A transaction sets this only when it commits. Until then it may send such a PREPARE itself, to validate its reads.
     """
     admits_open: bool = False
-    """Whether open transactions that have already written may pass this hold, to continue and commit.
+    """Whether an open transaction that has already written something may ignore this lock, to continue and commit.
 
-    This avoids a deadlock that no single table can see: the holder may wait for such a transaction on another node.
+    This lock's owner may be waiting for that transaction on another node. Blocking the transaction here would then be a
+    deadlock that neither node can detect.
     """
     has_written: bool = False
-    """Whether the hold belongs to an open transaction that has already written other documents."""
+    """Whether this lock belongs to an open transaction that has already written other documents."""
     is_granted: bool = False
     yields_to: set[str] = field(default_factory=set)
-    """The tickets of the writers that have blocked the holder's command. They pass this hold, to avoid a deadlock."""
+    """The tickets of the writers that this lock's owner waits for. They may ignore this lock, to avoid a deadlock."""
 
     def join(self) -> None:
-        """Add this hold to the line of each of its documents. Call `grant_if_first` next, and finally `leave`."""
+        """Add this lock to the queue of each of its documents. Call `grant_if_first` next, and `leave` when done."""
         for table, documents in self.documents.items():
             table.add(self, documents)
 
     def try_extend(self, table: WaitTable, documents: Sequence[DocumentKey]) -> bool:
-        """Add documents to a granted hold of an open transaction. Return False if another writer may want them."""
+        """Add documents to an open transaction's granted lock. Return False if another lock might conflict."""
         own = self.documents.get(table)
         if own is None or not self.is_granted or table.leases or not table.lines.keys().isdisjoint(documents):
             return False
@@ -135,7 +146,7 @@ class Hold:
         return True
 
     def leave(self) -> None:
-        """Remove this hold from all lines, and grant the holds that were waiting for it. Idempotent."""
+        """Release or withdraw this lock, and grant the locks that were waiting for it. Idempotent."""
         documents, self.documents = self.documents, {}
         for table, own in documents.items():
             table.remove(self, own)
@@ -153,7 +164,7 @@ class Hold:
         return self.is_granted
 
     def find_blockers(self) -> Iterator[Hold]:
-        """Yield the holds for which this one has to wait, starting at the front of each line."""
+        """Yield the locks for which this one has to wait, starting at the front of each document's queue."""
         for table, documents in self.documents.items():
             for other in table.find_ahead(self, documents, before=self.age):
                 if other.admits_open and self.has_written:
@@ -165,17 +176,17 @@ class Hold:
                     yield other
 
     def find_holders(self) -> Iterator[Hold]:
-        """Yield the granted holds that conflict with this one, including those with the same ticket."""
+        """Yield the granted locks that conflict with this one, including those of the same writer."""
         for table, documents in self.documents.items():
             yield from table.find_ahead(self, documents, before=())
 
     def delays(self, ticket: str) -> bool:
-        """Return whether this hold blocks the writer that has `ticket`."""
+        """Return whether this lock blocks the writer that `ticket` identifies."""
         return self.is_granted and ticket != self.ticket and ticket not in self.yields_to
 
     def delays_command(self, ticket: str) -> bool:
-        # One open transaction never blocks another's commit, because they would deadlock. Both can have written the
-        # same document only if a wait table was lost.
+        # The lock of one open transaction never blocks the commit of another. If both have locked the same document,
+        # which can happen after a wait table is lost with its leader, they would otherwise deadlock.
         is_admitted = (self.is_open or self.admits_open) and ticket.startswith(SESSION_TICKET_PREFIX)
         return not is_admitted and self.delays(ticket)
 
@@ -189,9 +200,12 @@ class WaitTable:
         self.holds: dict[Hold, None] = {}
         self.waiter_count = 0
         self.lines: dict[DocumentKey, list[Hold]] = {}
-        """For each document: the granted holds, and then the waiting ones by age."""
+        """The queue of locks on each document: first the granted ones, and then the waiting ones, oldest first."""
         self.leases: dict[Hold, set[str]] = {}
-        """The holds that conflict with a hold on a whole collection, each with the collections that it covers."""
+        """All locks except those of open transactions, each with the collections in which it has documents.
+
+        These are the locks for which a lock on a whole collection has to wait.
+        """
 
     def add(self, hold: Hold, documents: Sequence[DocumentKey]) -> None:
         self.holds[hold] = None
@@ -220,17 +234,17 @@ class WaitTable:
             line.insert(0, hold)
 
     def grant_next(self, freed: Sequence[DocumentKey]) -> None:
-        """Grant the holds that can proceed now that the `freed` documents are released."""
+        """Grant the waiting locks that can proceed now that the `freed` documents are released."""
         if not all(key for _, key in freed):
             for hold in sorted(self.holds, key=attrgetter("age")):
                 hold.grant_if_first()
             return
         for document in (*freed, *sorted({(collection, b"") for collection, _ in freed})):
-            # Try each waiting hold until one is granted, because the first in line may still be blocked.
+            # Try each waiting lock until one is granted, because the first may still be waiting for another document.
             any(hold.grant_if_first() for hold in self.lines.get(document, ()) if not hold.is_granted)
 
     def find_ahead(self, hold: Hold, documents: Sequence[DocumentKey], *, before: Age) -> Iterator[Hold]:
-        """Yield the holds that conflict with `hold` on `documents`, and are granted or older than `before`."""
+        """Yield the locks that conflict with `hold` on `documents`, and are either granted or older than `before`."""
         for collection, key in documents:
             if not key:
                 for other, collections in self.leases.items():
@@ -240,8 +254,8 @@ class WaitTable:
             if len(self.lines.get((collection, key), ())) > 1:
                 yield from self._find_front((collection, key), before)
             if key[0] and (collection, b"") in self.lines:
-                # An open transaction waits only for granted collection holds. It cannot starve a waiting collection
-                # hold, because such a hold does not wait for open transactions.
+                # An open transaction waits for a lock on the whole collection only if that lock is already granted.
+                # Overtaking a waiting collection lock cannot starve it, because it never waits for open transactions.
                 yield from self._find_front((collection, b""), () if hold.is_open else before)
 
     def _find_front(self, document: DocumentKey, before: Age) -> Iterator[Hold]:
@@ -251,12 +265,12 @@ class WaitTable:
             yield hold
 
     def has_rival(self, ticket: str) -> bool:
-        """Return whether a writer with another ticket has a hold that could delay a command."""
+        """Return whether another writer has any lock here that could block a command from the writer with `ticket`."""
         holds = self.leases if ticket.startswith(SESSION_TICKET_PREFIX) else self.holds
         return any(map(ticket.__ne__, map(attrgetter("ticket"), holds)))
 
     def find_blockers(self, footprint: Footprint, ticket: str) -> list[Hold]:
-        """Return the holds for which a command has to wait, oldest first."""
+        """Return the locks for which a command with this footprint has to wait, oldest first."""
         found = {*self._find_granted(footprint.written)}
         if footprint.locked:
             found.update([hold for hold in self._find_granted(footprint.locked) if hold.blocks_locks])
@@ -266,7 +280,11 @@ class WaitTable:
         return [hold for document in documents if document in self.lines for hold in self._find_front(document, ())]
 
     def on_holder_command(self, ticket: str, blockers: Sequence[Hold]) -> None:
-        """Record that the writer with `ticket` has proposed a command, which is blocked by `blockers`."""
+        """Update the locks of the writer with `ticket`, which has just proposed a command.
+
+        From now on they also block a PREPARE that only reads. If `blockers` make the command wait, their owners may
+        ignore this writer's locks, to avoid a deadlock.
+        """
         for hold in [each for each in self.leases if each.ticket == ticket and each.is_granted]:
             hold.blocks_locks = True
             if blockers:

@@ -9,8 +9,8 @@ arrives. A request builds dozens of such objects. A record is built and copied i
 
     page._replace(is_last=True)
 
-`dataclasses.replace` does not accept a record. A record is not a sequence, so a value that msgpack carries
-between nodes stays a named tuple.
+`dataclasses.replace` does not accept a record. Keep using named tuples for values that are sent between nodes,
+because msgpack encodes a tuple but not a record.
 """
 
 from __future__ import annotations

@@ -144,7 +144,7 @@ class Pipeline:
         return Pipeline(self.stages[:1]), Pipeline(self.stages[1:])
 
     def with_stages(self, stages: Iterable[Stage]) -> Pipeline:
-        """Return a new pipeline of `stages`. Stages with sub-pipelines call this, as they cannot import this module."""
+        """Return a new pipeline of `stages`. Stage classes call this, because importing `Pipeline` would be a cycle."""
         return Pipeline(tuple(stages))
 
     def run(self, documents: Iterable[Document | None], context: EvaluationContext) -> DocumentStream:

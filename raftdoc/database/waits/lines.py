@@ -1,14 +1,17 @@
-"""Lines in the wait table for writers that compete for the first document that matches a filter.
+"""Queues for writers that compete for the first document that matches a filter. Such a queue is called a *line*.
 
 Workers that take jobs from a collection all want the same document. If each of them retried independently, every job
 would cost as many searches and commands as there are workers, and some workers would starve until their deadline. So
 writers that have lost a race take turns. The first attempt does not queue, so an uncontended writer never waits. But a
-writer joins the line immediately if it finds a document that another writer is changing, or that the head of the line
-wants. Otherwise newcomers could keep winning. A turn ends with its lease, although its writer may continue. Otherwise a
+writer queues immediately if it finds a document that another writer is changing, or that the first writer in the queue
+wants. Otherwise newcomers could keep winning.
+
+A turn has a time limit, after which the next writer starts even if the previous one is still running. Otherwise a
 writer whose filter scans the whole collection would block writers that find their documents immediately.
 
-The changes of one large document, and the shards of an update of many large documents, take turns in the same way.
-The key of such a line names no document, so it delays no command.
+Two other kinds of work take turns in the same way: concurrent changes of one large document, and the shards that run an
+update of many large documents. Each queue is kept in the wait table under a key that is not a document id. So it delays
+only the writers that join it.
 """
 
 from __future__ import annotations
@@ -40,7 +43,7 @@ class TurnHolder(NamedTuple):
 
 
 class WriterLines:
-    """One kind of line, and the state of this node's writers in those lines."""
+    """Queues in which writers take turns, one per `ContentionKey`. Tracks which of this node's writers are in them."""
 
     def __init__(self, waits: Waits, kind: bytes, reason: str = RIVALS_REASON, lease_ns: int = STALL_NS) -> None:
         """`reason` is added to the error message of a writer that is still waiting at its deadline."""
@@ -65,7 +68,7 @@ class WriterLines:
         return holder is not None and holder.filter == filter
 
     def is_busy(self, subject: ContentionKey) -> bool:
-        """Return whether a writer of this node is in a line."""
+        """Return whether a writer on this node is waiting for its turn on `subject`, or has the turn."""
         return subject in self._counts
 
     @asynccontextmanager
@@ -77,7 +80,10 @@ class WriterLines:
         *,
         shard: GroupId | None = None,
     ) -> AsyncIterator[None]:
-        """Wait for this writer's turn, in the table of `shard` or of the primary shard. Raises like `Waits.wait`."""
+        """Wait for this writer's turn on `subject`, and keep the turn until the `async with` block ends.
+
+        The leader of `shard` keeps the queue. The default is the primary shard. Raises the same errors as `Waits.wait`.
+        """
         database, collection, key = subject
         group = shard or self._waits.find_primary(database)
         writer = self._waits.create_writer(database, lease_ns=self._lease_ns)

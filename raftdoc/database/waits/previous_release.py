@@ -1,8 +1,9 @@
-"""Takes and serves holds across nodes below `Feature.WAIT_TABLES`, when a peer may run release 0.6.0.
+"""Advisory document locks (holds) between nodes during a rolling upgrade, when a peer may still run release 0.6.0.
 
-Such a peer knows only holds with a fixed lease, in order of arrival. So an open transaction holds its documents on
-another node for OPEN_LEASE_NS, and gets a conflict only after a stall. The open transactions of 0.6.0 name their
-documents by digests, so they conflict only with each other. The commit detects every conflict that is missed here.
+Such a peer grants locks in order of arrival, and only for a fixed time. So an open transaction locks its documents on
+another node for OPEN_LEASE_NS, and gets a conflict only after it has waited in vain. Open transactions on a 0.6.0 node
+lock digests of their documents instead of ids, so their locks conflict only with each other. Missing a conflict here is
+safe, because the commit detects it.
 """
 
 from __future__ import annotations
@@ -23,14 +24,14 @@ from raftdoc.routing.requests import Request
 
 OPEN_LEASE_NS: Final = 4 * LEASE_NS
 RELEASED_MAX: Final = 64
-"""The most holds that a writer releases explicitly. Each needs its own RPC, so any earlier holds are left to expire."""
+"""The most locks that a writer releases explicitly. Each release costs an RPC, so older locks are left to expire."""
 
 Reserved: TypeAlias = tuple[GroupId, NodeId, int]
-"""A hold on another node: its group, that node, and the hold's number on that node."""
+"""An advisory lock on another node: the Raft group, the node that granted the lock, and the lock's number there."""
 
 
 class PreviousReleaseLeaders:
-    """Takes holds on other nodes with the RPCs of release 0.6.0."""
+    """Takes advisory document locks on other nodes, using the RPCs that release 0.6.0 understands."""
 
     def __init__(self, services: NodeServices) -> None:
         self._now_ns = services.node.clock.now_ns
@@ -40,7 +41,7 @@ class PreviousReleaseLeaders:
     async def reserve(
         self, database: str, terms: HoldTerms, shares: Shares, deadline_ns: int, reserved: list[Reserved]
     ) -> bool:
-        """Like `Waits.take`. Add the holds to `reserved`."""
+        """Lock the documents in `shares`, and append the granted locks to `reserved`. Return False on a timeout."""
         turn_ns = OPEN_LEASE_NS if terms.owner else terms.lease_ns if terms.is_transaction else 0
         for group, documents in shares:
             for collection, own in groupby(sorted(documents), itemgetter(0)):
@@ -54,8 +55,8 @@ class PreviousReleaseLeaders:
                 except DeadlineExceeded:
                     return False
                 except RaftdocError:
-                    # Continue without the hold. If the leader is unreachable or the group is gone, the write reports
-                    # that.
+                    # The lock is only advisory, so continue without it. If the leader is unreachable or the group is
+                    # gone, the write itself will report the error.
                     continue
                 if id is not None:
                     reserved.append((group, *id))
@@ -73,7 +74,7 @@ class PreviousReleaseLeaders:
 
 
 class PreviousReleaseCalls:
-    """Serves the hold RPCs of release 0.6.0 from this node's wait tables."""
+    """Handles the RPCs with which release 0.6.0 takes and releases advisory document locks."""
 
     def __init__(self, services: NodeServices, tables: WaitTables) -> None:
         self._node = services.node
@@ -95,7 +96,10 @@ class PreviousReleaseCalls:
         self._tables.release(f"#{number}")
 
     async def take_write_intents(self, request: Request, owner: Any, digests: Sequence[bytes]) -> bool:
-        """Hold documents by digest. A digest does not reveal its group, so the catalog's table keeps them all."""
+        """Lock documents for a transaction on a 0.6.0 node, which sends only a digest of each document's key.
+
+        A digest does not reveal the document's group, so all these locks go into the catalog group's wait table.
+        """
         name, age = f"#{owner[1]}:{owner[2]}", owner[3] if len(owner) > 3 else ()
         terms = HoldTerms(name, name, age, LEASE_NS, is_transaction=True, owner=owner)
         shares = [(self._node.replicas[CATALOG_GROUP], [("", b"\0" + digest) for digest in digests])]

@@ -1,10 +1,11 @@
-"""Prevents a change that is computed on this node from starving on a contended document.
+"""Prevents an update that is computed outside the state machine from starving on a contended document.
 
-Such a change, for example an update pipeline, is stored only if the document's revision is unchanged. Update operators
-run in the state machine and never lose a race, so under a steady stream of them the revision has always changed. The
-change therefore holds the document before it reads it.
+Such an update, for example a pipeline, reads the document and is stored only if the revision is still the same. Plain
+update operators run inside the state machine and never lose a race, so a steady stream of them would make the computed
+update fail every time. It therefore takes an advisory lock (a hold) on the document before it reads it.
 
-A write whose search keeps being invalidated, or whose match keeps moving to another document, holds the collection.
+An update locks the whole collection if other writes keep invalidating its search, or keep changing which document
+matches first.
 """
 
 from __future__ import annotations
@@ -19,14 +20,15 @@ from raftdoc.statemachine.documents.searches import SearchReadSet
 
 HELD_DOCUMENTS_MAX: Final = 8
 LOST_DOCUMENTS_MAX: Final = 1
-"""A search that loses more documents than this holds the collection, because its match keeps moving.
+"""An update that loses the race for more documents than this locks the whole collection.
 
-Losing one document is normal for the workers of a job queue.
+Locking one document would not help, because each attempt finds a different one. A single loss is tolerated, because it
+is normal for the workers of a job queue.
 """
 
 
 class DocumentReservation:
-    """The holds of one update. Each reservation replaces the previous one. Call `release` when done."""
+    """The advisory locks of one update. Each `reserve` call replaces the earlier locks. Call `release` when done."""
 
     __slots__ = (
         "_collection",
@@ -43,7 +45,10 @@ class DocumentReservation:
     def __init__(self, waits: Waits, request: Request, database: str, collection: str) -> None:
         self._waits = waits
         self.request = request
-        """The request for the update's commands. Reserving replaces it to add the ticket, so read it afterwards."""
+        """The request with which to send the update's commands.
+
+        The first `reserve` call replaces it with a copy that is exempt from the update's own locks, so do not cache it.
+        """
         self._database = database
         self._collection = collection
         self._writer: Writer | None = None
@@ -52,12 +57,12 @@ class DocumentReservation:
         self._may_reuse = self._is_reused = False
 
     async def reserve(self, group: GroupId, id_keys: Sequence[bytes]) -> None:
-        """Hold up to HELD_DOCUMENTS_MAX of these documents. Raises like `Waits.wait`."""
+        """Wait for advisory locks on the first HELD_DOCUMENTS_MAX documents. Raises the same errors as `Waits.wait`."""
         documents = [(self._collection, key) for key in id_keys[:HELD_DOCUMENTS_MAX]]
         await self._waits.wait(self._get_writer(), self.request, {group: documents})
 
     async def reserve_collection(self, groups: Sequence[GroupId]) -> None:
-        """Hold the collection in these groups, unless its line stalls."""
+        """Wait for an advisory lock on the whole collection in each group. Give up silently if the queue stalls."""
         documents = {group: [(self._collection, b"")] for group in groups}
         await self._waits.take(self._get_writer(), documents, self.request.deadline_ns)
 
@@ -70,11 +75,12 @@ class DocumentReservation:
         keeps_losing: bool,
         has_moved: bool = False,
     ) -> bool:
-        """Hold the document or collection whose changes would fail the next attempt. Return whether to search again.
+        """After a lost race, lock the document or the collection if the next attempt would probably lose again.
 
-        The search covers `groups`. `read_sets` are those that the write has to validate, and `document` is the one that
-        it has to find unchanged. `has_moved` means that the match is known to have moved to another document.
-        Raises like `Waits.wait`.
+        Return True if a lock was requested, in which case the caller must repeat its search of `groups`. `read_sets`
+        describe what the search read in each group, and `document` is its match: the write succeeds only if both are
+        unchanged. `has_moved` means that a different document is now the first match. Raises the same errors as
+        `Waits.wait`.
         """
         if self._is_reused:
             return False
@@ -90,7 +96,8 @@ class DocumentReservation:
         if document is None:
             await self.reserve_collection(groups)
             return True
-        # Hold the document too, because a collection hold does not wait for an open transaction that has written it.
+        # Lock the document even if the whole collection is locked, because a collection lock does not wait for an open
+        # transaction that has written the document.
         documents = {group: [(self._collection, b"")] for group in groups if is_wide}
         documents.setdefault(document[0], []).append((self._collection, document[1]))
         await self._waits.wait(self._get_writer(), self.request, documents)
@@ -98,10 +105,10 @@ class DocumentReservation:
         return True
 
     def try_reuse(self) -> bool:
-        """After a lost race, return whether to search once more under the same holds.
+        """After a lost race, return whether to search once more while keeping the current locks.
 
-        Collection holds in several groups are taken node by node, so a transaction can slip in between and win the
-        race. No further transaction can do that while the holds are kept, whereas taking them again would allow it.
+        A collection in several groups is locked one node at a time, so a transaction can slip in before the last lock
+        and win the race. Keeping the locks shuts out further transactions, whereas locking again would reopen the gap.
         """
         self._is_reused, self._may_reuse = self._may_reuse, False
         return self._is_reused
@@ -117,6 +124,7 @@ class DocumentReservation:
         self._may_reuse = self._is_reused = False
         if self._writer is not None:
             self._waits.release(self._writer)
-            # Rename the writer's holds, so that a delayed release message cannot end its next hold.
+            # Locks are released by name. Use a new name from now on, so that a delayed release message cannot end a
+            # lock that this writer takes later.
             terms, count = self._writer.terms, self._writer.take_count
             self._writer.terms = terms._replace(name=f"{terms.name.partition('+')[0]}+{count}")

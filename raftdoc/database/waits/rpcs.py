@@ -1,4 +1,4 @@
-"""The RPCs of the wait tables, and the terms on which a writer takes its holds."""
+"""The RPCs that take and release advisory document locks (holds), and the types of their arguments."""
 
 from __future__ import annotations
 
@@ -12,26 +12,26 @@ from raftdoc.routing.rpc.encoding import RpcKind, passthrough
 Owner: TypeAlias = tuple[NodeId, str, int]
 """A driver's open transaction: its node, its session, and its number in that session."""
 Shares: TypeAlias = Sequence[tuple[GroupId, Sequence[DocumentKey]]]
-"""A writer's documents, by group."""
+"""The documents that a writer wants to lock, listed per Raft group."""
 
 
 class HoldTerms(NamedTuple):
     name: str
-    """The name by which the holds are released."""
+    """Identifies the writer's advisory locks in the call that releases them."""
     ticket: str
-    """Commands that are proposed with this ticket are not blocked by the holds."""
+    """Identifies the writer's own commands: a command that carries this string is not blocked by the writer's locks."""
     age: Age
     lease_ns: int
     is_transaction: bool = False
-    """Whether the writer is a transaction. Its holds start with `Hold.blocks_locks` off."""
+    """Whether the writer is a transaction. Until it commits, its locks do not block a PREPARE that only reads."""
     owner: Owner | None = None
-    """The open transaction that has written the documents, if any.
+    """The driver's open transaction that has written the documents, or None for any other writer.
 
-    With an owner, the new holds are added to the earlier holds of the same name. Without one, they replace them.
+    An open transaction adds each new lock to those that it has. For other writers, a new lock replaces the old ones.
     """
     admits_open: bool = False
     has_written: bool = False
-    """`admits_open` and `has_written` mean the same as in `Hold`."""
+    """Whether the writer is an open transaction that already has locks. It may then pass locks with `admits_open`."""
 
 
 TAKE_HOLD: Final[RpcKind[bool]] = RpcKind("take_hold", passthrough, passthrough, is_of_node=True)
@@ -40,7 +40,7 @@ ARE_OWNERS_WRITING: Final[RpcKind[bool]] = RpcKind("are_writing", passthrough, p
 TAKE_TURN: Final[RpcKind[tuple[bool, bool]]] = RpcKind("take_turn", passthrough, passthrough, is_of_node=True)
 RELEASE_TURN: Final[RpcKind[None]] = RpcKind("release_turn", passthrough, passthrough, is_of_node=True)
 
-# Sent only below `Feature.WAIT_TABLES`.
+# The RPCs of release 0.6.0. They are sent only until the cluster is upgraded to `Feature.WAIT_TABLES`.
 RESERVE_DOCUMENTS: Final[RpcKind[tuple[NodeId, int] | None]] = RpcKind("reserve", passthrough, passthrough)
 RELEASE_DOCUMENTS: Final[RpcKind[None]] = RpcKind("release", passthrough, passthrough)
 TAKE_WRITE_INTENTS: Final[RpcKind[bool]] = RpcKind("intend", passthrough, passthrough, is_of_node=True)

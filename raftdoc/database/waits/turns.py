@@ -1,8 +1,11 @@
-"""Turns: a transaction that has lost a conflict holds its documents before it runs again, and keeps its age.
+"""Lets a transaction that has lost a conflict take a *turn*: it locks its documents before it runs again.
 
-A driver's rerun takes its turn at its first command (`database.interactive.runs`). An HTTP client gets its conflict
-only once it has the turn, and sends the ticket with its next commit. That commit may reach any node, so the leader of
-the primary shard takes the holds for it, and remembers its age and its lease.
+The locks are advisory, and are granted to the oldest transaction first. A rerun keeps the age of the first run.
+
+A driver's transaction waits for its turn at the first command of the rerun (`database.interactive.runs`). For an HTTP
+client, the conflict response is delayed until the turn is granted. The response contains a ticket, which the client
+sends with its next commit. That commit may reach any node, so the leader of the primary shard takes the locks on the
+client's behalf, and remembers the transaction's age and the length of its turn.
 
 If no turn is granted, the transaction runs without one. A transaction that meets no conflict or lock never takes one.
 """
@@ -38,11 +41,14 @@ from raftdoc.statemachine.documents.guards import parse_grant_filter
 from raftdoc.statemachine.documents.update_steps import StepKind
 
 TURN_NS_MAX: Final = 10 * LEASE_NS
-"""The longest lease of a turn. It is half of a write's default timeout, so that no write fails by waiting for it."""
+"""The longest time for which a rerun may keep its documents locked.
+
+It is half of a write's default timeout, so that a write that waits for these documents does not time out.
+"""
 TURNS_MAX: Final = 4096
-"""The most HTTP transactions whose turns a node tracks. The least recently queued one is evicted."""
+"""The most HTTP transactions whose locks a node tracks. Beyond that, the least recently queued one is evicted."""
 TURN_DOCUMENTS_MAX: Final = 64
-"""The most documents in one turn. Each needs a line, so a transaction with more queues for whole collections."""
+"""The most documents that a rerun locks. With more, a transaction that loses repeatedly locks whole collections."""
 
 
 def select_documents(
@@ -90,7 +96,7 @@ class Turn:
 
     @property
     def name(self) -> str:
-        """The ticket of the turn's holds. It includes the user's name, so that no other user can take the turn."""
+        """The key of this transaction's locks. It includes the user, so that another user cannot use the ticket."""
         return f"{self.ticket}:{self.user}"
 
 
@@ -114,7 +120,7 @@ class TransactionTurns:
         self.waits = waits
         self.statistics = statistics
         self._queued: dict[str, tuple[Writer, int]] = {}
-        """The HTTP transactions by `Turn.name`, each with the time at which it got its last turn, or 0."""
+        """For each HTTP transaction, by `Turn.name`: its writer, and when its locks were granted (0 if not yet)."""
 
     async def commit(
         self,
@@ -142,7 +148,10 @@ class TransactionTurns:
                 self.release(turn)
 
     async def take(self, turn: Turn, request: Request, documents: Sequence[DocumentKey]) -> bool:
-        """Wait for an HTTP transaction's turn, for a limited time. Return False if it has nothing to queue for."""
+        """Wait, for a limited time, to lock `documents` for the rerun of an HTTP transaction.
+
+        Return False if the caller may lock none of them, or if the primary shard's leader does not respond.
+        """
         held = [each for each in documents if await self._may_delay_writes(request, turn.database, *each)]
         if not held:
             return False
@@ -152,7 +161,7 @@ class TransactionTurns:
         return await self._send(TAKE_TURN, turn, request.deadline_ns, *arguments) is not None
 
     def release(self, turn: Turn) -> None:
-        """Give the turn of an HTTP transaction to the next writer."""
+        """Release the advisory locks of an HTTP transaction, so that the next waiting writer can proceed."""
         if turn.name in self._queued:
             self._forget(turn.name)
         else:
@@ -170,10 +179,10 @@ class TransactionTurns:
     async def take_here(
         self, request: Request, name: str, database: str, _: object, held: Sequence[DocumentKey], *__: object
     ) -> tuple[bool, bool]:
-        """Take the holds of an HTTP transaction, and return whether they were granted.
+        """On the primary shard's leader, lock the documents `held` for an HTTP transaction.
 
-        The unused arguments and the second result exist for nodes of release 0.6.0. Those nodes may also send an empty
-        `held`, which needs no wait.
+        The first result is whether the locks were granted. The second result and the unused arguments exist only for
+        compatibility with release 0.6.0. A node of that release may send an empty `held`, which is granted immediately.
         """
         writer, granted_ns = self._queued.pop(name) if name in self._queued else (self.create_writer(database, name), 0)
         if granted_ns:
@@ -203,9 +212,9 @@ class TransactionTurns:
         return self.waits.create_writer(database, ticket, age=age, lease_ns=lease_ns, is_transaction=True)
 
     async def take_for_driver(self, writer: Writer, request: Request, documents: Sequence[DocumentKey]) -> bool:
-        """Wait for the turn of a driver's rerun, for a limited time. Return whether the turn was granted."""
-        # Also queue for keys that have no document, even under a row filter, because a driver's transaction could hold
-        # such a key by writing it.
+        """Wait, for a limited time, to lock `documents` for a driver's retried transaction. Return True on success."""
+        # Keep the keys with the result None, for which there is no document to test against the caller's row filter.
+        # Locking such a key gives the caller no new power, because its transaction could lock the key by writing it.
         database = writer.database
         held = [each for each in documents if await self._may_delay_writes(request, database, *each) is not False]
         self.waits.free_slot(request)
@@ -219,7 +228,7 @@ class TransactionTurns:
         end_ns, located = (self._now_ns() + request.deadline_ns) // 2, dict[GroupId, list[DocumentKey]]()
         for collection in sorted({name for name, _ in documents}):
             keys = [key for name, key in documents if name == collection]
-            # Holds are advisory, so leave out the documents whose shard cannot be found.
+            # The locks are only advisory, so skip the documents whose shard cannot be found.
             with suppress(RaftdocError):
                 for group, key in await self._locate(writer.database, collection, keys, knows_collections):
                     located.setdefault(group, []).append((collection, key))
@@ -228,7 +237,10 @@ class TransactionTurns:
     async def _locate(
         self, database: str, collection: str, keys: Sequence[bytes], is_known: bool
     ) -> list[tuple[GroupId, bytes]]:
-        """Pair each key with its group. Unless `is_known`, this node may not know the collection's distribution."""
+        """Pair each key with the group whose wait table locks it.
+
+        If `is_known` is False, first refresh this node's cached record of how the collection is sharded.
+        """
         request = self._dispatcher.internal_request(self._now_ns() + LEASE_NS)
         record = await self._placements.fetch_record(database, deadline_ns=request.deadline_ns)
         if record.parts and not is_known:
@@ -270,9 +282,10 @@ class TransactionTurns:
 
 
 class CommitTurn:
-    """The holds of a two-phase commit. A commit never waits with locks: it aborts, and then queues here.
+    """The advisory locks for which a two-phase commit queues if its documents are contended.
 
-    Call `release` when done.
+    To avoid deadlocks, a commit never waits while it is prepared in some group. It aborts the attempt, waits here, and
+    then tries again. Call `release` when done.
     """
 
     def __init__(
@@ -280,24 +293,27 @@ class CommitTurn:
     ) -> None:
         self._turns = turns
         self.request = request
-        """The request for the commit's commands. It gets the holds' ticket, so that the holds don't block them."""
+        """The request with which to send the commit's commands. It is exempt from the commit's own advisory locks."""
         self._database = database
         self._shares = shares
         self._writer: Writer | None = None
         self._wait_count = int(bool(request.hold_ticket))
         self._has_holds = bool(request.hold_ticket)
-        """Whether the request has queued for its documents before."""
+        """Whether the request arrived with advisory locks that its transaction had taken earlier."""
 
     @property
     def is_contended(self) -> bool:
-        """Whether other writers are known to hold or await the documents, so that even the first attempt queues."""
+        """Whether other writers have locked or are waiting for the documents. If so, even the first attempt queues."""
         return not self._has_holds and self._turns.waits.is_contended(self._list_documents(is_complete=False))
 
     async def take(self) -> bool:
-        """Wait in line, and return whether the next attempt can start without a backoff. Raises like `Waits.wait`."""
+        """Wait for advisory locks on the documents, and return whether the next attempt may skip its backoff.
+
+        Raises the same errors as `Waits.wait`.
+        """
         self._wait_count += 1
-        # For the first two waits, hold only the existing documents that the commit changes, which is nearly always
-        # enough.
+        # The first two waits lock only the existing documents that the commit changes, which is nearly always enough.
+        # Later waits add the inserted documents, and the collections that the transaction has read.
         documents = self._list_documents(is_complete=self._wait_count > 2)
         if not documents or (self._has_holds and self._wait_count <= 2):
             return False
@@ -307,7 +323,10 @@ class CommitTurn:
         return self._wait_count == 1
 
     def _list_documents(self, *, is_complete: bool) -> dict[GroupId, list[DocumentKey]]:
-        """Return the existing documents that the commit changes. `is_complete` adds inserts and checked collections."""
+        """Return the keys to lock in each group: by default, the existing documents that the commit changes.
+
+        `is_complete` adds the documents that the commit inserts, and every collection in which it validates a read.
+        """
         documents = {}
         for group, share in self._shares.items():
             written = ((name, step[1]) for name, step in share.writes if is_complete or step[0] != StepKind.INSERT)
@@ -318,7 +337,7 @@ class CommitTurn:
 
     @asynccontextmanager
     async def hold_share(self, group: GroupId, share: ParticipantShare) -> AsyncIterator[None]:
-        """Hold all documents that a large commit writes in one group, while it sends its command there."""
+        """Lock all documents that a large commit writes in `group`, while its command is sent to that group."""
         writer, documents = self._create_writer(TURN_NS_MAX), [(name, step[1]) for name, step in share.writes]
         try:
             await self._turns.waits.take(writer, {group: documents}, self.request.deadline_ns)

@@ -1,10 +1,11 @@
-"""The writer's side of the wait tables: takes and releases holds on the nodes that lead its shards.
+"""Takes and releases a writer's advisory document locks (holds), on the nodes that lead the documents' shards.
 
     writer = waits.create_writer(database)
     await waits.take(writer, {group: documents}, deadline_ns)    then read, and write with the writer's ticket
     waits.release(writer)
 
-Holds are advisory. So if a leader is unknown or does not respond, the writer continues without its hold there.
+Correctness does not depend on the locks. So if a shard's leader is unknown or does not respond, the writer continues
+without locking the documents of that shard.
 """
 
 from __future__ import annotations
@@ -30,9 +31,12 @@ from raftdoc.statemachine.catalog.records import DatabaseRecord
 
 TICKET_BYTES: Final = 12
 ADMITTING_MAX: Final = 3
-"""An update's first holds across nodes, up to this many, let open transactions pass: see `Hold.admits_open`."""
+"""For this many attempts, an update that locks documents on several nodes lets open transactions bypass its locks.
+
+That avoids a deadlock with a transaction for which the update is waiting on another node.
+"""
 PINNED_PREFIX: Final = b"\0\0"
-"""The prefix of the keys from `pin_to_shard`. No id key or unique value begins with two zero bytes."""
+"""Marks a lock key that names its shard (`pin_to_shard`). No id key or unique value begins with two zero bytes."""
 GROUP_ID_BYTES: Final = 8
 
 GroupDocuments: TypeAlias = Mapping[GroupId, Sequence[DocumentKey]]
@@ -43,9 +47,9 @@ class Writer:
     database: str
     terms: HoldTerms
     nodes: set[NodeId] = field(default_factory=set)
-    """The nodes on which the writer may have holds."""
+    """The nodes on which the writer may have advisory locks. `Waits.release` contacts each of them."""
     reserved: list[Reserved] = field(default_factory=list)
-    """The writer's holds on other nodes, below `Feature.WAIT_TABLES`."""
+    """The locks that the writer has taken on other nodes with the RPCs of release 0.6.0, during an upgrade."""
     take_count: int = 0
 
 
@@ -54,12 +58,15 @@ def build_session_ticket(session: str, number: int) -> str:
 
 
 def pin_to_shard(shard: GroupId, key: bytes) -> bytes:
-    """Return a hold key for a unique value or a new id that `find_home` maps to `shard`."""
+    """Return a lock key for a unique value or a new id. The key embeds `shard`, so that the lock is taken there."""
     return PINNED_PREFIX + shard.to_bytes(GROUP_ID_BYTES) + key
 
 
 def find_home(record: DatabaseRecord, key: bytes) -> GroupId:
-    """Return the group in which a unique value or a new id is held. It does not depend on the collection's options."""
+    """Return the group in which a unique value or a new id is locked.
+
+    That is the shard that `pin_to_shard` has embedded in the key, or else the shard that the key hashes to.
+    """
     if key.startswith(PINNED_PREFIX):
         shard = GroupId(int.from_bytes(key.removeprefix(PINNED_PREFIX)[:GROUP_ID_BYTES]))
         if shard in record.parts:
@@ -80,7 +87,7 @@ class Waits:
         self.try_extend = tables.try_extend
         self._previous = PreviousReleaseLeaders(services)
         self._open: dict[tuple[str, int], Callable[[], bool]] = {}
-        """For each of this node's open transactions with holds, a function that returns whether it still writes."""
+        """For each open transaction with locks, by session and number: a function that tests if it is still writing."""
 
     def generate_ticket(self) -> str:
         return self._random.randbytes(TICKET_BYTES).hex()
@@ -88,7 +95,11 @@ class Waits:
     def create_writer(
         self, database: str, ticket: str = "", *, age: Age = (), lease_ns: int = LEASE_NS, is_transaction: bool = False
     ) -> Writer:
-        """Return a writer without holds. By default, it gets a new ticket, and its age starts now."""
+        """Return a new writer, which has no locks yet.
+
+        `ticket` marks the commands that its locks let through, and is random by default. `age` is the writer's start
+        time, by default now. Older writers get locks first.
+        """
         name = self.generate_ticket()
         return Writer(database, HoldTerms(name, ticket or name, age or self._get_age(), lease_ns, is_transaction))
 
@@ -98,7 +109,7 @@ class Waits:
     def create_open_writer(
         self, database: str, session: str, number: int, age: Age, is_writing: Callable[[], bool]
     ) -> Writer:
-        """Return the writer for a driver's open transaction. Its holds last while `is_writing` returns True."""
+        """Return the writer for a driver's open transaction. Its locks are renewed while `is_writing` returns True."""
         ticket, self._open[session, number] = build_session_ticket(session, number), is_writing
         owner = self._node.node, session, number
         return Writer(database, HoldTerms(ticket, ticket, age, LEASE_NS, is_transaction=True, owner=owner))
@@ -114,7 +125,7 @@ class Waits:
         return record.group
 
     def is_contended(self, documents: GroupDocuments) -> bool:
-        """Return whether a table of this node has a line for one of these documents."""
+        """Return whether any writer has locked or is waiting for one of these documents. Checks only this node."""
         replicas = self._node.replicas
         return any(
             group in replicas and not replicas[group].proposals.waits.lines.keys().isdisjoint(own)
@@ -122,17 +133,19 @@ class Waits:
         )
 
     async def take(self, writer: Writer, documents: GroupDocuments, deadline_ns: int) -> bool:
-        """Wait for documents, and hold them. Return False if the writer has given up: see `WaitTables.take`.
+        """Wait for advisory locks on `documents`. Call `release` later, whatever the result.
 
-        Call `release` later in either case.
+        Return False if the queue has stalled or is full, if the deadline is near, or if the writer is an open
+        transaction that would have to wait for an older writer.
         """
         by_node: dict[NodeId, list[tuple[GroupId, Sequence[DocumentKey]]]] = {}
         for group, own in sorted(documents.items()):
             if own and (leader := self._leaders.best_guess(group)) is not None:
                 by_node.setdefault(leader, []).append((group, own))
         if writer.terms.owner is None:
-            # After ADMITTING_MAX attempts, stop letting open transactions pass, so that the update cannot starve. A
-            # deadlock across nodes then ends when the lease expires.
+            # An update that locks on several nodes lets open transactions bypass its locks, to avoid a deadlock. It
+            # stops doing so after ADMITTING_MAX attempts, or it could starve. A deadlock then lasts until a lease
+            # expires.
             writer.take_count += 1
             admits_open = len(by_node) > 1 and not writer.terms.is_transaction and writer.take_count <= ADMITTING_MAX
             writer.terms = writer.terms._replace(admits_open=admits_open)
@@ -140,8 +153,8 @@ class Waits:
             writer.terms = writer.terms._replace(has_written=True)
         if writer.terms.owner is not None and len(by_node) > 1:
             return all(await fan_out(map(partial(self._take_on, writer, deadline_ns), by_node, by_node.values())))
-        # All writers visit the nodes in the same order, so that they cannot deadlock. Keep the writer's earlier holds
-        # on the first node, which replaces them atomically.
+        # All writers visit the nodes in the same order, so that they cannot deadlock. Release the writer's earlier
+        # locks first, except on the first node: that node swaps them for the new locks atomically.
         if writer.terms.owner is None:
             self._release_except(writer, min(by_node, default=None))
         for node in sorted(by_node):
@@ -168,15 +181,17 @@ class Waits:
             if request.deadline_ns - self._now_ns() < LEASE_NS // 2:
                 raise DeadlineExceeded(f"the deadline passed while {reason}", outcome="not_applied")
             if self._now_ns() - began_ns < LEASE_NS:
-                # A stall takes longer than a lease, so this early failure means that the table is full.
+                # A stalled queue is reported only after more than LEASE_NS. An earlier failure therefore means that the
+                # leader has reached its limit of waiting writers.
                 raise OverBudget("too many writers wait for documents")
             if any(not key for own in documents.values() for _, key in own):
-                # Reset the writer's age to send it to the back of the line. Otherwise its collection hold would block
-                # all other writers while it waits for one document.
+                # An empty key requests a lock on a whole collection, and younger writers queue behind that request.
+                # Move this writer to the back of the queue, so that it does not block them all while it waits for one
+                # document.
                 writer.terms = writer.terms._replace(age=self._get_age())
 
     def free_slot(self, request: Request) -> None:
-        """Release the slot of a request that is about to wait, because the holder may need it."""
+        """Stop counting a waiting request as running, so that it cannot keep the lock's owner from being admitted."""
         self._node.admission.finish(request.slot)
 
     async def _take_on(self, writer: Writer, deadline_ns: int, node: NodeId, shares: Shares) -> bool:
@@ -193,7 +208,7 @@ class Waits:
             return not isinstance(error, DeadlineExceeded)
 
     def release(self, writer: Writer) -> None:
-        """Release the writer's holds. If a release message is lost, the hold ends when its lease expires."""
+        """Release the writer's advisory locks. If a release message is lost, the lock expires with its lease."""
         if writer.terms.owner is not None:
             self._open.pop(writer.terms.owner[1:], None)
         self._release_except(writer, None)

@@ -1,7 +1,9 @@
-"""Finds the shard of each id in a collection with a shard key. See `statemachine.shards.bindings` for the rules.
+"""Finds the shard of each id in a collection with a shard key. `statemachine.shards.bindings` describes the protocol.
 
-An id that a request may create is bound first, unless it is inserted in its home shard, which binds the id in the same
-command. Any other id is looked up in its home. Nothing is cached.
+In such a collection, the id does not determine the document's shard. So the shard that the id hashes to, its *home*,
+stores a *binding* that points to the document's shard. A write that may create a document first stores the binding,
+with a BIND command. An insert into the home itself skips that step, because the home stores the binding together with
+the document. All other requests look the binding up. Nothing is cached.
 """
 
 from __future__ import annotations
@@ -40,7 +42,7 @@ class LocatedIds(NamedTuple):
     """The homes that know the request's idempotency key or may have evicted it, each with the code that it replays."""
     bindings: Mapping[bytes, Binding | None]
     formers: Sequence[GroupId] = ()
-    """The ids' former shards, to which an earlier binding may have routed another attempt of the request."""
+    """The shards that these ids were bound to earlier. Another attempt of the request may have been sent there."""
 
     def group_of(self, id: DocumentId) -> GroupId:
         return self.group_of_key(id_key(id))
@@ -50,7 +52,7 @@ class LocatedIds(NamedTuple):
         return self.shards[shard_of(hash_of(key) if place is None else hash_of_place(place), len(self.shards))]
 
     def list_other_deciders(self) -> set[GroupId]:
-        """Return the other shards that another attempt of the request may use, or may have used."""
+        """Return the shards to which another attempt of this request may be sent, or may have been sent already."""
         unbound = [key for key, place in self.route.bindings.items() if place is None]
         return {
             *self.recorded,
@@ -99,9 +101,10 @@ class DocumentLocator:
     async def locate_seen(
         self, request: Request, database: str, collection: str, shard_key: str, places: Places
     ) -> LocatedIds:
-        """Route ids to the places at which a query has seen their documents, without looking up their bindings.
+        """Route ids to the shards in which a query has just found their documents, without looking the ids up.
 
-        A shard needs no permit for a document that it has. If the document has moved, the router looks up the binding.
+        This is safe because a shard accepts a write for any document that it stores. If the document has moved in the
+        meantime, the router looks up its new shard.
         """
         shards = (await self._get_record(request, database)).parts
         return LocatedIds(shards, Route(collection, shard_key, {}), places, {}, {})
@@ -141,7 +144,11 @@ class DocumentLocator:
     async def locate_write(
         self, request: Request, database: str, collection: str, shard_key: str, id: DocumentId, use: IdUse
     ) -> tuple[GroupId, Route]:
-        """Return the shard for a write by id: the bound shard, or a shard that has recorded an earlier attempt."""
+        """Return the shard and the route for a write by id.
+
+        If a shard has recorded an earlier attempt of the request, return that shard, which will replay the outcome.
+        Otherwise return the shard that the id is bound to.
+        """
         located = await self.locate_writes(request, database, collection, shard_key, {id_key(id): use})
         recorded, route, key = dict(located.recorded), located.route, request.idempotency
         if key is not None and not use.is_insert_only:
@@ -162,19 +169,28 @@ class DocumentLocator:
         return shards[shard_of_place(place, len(shards))]
 
     async def find_creating_home(self, request: Request, database: str, key: bytes, use: IdUse) -> GroupId | None:
-        """Return the id's home if the write would create its document there, which saves a BIND. Otherwise None."""
+        """Return the shard that the id hashes to, if the write would create its document there. Otherwise None.
+
+        Such a write needs no separate BIND command to record where the document is.
+        """
         if use.place is None:
             return None
         record = await self._get_record(request, database)
         return find_home(record.parts, key) if self._is_home(record, key, use.place) else None
 
     def _is_home(self, record: DatabaseRecord, key: bytes, place: int) -> bool:
-        """Return whether `place` is in the id's home shard, which can then bind the id while creating the document."""
+        """Return whether an id and the hash of a shard key value (`place`) map to the same shard.
+
+        That shard can then create the document and record its location in one command.
+        """
         count = len(record.parts)
         return shard_of(hash_of(key), count) == shard_of_place(place, count) and self._placements.has_free_ids
 
     def choose_id(self, database: str, place: int, generated: DocumentId) -> DocumentId:
-        """Alter a generated ObjectId or UUID so that its home is the shard of `place`, which saves a BIND."""
+        """Alter a generated ObjectId or UUID so that it maps to the same shard as `place`, the shard key's hash.
+
+        The insert then needs no separate BIND command to record where the document is.
+        """
         record = self._directory.database_record(database)
         if record is None or not record.parts or not self._placements.has_free_ids:
             return generated
@@ -209,7 +225,7 @@ class DocumentLocator:
 
 
 def _iter_variants(generated: DocumentId) -> Iterator[DocumentId]:
-    """Yield a generated ObjectId or UUID, and then its variants with every other value of the last four digits."""
+    """Yield a generated ObjectId or UUID, and then the 65,535 ids that differ from it in the last four hex digits."""
     text = generated[OBJECT_ID_TAG] if isinstance(generated, dict) else generated
     assert isinstance(text, str), generated
     first = int(text[-4:], 16)
@@ -240,7 +256,10 @@ def expose_inserted_fields(step: WriteStep, change: EncodedChange | None) -> Wri
 
 
 def guess_inserted_fields(base: JsonValue, update: JsonValue) -> JsonValue:
-    """Return an upsert's base with the fields that its update sets. A wrong guess only costs a move between shards."""
+    """Guess the document that an upsert will insert: `base` plus the fields of `$set` and `$setOnInsert`.
+
+    The guess selects the shard. If it is wrong, the only cost is that the document has to move to another shard.
+    """
     fields = dict(base) if isinstance(base, dict) else {}
     for operator in ("$set", "$setOnInsert"):
         if isinstance(update, dict) and isinstance(values := update.get(operator), dict):
@@ -255,7 +274,10 @@ def guess_inserted_fields(base: JsonValue, update: JsonValue) -> JsonValue:
 
 
 def may_change_field(change: EncodedChange, path: str) -> bool:
-    """Return whether a change may modify a field. False only for a partial update that does not mention it."""
+    """Return whether a change may modify the field at `path`.
+
+    The result is False only for update operators or a merge patch that never mention the path's top-level field.
+    """
     kind, body, *_ = change
     is_partial = kind == ChangeKind.MERGE_PATCH or body.startswith(b'{"$')
     name = encode_json(path.partition(".")[0])

@@ -70,9 +70,10 @@ class PreSplitKeyLookup:
         return record is not None and bool(self._find_candidate_layouts(record, key))
 
     async def prepare_write(self, request: Request, database: str) -> tuple[Request, PreSplitAttempt | None]:
-        """Return the request for a write's commands, and the records of an earlier attempt if there was one.
+        """Look for an attempt of this write from before a split of the database.
 
-        If a split happens after this lookup, the commands fail with Resharded. `RoutingRetries` then starts over.
+        Return the request, tied to the current set of shards, and the earlier attempt or None. If another split happens
+        after this lookup, the request's commands fail with Resharded, and `RoutingRetries` starts the write again.
 
         Raises:
             KeyReused, KeyExpired: the old groups reject the key.

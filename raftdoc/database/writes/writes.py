@@ -273,17 +273,18 @@ class CommandWriter:
         fields, locator = decode(unwrap_guard(command)), self._primary.locator
         use = list_id_uses(shard_key, [step for _, step in list_named_steps(fields)]).get(id_key(id), IdUse())
         if fields.op == Op.CREATE and fields.generated_id is not None and use.place is not None:
-            # Safety: alter the id only in a collection with a shard key. There every attempt goes to the same shard,
-            # whatever its id, and finds the record of any other attempt. Without a shard key, the id would decide the
-            # shard.
+            # Safety: alter the id only in a collection with a shard key. There, the shard key sends every retry to the
+            # same shard, whose idempotency record detects the duplicate. Without a shard key, a retry with a different
+            # id could go to a different shard and be applied twice.
             id = locator.choose_id(database, use.place, id)
             document = with_id(fields.document, id)
             command = commands.create(collection, id, document, idempotency=request.idempotency, reports_id=True)
             command, names = add_write_guards(request, database, command), (database, collection, id, *names[3:])
         key = id_key(id)
         if (home := await locator.find_creating_home(request, database, key, use)) is not None:
-            # Fast path: try the home without a BIND. It rejects the write as Moved if the id has been in another shard,
-            # where an earlier attempt may be recorded.
+            # Fast path: the id and the shard key map to the same shard, so no separate BIND has to record the
+            # document's location. That shard raises Moved if the id has ever been in another shard, because an earlier
+            # attempt of this request may be recorded there.
             try:
                 return await self._send_routed(request, command, names, home, Route(collection, shard_key, {key: None}))
             except Moved as moved:
@@ -323,7 +324,7 @@ class CommandWriter:
         )
 
     def _accept_outcome(self, request: Request, group: GroupId, names: WriteErrorContext, outcome: Outcome) -> Outcome:
-        """Return the outcome if it is a success. Also report a log index at which the write is known to be applied.
+        """Return a successful outcome, and record in `request.report` a log index at which the write is applied.
 
         Raises:
             RaftdocError: the outcome is a failure.

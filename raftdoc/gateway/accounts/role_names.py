@@ -29,10 +29,10 @@ DATABASE_ROLES: Final[Mapping[str, str]] = MappingProxyType(
         "write": "write",
     }
 )
-"""Built-in roles that exist in every database, mapped to cluster roles.
+"""MongoDB's built-in roles that exist in every database, mapped to raftdoc's roles.
 
-`dbOwner` maps to `owner` although `owner` may also shard its database, because MongoDB's `dbOwner` can grant itself
-that right.
+Unlike `dbOwner`, raftdoc's `owner` may shard its database. The mapping is still safe, because in MongoDB a `dbOwner`
+can grant itself that right.
 """
 CLUSTER_ROLES: Final[Mapping[str, str]] = MappingProxyType(
     {
@@ -44,7 +44,7 @@ CLUSTER_ROLES: Final[Mapping[str, str]] = MappingProxyType(
         "writeAnyDatabase": "write",
         "clusterMonitor": "monitor",
         "monitor": "monitor",
-        # MongoDB's `backup` cannot see operations, logs or settings, so it does not map to the cluster's `backup`.
+        # raftdoc's `backup` role can see operations, logs and settings. MongoDB's cannot, so it maps to read access.
         "backup": "read@*",
         "backupAndMonitor": "backup",
     }
@@ -56,7 +56,7 @@ If several names in this table or in `DATABASE_ROLES` map to the same cluster ro
 ROLES_WITHOUT_EQUIVALENT: Final = frozenset(
     {"userAdmin", "userAdminAnyDatabase", "clusterAdmin", "clusterManager", "hostManager", "restore"}
 )
-"""Built-in roles that are accepted only together with `root`, which covers them."""
+"""MongoDB roles that raftdoc lacks. They can be granted only together with `root`, which includes their rights."""
 RESERVED_ROLE_NAMES: Final = frozenset({*DATABASE_ROLES, *CLUSTER_ROLES, *ROLES_WITHOUT_EQUIVALENT})
 
 
@@ -142,9 +142,10 @@ def require_roles(command: MongoCommand, roles: tuple[str, ...]) -> tuple[str, .
 
 
 def check_revocable(revoked: Iterable[str], held: Sequence[str]) -> None:
-    """Reject revoking a role if the user instead holds the broader role that releases up to 0.6.0 stored for it.
+    """Reject revoking a role that the user has only in the form of a broader role.
 
-    Safety: without this check, the command would succeed but leave all of the user's rights in place.
+    Releases up to 0.6.0 stored some roles as broader ones, for example `readWrite` as `owner`. Safety: without this
+    check, revoking `readWrite` from such a user would succeed but remove no rights.
     """
     for role in revoked:
         former = {"readWrite@*": "owner", "read@*": "backup"}.get(role) or role.replace("readWrite@", "owner@", 1)

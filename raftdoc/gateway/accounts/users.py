@@ -1,7 +1,7 @@
 """createUser, updateUser, dropUser, usersInfo, grantRolesToUser and revokeRolesFromUser.
 
-A user's name is unique in the cluster, and it can log in with any database as its `authSource`. But as in MongoDB,
-these commands find a user only in the database in which it was created: see `_belongs_to`.
+User names are unique in the whole cluster, and a user can log in with any database as `authSource`. But as in MongoDB,
+these commands find a user only if they are sent to the database in which the user was created.
 """
 
 from __future__ import annotations

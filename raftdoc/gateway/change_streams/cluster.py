@@ -83,7 +83,7 @@ def find_cluster_holder(command: MongoCommand) -> TokenHolder:
 
 
 def extract_database_position(position: bytes, database: str) -> bytes | None:
-    """Return the part of a position that belongs to one database, or None if the database was created later."""
+    """Extract one database's position from a cluster-wide position. Return None if the database was created later."""
     return dict(_decode_position(position).values()).get(database)
 
 

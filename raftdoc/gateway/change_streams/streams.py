@@ -1,7 +1,7 @@
 """MongoDB change streams, implemented on the database's change feeds (`database.changes`).
 
-A stream is just a position in its source, which its resume token contains. So a stream can be resumed on any node, and
-accepts every token that was ever issued.
+The only state that a stream needs is its position in the feed, and every resume token contains that position. So a
+stream can be resumed on any node, from any token that it has issued.
 """
 
 from __future__ import annotations
@@ -185,7 +185,7 @@ class ChangeStream:
         self._earliest_ms = 0
         """If the stream has a start time, events before this millisecond are skipped."""
         self._time = first_operation_time_at(database.wall_ms())
-        """The `ResumeToken.time` of the position `_since`."""
+        """The operation time that corresponds to the position `_since`. It goes into the stream's resume tokens."""
         self.is_resumed = self._options.resume_token is not None or self._start is not None
         self._left: deque[_QueuedEvent] = deque()
         self._token: dict[str, str] = {}
@@ -450,8 +450,9 @@ class ChangeStream:
     ) -> list[_QueuedEvent]:
         """Number and encode the fragments of an event, except those that were delivered before the stream resumed.
 
-        Only the last fragment has the event's token. The other fragments have the previous position, with the suffix
-        `revision.number`.
+        Only the last fragment gets the event's own resume token, `last`. The others get the token from before the
+        event, marked with `revision.number`. A stream that resumes there reads the event again and skips what was
+        delivered.
         """
         shown: list[_QueuedEvent] = []
         for number, fields in enumerate(fragments, 1):
@@ -568,7 +569,8 @@ class ChangeStream:
             raise CommandRefused(error.detail, INVALID_RESUME_TOKEN) from None
 
     def _build_resume_token(self, position: bytes, time: int) -> ResumeToken:
-        # Until the upgrade is finished, omit the database. That selects the old token format, which 0.6.0 can resume.
+        # Until the cluster's upgrade is finished, omit the database. A token without a database is encoded in the old
+        # format, which nodes of release 0.6.0 can read.
         database = self._holder.database if self._database.level >= Feature.TIMED_TOKENS else ""
         encrypted = self._holder.encrypt_token(self._database.cursor_key(), position)
         return ResumeToken(time, database, self._collection, encrypted)

@@ -3,10 +3,10 @@
     0x82 | operation time (8 B) | msgpack [database, collection, position, fragment]        in hexadecimal
 
 The first nine bytes are as in MongoDB, because connectors read the time from them. Only `position` is encrypted.
-`database` and `collection` name the stream that issued the token, so that a stream with another scope can decrypt the
-position. They grant the reader no additional access.
+`database` and `collection` name the stream that issued the token. A stream with a wider or narrower scope needs them
+to decrypt the position. Forging them gives a reader no additional access.
 
-Up to cluster version 6, `_data` is the position as the HTTP API encodes it, followed by `.fragment` if there is one.
+Up to cluster version 6, a token was only the position as the HTTP API encodes it, plus `.fragment` for a split event.
 """
 
 from __future__ import annotations
@@ -20,7 +20,10 @@ from raftdoc.gateway.protocol.failures import INVALID_RESUME_TOKEN, CommandRefus
 
 TOKEN_DATA_FIELD: Final = "_data"
 ANY_DATABASE: Final = "*"
-"""The database name of a cluster-wide stream. No database has this name, so only a grant on all databases matches."""
+"""The placeholder database name of a cluster-wide stream.
+
+No real database has this name, so a permission check for it succeeds only with a grant on all databases.
+"""
 _TIMED_TOKEN_PATTERN: Final = re.compile(r"82([0-9A-F]{16})((?:[0-9A-F]{2})+)")
 
 
@@ -33,7 +36,7 @@ class ResumeToken(NamedTuple):
     position: str
     """The position in the stream's source, encrypted by its `TokenHolder`."""
     fragment: str = ""
-    """Within a split event, the last delivered fragment. `position` is then the position before the event."""
+    """For a token inside a split event, the last delivered fragment. `position` then points before that event."""
 
     def encode(self) -> dict[str, str]:
         if not self.database:

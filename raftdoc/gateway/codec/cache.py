@@ -20,19 +20,22 @@ DOCUMENT_BYTES_MAX: Final = 64 * KIB
 """The maximum size of a cached JSON text. A few larger documents would evict all the others."""
 BATCH_DOCUMENTS_MAX: Final = 2000
 BATCH_BYTES_MAX: Final = 1 * MIB
-"""The largest batch that uses the cache, which takes about 2 ms on the event loop. Larger batches bypass it."""
+"""Batches above these limits bypass the cache. A batch at the limits blocks the event loop for about 2 ms."""
 ENTRY_OVERHEAD_BYTES: Final = 512
-"""Twice the real overhead of an entry. Overcharging keeps the hash table small enough to resize quickly."""
+"""The bytes charged for each entry on top of its data.
+
+This is twice the real overhead. It limits the number of entries, so that resizing the hash table stays fast.
+"""
 
 
 class BsonCache:
     """An LRU map from JSON texts to their BSON. It may be used only on the event loop.
 
-    An admission filter (the *doorkeeper*) keeps batches that are read only once out of the cache. It samples one
-    document of each batch, and records its hash. A batch uses the cache only if its sample is already cached or
-    recorded. The doorkeeper is reset whenever the recorded batches would fill half of the cache.
+    An admission filter keeps batches that are read only once out of the cache. The filter samples one document of each
+    batch, and remembers the sample's hash. A batch uses the cache only if its sample is cached or was seen before. The
+    remembered hashes are cleared whenever their batches would fill half of the cache.
 
-    Source: Einziger, Friedman and Manes, "TinyLFU: A Highly Efficient Cache Admission Policy".
+    Source: the "doorkeeper" in Einziger, Friedman and Manes, "TinyLFU: A Highly Efficient Cache Admission Policy".
     """
 
     def __init__(self, bytes_max: int = CACHE_BYTES_MAX) -> None:

@@ -1,7 +1,8 @@
 """Encodes many JSON documents as BSON in one call. Does no I/O.
 
-The result equals `bson.encode` applied to `values.decode_to_bson_values`, which is the reference implementation. This
-module is faster because it calls the libraries once for many documents, and walks them only where `layouts` must.
+The reference implementation calls `values.decode_to_bson_values` and then `bson.encode` for each document. This module
+produces the same bytes faster: it calls the JSON and BSON libraries once for many documents, and avoids walking the
+documents in Python where it can (`layouts`).
 """
 
 from __future__ import annotations
@@ -85,7 +86,7 @@ def encode_array(texts: Sequence[bytes]) -> DocumentArray:
 
 
 def encode_document(text: bytes) -> bytes:
-    """Like `encode_array`, for one document."""
+    """Encode one JSON document as BSON. The text must not contain whitespace between tokens."""
     return encode_array((text,)).data[_ONLY_ELEMENT]
 
 

@@ -1,10 +1,12 @@
-"""Replaces the tagged scalars in decoded JSON documents with values that `bson` encodes.
+"""Replaces the tagged scalars in decoded JSON documents, such as `{"$date": ...}`, with values that `bson` encodes.
 
-Walking a document in Python costs more than decoding and encoding it. But the documents of a collection have their
-tagged scalars in the same few places. A `Layout` learns these paths, and compiles a function that visits only them.
+Walking a document in Python costs more than decoding and encoding it. But the documents of a collection usually have
+their tagged scalars at the same few paths. A `Layout` learns these paths, and compiles a function that visits only
+them.
 
-The function checks each value that it replaces, so it is correct for any document. It may miss values, but the caller
-has counted them in the JSON text, and a walk finds the rest. So what a layout has learned affects only the speed.
+The function checks each value before replacing it, so it is correct for any document. It misses tagged scalars at other
+paths. The caller has counted all of them in the JSON text, so a miss is noticed, and a full walk finds the rest. What a
+layout has learned therefore affects only the speed.
 """
 
 from __future__ import annotations
@@ -30,16 +32,23 @@ Path: TypeAlias = tuple[str | None, ...]
 
 LAYOUTS_MAX: Final = 1024
 KEY_NAMES: Final = 4
-"""A layout is selected by this many leading field names. Optional fields tend to come later, and so share a layout."""
+"""Documents share one `Layout` (a set of learned paths) if this many of their first field names are equal.
+
+Later fields are ignored, because they are more often optional.
+"""
 PATHS_MAX: Final = 32
 PATH_STEPS_MAX: Final = 8
 NAME_CHARS_MAX: Final = 64
-"""These three limits bound a layout's memory, and the time it wastes on objects that use data as field names."""
+"""Limits on the paths that a `Layout` learns: their number, their depth, and the length of each field name.
+
+They bound the memory and time that are wasted on documents whose field names are data, and so never repeat.
+"""
 WALKS_BEFORE_LEARNING_MIN: Final = 32
 WALKS_BEFORE_LEARNING_MAX: Final = 4096
-"""A layout recompiles after walking this many documents. The minimum costs about as much as one compilation.
+"""A `Layout` learns new paths and recompiles its function once this many documents have needed a full walk.
 
-The threshold doubles each time up to the maximum, because some paths are never learned.
+The threshold starts at the minimum, where the walks have cost about as much as one compilation. It then doubles up to
+the maximum, because documents whose paths cannot be learned would otherwise cause frequent, useless attempts.
 """
 
 
@@ -66,7 +75,10 @@ _USUAL_FORMS: Final = {
     LONG_TAG: "long(content) if type(content) is str and is_long(content)",
     DECIMAL_TAG: "decimal(bits) if type(content) is str and (bits := encode_decimal(content))",
 }
-"""Source code of the fast conversion for each common tag, as `X if CONDITION`. The code may raise ValueError."""
+"""For each common tag, the source of a fast conversion, in the form `VALUE if CONDITION`.
+
+`_conversion_source` appends the `else` branch. The generated code may raise ValueError.
+"""
 _HELPERS: Final = {
     "object_id": _ObjectIdBytes,
     "unhexlify": unhexlify,
@@ -81,7 +93,10 @@ _HELPERS: Final = {
 
 
 def _conversion_source(tag: str, value: str) -> str:
-    """Return source code that converts the tagged scalar in the variable `value`. Its payload must be in `content`."""
+    """Return a Python expression that converts a tagged scalar, `{tag: content}`, to its BSON value.
+
+    The expression reads the whole scalar from the variable named by `value`, and its payload from `content`.
+    """
     general = f"converters[{tag!r}]({value})"
     return f"{_USUAL_FORMS[tag]} else {general}" if tag in _USUAL_FORMS else general
 
@@ -93,14 +108,17 @@ _CONVERTERS: Final = {
 
 
 class Layout:
-    """The known paths of the tagged scalars in one kind of document. Thread-safe: a race only delays learning."""
+    """The paths at which similar documents have had tagged scalars. Thread-safe: a race only delays learning."""
 
     def __init__(self) -> None:
         self._paths: tuple[Path, ...] = ()
         self._walk_count = 0
         self._walk_count_max = WALKS_BEFORE_LEARNING_MIN
         self.replace_known: Callable[[list[Any], int], int] = lambda documents, count: count
-        """Replaces the tagged scalars at the known paths. Takes their total count, and returns how many remain."""
+        """Replaces the tagged scalars at the known paths.
+
+        Takes the documents and the number of tagged scalars in them, and returns the number that it has not replaced.
+        """
 
     def replace_others(self, documents: list[Any], count: int) -> None:
         """Replace the tagged scalars that `replace_known` has left."""
@@ -108,7 +126,7 @@ class Layout:
         if self._walk_count >= self._walk_count_max:
             self._walk_count, self._walk_count_max = 0, min(2 * self._walk_count_max, WALKS_BEFORE_LEARNING_MAX)
             found = [path for document in documents for path in islice(_iter_paths(document, ()), 100 * PATHS_MAX)]
-            # Prefer the shallow paths, of which a collection has few.
+            # If there are too many paths, keep the shortest. A collection has few short paths, so they recur often.
             paths = tuple(sorted(dict.fromkeys([*self._paths, *found]), key=len)[:PATHS_MAX])
             if paths != self._paths:
                 self._paths, self.replace_known = paths, _compile_paths(paths)
@@ -146,7 +164,7 @@ def _replace_by_walking(documents: list[Any], count: int) -> None:
                     continue
                 ((tag, content),) = member.items()
                 holder[step] = _CONVERTERS[tag](member, content)
-                # A date that contains a tagged long counts as two tagged scalars.
+                # The caller has counted `{"$date": {"$numberLong": ...}}` as two tagged scalars, so subtract both.
                 count -= 1 + (type(content) is dict and tag == DATE_TAG)
                 if not count:
                     return
@@ -154,8 +172,8 @@ def _replace_by_walking(documents: list[Any], count: int) -> None:
 
 def _iter_paths(holder: dict[str, Any] | list[Any], path: Path) -> Iterator[Path]:
     for step, member in holder.items() if isinstance(holder, dict) else zip(repeat(None), holder):
-        # Safety: never learn a path through a field that is named like a tag. In another document, that path could lead
-        # into a tagged scalar.
+        # Safety: never learn a path through a field that is named like a tag, such as `$date`. In another document,
+        # that field could belong to a real tagged scalar, and the compiled function would modify its payload.
         if not isinstance(member, dict | list) or step in TAGS or len(step or "") > NAME_CHARS_MAX:
             continue
         if isinstance(member, dict) and (tag := tag_of(member)) is not None:

@@ -83,15 +83,14 @@ class CommitCommands:
         }
 
     async def assign_transaction(self, command: MongoCommand, transaction: OpenTransaction) -> None:
-        """Assign a transaction to this node, if its driver might also start it on another node.
+        """Record in the database that this node owns a transaction, if the driver might also start it on another node.
 
-        Safety: without an assignment, each node would acknowledge part of the writes, and the commit would apply only
-        one part. Nothing in the commit reveals the other node. An assignment costs one log entry, so it is skipped for
-        drivers that do not need it.
+        Safety: otherwise two nodes could each buffer and acknowledge some of the writes. The commit would reach only
+        one node, and silently lose the other node's writes. The record costs one log entry, so it is skipped for
+        drivers that start a transaction only once.
 
         Raises:
-            NoSuchTransaction: the transaction is assigned to another node, so neither node can commit it now. See also
-                `_block_next_transaction`.
+            NoSuchTransaction: another node owns the transaction, so neither node can commit it now.
         """
         if transaction.is_assigned or not command.session.driver.begins_several_times:
             return
@@ -230,8 +229,9 @@ class CommitCommands:
                 detail = f"the commit cannot check a filter of the transaction: {error.detail}"
                 raise InvalidQuery(detail, pointer="", mongo_code=error.mongo_code) from None
             if isinstance(error, SchemaViolation) and len(transaction.times_ms) == STATEMENT_TIMES_MAX:
-                # Don't report a retryable conflict: the validator may need a statement time that was dropped at the
-                # limit, and a retry would fail in the same way.
+                # Don't report a retryable conflict. The transaction keeps the times of only its last
+                # STATEMENT_TIMES_MAX statements. The validator may have needed an earlier one, and then every retry
+                # would fail too.
                 raise
             # Every write was valid when it was buffered, so this is a conflict with another client.
             transaction.shared.change_logs.pop(transaction.database, None)
@@ -273,7 +273,7 @@ class CommitCommands:
             raise
 
     async def _consume_key(self, request: Request, database: str, scope: KeyScope) -> None:
-        """Commit an empty transaction. Raise KeyReused if another request has used the idempotency key."""
+        """Use up the request's idempotency key with an empty commit. Raise KeyReused if another request has used it."""
         bytes_max = self._settings.document_bytes_max
         await self._database.commit_transaction(request, database, (), (), bytes_max=bytes_max, key_scope=scope)
 

@@ -266,7 +266,7 @@ class ReadCommands:
     async def _continue_find(
         self, command: MongoCommand, name: str, request: ReadRequest[FindQuery], size: _FindSize, paging: Paging | None
     ) -> Body:
-        """Run a find as a general query, without retrying the fast path. In a large cluster, most finds get here."""
+        """Run a find through the general query path, after the caller has tried the fast path without success."""
         page = self.run_query(command, command.database, name, request, answers.make_find_work, paging, has_missed=True)
         return await self._open_find_cursor(command, name, request, size, page)
 

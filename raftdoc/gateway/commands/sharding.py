@@ -75,7 +75,7 @@ class ShardingCommands:
         command.request = await self._database.bind_to_database(command.request, name)
         found = await self._database.collection_info(command.build_step_request(), name, collection)
         _check_can_be_sharded(found, changes)
-        # Build the index first: it can fail, and the command must then change nothing.
+        # Build the index before changing any options, so that a failed build leaves the collection unchanged.
         if index is not None and "time_series" not in found.options:
             await self._ensure_index(command, collection, index)
         if changes and "shard_key" not in found.options:

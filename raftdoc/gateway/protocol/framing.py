@@ -75,7 +75,10 @@ _UINT32: Final = struct.Struct("<I")
 _REPLY_HEADER: Final = struct.Struct("<iqii")
 _REPLY_HEADER_BYTES: Final = HEADER.size + _REPLY_HEADER.size
 _MESSAGE_HEAD: Final = struct.Struct("<iii9si")
-"""The start of an OP_MSG, through its first section's length. `9s` is the opcode, the flags and the section kind."""
+"""The start of an OP_MSG: the message length, two ids, a 9-byte field, and the length of the first section.
+
+The 9-byte field combines the opcode, the flags and the section kind, so that one comparison checks all three.
+"""
 _SECTION_OFFSET: Final = _MESSAGE_HEAD.size - _INT32.size
 _BATCH_HEADS: Final = {name: b"\x04%b\0" % name.encode() for name in ("firstBatch", "nextBatch")}
 _OK_FIELD: Final = b"\x01ok\0" + struct.pack("<d", 1.0)
@@ -156,8 +159,8 @@ def parse_message(data: bytes) -> WireMessage:
                 raise BadFrame("it is compressed twice")
             message = parse_message(plain)
             if message.is_streamed and len(data) <= STREAMING_HELLO_BYTES_MAX:
-                # Streamed responses stay uncompressed, so that the connection can read their flags. Clients accept
-                # either form.
+                # Don't compress streamed responses, because the connection checks their moreToCome flag in the encoded
+                # bytes. Clients accept an uncompressed response to a compressed request.
                 return message
             return message._replace(compressor=content.compressor, is_streamed=False)
         return _parse_op_query(id, data) if opcode == OP_QUERY else _parse_op_msg(id, data)
@@ -328,7 +331,7 @@ def _encode_cursor_response(body: Body) -> tuple[bytes, ...] | None:
 
 @lru_cache(maxsize=1024)
 def _encode_cursor_fields(id: int, namespace: str) -> bytes:
-    """Encode the cursor fields that follow a batch. Caching pays off because every finished cursor has the id 0."""
+    """Encode a cursor's `id` and `ns` fields. The cache hits often, because every exhausted cursor has the id 0."""
     return encode_fields({"id": Int64(id), "ns": namespace})
 
 

@@ -2,9 +2,9 @@
 
 The first read of a session returns a time, and later reads pass that time back.
 
-In a database with a single Raft group, the time identifies a state. In a sharded database it does not, so the primary
-shard stores the snapshot for each time that was handed out. This lets the session's next read go to any node.
-Any other time is served by the database's history, if it keeps one.
+In a database with a single Raft group, that time is enough to find the same state again. In a sharded database it is
+not. So for each time that is handed out, the primary shard stores the log index of every shard, and the session's next
+read can go to any node. A read at a time that was not handed out uses the database's history, if it keeps one.
 """
 
 from __future__ import annotations
@@ -91,7 +91,10 @@ class SnapshotSessions:
     async def _find_state_at(
         self, command: MongoCommand, database: str, time: int
     ) -> HistorySnapshot | tuple[PastTime, int]:
-        """Like `_find_snapshot_at`, but use history if there is one. Not for transactions, which need log indexes."""
+        """Return the snapshot that is stored for `time`, or else a point in the database's history, if it keeps one.
+
+        Transactions must use `_find_snapshot_at` instead: they need log indexes, which a point in history lacks.
+        """
         if (stored := await self._load_snapshot(command, database, time)) is not None:
             return stored
         with suppress(Conflict):

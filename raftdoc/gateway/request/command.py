@@ -99,7 +99,7 @@ class ConnectionSession:
     certificate: str = ""
     """The user named in the connection's verified certificate, or empty if there is no certificate."""
     application: str = ""
-    """The `appName` of the client. It labels the writes that have no `comment`."""
+    """The client's `appName`. A write without a `comment` is recorded in the change log with this name as its label."""
     driver: DriverQuirks = field(default_factory=DriverQuirks)
     caller: Caller | None = None
     """The authenticated caller, or None if the client has not logged in."""
@@ -359,7 +359,7 @@ class MongoCommand:
 
 
 class _CommandPart(MongoCommand):
-    """A copy of a command that does part of its work. It shares the original's `request`, even after an assignment."""
+    """A copy of a command that does part of the command's work. Its `request` reads and sets the original's."""
 
     __slots__ = ("_whole",)
 

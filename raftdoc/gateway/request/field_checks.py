@@ -74,14 +74,18 @@ def check_fields(command: MongoCommand, known: frozenset[str]) -> None:
 
 
 def select_checks(name: str, body: Body, known: frozenset[str]) -> Iterator[CommandStep]:
-    """Yield the checks of `check_fields` that must run for every command with these field names and value types."""
+    """Yield the validation steps that a command needs. `known` has the field names that the command supports.
+
+    The selection depends only on the field names and value types of `body`, so the caller may cache it.
+    """
     if not body.keys() <= known:
         yield partial(_reject_unsupported_fields, known)
     kinds = OPTION_TYPES_BY_COMMAND.get(name, COMMON_OPTION_TYPES)
     try:
         check_types(body, kinds)
     except CommandRefused:
-        # Repeat the failing check for each command, because the error message quotes the command's own value.
+        # These steps are cached for all commands with the same value types. Yield the check instead of this error, so
+        # that each command's error message quotes its own value.
         yield lambda command: check_types(command.body, kinds)
     if "hint" in body:
         yield lambda command: check_hint(command.body["hint"])

@@ -29,7 +29,7 @@ from raftdoc.primitives.shared_budget import SharedBudget
 TRANSACTIONS_MAX: Final = 10_000
 TRANSACTION_FIELDS: Final = frozenset({"lsid", "txnNumber", "autocommit", "startTransaction"})
 SECONDARY_HOLD_NS: Final = 2 * NS_PER_S
-"""How long a transaction keeps its holds after its last write, if this node is not, or is no longer, the primary."""
+"""On a node that is not the primary, a transaction keeps its document locks for this long after its last write."""
 
 SessionPattern: TypeAlias = tuple[str | None, str | None]
 """A `MongoCommand.logical_session` and the name of a user. None matches any."""
@@ -183,9 +183,10 @@ class TransactionRegistry:
             transaction.abort()
 
     def release_holds(self, command: MongoCommand) -> None:
-        """Release the holds of a transaction whose commit or abort may have failed.
+        """Release a transaction's advisory document locks, after its commit or abort command was rejected.
 
-        The driver either considers the transaction ended, or retries on another node.
+        The locks would only block other writers: the driver either gives the transaction up, or retries on another
+        node.
         """
         found = self.find(command)
         if found is not None:
@@ -234,16 +235,19 @@ def begin_write(
     command: MongoCommand,
     collection: str,
 ) -> StatementBuffer:
-    """Return the buffer for one write statement, and tie the transaction's holds to the driver that has sent it."""
+    """Return the buffer for one write statement.
+
+    Also install the check that lets the transaction's document locks expire once the driver has gone.
+    """
     transaction.check_database(command.database)
     transaction.keeps_order.setdefault(collection, is_ordered_by_default(command, collection))
     if command.request.barriers is None:
         # Give the request a barrier cache, so that all statements of the command share their read barriers.
         command.request = command.request._replace(barriers={})
     connection = command.session
-    # Remember the term, to detect a failover. After one, a replica set driver sends everything to the new primary, even
-    # the abort, but leaves its old connection open. So an open connection to a secondary does not prove that the driver
-    # is still using it.
+    # Remember the catalog leader's term, to detect a failover. After a failover, a replica set driver sends even its
+    # abort to the new primary, but leaves the old connection open. So on a secondary, an open connection does not prove
+    # that the driver is still using the transaction.
     term = database.catalog_leader()[1] if settings.mongo_replica_set else None
 
     def is_driver_alive() -> bool:

@@ -33,7 +33,7 @@ NOT_A_TIME_SERIES: Final = 7268700
 TIME_SERIES_OPTIONS_MISMATCH: Final = 7406103
 
 _Pipeline = Callable[[], Awaitable[FindResult | Sequence[bytes]]]
-"""A function that runs the aggregation pipeline, using the current request of its command."""
+"""A function that runs the aggregation pipeline. Each call uses the latest value of `command.request`."""
 
 
 class OutputStageRunner:

@@ -1,8 +1,8 @@
 """Runs the statements of an update or delete command, one by one or in bulk.
 
-A command may have thousands of statements. Those with an id in the filter need no search, so the state machine can
-evaluate them itself, and they go through the log as one bulk write. The other single-document statements are offered to
-the database in batches (`database.statements.batch`).
+A command may have thousands of statements. A statement with an id in its filter needs no search, so the state machine
+can evaluate it directly. Such statements go through the log together, as one bulk write. The other single-document
+statements are passed in batches to `database.statements.batch`.
 """
 
 from __future__ import annotations
@@ -327,9 +327,9 @@ class StatementRunner:
             try:
                 return await self._write_creating(command, collection, change, is_upsert=is_upsert)
             except TRANSIENT_ERRORS as error:
-                # As in MongoDB, retry a statement that is blocked by an open transaction until the command's deadline.
-                # A multi-step update reports an unknown outcome in that case, but its idempotency key makes the retry
-                # safe.
+                # As in MongoDB, keep retrying a statement that an open transaction blocks, until the command's
+                # deadline. A blocked update with several steps reports an unknown outcome instead of "not applied".
+                # Retry such an update only if it has an idempotency key, which keeps it from being applied twice.
                 is_held = is_held_error(error) or (request.idempotency is not None and HELD_DETAIL in error.detail)
                 is_waiting = is_held and isinstance(error, DeadlineExceeded) and request.deadline_ns < end_ns
                 is_unknown |= error.outcome == "unknown"

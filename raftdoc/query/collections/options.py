@@ -34,10 +34,12 @@ from raftdoc.query.values.collation import parse_collation
 
 PLACEMENT_OPTIONS: Final = ("near", "whole", "shard_key")
 KEY_STATE_OPTIONS: Final = ("awaits_split", "placed_as", "placed_by_split", "placed_before")
-"""The options that track a change of placement. The database sets them, and ignores them in a new collection.
+"""Internal options that track a change of placement, which is the rule that assigns documents to shards.
 
-While `awaits_split` is set, the documents still have the old placement, `placed_as`. After the split, `placed_by_split`
-is the split's number, and `placed_before` is the old placement. A placement by id is omitted.
+Only the database sets them. They are ignored when a collection is created. A new placement takes effect at the next
+split. Until then, `awaits_split` is set and `placed_as` is the placement still in force. After the split,
+`placed_by_split` is the split's number and `placed_before` is the old placement. `placed_as` and `placed_before` are
+omitted for the default placement, by id.
 """
 SHARDING_OPTIONS: Final = (*PLACEMENT_OPTIONS, *KEY_STATE_OPTIONS)
 """The options that determine which shard stores each document."""
@@ -46,7 +48,7 @@ ORDER_OPTIONS: Final = ("cap_bytes", "insertion_order")
 VALIDATION_OPTIONS: Final = ("schema", "validator", "on_violation", "validation")
 """The options that determine which documents a collection accepts."""
 OPTIONS_WITHOUT_KEY: Final = ("near", *ORDER_OPTIONS, "whole", "collation", "view_on")
-"""The options that cannot be combined with a shard key. From cluster version 7 on, `collation` can."""
+"""The options that cannot be combined with a shard key. `collation` is forbidden only below cluster version 7."""
 INVALID_OPTIONS: Final = 72
 """MongoDB's error code."""
 CAP_BYTES_MAX: Final = 1 << 50
@@ -307,7 +309,10 @@ def select_placement(options: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def merge_placement(options: Mapping[str, Any], changes: Mapping[str, Any]) -> dict[str, Any]:
-    """Like `merge_options`, but the placement may change too. Except for `whole`, it changes at the next split."""
+    """Return `options` with `changes` applied, including changes to how documents are assigned to shards.
+
+    A new assignment takes effect at the next split. The exception is `whole`, which needs no split.
+    """
     before, wanted = select_placement(options), select_placement({**options, **changes})
     merged = merge_options(options, {name: value for name, value in changes.items() if name not in PLACEMENT_OPTIONS})
     if wanted == before:

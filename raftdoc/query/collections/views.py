@@ -139,9 +139,9 @@ def expand_views(collection: str, stages: list[Any], views: Mapping[str, ViewDef
 
 
 def _prepend_view_stages(first: list[Any], stages: list[Any]) -> list[Any]:
-    """Put a view's stages before `stages`. For a leading `$rankFusion`, put them into each input pipeline.
+    """Put a view's stages, `first`, before `stages`. If `stages` begins with `$rankFusion`, put them into its inputs.
 
-    A leading sort by `$natural` stays first: as in MongoDB, it is the direction in which the collection is scanned.
+    A leading sort by `$natural` stays in front, because it sets the direction of the collection scan, as in MongoDB.
     """
     if stages and NATURAL in stages[0].get("$sort", ()):
         return [stages[0], *first, *stages[1:]]

@@ -1,7 +1,7 @@
 """Filters: compiled from the caller's specification to one function of a document.
 
     filter         `parse_filter` and `Filter`: the entry point
-    normal         rewrites the spellings of a filter into one
+    normal         rewrites equivalent filters into one normal form
     parser         from a specification to nodes; `operators` parses the operators of one field
     shapes         `prepare_filter`, for requests: parses a filter once for all the values that it is sent with
     ast            the nodes

@@ -152,7 +152,10 @@ class TypeIs:
 
     @property
     def is_array_test(self) -> bool:
-        """Whether this test matches only arrays. Normalizing a `$expr` adds its negation to each comparison."""
+        """Whether this is `{"$type": "array"}`.
+
+        The negation of this test is common: it is added whenever a `$expr` equality is rewritten as a plain condition.
+        """
         return self.aliases == {"array"}
 
 

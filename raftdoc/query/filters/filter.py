@@ -86,10 +86,14 @@ class BoundFilter:
         self._selector: Selector | None = None
         self._decode: FieldsDecoder | None = None
         self.can_select = not filter.uses_expressions and filter.fields is not None
-        """Whether `select` may run: the filter reads known fields, and has no expressions, so retesting is safe."""
+        """Whether `select` may test documents in batches.
+
+        It decodes only the filter's fields, so they must be known. It may also test a document twice or reorder the
+        conditions, which is safe only without expressions.
+        """
 
     def matches(self, document: JsonValue) -> bool:
-        # Build the predicate lazily, because the selector decides most documents without it.
+        # Compile the predicate on first use. `select` tests most documents without it, so it is often not needed.
         if self._predicate is None:
             allowance = MatchBudget(is_at_apply=self.filter.is_at_apply)
             self._predicate = compile_filter(self._node, self._context, allowance)
@@ -100,9 +104,10 @@ class BoundFilter:
         return self.filter.match_stored(body, self.matches)
 
     def select(self, bodies: list[bytes]) -> tuple[list[int] | None, list[dict[str, JsonValue]] | None]:
-        """Test a batch of short documents. Return the matches' positions, and the documents if fully decoded.
+        """Test a batch of short documents, and return `(positions, documents)`.
 
-        The positions are None if the caller has to test the documents one by one.
+        `positions` lists the matches, or is None if the caller has to test the documents one by one. `documents` has
+        the decoded documents, or is None unless all their fields were decoded.
         """
         if not self.can_select:
             return None, None

@@ -1,8 +1,8 @@
 """Compiles a filter to one generated loop that tests a batch of documents.
 
-The loop decides the filter's plain conditions inline, for as long as their paths end at plain values of the expected
-type. It hands any other document to the general predicate (`matcher`). So it needs to know nothing about arrays, tagged
-scalars or budgets. For `{"a.b": {"$gt": 5}}` it is:
+The loop evaluates simple conditions inline if the field is missing or has a scalar of the expected type. It passes any
+other document to `matches`, the general predicate from `matcher`. So the loop needs no code for arrays, tagged scalars
+or work limits. For `{"a.b": {"$gt": 5}}`, the loop is:
 
     for at, document in enumerate(documents):
         found = document.get(name0_0)
@@ -15,7 +15,8 @@ scalars or budgets. For `{"a.b": {"$gt": 5}}` it is:
             continue
         positions.append(at)
 
-The source depends only on the *forms* of the conditions. Their names and values are arguments.
+The source depends only on the *form* of each condition: its operator, its negation and the length of its path. Field
+names and values are passed as arguments, so similar filters share one loop.
 """
 
 from __future__ import annotations
@@ -33,14 +34,17 @@ from raftdoc.query.filters.fields import iter_conjuncts
 
 CONDITIONS_MAX: Final = 6
 PATH_NAMES_MAX: Final = 4
-"""These two limits bound the time to compile a loop. Conditions beyond them are left to the general predicate."""
+"""The most conditions in a generated loop, and the most field names in each path. They bound the compile time.
+
+Conditions that exceed these limits are evaluated by the slower, general matcher.
+"""
 TESTED_BEFORE_COMPILING: Final = 256
-"""A loop is compiled only after this many documents, which is about when compiling pays off."""
+"""A loop is compiled only after its filters have tested this many documents, which is about when compiling pays off."""
 
 _NUMBERS: Final = frozenset({int, float})
 _TYPES_COMPARED_WITH: Final = {int: _NUMBERS, float: _NUMBERS, str: frozenset({str}), bool: frozenset({bool})}
 _HASHED_TYPES: Final = _NUMBERS | {str}
-"""The types whose values are their own keys in `In.value_sets`."""
+"""The types that an `$in` list stores unconverted in its set, so that a plain Python `in` can test them."""
 _SCALARS: Final = _HASHED_TYPES | {bool}
 _SCALARS_AND_NULL: Final = _SCALARS | {type(None)}
 
@@ -51,7 +55,7 @@ class _Test(NamedTuple):
     if_absent: bool
     """The result of the test if the field is missing."""
     absent: str = "None"
-    """The source of the default value for a missing field. With `None`, missing and null are treated alike."""
+    """The default for `dict.get`, as source code. With "None", a missing field is treated like a null."""
 
 
 _COMPARISONS: Final = {
@@ -69,12 +73,15 @@ _Form: TypeAlias = tuple[_Test, bool, int]
 
 
 class SelectorLoop:
-    """The loop shared by all filters with the same forms. Thread-safe: a race only delays its compilation."""
+    """The generated loop for all filters that differ only in field names and values.
+
+    Thread-safe: a race only delays the compilation.
+    """
 
     def __init__(self, forms: tuple[_Form, ...], is_whole: bool) -> None:
         self._forms, self._is_whole, self._tested_count = forms, is_whole, 0
         self.select: Callable[..., list[int]] = self._select_or_compile
-        """Takes the documents, the general predicate and the operands. Returns the positions of the matches."""
+        """Called as `select(documents, matches, *operands)`. Returns the positions of the matching documents."""
 
     def _select_or_compile(self, documents: list[Any], matches: Callable[[Any], bool], *operands: Any) -> list[int]:
         self._tested_count += len(documents)
@@ -90,7 +97,10 @@ _get_loop: Final = lru_cache(SOURCES_MAX)(SelectorLoop)
 
 
 def build_selector(root: FilterNode) -> Selector:
-    """Return the selector for a filter. It may reorder conditions, so the filter must have no expressions."""
+    """Return a loop that tests a batch of documents against a filter, and the arguments to call it with.
+
+    The filter must have no expressions, because the loop may reorder conditions, and an expression can raise an error.
+    """
     forms: list[_Form] = []
     operands: list[Any] = []
     nodes = iter_conjuncts(root)
@@ -110,7 +120,7 @@ def build_selector(root: FilterNode) -> Selector:
             test, types = _IS_ARRAY, _SCALARS
         else:
             continue
-        # Leave paths with `$` to the general predicate, because the loop would follow them into a tagged scalar.
+        # Skip paths with `$`. The loop would treat a tagged scalar such as `{"$date": ...}` as a nested object.
         if len(node.path) <= PATH_NAMES_MAX and "$" not in "".join(node.path):
             forms.append((test, node is not whole, len(node.path)))
             operands += *node.path, types, value

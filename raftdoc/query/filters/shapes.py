@@ -2,10 +2,11 @@
 
     {"room": "r1", "at": {"$lt": 5}}    has the shape    {"room": 0, "at": {"$lt": 0}}    and the values "r1" and 5
 
-The ordinary parser parses the shape, and a request binds its own values into a copy of the tree. The extracted values
-are regular expressions, and the literals whose value does not affect parsing. A short `$expr` is part of the shape. A
-filter with a search or a long list is parsed without a shape. So is an invalid filter, so that its error does not
-depend on the cache.
+The shape is parsed into a tree, which is cached. Each request then binds its own values into a copy of that tree. The
+values are the regular expressions, and the literals that do not affect parsing. A short `$expr` stays in the shape.
+
+A filter with a search operator or a long list bypasses the cache. An invalid filter is parsed again in full, so that
+its error message does not depend on the cache.
 """
 
 from __future__ import annotations
@@ -58,9 +59,10 @@ class _NoShape(Exception):
 
 
 class ShapedFilter(Filter):
-    """A filter whose values are ordinary scalars, or lists of them. Its tree is built only if something reads it.
+    """A cached filter template, plus the values of one request. Each value is a scalar or a list of scalars.
 
-    A cached plan computes its ranges from `values` alone: see `plans.cache`.
+    The syntax tree is built only on first use. It is often not needed, because a cached plan (`plans.cache`) computes
+    its index ranges directly from `values`.
     """
 
     __slots__ = ("_root", "_template", "shape", "values")
@@ -74,9 +76,9 @@ class ShapedFilter(Filter):
         self._root: FilterNode | None = None
         self.spec, self.is_brief, self.condition_count = spec, is_brief, template.condition_count
         self.shape = shape
-        """The cache key. It is equal for filters that differ only in their values, with lists of similar length."""
+        """The plan cache key. Filters share it if only their values differ and their lists are of similar size."""
         self.values = values
-        """The operand of each comparison and list, in the order of the tree. A list is a tuple."""
+        """The operands of the filter's conditions, in tree order. The list of an `$in` is stored as a tuple."""
 
     @property
     def root(self) -> FilterNode:  # type: ignore[override]  # only `Filter.__init__` assigns it
@@ -103,9 +105,9 @@ class ShapedFilter(Filter):
 class _Template(NamedTuple):
     filter: Filter
     text: bytes
-    """The encoded shape. Using this object instead of the request's copy reuses its cached hash."""
+    """The filter without its values, as JSON. Cache keys use this one object, so that Python hashes it only once."""
     is_deferrable: bool
-    """Whether building the tree can be deferred: the shape has values, and binding them cannot fail."""
+    """Whether a request may build its syntax tree lazily, which requires that inserting its values cannot fail."""
     has_lists: bool
 
 
@@ -166,7 +168,7 @@ def _parse_template(shape: dict[str, Any], text: bytes, pointer: str) -> _Templa
 
 
 def _is_ordinary(value: Any) -> bool:
-    """Return whether an extracted value is an ordinary scalar or a list of them. The value must be valid."""
+    """Return whether a value is a non-null scalar, or a tuple of such scalars. The value must already be validated."""
     if type(value) is tuple:
         return None not in value
     return type(value) in SCALAR_TYPES or (type(value) is dict and tag_of(value) is not None)
