@@ -82,7 +82,9 @@ class LookupBinder:
         self._cached_bytes = 0
 
     def bind(self, owner: RequestOwner) -> Awaitable[None] | None:
-        """Update the lookup results of the caller in `owner.request`. Return an awaitable if that needs a read.
+        """Give the request's caller the current results of the queries (lookups) that its grants depend on.
+
+        Return None if the cached results are current. Otherwise return an awaitable that refreshes them.
 
         Raises:
             Unavailable, DeadlineExceeded: a lookup cannot be run now.
@@ -228,7 +230,7 @@ def read_lookup_result(lookup: Lookup, documents: Sequence[bytes], error: Raftdo
     else:
         values = [*map(orjson.loads, documents)]
         for name in lookup.field.split("."):
-            # As in `distinct`, an array stands for its elements, but an array within an array does not.
+            # Flatten arrays by one level, as `distinct` does. A nested array remains a single value.
             found = [value.get(name) for value in values if isinstance(value, dict)]
             values = [element for value in found for element in (value if isinstance(value, list) else [value])]
         keys = sorted({encode_json(value) for value in values if _is_key(value)})

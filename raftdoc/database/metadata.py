@@ -124,9 +124,9 @@ class MetadataReads:
     async def get_shard_sizes(
         self, request: Request, database: str, shards: Sequence[ShardInfo], only: str | None = None
     ) -> tuple[ShardInfo, ...]:
-        """Return the shards, with sizes for those that respond in time. A strict snapshot requires all sizes.
+        """Return the shards with their sizes. A shard that does not respond in time is returned without sizes.
 
-        `only` selects a single collection.
+        With the consistency level "snapshot", every shard must respond. With `only`, only that collection is counted.
         """
         if shards and request.consistency == "snapshot":
             return await self._get_sizes_at_snapshot(request.fork(), database, shards, only)

@@ -46,7 +46,7 @@ class QueryReadSet:
     def __init__(
         self, store: DocumentStore, request: Request, database: str, collection: str, read: ReadRequest[Any]
     ) -> None:
-        """Run the query with `self.request`, which records the data that the query reads."""
+        """Prepare to track a query. The caller must run the query with `self.request`, which records what it reads."""
         self._store = store
         self._database = database
         self._collection = collection

@@ -81,7 +81,10 @@ shard's index as of which this holds.
 
 
 class Cut(NamedTuple):
-    """A group's state during an interval of the cluster clock in which the group committed nothing."""
+    """The state of a group at some time: its log up to `last_index`.
+
+    The group had this state from `since` to `until` on the cluster clock.
+    """
 
     last_index: Index
     since: int
@@ -238,7 +241,7 @@ LAST_CHANGES: Final[RpcKind[tuple[Index, Sequence[Index | None]]]] = RpcKind("la
 CHANGE_LOG_INFO: Final[RpcKind[ChangesInfo]] = RpcKind(
     "changes", lambda info: info if info.history or info.hold else info[:-2], lambda value: ChangesInfo(*value)
 )
-"""`history` is sent only if it is on, because release 0.6.0 does not know the field."""
+"""The last two fields, `history` and `hold`, are sent only if one is set, because release 0.6.0 does not know them."""
 INDEXES: Final[RpcKind[list[IndexStatus]]] = RpcKind(
     "indexes",
     lambda statuses: [_encode_index(status) for status in statuses],
@@ -264,7 +267,10 @@ FEED_START_AT_TIME: Final[RpcKind[tuple[Index, int]]] = RpcKind("start_at", pass
 RETIRED_FEED_START_AT_TIME: Final[RpcKind[tuple[Index, int]]] = RpcKind("earlier_start_at", passthrough, passthrough)
 """Like FEED_START_AT_TIME, but for a group of an earlier layout."""
 FEED_END_AT_TIME: Final[RpcKind[Index]] = RpcKind("end_at", passthrough, passthrough)
-"""Takes a time in milliseconds, and returns an index after all writes committed by then. Retired groups respond too."""
+"""Takes a time in milliseconds, and returns a log index that is after all writes committed by then.
+
+Groups that a split has replaced still serve this RPC.
+"""
 ARE_READS_OUTDATED: Final[RpcKind[bool]] = RpcKind("outdated", passthrough, passthrough)
 UNIQUE_KEY_HOLDERS: Final[RpcKind[Sequence[bytes | None]]] = RpcKind("holders", passthrough, passthrough)
 ARE_UNCLAIMED: Final[RpcKind[bool]] = RpcKind("unclaimed", passthrough, passthrough)

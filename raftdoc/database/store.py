@@ -239,7 +239,8 @@ class DocumentStore:
     ) -> BulkResult[StepResult]:
         """Apply all writes if all checks hold. `answer` is JSON that is stored with the idempotency key.
 
-        With a `turn`, a transaction that conflicts queues for its documents: see `TransactionTurns.commit`.
+        `turn` identifies a transaction across its retries. With it, a transaction that conflicts queues for its
+        documents, so that its next attempt has priority over other writers.
 
         Raises:
             TransactionConflict: a check does not hold.
@@ -423,10 +424,10 @@ class DocumentStore:
     async def _resolve_sorted_meta(
         self, request: Request, database: str, name: str, options: dict[str, Any]
     ) -> dict[str, Any]:
-        """Add the default for `sorted_meta` to the options of a time series.
+        """Turn on `sorted_meta` by default for a new time series, so that the keys in its meta field are sorted.
 
-        An existing or restored time series does not get the default, because its new documents would no longer group
-        with the old ones.
+        An existing or restored time series keeps its setting. Otherwise its new documents would store their meta field
+        differently from the old ones, and equal meta values would no longer be grouped together.
         """
         is_supported = self.level >= Feature.SORTED_META
         if request.attempt is not None or staging.RESTORING_SUFFIX.search(name):

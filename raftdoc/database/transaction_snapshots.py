@@ -1,8 +1,8 @@
 """Keeps the reads of a transaction in one snapshot until its first write, so that a read-only one needs no commit.
 
 Without shards, the snapshot is the state that served the first read, and costs nothing. With shards, it consists of the
-states of the local replicas just before that read, if they stand still. A later read sees the present, because a
-transaction that goes on to write would conflict on anything older. Then:
+states of the local replicas just before that read, provided that none of them is being written. A later read sees the
+present, because a transaction that goes on to write would conflict on anything older. Then:
 
 1. If its result was the same in the snapshot, nothing happens.
 2. Otherwise, if all reads so far are still valid, the snapshot moves to the present (a read refresh), unless the
@@ -90,7 +90,10 @@ class TransactionSnapshots:
         self._standstill = standstill
 
     async def begin_read(self, phase: ReadPhase, request: Request, database: str) -> Request:
-        """Return the request for the next read. Call `finish_read` after recording its checks."""
+        """Return the request to use for the transaction's next read.
+
+        After the read, record the checks that validate it, and then call `finish_read`.
+        """
         if phase.wants_snapshot and not phase.snapshot and not phase.read_count:
             if not phase.needs_snapshot:
                 phase.snapshot = await self.take_from_local_shards(request, database)
@@ -109,7 +112,10 @@ class TransactionSnapshots:
         latest: Sequence[TransactionRead],
         reads: Sequence[TransactionRead],
     ) -> bool:
-        """Return whether the `latest` reads are valid. If not, repeat them: `begin_read` then sets a snapshot."""
+        """Return whether the `latest` reads are consistent with the transaction's earlier reads.
+
+        If not, the caller must repeat them. `begin_read` then returns a request that reads from the snapshot.
+        """
         phase.read_count += 1
         if phase.is_frozen:
             return True
@@ -135,7 +141,7 @@ class TransactionSnapshots:
         return request.report.indexes
 
     async def take_from_local_shards(self, request: Request, database: str) -> Snapshot:
-        """Return a current snapshot if that is possible without pausing writes or the change log, or else ()."""
+        """Return a snapshot of the local shards, or () if that would need a pause in writes or the change log."""
         if not self._standstill.list_local_shards(database):
             return ()
         return await self._standstill.try_take_locally(self._build_short_request(request), database)
@@ -168,8 +174,9 @@ class TransactionSnapshots:
     ) -> bool:
         collection, _, (kind, subject, argument, *rest) = read
         if kind == CheckKind.SINCE:
-            # Try the undo log first, because a large filter is too slow to check here. A needless refresh would add log
-            # entries, and so cause the next refresh.
+            # First see in the undo log whether the collection is unchanged. The check below fails for a filter that is
+            # too large to evaluate inline. The snapshot would then be advanced needlessly, which adds log entries, and
+            # those would make the next read advance it again.
             if _is_surely_unchanged(database_machine(replica), collection, index):
                 return True
             read = read._replace(check=(kind, subject, ((replica.group, index),), *rest))

@@ -1,8 +1,9 @@
-"""Begins a run of a transaction: waits for its turn, binds it to its database, and takes its snapshot.
+"""Begins a run of a transaction: waits for contended documents, resolves the database, and takes the snapshot.
 
 Drivers do not mark a retry (a *rerun*). So a session's next transaction is treated as a rerun if it begins soon after a
-conflict. A rerun keeps the age of the first run, and its first command waits for the documents that the lost run
-competed for (`database.waits.turns`). A wrong guess only costs that wait, and a lease on these documents.
+conflict. A rerun keeps the start time of the first run, because older transactions have priority. Its first command
+queues for the documents that the failed run competed for (`database.waits.turns`). If the transaction was no rerun
+after all, it only waits needlessly, and briefly keeps other writers away from these documents.
 """
 
 from __future__ import annotations
@@ -58,7 +59,9 @@ async def take_turn(database: DocumentStore, transaction: InteractiveTransaction
 async def bind_database(
     database: DocumentStore, transaction: InteractiveTransaction, request: Request, collection: str
 ) -> dict[GroupId, object] | None:
-    """Bind a new transaction to the database that has its name. Return the `Request.barriers` for its first command.
+    """Resolve the database name of a new transaction, and store the database's record in the transaction.
+
+    Return the read barriers that were passed in doing so, for the first command to reuse, or None.
 
     Raises:
         NotFound: the database does not exist.
@@ -158,8 +161,8 @@ def record_failure(
     checks, rejected = [read.check for read in reads], transaction.rejected_keys
     lost.outdated_count += not rejected
     if rejected:
-        # The run lost to a hold, not to an outdated read. So queue only for the documents that it writes, which the
-        # rerun would hold anyway.
+        # The run failed because another writer had locked a document, and not because a read was outdated. So the rerun
+        # queues only for the documents that this run wrote, which it would have to lock anyway.
         found = [(name, item.step[1]) for name, item in writes if item.step[0] != StepKind.INSERT]
     else:
         found = select_documents(transaction.failed_checks, checks, writes, has_lost_before=lost.outdated_count > 1)

@@ -29,14 +29,14 @@ T = TypeVar("T")
 
 
 class TransactionSnapshot:
-    """The snapshot of one transaction. Its reads raise Compacted if it is lost."""
+    """The snapshot of one transaction. Reads raise Compacted once the snapshot's state is no longer available."""
 
     def __init__(self, database: DocumentStore, name: str) -> None:
         self._database = database
         self._name = name
         self._is_closed = False
         self.at: Snapshot | PinnedSnapshot = ()
-        """The snapshot's position. Empty only if the caller cannot see the database."""
+        """Identifies the state that the snapshot reads. It stays empty only if the caller may not see the database."""
         record = database.record_of(name)
         self.is_sharded = record is not None and bool(record.parts)
 
@@ -55,10 +55,11 @@ class TransactionSnapshot:
     async def get(
         self, request: Request, collection: str, id: DocumentId, key: bytes, filter: Filter | None
     ) -> list[bytes] | None:
-        """Return [document], or [] if it does not exist. The caller must have the right to read the whole collection.
+        """Read a document by id. Return a list with the document, or [] if it does not exist.
 
-        Return None if a query is needed instead. `filter` is the filter that the document must match, and helps to
-        choose a shard.
+        Return None if the read cannot be served directly, so that the caller has to run a query. `filter` is the filter
+        that the document must match, and helps to choose a shard. The user must have the right to read the whole
+        collection.
         """
         if not isinstance(at := self.at, PinnedSnapshot):
             return None
@@ -107,7 +108,7 @@ class TransactionSnapshot:
     async def _get_first(
         self, request: Request, collection: str, body: dict[str, Any], shard: GroupId | None
     ) -> bytes | None:
-        """Return the first document of a `get-many`."""
+        """Read the documents that `body` lists by id, as of the snapshot. Return the first one, or None."""
         step = request.subrequest()._replace(at=self.at, shard=shard)
         work, database = PreparedRead.from_request(parse_get_many(body), make_get_many_work), self._database
         try:

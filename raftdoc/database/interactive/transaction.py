@@ -40,14 +40,17 @@ HELD_BYTES_MAX: Final = 256 * MIB
 UNIQUE_VALUE_OVERHEAD_BYTES: Final = 100
 """The memory charged for a unique value, besides its key."""
 STATEMENT_TIMES_MAX: Final = 64
-"""The most statement times kept. A document that is invalid at commit time is validated again at each of them."""
+"""How many of its statements' `$$NOW` values a transaction remembers.
+
+If a document fails validation at the time of the commit, it is validated again with each of these times as `$$NOW`.
+"""
 
 
 class UncheckedAccesses(Record):
     """The current command's reads and writes since its last conflict check. See `write_conflicts`."""
 
     unheld: dict[GroupId, list[DocumentKey]] = factory(dict)
-    """For each group, the ids and unique values that the transaction has written, but does not hold yet."""
+    """For each group, the ids and unique values that the transaction has written, but not yet locked."""
     reads: list[TransactionRead] = factory(list)
     reached: dict[GroupId, Index] = factory(dict)
     """The log index at which each Raft group served these reads and writes."""
@@ -56,15 +59,18 @@ class UncheckedAccesses(Record):
 
 @dataclass(slots=True)
 class LostRuns:
-    """The consecutive runs of one transaction that have ended in a conflict. See `runs`."""
+    """The history of a transaction whose latest attempts (runs) have all ended in a conflict."""
 
     age: Age
     outdated_count: int = 0
-    """The number of runs that failed on an outdated read, as opposed to an older writer's hold."""
+    """How many runs failed because a read was outdated, and not because an older writer had locked a document."""
     ended_ns: int = 0
     turn_ns: int = LEASE_NS
     granted_ns: int = 0
-    """When the current run got its turn. 0 if it has no turn, or if no run has failed on an outdated read."""
+    """When the current run was granted the `documents` that it queued for.
+
+    0 if it was not granted them, or if no earlier run has failed because of an outdated read.
+    """
     documents: Sequence[DocumentKey] = ()
     """The documents for which the next run has to queue."""
 
@@ -105,7 +111,7 @@ class InteractiveTransaction:
     read_phase: ReadPhase | None = field(default_factory=ReadPhase)
     """None after the first write statement, and under snapshot isolation."""
     needs_change_log: bool = False
-    """Whether a serializable query must first enable the change log, against which it is validated."""
+    """Whether the change log must be enabled before the next query. The commit validates queries against that log."""
     reads: list[TransactionRead] = field(default_factory=list)
     queries: dict[tuple[str, bytes, bool], TransactionRead] = field(default_factory=dict)
     """The first read of each distinct query. Repeating a query adds no new check.
@@ -125,7 +131,7 @@ class InteractiveTransaction:
     """The number of points in time that the reads observed. Each read, and each shard of a read, may differ."""
     writes: list[TransactionWrite] = field(default_factory=list)
     times_ms: list[int] = field(default_factory=list)
-    """The `$$NOW` of the latest statements that may have stored the time in a document. See `record_time`."""
+    """The `$$NOW` values of the latest statements that may have written the current time into a document."""
     has_driver: Callable[[], bool] | None = None
     """Returns whether the driver may still continue the transaction.
 
@@ -142,16 +148,16 @@ class InteractiveTransaction:
     will_rerun: bool = False
     """Whether the transaction has ended with an error after which drivers run it again."""
     rejected_keys: Sequence[DocumentKey] = ()
-    """The document keys that the transaction failed to hold, which caused its conflict."""
+    """The documents that the transaction could not lock, if that is what caused its conflict."""
     failed_checks: Sequence[TransactionCheck] = ()
     writer: Writer | None = None
-    """The `Writer` that owns the holds on the documents that the transaction has written."""
+    """Owns the transaction's advisory locks, which make other writers wait for the documents that it has written."""
     collations: dict[str, dict[str, Any] | None] = field(default_factory=dict)
     """The default collations of the collections that the transaction has used."""
     written: dict[str, WriteSet] = field(default_factory=dict)
     """The write set of each collection."""
     reserved_bytes: int = 0
-    """The transaction's share of HELD_BYTES_MAX."""
+    """The memory that this transaction has reserved from the budget for all open transactions, HELD_BYTES_MAX."""
     unchecked: UncheckedAccesses | None = None
     """The work that has not been checked for conflicts yet. None while no command is writing."""
     keeps_order: dict[str, bool] = field(default_factory=dict)
@@ -176,9 +182,9 @@ class InteractiveTransaction:
 
     @property
     def is_writing(self) -> bool:
-        """Whether the transaction still holds the documents that it has written.
+        """Whether the transaction still keeps the documents that it has written locked against other writers.
 
-        The holds lapse when the driver is gone, so that a crashed application does not block others for a minute.
+        The locks end when the driver is gone, so that a crashed application does not block others for a minute.
         """
         return self.has_driver is not None and self.has_driver()
 
@@ -215,7 +221,10 @@ class InteractiveTransaction:
             self.has_lost_snapshot = previous.has_lost_snapshot
 
     def record_time(self, now_ms: int) -> None:
-        """Record a statement's `$$NOW`, so that validators and grants also accept that time at the later commit."""
+        """Remember a statement's `$$NOW`, which the statement may have written into a document.
+
+        The commit happens later, so a validator or grant that compares the field with `$$NOW` needs the earlier time.
+        """
         if now_ms not in self.times_ms:
             self.times_ms = [*self.times_ms[1 - STATEMENT_TIMES_MAX :], now_ms]
 
@@ -225,7 +234,7 @@ class InteractiveTransaction:
             self.unchecked.reached.update(indexes)
 
     def stop_writing(self) -> None:
-        """Release all holds."""
+        """Release the transaction's locks on documents, so that the writers that wait for them can proceed."""
         self.has_driver = self.writer = None
         while self.on_stop:
             self.on_stop.pop()()
@@ -258,10 +267,10 @@ class InteractiveTransaction:
             raise TransactionFailed(f"an error has ended the transaction: {self.failure}")
 
     def check_same_rights(self, command: RequestOwner) -> None:
-        """Raise a write conflict if the caller's grants have changed, or if a lookup result has lost a value.
+        """Raise a write conflict if the caller no longer has all the rights that it had when the transaction began.
 
-        Otherwise give the command the lookup results from the start of the transaction, so that all statements and the
-        commit see the same documents.
+        A grant can depend on a lookup, which is a query for values such as the user's teams. The command is given the
+        lookup results from the start of the transaction, so that all statements and the commit see the same documents.
         """
         caller = command.request.caller
         if caller is None or caller is self.caller:
@@ -364,7 +373,7 @@ class InteractiveTransaction:
         self.is_over = True
 
     def release(self) -> None:
-        """Release the transaction's memory, holds and snapshot."""
+        """Release the transaction's memory, its locks on documents, and its snapshot."""
         self.shared.memory.release(self.user, self.reserved_bytes)
         self.writes, self.written, self.unchecked = [], {}, None
         self.reads, self.queries, self.revisions = [], {}, {}

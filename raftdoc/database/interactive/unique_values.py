@@ -36,7 +36,10 @@ class UniqueIndexSet:
     """The unique indexes of a collection."""
 
     def __init__(self, indexes: Iterable[tuple[IndexDefinition, KeyMaker | None]]) -> None:
-        """Keep the unique indexes that are ready or being built. A given key maker must be thread-safe."""
+        """Select the unique indexes that are ready or being built.
+
+        Each index may come with a `KeyMaker`, which computes its keys and must be thread-safe. If not, one is created.
+        """
         kept = [(index, maker) for index, maker in indexes if index.rejects_duplicates and index.state != "failed"]
         self._makers = [(index.name.encode(), maker or index.create_key_maker()) for index, maker in kept]
         self.indexes = {index.name: index for index, _ in kept}

@@ -44,9 +44,9 @@ from raftdoc.routing.requests import Request
 UNTRIED_WRITES_MAX: Final = 64
 """More writes than this always get a trial, which can leave the event loop while it looks up their keys."""
 UNTRIED_BYTES_MAX: Final = 8 * LARGE_DOCUMENT_BYTES
-"""Larger writes always get a trial run, because comparing this many bytes on the event loop takes about 1 ms."""
+"""Writes above this total size always get a trial run. An inline check would block the event loop for over 1 ms."""
 UNHELD_MAX: Final = 500
-"""After a command's first statement, holds are taken in batches of this many documents."""
+"""From a command's second statement on, written documents are not locked until this many have accumulated."""
 
 
 class RejectedWrite(NamedTuple):
@@ -85,10 +85,12 @@ class WriteChecks:
         self._decoded: Decoded = {}
         self.writes = writes
         self.moves = [EMPTY_UNIQUE_DELTA] * len(writes)
-        """The unique values that each write takes and releases."""
+        """For each write, the values that it adds to unique indexes and removes from them."""
 
     async def run(self) -> RejectedWrite | None:
-        """Hold the documents, and return the first failing write, if any. `writes` is truncated before it.
+        """Lock the documents against other writers, and check the writes. Return the first invalid write, or None.
+
+        The invalid write and all later ones are removed from `self.writes`.
 
         Raises:
             TransactionAborted: a write conflicts with another client's write.
@@ -103,7 +105,8 @@ class WriteChecks:
             spanning = self._list_spanning_indexes() if values and self._is_sharded else ()
             count = record_unheld(self._database, transaction, self._collection, self.writes, self.moves, spanning)
             if unchecked.statement_count == 1 or count >= UNHELD_MAX:
-                # Take the holds before the trial, so that the trial sees what their previous holder committed.
+                # Lock the documents before the trial run of the writes, so that the trial sees the changes of any
+                # writer that we had to wait for.
                 await take_holds(self._database, transaction, self._request)
         if transaction.snapshot and not transaction.is_over:
             first = [write for write in self.writes if write.key not in written.documents]
@@ -123,8 +126,9 @@ class WriteChecks:
             if write.before is None and write.key not in self._written.documents:
                 new.setdefault(self._find_shard(write) if self._is_sharded else None, []).append(write.item.id)
         if new and are_free and self._is_sharded and self._database.shard_key_of(self._name, self._collection):
-            # Free ids need no check: they are unbound, and a binding outlasts every snapshot that has its document.
-            # Query only the shards that have not been read yet, to add them to the snapshot now.
+            # `are_free` means that no shard is registered for these ids. A deleted document's id stays registered for
+            # longer than any snapshot lives, so no document with these ids was deleted since the snapshot. Still query
+            # the shards that have not been read yet, because that adds them to the snapshot now.
             new = {shard: ids for shard, ids in new.items() if shard not in dict(snapshot.at)}
         for shard, ids in new.items():
             with translate_snapshot_errors():
@@ -165,8 +169,8 @@ class WriteChecks:
                 return None
             all_changed |= changed
         if all_changed and self._written.unique is None and replica.is_leader:
-            # The leader can use its local indexes without a read barrier. If it has been deposed and misses an index,
-            # the commit finds the duplicate.
+            # The leader can use its local index definitions without a read barrier. A deposed leader might not know a
+            # new unique index, but the commit would still reject a duplicate in that index.
             self._written.unique = UniqueIndexSet(database_machine(replica).key_makers(self._collection))
         return all_changed
 
@@ -297,7 +301,10 @@ class WriteChecks:
         return None
 
     async def _check_holder(self, unique: UniqueIndexSet, key: bytes, value: bytes) -> None:
-        """Raise a write conflict if a stored document, even a hidden one, has taken a value since the snapshot."""
+        """Raise a write conflict if the document `key` got the unique `value` after the transaction's snapshot.
+
+        The document is read with full rights, because it counts even if the caller may not see it.
+        """
         if (snapshot := self._transaction.snapshot) is not None:
             own, id = self._database.build_internal_request(self._request), decode_id_key(key)
             with translate_snapshot_errors():

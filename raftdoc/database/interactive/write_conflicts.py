@@ -43,9 +43,9 @@ Rechecking all reads would take quadratic time.
 RECHECKED_FILTER_BYTES_MAX: Final = 4096
 """A longer filter is checked only at the commit, because each write would have to parse it again."""
 HELD_VALUES_MAX: Final = 4096
-"""The maximum number of unique values per chunk that a transaction holds.
+"""The maximum number of unique index values that a transaction locks for one chunk of writes.
 
-Arrays can produce far more values. Conflicts on those are left to the commit.
+An index on an array can produce far more values. Conflicts on the unlocked values are detected only at the commit.
 """
 CONCURRENT_READS_MAX: Final = 64
 """How many documents are read concurrently. Each can be large, and may come from another node."""
@@ -59,10 +59,10 @@ def record_unheld(
     moves: Sequence[UniqueValueDelta],
     spanning: Container[str],
 ) -> int:
-    """Record the ids and unique values for `take_holds` to hold. Return how many are now unheld in total.
+    """Record the written ids and unique values, for `take_holds` to lock. Return how many are waiting to be locked.
 
-    A unique value is held in its document's shard, unless its index is one of those `spanning` shards. A new id is held
-    in its document's shard too. An insert of the same id in another shard is rare, and left to the commit to detect.
+    `spanning` names the unique indexes whose values can occur in any shard. A value of another index is locked in its
+    document's shard. So is a new id: an insert of the same id in another shard is rare, and the commit detects it.
     """
     unchecked, record, name = transaction.unchecked, transaction.record, transaction.database
     assert unchecked is not None, transaction.key
@@ -83,8 +83,8 @@ def record_unheld(
             continue
         others += [each if split_unique_value(each)[0] in spanning else pin_to_shard(shard, each) for each in values]
         if is_first and write.before is None:
-            # Also hold the new id under a key that names its shard. A rerun queues for the keys that it lost, and could
-            # not find this shard from an unbound id.
+            # Lock the new id a second time, under a key that includes its shard. After a conflict, the retried
+            # transaction queues for the same keys, and it cannot derive the shard from an id that has no document.
             others.append(pin_to_shard(shard, write.key))
     for key in others:
         unheld.setdefault(find_home(record, key), []).append((collection, key))
@@ -92,23 +92,24 @@ def record_unheld(
 
 
 async def take_holds(database: DocumentStore, transaction: InteractiveTransaction, request: Request) -> None:
-    """Hold the ids and unique values that a transaction has just written, so that other writers wait for it.
+    """Lock the ids and unique values that a transaction has just written, so that other writers wait for it.
 
     Raises:
-        WriteConflict: an older writer holds or awaits one of them, or a younger writer holds it for too long.
+        WriteConflict: an older writer has or awaits one of the locks, or a younger writer keeps one for too long.
     """
     unchecked, waits = transaction.unchecked, database.waits
     if unchecked is None or not unchecked.unheld:
         return
     documents, unchecked.unheld = unchecked.unheld, {}
-    # Drop the cached read barriers, so that the next read sees what the previous holder committed.
+    # Drop the cached read barriers, so that the next read sees the commit of any writer that we wait for below.
     drop_read_barriers(request)
     if transaction.writer is not None and len(documents) == 1:
         ((group, own),) = documents.items()
         if waits.try_extend(transaction.writer.terms.name, group, own):
             return
     if request.slot.continues_transaction:
-        # Free the slot before waiting, because the holder's next statement may need a slot in the same lane.
+        # Stop counting against the limit on concurrent requests while we wait. Otherwise the transaction that we wait
+        # for might not be admitted to run its next statement.
         waits.free_slot(request)
     if transaction.writer is None:
         if transaction.is_over:
@@ -186,10 +187,12 @@ async def protect_documents(
 
 
 async def check_conflicts(database: DocumentStore, transaction: InteractiveTransaction, request: Request) -> None:
-    """Check the newest writes for conflicts, and recheck reads against the groups that served the command.
+    """Lock the newly written documents, and check whether the transaction's reads are already outdated.
+
+    Only the groups that served the current command are checked. The commit checks all of them.
 
     Raises:
-        WriteConflict: there is a conflict.
+        WriteConflict: a document could not be locked, or a read may be outdated.
     """
     await take_holds(database, transaction, request)
     unchecked, reads = transaction.unchecked, transaction.reads
@@ -197,8 +200,8 @@ async def check_conflicts(database: DocumentStore, transaction: InteractiveTrans
         return
     transaction.unchecked = None
     if transaction.snapshot:
-        # Under snapshot isolation, only written documents have checks, and they are held now. A single statement needs
-        # no recheck: its documents were compared with the snapshot after they were held.
+        # Under snapshot isolation, only the written documents can conflict, and they are locked by now. If the command
+        # had one statement, its documents were compared with the snapshot after locking, so nothing is left to check.
         if unchecked.statement_count == 1:
             return
         reads = []

@@ -34,9 +34,9 @@ from raftdoc.routing.outcomes import mark_errors_not_applied
 from raftdoc.routing.requests import Request
 
 PipelineRunner = Callable[[Request], Awaitable[FindResult | Sequence[bytes]]]
-"""Runs the pipeline. It takes the write's request, which fixes `$$NOW` and is bound to the database.
+"""A function that runs the aggregation pipeline. Its `Request` determines `$$NOW` and the database to read.
 
-Returns either the first page of the result, possibly with a bookmark, or all of its documents.
+It returns either all result documents, or the first page of them with a bookmark for the next page, if there is one.
 """
 
 MERGE_STEP_DOCUMENTS_MAX: Final = 1000

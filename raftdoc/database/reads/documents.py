@@ -196,7 +196,9 @@ class DocumentReads:
         guess_owner: OwnerGuesser,
         confirmed: Replica | None = None,
     ) -> MaybeAwaitable[list[StoredDocument] | None]:
-        """Fast path for an equality query on all fields of a unique index, under a lease or at a follower.
+        """Fast path for an equality query on all fields of a unique index.
+
+        It runs on a local replica: either a leader with a valid lease, or a follower after a read barrier.
 
         Return the matching documents, or None if the fast path does not apply and the caller must run the query.
         `confirmed` is a replica that has just passed a read barrier for the request.
@@ -345,7 +347,10 @@ class DocumentReads:
     def run_under_lease(
         self, look_up: Callable[..., Coroutine[Any, None, U]], request: Request, *arguments: Any
     ) -> MaybeAwaitable[U]:
-        """Run a peer's lookup that awaits only a read barrier. Under a valid lease, run it inline without a task."""
+        """Call `look_up` for a peer's request. `look_up` must await nothing but a read barrier.
+
+        A leader with a valid lease needs no barrier, so the call then completes inline, without a task.
+        """
         replica = None if request.shard is None else self._directory.group_replica(request.shard)
         if replica is None or request.consistency != "linearizable" or not self._confirm_lease_read(request, replica):
             return look_up(request, *arguments)
@@ -362,7 +367,7 @@ class DocumentReads:
     async def probe_ids_here(
         self, request: Request, database: str, fields: Sequence[Any], id_keys: Sequence[bytes]
     ) -> tuple[Sequence[bool], int, int]:
-        """See `DatabaseMachine.probe_ids`."""
+        """Return whether this shard stores each document, and its total numbers of documents and of id bindings."""
         return database_machine(await self._wait_for_consistency(request, database)).probe_ids(Route(*fields), id_keys)
 
     async def find_row_filter(self, request: Request, database: str, collection: str, id: DocumentId) -> Filter | None:
@@ -501,15 +506,16 @@ class DocumentReads:
                     return draft
 
     async def wait_for_snapshot(self, request: Request, database: str) -> tuple[Replica, Index]:
-        """Wait until the replica has reached the request's snapshot, and return it with the index.
+        """Wait until the local replica has reached the request's snapshot. Return the replica and the snapshot's index.
 
-        A read at a past time needs a read barrier, and so a leader. It gets the replica's current index.
+        A read at a past time has no index to wait for. It passes a read barrier instead, which needs a leader, and the
+        replica's current index is returned.
 
         Raises:
             Compacted: the snapshot belongs to another database, or to the shards from before a split.
         """
         if isinstance(request.at, PastTime):
-            # Use a read barrier, which finishes the transactions that had committed by the requested time.
+            # The read barrier makes this shard apply every cross-shard transaction that had committed by that time.
             replica = await self.read_barrier(request._replace(consistency="linearizable", barriers=None), database)
             return replica, replica.machine.applied_index
         replica, at = await self.find_replica(request, database), dict(request.at)

@@ -5,7 +5,7 @@ read of a transaction would have to undo everything that others have written sin
 state whenever a snapshot is taken or read. On a miss, the read starts from the current state and returns the same
 result, provided that the change log or the undo log has those changes.
 
-In contrast, `snapshots.pins` retains the exact state that a request needs, and the read fails without it.
+In contrast, the states in `snapshots.pins` are not a cache: a read fails if its pinned state is gone.
 """
 
 from __future__ import annotations
@@ -69,7 +69,8 @@ class RecentStateCache:
         state = self._find(replica, index) or self._add_state(replica, index)
         state.kept_ns = state.used_ns = self._now_ns()
         if self._undo_bytes > PINNED_UNDO_BYTES_MAX:
-            # Evict the state that was just added, since it exceeded the limit. The caller gets it closed and unusable.
+            # The cache is over its size limit, so evict this state again. The caller then receives a closed state, for
+            # which `can_serve` is false.
             self._evict(replica, state)
         else:
             self._evict_excess(replica)
@@ -83,7 +84,10 @@ class RecentStateCache:
     def find_source(
         self, snapshot: RecentSnapshot, replica: Replica, collections: Collection[str]
     ) -> PinnedState | DatabaseMachine:
-        """Return the state with the fewest changes to undo for a clock snapshot, which the replica has reached."""
+        """Return the state from which to read a snapshot: a pinned or cached one if possible, or else the current one.
+
+        The replica must already have applied the snapshot's log index.
+        """
         index = snapshot.indexes[replica.group]
         if isinstance(snapshot, PinnedSnapshot):
             state = snapshot.get_state(replica, collections)
@@ -91,8 +95,8 @@ class RecentStateCache:
             state = self.keep(replica, index)
         else:
             state = cached.pinned if (cached := self._find(replica, index)) else None
-        # Let a short query read a collection that has since been replaced. If it restarted instead, a frequent `$out`
-        # could starve it.
+        # Let a short query read the old version of a collection that was replaced after the snapshot. If the query had
+        # to restart instead, a frequent `$out` into that collection could keep it from ever finishing.
         if state and state.can_serve(replica, collections, allows_replaced=not snapshot.is_lasting):
             return state
         return database_machine(replica)

@@ -1,8 +1,8 @@
 """Reads at a past time: a group's present state, overlaid with the old versions of the documents changed since.
 
-`DatabaseHistory.resolve_time` prepares the request. Queries are then routed as usual, by the present shards. So if the
-database was split after that time, each shard also fetches old documents from the groups of the earlier layouts, and
-keeps the documents that would belong to it now.
+`DatabaseHistory.resolve_time` prepares the request. Queries are then routed as usual, to the present shards. If the
+database was resharded after that time, the present shards lack the earlier changes. So each shard also fetches old
+documents from the former shards, and keeps those that would belong to it now.
 """
 
 from __future__ import annotations
@@ -35,13 +35,16 @@ OLD_DOCUMENTS: Final[RpcKind[OldPage]] = RpcKind("old_documents", passthrough, p
 """Returns a page of a collection's documents as they were at a past time: see `PastReads.read_page_here`."""
 
 NO_COLLECTION: Final = WantedCollection(0, ())
-"""A placeholder for a collection that has no documents in a group. Its name is still checked for drops and renames."""
+"""Stands for a collection of which a group stores no documents.
+
+No documents are read for it, but the group's history is still searched for a drop or rename of the collection.
+"""
 EXPIRED_DETAIL: Final = "the history no longer reaches back to that time"
 
 
 class PastReads:
     def __init__(self, services: NodeServices, run_steps: Callable[..., Awaitable[Any]]) -> None:
-        """`run_steps` is `QueryRunner.run_steps`."""
+        """`run_steps` runs a long computation in time slices, as `QueryRunner.run_steps` does for queries."""
         self._directory = services.directory
         self._router = services.router
         self._dispatcher = services.dispatcher
@@ -50,7 +53,9 @@ class PastReads:
     async def open_draft(
         self, request: Request, replica: Replica, time: int, wanted: WantedDocuments
     ) -> tuple[Draft, OldDocuments]:
-        """Return a draft of a replica that has passed a read barrier, and the documents to restore in it.
+        """Return a private, writable view of a replica, and the old documents that take the view back to `time`.
+
+        The replica must have passed a read barrier.
 
         Raises:
             Compacted: that state cannot be reconstructed.
@@ -86,7 +91,10 @@ class PastReads:
         placement: tuple[Distribution, HashRange],
         found: OldDocumentCollector,
     ) -> None:
-        """Add the old versions of the documents that changed between the read's time and the opening of `shard`."""
+        """Add to `found` the old versions of documents that changed after `time`, but before `shard` took them over.
+
+        Those changes are in the history of the shards that the database had before it was resharded.
+        """
         record = self._directory.owning_database(shard)
         if record is None or shard not in record.parts:
             raise Resharded
@@ -95,12 +103,12 @@ class PastReads:
         if any(layout.is_forgotten for layout in layouts):
             raise Compacted(0, 0, EXPIRED_DETAIL)
         own, (distribution, span) = self._dispatcher.internal_request(request.deadline_ns), placement
-        # Query the primary shard too: it had the documents before the first split, and it logs any rename that a split
-        # overtakes.
+        # Besides the former shards, query the primary shard. It stored all documents before the first split, and its
+        # history has the renames of collections that were still in progress during a split.
         primary = (record.group,), NO_COLLECTION if layouts[0].parts else wanted
         for groups, asked in [primary, *[(layout.parts, wanted) for layout in layouts]]:
-            # Take each document's version from the earliest layout that changed it. Within a layout, prefer an existing
-            # version, since only one shard can have had the document.
+            # A layout is one former set of shards. Take each document's version from the earliest layout that changed
+            # it. If one shard of that layout had the document and the others did not, use the version that exists.
             added: set[bytes] = set()
             for group in groups:
                 after_id: bytes | None = b""
@@ -125,7 +133,10 @@ class PastReads:
         distribution: Sequence[Any],
         hashes: Sequence[int],
     ) -> OldPage:
-        """See `PastChanges.read_page`. `hashes` holds the first and the last hash of the span."""
+        """Return a page of the documents that changed in this group after `time`, as they were at `time`.
+
+        The caller is a shard that was created by a later split. `hashes` has the first and the last hash that it owns.
+        """
         assert request.shard is not None, database
         replica = await self._router.read_barrier(request.shard, request.deadline_ns)
         placement = Distribution(*distribution), HashRange(hashes[0], hashes[1] + 1)
@@ -143,7 +154,7 @@ class PastReads:
 
 
 def list_layouts_after(record: DatabaseRecord, time: int) -> list[PastLayout]:
-    """Return the earlier layouts that may have changes after an operation time, oldest first."""
+    """Return the database's former sets of shards that were still in use after `time`, oldest first."""
     return [layout for layout in record.resharding.layouts if last_operation_time_at(layout.ended_ms) > time]
 
 

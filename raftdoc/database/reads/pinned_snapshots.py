@@ -1,7 +1,7 @@
 """States of local replicas that are pinned in the engine, so that later reads see them again without a change log.
 
-`database.snapshots` chooses the states. A shard may be pinned somewhat later than the log entry that a snapshot needs.
-The state then keeps the undo records in between (`statemachine.changes.undo`).
+`database.snapshots` chooses the states. By the time a shard is pinned, it may have applied entries after the one that
+the snapshot needs. The pinned state then keeps the undo records of those entries, so that reads can reverse them.
 """
 
 from __future__ import annotations
@@ -27,13 +27,16 @@ from raftdoc.statemachine.transactions.locks import DocumentLock, read_lock
 from raftdoc.storage.overlay import BorrowedSnapshot
 
 STATES_MAX: Final = 8192
-"""The most states that a node pins for transactions. Each holds an engine snapshot and a copy of the collections."""
+"""The maximum number of states that a node pins for transactions.
+
+Each state keeps a storage engine snapshot open, and has a copy of the collections' metadata.
+"""
 COLLECTIONS_PER_STATE: Final = 256
 """A state counts once more towards STATES_MAX for each this many collections."""
 PINNED_UNDO_BYTES_MAX: Final = 256 * MIB
-"""The size limit of the undo records in a node's pinned states. The same limit applies to its cached states.
+"""The limit on the total size of the undo records that a node's pinned states keep alive.
 
-A state keeps its records after the undo log has dropped them, and indexes them. Other reads use the undo log.
+These records stay in memory even after the undo log has dropped them. Cached states have a separate limit of this size.
 """
 PINNED_BY_PREVIOUS_RELEASE: Final = CATALOG_GROUP, Index(1)
 """A marker in `Request.at`, sent by a node of 0.6.0, which means that only that node can serve the snapshot."""
@@ -91,14 +94,14 @@ class PinnedState:
                     raise Compacted(0, 0, f"the collection {name} was dropped or renamed since the snapshot")
             if self._collection_undo:
                 select_old_documents(self._collection_undo, {name: ()}, ())
-            # Don't serve a collection that had not reached this shard yet. A new collection reaches the shards one by
-            # one, so other shards may already have had documents in it.
+            # A new collection is created in the shards one by one. If this shard did not have it yet in this state,
+            # other shards may already have had documents in it, so this state cannot serve the read.
             if self._role is not None and (name in self._role.arriving or (then is None and id_now is not None)):
                 return False
         return True
 
     def find_writer(self, collection: str, key: bytes) -> bytes | None:
-        """Return the first cross-shard transaction that changes a document after `index`, if one is known."""
+        """Return the id of the next cross-shard transaction to change a document after this state, if one is known."""
         if self._undo and (records := self.index_undo_records().get((collection, key))):
             return transaction_of(records[0])
         lock = self._find_write_lock(collection, key)
@@ -182,7 +185,7 @@ class StatePinner:
 
 @dataclass(slots=True, eq=False, kw_only=True)
 class PinnedSnapshot(RecentSnapshot):
-    """The snapshot of a transaction. It pins each local replica at its first read, until `close`."""
+    """The snapshot of a transaction. The first read of each local replica pins its state, until `close` is called."""
 
     pinner: StatePinner
     begun_by: Mapping[NodeId, int] = field(default_factory=dict)

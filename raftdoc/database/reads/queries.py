@@ -188,7 +188,11 @@ class QueryRunner:
     async def _resolve_rights(
         self, request: Request, database: str, collection: str, read: ReadSpec | None, body: JsonValue
     ) -> tuple[Request, Filter | None]:
-        """Return the request, extended with the readable files for a query on chunks, and the caller's row filter."""
+        """Return the request to run the query with, and the filter that limits it to the documents the caller may read.
+
+        If the query reads the chunks of stored files, the returned request also lists the files that the caller may
+        read.
+        """
         asked, pending = ({"filter": body}, None) if read is None else (read.body, read.pending)
         permitted = await self._reads.chunk_access.for_query(request, database, collection, asked, [pending])
         if permitted is request:
@@ -359,8 +363,9 @@ class QueryRunner:
             raise
         if pending is not None:
             return await self.apply_pending_writes(draft, pending, command, numbers)
-        # Safety: avoid a provisional reader where possible. It lacks the collection's epoch, by which a merge or a
-        # later page detects that the collection was replaced.
+        # Safety: mark the reader as provisional only if the draft was rewound with the change log. A provisional reader
+        # does not report the collection's epoch, which later pages and the merge of shard results need in order to
+        # notice that the collection was replaced.
         return draft.reader(is_provisional=old is None)
 
     async def _rewind(self, draft: Draft, index: Index, wanted: WantedDocuments, old: OldDocuments | None) -> None:
@@ -420,8 +425,8 @@ class QueryRunner:
     ) -> ResultT:
         """Run the steps until they yield a result: inline if they are brief, otherwise in time slices.
 
-        `group` is the group that is charged for the load. `cancellation` belongs to the write that needs the result.
-        `unpinned` is the deferred reader of a caller on the fast path. It is pinned before the first suspension.
+        The time spent counts towards the load of `group`. If a write needs the result, `cancellation` is that write's
+        cancellation. `unpinned` is a reader that has no engine snapshot yet. It is pinned before the first `await`.
 
         Raises:
             DeadlineExceeded: the deadline passed.
@@ -530,7 +535,7 @@ class QueryRunner:
 
 
 def _open_now(machine: DatabaseMachine | PinnedState) -> DatabaseReader:
-    """Return a reader for the fast path. The caller must close or pin it before its next `await`."""
+    """Return a reader that may see later writes until it is pinned. Close or pin it before the next `await`."""
     return machine.open_reader(is_deferred=True) if type(machine) is DatabaseMachine else machine.open_reader()
 
 
@@ -548,9 +553,9 @@ def documents_needed_by(request: Request, collection: str, body: Mapping[str, An
     if isinstance(query, GetManyQuery):
         return {collection: frozenset(query.keys)}
     stages, id_keys = body.get("pipeline"), None
-    # For a read at a past time, restore only the ids that the filter lists. A recent snapshot has too few changes for
-    # this to pay off. Don't do so with a collation, which could match other ids, or with a hint, which could name a
-    # unique index that fails if only some documents are restored.
+    # If the filter of a read at a past time lists ids, restore the old versions of only those documents. (A recent
+    # snapshot has too few changes for this to pay off.) There are two exceptions. A collation could match other ids. A
+    # hint could name a unique index, in which restoring only some documents could cause duplicates.
     if isinstance(request.at, PastTime) and body.get("collation") is None and body.get("hint") is None:
         ids = extract_listed_ids(stages[0].get("$match") if stages else body.get("filter"), "_id", GET_MANY_IDS_MAX)
         id_keys = None if ids is None else {id_key(check_id(id)) for id in ids}

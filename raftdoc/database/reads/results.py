@@ -302,7 +302,7 @@ class QueryResultStore:
         return FindResult(documents, after, stats, PageBookmark(self._me, result, offset))
 
     def _record_read(self, request: Request, kept: _RetainedResult, *, is_last: bool) -> None:
-        """Extend a result's lifetime, and record in the report which state the page is from."""
+        """Extend a retained result's lifetime, and report to the request the log indexes at which it was computed."""
         kept.read_ns, kept.is_read_through = self._now_ns(), is_last
         kept.until_ns = kept.read_ns + (LINGER_S if is_last else IDLE_S_MAX) * NS_PER_S
         state = kept.request.report

@@ -87,8 +87,8 @@ class SplitCopier:
 
     async def begin(self) -> None:
         """Make the old groups log their changes, and the new shards accept copies."""
-        # Safety: apply no new shard keys if the copy has already begun. A split that began before an offline upgrade to
-        # cluster version 6 may have copied documents by their ids.
+        # Safety: if the copy has already begun, this split must not start to distribute collections by their shard
+        # keys. A split that began before an offline upgrade to cluster version 6 may have copied documents by id hash.
         is_late = (await self._survey_group(self.new[0])).participation.stage == SplitStage.FILLING
         outcome = await self._write_command(self.record.group, place_keys(self.new[0], is_late=is_late))
         self._placing = outcome.data

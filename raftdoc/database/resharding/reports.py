@@ -58,12 +58,14 @@ class SplitGroupReporter:
         scan_factor: int,
         *placing: int,
     ) -> CopyStep | None:
-        """Return the copy step that follows a cursor, or None if the change log no longer reaches back to it.
+        """Return the next data for a split to copy from this group, starting at the cursor `since`.
+
+        Return None if the change log no longer reaches back to the cursor.
 
         `_is_scoped` is always true. Nodes of release 0.6.0 send and expect it.
 
         Raises:
-            Resharded: the group has retired from this layout.
+            Resharded: a split has already replaced the set of shards that `layout` numbers.
         """
         machine, cursor = await self._get_current_machine(request), CopyCursor(*since)
         if machine.split_participation.layout > layout:

@@ -53,8 +53,8 @@ class SplitService:
     async def set_shard_count(self, request: Request, database: str, parts: object) -> Outcome:
         """Start a split into `parts` shards. "auto" turns automatic splits on, and a number turns them off.
 
-        Passing the current shard count starts a split only if a collection has a shard key or awaits one, because
-        otherwise nothing would change.
+        Passing the current shard count starts a split only if a collection has a shard key, or has been given one that
+        takes effect at the next split. Otherwise the split would change nothing.
 
         Raises:
             InvalidRequest: the number is not valid.

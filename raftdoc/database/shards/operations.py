@@ -63,7 +63,11 @@ class ShardedOperations:
     async def _get_keyed(
         self, request: Request, database: str, collection: str, shard_key: str, id: DocumentId
     ) -> StoredDocument | None:
-        """Read a document by following its id's binding. A miss counts only if the binding has not changed since."""
+        """Read a document by id from a collection with a shard key.
+
+        The id's *binding*, a record in the shard that the id hashes to, names the shard that has the document. The
+        document can move during the read, so it counts as missing only if a second lookup finds the same binding.
+        """
         key, known = id_key(id), None
         is_current = request.consistency == "linearizable" and request.snapshot is None and not request.at
         if is_current and (guess := self._placements.guess_shard(request, database, collection, shard_key, id)):
@@ -85,8 +89,8 @@ class ShardedOperations:
                 if place is not None and (stored := await get_at(place)) is not None:
                     return stored
             if not is_current:
-                # Search all shards. In a stale or snapshot read, the home's binding may be older or newer than their
-                # state.
+                # Search all shards. A stale or snapshot read may see the record of the document's location (`bound`)
+                # and the shards at different times, so the document may be in another shard than the record says.
                 places = [place_of_hash(span.lo) for span in shard_hash_ranges(len(found.shards))]
                 return next(filter(None, await fan_out(map(get_at, places))), None)
             known = bound

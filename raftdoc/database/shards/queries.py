@@ -1,4 +1,4 @@
-"""Queries on a sharded database. Each shard runs its share, and the node that received the request merges the results.
+"""Queries on a sharded database. Each shard queries its documents, and the receiving node merges the results.
 
 `query.sharded` defines the shards' work and how their results are merged. This module sends the requests, with one RPC
 for all groups on the same node. All shards read one snapshot (`database.snapshots`): it is taken by the cluster clock,
@@ -120,7 +120,8 @@ class _ShardedRead:
     @property
     def shards(self) -> CollectionShards:
         shards = to_query_shards(self.groups, self.distribution)
-        # Pending writes may have changed a shard key, so query every shard: no filter can name the field `$`.
+        # If uncommitted writes may have changed a document's shard key, its value no longer tells the shard. Pretend
+        # that the shard key is `$`, which no filter can name, so that the query goes to every shard.
         return replace(shards, shard_key="$") if self.pending and self.collection in self.pending.strayed else shards
 
     @property
@@ -245,8 +246,8 @@ class ShardedQueries:
                 if claim and (found := await self._locate_value(request, record, collection, claim, filter)):
                     group, has_owner = found
                     answer = await in_shard(group, ShardRoute(distribution, collection_id=claim.collection_id))
-                    # Safety: if the owning shard found nothing, query all shards. A transaction may have moved the
-                    # value to a document in another shard since the lookup.
+                    # Safety: if the shard that owned the unique value found nothing, go on to query all shards. A
+                    # transaction may have moved the value to a document in another shard since the lookup.
                     if not has_owner or answer.stats.documents_examined or answer.stats.keys_examined:
                         return answer
         if work.paging is not None:
@@ -263,9 +264,9 @@ class ShardedQueries:
     async def _locate_value(
         self, request: Request, record: DatabaseRecord, collection: str, local: ValueClaim, filter: JsonValue
     ) -> tuple[GroupId, bool] | None:
-        """Return the only shard that can have the unique value of a filter, and whether it has claimed the value.
+        """For a filter on a unique value, return the only shard that has to be queried, or None if that is unknown.
 
-        Return None if that is unknown.
+        The second result is True if that shard is registered as the value's owner, and False if no shard has the value.
         """
         # Safety: a client may use the token in a check of all shards. A document that gets the value after the lookup
         # must be newer than these indexes, so take them first.
@@ -375,8 +376,8 @@ class ShardedQueries:
         share_context = reading.shared.value.moment
         terms, answers = plan.first, dict[int, ShardResponse]()
         if plan.joined and isinstance(request.at, RecentSnapshot) and not request.at.indexes:
-            # Include the joined collections' groups when the snapshot's time is chosen. A group that is added later
-            # might not show all the writes that it has acknowledged.
+            # The first read chooses the snapshot's time, late enough to include all acknowledged writes of the groups
+            # that it names. So name the groups of the joined collections now, or the join could miss such writes.
             names = map(reading.resolve_collection_name, plan.joined)
             groups = [group for name in names for group in self._placements.shard_groups(reading.database, name)]
             await self._clock_snapshots.cover(request, reading.database, [*[reading.groups[n] for n in terms], *groups])

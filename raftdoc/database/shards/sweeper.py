@@ -1,9 +1,12 @@
-"""Removes the bindings of deleted documents. Runs on each home shard's leader: see `statemachine.shards.bindings`.
+"""Removes the bindings of deleted documents.
 
-Writers can take over such a binding on their own, so sweeping only frees disk space. A pass marks a binding as vacant
-if its shard confirms that the document is absent. A vacant binding still leads a retry to its idempotency record, so a
-later pass removes the binding only once that record has expired. A pass starts only if the collection has more bindings
-than documents.
+In a collection with a shard key, a *binding* records which shard has the document with a given id. It is stored in the
+shard that the id hashes to, the id's *home* (`statemachine.shards.bindings`). Each home's leader runs the sweeper.
+
+A writer can reuse the binding of a deleted document, so sweeping only frees disk space. A pass marks a binding as
+vacant if the shard that it names confirms that the document is absent. A retried write still needs the binding to find
+the shard with its idempotency record, so a later pass removes the binding only once that record has expired. A pass
+starts only if the collection has more bindings than documents.
 """
 
 from __future__ import annotations
@@ -33,29 +36,31 @@ from raftdoc.statemachine.idempotency.sessions import SESSION_RETENTION_MS_MAX
 ROUND_INTERVAL_S: Final = 10.0
 INTERVAL_NS_MIN: Final = 60 * NS_PER_S
 INTERVAL_NS_MAX: Final = 3600 * NS_PER_S
-"""The bounds on the time between two checks of a home. The time doubles whenever a check finds nothing to do."""
+"""The bounds on the time between two checks of a shard. The time doubles whenever a check finds nothing to do."""
 DOCUMENT_INTERVAL_NS: Final = 10 * NS_PER_MS
 PASS_INTERVAL_NS_MAX: Final = 24 * INTERVAL_NS_MAX
-"""The longest delay after a pass. A pass reads every binding, so the delay grows with the number of documents, which
-keeps the sweeper below 0.5 % of a core.
+"""The longest delay between two sweeps of a shard.
+
+A sweep reads one record per document id, so the delay grows by DOCUMENT_INTERVAL_NS per document. That keeps the
+sweeper below 0.5 % of a core.
 """
 
 
 @dataclass(slots=True)
 class _Schedule:
-    """The sweep schedule of one home. It is kept in the leader's memory, so a new leader starts from scratch."""
+    """When to sweep one shard next. The schedule is only in the leader's memory, so a new leader starts afresh."""
 
     due_ns: int
     revision: int
-    """The home's revision at the last check. Newer bindings are skipped, because their inserts may be running."""
+    """The shard's revision at the last check. The sweep skips ids registered since, whose inserts may be in flight."""
     interval_ns: int
 
 
 class _Clearance(NamedTuple):
-    """Which vacant bindings a pass may remove."""
+    """The time limits up to which a sweep may remove the bindings (id-to-shard records) of deleted documents."""
 
     before_ms: Sequence[int]
-    """For each shard, a log time. Only the bindings that became vacant before it may be removed."""
+    """For each shard, a log time. A binding to that shard may be removed if it was marked as unused before then."""
     horizon_ms: int
 
 
@@ -102,7 +107,10 @@ class BindingSweeper:
     async def _run_pass(
         self, replica: Replica, machine: DatabaseMachine, record: DatabaseRecord, route: Route, revision: int
     ) -> bool:
-        """Mark and remove the stale bindings below a revision. Return whether there were any."""
+        """Sweep the bindings (id-to-shard records) that are older than `revision`. Return whether any needed work.
+
+        A binding without a document is marked as vacant. A binding that has been vacant for long enough is removed.
+        """
         after, has_work, clearance, count = b"", False, None, len(record.parts)
         while replica.is_leader and (page := machine.list_bindings(route, after, KEYS_PER_COMMAND)):
             after, binder = max(page), self._router.create_binder(record, route, self._deadline_ns())
@@ -114,7 +122,8 @@ class BindingSweeper:
             vacant = {key: each for key, each in old.items() if each.vacant_ms}
             stale = await self._find_stale(record, route, {key: old[key] for key in old if key not in vacant})
             if stale and not all(each.home for each in stale.values()):
-                # The home reports no ballots until it has applied a command of cluster version 7, so send it one.
+                # These bindings lack fields that this shard reports only after it has applied a command of cluster
+                # version 7. Send it such a command, and leave the bindings to the next pass.
                 await binder.revoke_in(replica.group)
                 return True
             await binder.settle(stale, {})
@@ -134,7 +143,7 @@ class BindingSweeper:
     async def _find_stale(
         self, record: DatabaseRecord, route: Route, bindings: Mapping[bytes, Binding]
     ) -> dict[bytes, Binding]:
-        """Return the bindings that an interrupted move has left behind, or whose document is absent from its shard."""
+        """Return the bindings whose document is not in the shard that they name, or that record an unfinished move."""
         by_shard: dict[int, list[bytes]] = {}
         for key, each in bindings.items():
             by_shard.setdefault(shard_of_place(each.place, len(record.parts)), []).append(key)
@@ -147,16 +156,21 @@ class BindingSweeper:
         }
 
     async def _obtain_clearance(self, record: DatabaseRecord, binder: IdBinder, home: GroupId) -> _Clearance:
-        """Order each shard's later writes after all other shards, since any shard may get an id once it is unbound."""
+        """Prepare all shards for the removal of bindings (id-to-shard records), and return which ones may be removed.
+
+        Once its binding is removed, an id can be inserted in any shard. That insert must be ordered after the id's
+        earlier writes, so each shard first raises its revisions above the current revisions of all other shards.
+        """
         *shards, _ = groups = await fan_out(map(binder.revoke_in, (*record.parts, record.group)))
         positions = [ShardPosition(number, each.log_index, each.revision) for number, (each, _) in enumerate(shards)]
-        # Use the home as a hub. The ordering is transitive, so each shard needs two markers instead of one per pair.
+        # Order `home` after all shards, and then every other shard after `home`. By transitivity, each shard is then
+        # ordered after all others, without a log record for every pair of shards.
         hub, _ = await binder.revoke_in(home, follows=positions)
         follows = [ShardPosition(record.parts.index(home), hub.log_index, hub.revision)]
         await fan_out(binder.revoke_in(shard, follows=follows) for shard in record.parts if shard != home)
         results = [each for each, _ in groups]
-        # Keep a vacant binding for a minimum time even if no shard has idempotency records, because a snapshot may
-        # still need it.
+        # Keep the binding of a deleted document until the idempotency records of its writes have expired. Even if no
+        # shard has such records, keep it for a minimum time, because a snapshot may still contain the document.
         kept_ms = IDEMPOTENCY_KEY_AHEAD_MS_MAX + self._retention_ms * any(each.has_records for each in results)
         return _Clearance([time_ms - kept_ms for _, time_ms in shards], max([each.horizon_ms for each in results]))
 

@@ -40,6 +40,7 @@ Design notes, each backed by a test that injects the corresponding bug:
 
 Requests that wait at the same time share one snapshot. After each snapshot, writes get 100 ms before the next one
 starts. A transaction that needs longer than that to prepare keeps its locks through a hold once it has lost an attempt
-(`transactions.coordinator`), and the snapshot fails and is retried instead. Only transactions that are older than the
-snapshot's first request do so. An unsharded database needs none of this, because each of its states is consistent.
+(`transactions.coordinator`), and the snapshot fails and is retried instead. Only a transaction that began before the
+snapshot was first requested may keep its locks in this way. An unsharded database needs none of this, because each of
+its states is consistent.
 """

@@ -14,9 +14,9 @@ A cut is looked up only when a read needs its group, so a snapshot depends on no
 time: the latest commit of its groups, or later. So it sees every write that those groups have acknowledged, which is
 all that a query needs.
 
-A transaction cannot know which groups it will read, and their leaders' clocks may be ahead. So it first catches up
-with the clocks of all of them (`peer_clocks`). If a leader has not responded in time, its cut may lack a write that was
-acknowledged before the transaction began. A read that needs such a cut loses the snapshot.
+A transaction cannot know which groups it will read, and their leaders' clocks may be ahead. So it first catches up with
+the clocks of all of them (`peer_clocks`). If a leader has not responded in time, its cut may lack a write that was
+acknowledged before the transaction began. A read that needs such a cut raises Compacted.
 
 A transaction that reads only one local shard needs no time. It pins the state after a read barrier, as without shards.
 If it then reads a second shard, it looks up the latest time at which the pinned state was current.
@@ -82,7 +82,7 @@ class ClockSnapshots:
     # On the node that received the request --------------------------------------------------------
 
     async def run_with_snapshot(self, request: Request, database: str, act: Callable[[Request], Awaitable[T]]) -> T:
-        """Run `act` with a new snapshot in its request, and retry if the snapshot is lost.
+        """Run `act` with a new snapshot in its request. If the snapshot becomes unavailable, retry with a newer one.
 
         If `act` takes long, the shards retain the snapshot's states, because `act` may read a shard late or repeatedly:
         a node scans its shards one by one, a merge can request more rows, and a join reads in rounds.
@@ -96,7 +96,7 @@ class ClockSnapshots:
 
         while True:
             reading = request._replace(at=RecentSnapshot())
-            # Use a timer instead of a task, because most queries end before it fires.
+            # Start the background task from a timer, because most queries end before it fires, and so never need it.
             keeping.append(asyncio.get_running_loop().call_later(TRIM_INTERVAL_S, start_keeping))
             try:
                 return await act(reading)
@@ -109,7 +109,10 @@ class ClockSnapshots:
             attempt += 1
 
     async def _keep_states(self, request: Request, database: str) -> None:
-        """Periodically make the replicas cache the snapshot's states, so that they outlive the undo logs."""
+        """Periodically make the replicas cache their states as of the snapshot.
+
+        The snapshot then stays readable after the undo logs have dropped the changes that were made since.
+        """
         assert isinstance(request.at, RecentSnapshot), database
         step, dispatcher = _build_step(request), self._dispatcher
         while True:
@@ -154,10 +157,12 @@ class ClockSnapshots:
         return snapshot if snapshot.get_state(replica, ()) else None
 
     async def cover(self, request: Request, database: str, groups: Iterable[GroupId]) -> None:
-        """If the request has a clock snapshot, look up everything that a read of these groups needs.
+        """If the request has a snapshot by the cluster clock, prepare that snapshot for a read of these groups.
+
+        This finds each group's log index at the snapshot's time, and which prepared transactions had committed by then.
 
         Raises:
-            Compacted: the snapshot is lost.
+            Compacted: the state at the snapshot's time is no longer available.
         """
         if isinstance(snapshot := request.at, RecentSnapshot):
             await self._add_cuts(request, database, snapshot, groups)
@@ -168,7 +173,7 @@ class ClockSnapshots:
     ) -> PinnedState | None:
         """Return a group's pinned state, ready for a `get` of these documents, or None if a query is needed.
 
-        Unlike `cover`, this contacts the primary shard only if a cross-shard transaction writes one of the documents.
+        The primary shard is asked for a transaction's outcome only if that transaction writes one of these documents.
         """
         if not isinstance(snapshot := request.at, PinnedSnapshot):
             return None
@@ -226,7 +231,10 @@ class ClockSnapshots:
     async def _take(
         self, request: Request, database: str, snapshot: RecentSnapshot, groups: Sequence[GroupId]
     ) -> dict[GroupId, Cut]:
-        """Choose a time that covers all writes that the groups have acknowledged, and return the groups' cuts."""
+        """Choose the snapshot's time, and return each group's log position at that time.
+
+        The time is late enough to include every write that these groups have acknowledged.
+        """
         for attempt in count():
             try:
                 cuts = await self._find_cuts(request, database, groups, None)
@@ -243,12 +251,16 @@ class ClockSnapshots:
     async def _take_in_shard(
         self, request: Request, database: str, snapshot: PinnedSnapshot, group: GroupId
     ) -> dict[GroupId, Cut]:
-        """Like `_take`, but a local shard is only pinned. Its cut is added to the snapshot instead of returned."""
+        """Start a transaction's snapshot with one shard, and return the log positions that the caller must add to it.
+
+        If the shard has a usable local replica, pin its current state and add it to the snapshot here, and return {}.
+        """
         if self._find_usable_replica(group) is None:
             return await self._take(request, database, snapshot, [group])
         replica = await self._reads.read_barrier(request.subrequest().for_shard(group), database, lambda _: ())
         snapshot.time = self._clock.now()
-        # With a valid lease, no newer entry can be committed, so the state is current at `snapshot.time`.
+        # While this node has a valid leader lease, no other node can have committed a newer entry. The replica's state
+        # is then the current one at `snapshot.time`.
         is_current = replica.can_serve_lease_read(self._reads.now_ns())
         snapshot.is_time_final = is_current and self._time_until_steady_ns() <= 0
         _add_cut(snapshot, group, replica.machine.applied_index, database_machine(replica).prepared)
@@ -268,8 +280,8 @@ class ClockSnapshots:
         cuts, *settled = await fan_out(finding)
         if settled:
             snapshot.time, snapshot.is_time_final = settled[0][first].until, True
-            # The snapshot's time may have moved back, so fetch again the cuts that begin after it. Usually there are
-            # none.
+            # The snapshot's time may just have moved back. Look up again the position of each group that committed
+            # something after the new time. Usually there is no such group.
             cuts |= await find_cuts([group for group, cut in cuts.items() if cut.since > snapshot.time])
         if snapshot.time < self._clock.jumped_to:
             raise Compacted(0, 0, "the node's clock was behind those of its peers when it took the snapshot")
@@ -280,7 +292,7 @@ class ClockSnapshots:
         return cuts
 
     async def _find_commits(self, request: Request, database: str, snapshot: RecentSnapshot) -> None:
-        """Determine which of the transactions that are prepared at the snapshot's cuts are part of the snapshot."""
+        """Ask the primary shard which of the snapshot's prepared transactions had committed by the snapshot's time."""
         if ids := sorted(snapshot.undecided):
             primary = snapshot.layout[0]
             await self._add_cuts(request, database, snapshot, [primary])
@@ -297,7 +309,7 @@ class ClockSnapshots:
         time: int | None,
         index_max: Index | None = None,
     ) -> dict[GroupId, Cut]:
-        """Ask the leaders for their cuts, with one RPC for each node. The arguments are those of `find_cuts_here`."""
+        """Ask the groups' leaders for their log positions at `time` (now if None), with one RPC for each node."""
         known, batches = (
             self._find_cuts_under_lease(database, groups, time, index_max),
             dict[int | NodeId, list[GroupId]](),
@@ -321,7 +333,7 @@ class ClockSnapshots:
         return known | dict(chain.from_iterable(await fan_out(map(ask_leader, batches.values()))))
 
     async def _ask_replicas(self, request: Request, database: str, group: GroupId, *terms: Any) -> Cut:
-        """Request a cut from each replica in turn, to find the one that led the group at that time."""
+        """Ask each replica in turn for the group's log position at a past time. Only that time's leader knows it."""
         for node in self._placements.group_placement(group).hosts:
             try:
                 (cut,) = await self._dispatcher.dispatch_to_replica(
@@ -340,9 +352,9 @@ class ClockSnapshots:
     async def find_cuts_here(
         self, request: Request, database: str, groups: Sequence[GroupId], time: int | None, index_max: Index | None
     ) -> list[Cut | None]:
-        """Return each group's cut at `time` (now if None), or None for a cut that this node does not know.
+        """Return each group's log position at `time` (now if None), or None for a group if this node does not know it.
 
-        With `index_max`, go back in time until the cut has no later entry.
+        With `index_max`, use an earlier time if necessary, so that the position is not after that index.
         """
         if (wait_ns := self._time_until_steady_ns()) > 0:
             await asyncio.sleep(wait_ns / NS_PER_S)
@@ -353,17 +365,17 @@ class ClockSnapshots:
         return [cuts[group] for group in groups]
 
     def _time_until_steady_ns(self) -> int:
-        """Return how long a leader has to wait before it serves a cut.
+        """Return how long this node must wait, after its clock has jumped, before it serves snapshots as a leader.
 
-        Safety: the next leader's clock must be past the time of the cut. A lease guarantees that, unless this node's
-        clock has jumped since the followers last received it.
+        Safety: a later leader must not give a new write a time at or before one that this node has reported on. The
+        leader lease guarantees that, unless this node's clock has jumped ahead since the followers last received it.
         """
         return self._clock.jumped_to + self._node.election_timeout_ns - self._clock.now()
 
     def _find_cuts_under_lease(
         self, database: str, groups: Sequence[GroupId], time: int | None, index_max: Index | None
     ) -> dict[GroupId, Cut]:
-        """Fast path of `_find_cut`: return the cuts of the groups that hold a lease, and need no read barrier."""
+        """Fast path: return the log positions at `time` of the groups that this node leads under a valid lease."""
         cuts: dict[GroupId, Cut] = {}
         # Safety: choose the time before checking the lease, so that the lease is known to cover that time.
         at, now_ns = time or self._clock.now(), self._reads.now_ns()
@@ -383,13 +395,17 @@ class ClockSnapshots:
         if self._directory.group_replica(request.shard) is None:
             return None
         if time is None:
-            # Besides catching up, this barrier finishes the transactions that the primary shard has acknowledged.
+            # This barrier also makes the shard apply the cross-shard transactions that were already acknowledged to
+            # clients, so that the time chosen next includes them.
             await self._reads.read_barrier(request, database)
             time = self._clock.now()
         return self._compute_cut(await self._reads.read_barrier(request, database, lambda _: ()), time, index_max)
 
     def _compute_cut(self, replica: Replica, time: int, index_max: Index | None) -> Cut | None:
-        """Return the cut at `time`, or None if unknown. The replica must have passed a read barrier since `time`."""
+        """Return the replica's log position at `time`, or None if it is unknown.
+
+        The replica must have passed a read barrier since `time`.
+        """
         times, machine = replica.commit_times or self.retention.track(replica), database_machine(replica)
         if index_max is not None:
             time = times.find_time_before_next(index_max, time)

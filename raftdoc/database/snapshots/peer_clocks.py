@@ -1,7 +1,7 @@
-"""Reads the cluster clocks of the nodes that can lead a database's shards, when a transaction begins.
+"""When a transaction begins, reads the cluster clock of every node that can lead one of the database's shards.
 
-A write that was acknowledged by then has an earlier time than the reading of the node that committed it. The responses
-advance this node's clock, so a snapshot that is taken afterwards contains all such writes, in every shard.
+Each node's reading is later than all writes that the node has acknowledged so far. The responses advance this node's
+clock, so a snapshot that is taken afterwards contains all those writes, in every shard.
 
 That costs one small message and its response for each node, and the transactions that begin together share them. A node
 that does not respond causes no error here. `by_clock` notices the missing reading if it needs that node.
@@ -24,7 +24,10 @@ from raftdoc.statemachine.catalog.records import DatabaseRecord
 from raftdoc.wire.messages import ClockRequest, ClockResponse
 
 PATIENCE_FRACTION: Final = 2
-"""A round times out after an election timeout divided by this. A slower node is about to lose its leaderships."""
+"""A request for the peers' clocks times out after the election timeout divided by this number.
+
+A peer that takes longer is about to be replaced as a leader anyway.
+"""
 
 
 @dataclass(slots=True)
@@ -45,20 +48,23 @@ class PeerClocks:
         self._directory = services.directory
         self._router = services.router
         self._unsent: dict[GroupId, _Round] = {}
-        """The rounds that have not been sent yet, by primary shard.
+        """The rounds of clock requests that have not been sent yet, keyed by the database's primary shard.
 
-        Safety: a transaction may join only such a round, because it needs readings from after it began.
+        Safety: a transaction may share only an unsent round, because it needs clock readings from after it began.
         """
         self._sent: dict[int, _Round] = {}
-        """The rounds in flight, keyed by their send time, so that a response from before a restart matches none."""
+        """The rounds that await responses, keyed by send time. A counter could repeat after a restart of this node."""
         self._overdue: set[NodeId] = set()
-        """The peers that have let a round time out. Later rounds don't wait for them until they respond in time."""
+        """The peers that have missed a round's timeout. Later rounds don't wait for them until they respond in time."""
         node.register_handler(ClockRequest, self._on_request)
         node.register_handler(ClockResponse, self._on_response)
         node.add_peer_listener(self)
 
     async def read(self, record: DatabaseRecord, deadline_ns: int) -> Mapping[NodeId, int]:
-        """Return clock readings that were taken after this call began. Late readings are added to the result."""
+        """Return the peers' clock readings, all taken after this call began.
+
+        A reading that arrives after the call has returned is still added to the returned mapping.
+        """
         if (current := self._unsent.get(record.group)) is None:
             current = self._unsent[record.group] = _Round()
             asyncio.get_running_loop().call_soon(self._send, record)
@@ -107,7 +113,7 @@ class PeerClocks:
             self._stop_waiting(number, peer)
 
     def on_peer_hung(self, peer: NodeId) -> None:
-        """Do nothing, because a round expires before a peer counts as hung."""
+        """Do nothing: a request for a peer's clock times out before that peer counts as hung."""
 
     def _stop_waiting(self, number: int, peer: NodeId) -> None:
         current = self._sent[number]

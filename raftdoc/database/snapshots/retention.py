@@ -14,7 +14,7 @@ from raftdoc.routing.directory import database_machine
 RETENTION_NS: Final = 70 * NS_PER_S
 """How long commit times and undo records are retained: slightly longer than a transaction may live."""
 UNDO_BYTES_MAX: Final = 64 * MIB
-"""The size limit of all undo logs of a node. It covers 10 s of 10,000 updates per second to 450-byte documents."""
+"""The size limit of all undo logs of a node. It is enough for 10 s at 10,000 updates/s of 450-byte documents."""
 TRIM_INTERVAL_S: Final = 0.25
 
 
@@ -26,7 +26,10 @@ class RecentPastRetention:
         self._has_work = asyncio.Event()
 
     def track(self, replica: Replica) -> CommitTimes:
-        """Register a shard's replica for trimming after it has advanced, and return its commit times."""
+        """Return a replica's commit times, and schedule the trimming of those times and of its undo log.
+
+        Call this when the replica has new entries.
+        """
         if replica.commit_times is None:
             replica.commit_times = CommitTimes(self._node.cluster_clock, replica.core.commit_index)
             self._node.cluster_clock.is_shared = True

@@ -1,4 +1,4 @@
-"""Snapshots at a standstill: each group's last entry at a single instant when no transaction was half finished.
+"""Snapshots that consist of each group's last log index at one instant when no transaction was half applied.
 
 If no group advances between two checks, all groups stood still in between. Otherwise `coordinator` pauses their writes.
 """
@@ -30,7 +30,10 @@ Snapshot: TypeAlias = tuple[tuple[GroupId, Index], ...]
 LOCAL_ATTEMPTS_MAX: Final = 3
 """The first attempt lets the replicas catch up, and the second one finishes the transactions that this has revealed."""
 LOCAL_BACKOFF_NS: Final = 100 * NS_PER_MS
-"""How long to stop trying local snapshots after all attempts have failed. Each attempt may wait for a log entry."""
+"""How long to stop trying to take a snapshot of idle local shards, after all attempts have found them busy.
+
+Each attempt may wait for a log entry, so trying again for every request would only add latency.
+"""
 
 
 class HistorySnapshot(NamedTuple):
@@ -56,7 +59,10 @@ class StandstillSnapshots:
         self._backoff_until_ns: dict[str, int] = {}
 
     async def take(self, request: Request, database: str) -> HistorySnapshot:
-        """Return a snapshot that any replica can serve. This enables the change log, including old documents."""
+        """Return a snapshot that any replica can serve by undoing later changes.
+
+        For that purpose, this enables the change log and makes it record the old versions of documents.
+        """
         record, step = (
             await self._placements.fetch_record(database, deadline_ns=request.deadline_ns),
             request.subrequest(),
@@ -75,7 +81,10 @@ class StandstillSnapshots:
         return HistorySnapshot(tuple(zip(groups, indexes, strict=True)), max(time for _, time, _ in states))
 
     async def try_take_locally(self, request: Request, database: str) -> Snapshot:
-        """Like `take`, but without pausing writes or the change log. Return () unless all shards are local and idle."""
+        """Return the applied indexes of the local replicas as a snapshot, or () unless all shards are local and idle.
+
+        Unlike `take`, this neither pauses writes nor enables the change log.
+        """
         replicas = self.list_local_shards(database)
         if not replicas or None in replicas or self._reads.now_ns() < self._backoff_until_ns.get(database, 0):
             return ()

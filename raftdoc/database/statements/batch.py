@@ -82,7 +82,10 @@ class CandidateDocuments:
     def __init__(
         self, stored: Iterable[MatchedDocument], order: InsertionOrder | None, by_statement: Sequence[Sequence[bytes]]
     ) -> None:
-        """`by_statement` has the keys of each statement's matches, or is empty if the search cannot tell them apart."""
+        """`by_statement` lists, for each statement, the id keys of the documents that it matches.
+
+        It is empty if the search could not tell which statement matched which document.
+        """
         self._current = {each.key: each for each in stored}
         self._by_statement = by_statement
         self._changed: Set[str] | None = set()
@@ -97,7 +100,7 @@ class CandidateDocuments:
     def iter_matches(self, plan: UpdatePlan, position: int) -> Iterator[MatchedDocument]:
         """Yield the documents that a statement matches now, in the order in which its own search would find them."""
         is_known = bool(self._by_statement) and (plan.only_id_key is not None or plan.has_same_matches(self._changed))
-        # Add the statement's own id to the known matches, because an earlier statement may have upserted it.
+        # If the statement selects by id, add that id to its matches: an earlier statement may have upserted it.
         keys = {*self._by_statement[position], plan.only_id_key or b""} if is_known else self._look_up(plan)
         keys = self._current.keys() & keys
         is_oldest_first = len(keys) > 1 and follows_insertion_order(PlanRequirements(plan.filter), self._order)
@@ -261,8 +264,8 @@ def _evaluate_statement(
         return StatementEffect()
     effect = plan.compute_effect(None if found is None else found.body)
     documents.write(effect.key, effect.after, plan.written_fields if found else None)
-    # A document that this batch has already written needs no revision check, because the state machine stops at the
-    # first rejected step.
+    # If an earlier step of this batch writes the same document, this step needs no revision check. The earlier step has
+    # one, and if that check fails, the state machine runs none of the later steps.
     step = plan.build_effect_step(
         effect, None if found is None or found.revision == WRITTEN_REVISION else found.revision
     )

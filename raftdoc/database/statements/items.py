@@ -71,11 +71,11 @@ def restrict_items_to_rights(
 def encode_items(
     chunk: Sequence[BulkItem], *, shares_changes: bool = False
 ) -> tuple[list[WriteStep], list[EncodedChange]]:
-    """Return the steps and changes of a command. Each step refers to the position of its own change.
+    """Return the write steps of a command, and the list of changes to which the steps refer by position.
 
-    With `shares_changes`, consecutive equal changes have one position, so their steps can be applied as a batch. Don't
-    use that option for the pending writes of a read, because the caller's rights restrict each of their changes
-    separately.
+    With `shares_changes`, consecutive steps with equal changes refer to one list entry, so that they can be applied as
+    a batch. Don't use this for the uncommitted writes that accompany a read. Each of their changes is later restricted
+    to the caller's rights separately, and so needs its own entry.
     """
     steps: list[WriteStep] = []
     changes: list[EncodedChange] = []

@@ -100,7 +100,10 @@ class UpdateSpec(FrozenRecord, kw_only=True, frozen=True):
     new_id: DocumentId = ""
     """The id of an upserted document, if neither the filter nor the update provides one."""
     is_new_id_random: bool = False
-    """Whether `new_id` is a generated ObjectId or UUID whose last digits may be changed. Not sent to peers."""
+    """Whether `new_id` is random, so that its last digits may be changed to make it hash to the document's shard.
+
+    This field is not sent to other nodes.
+    """
     named: DocumentId | None = None
     """Set if the caller addressed the document by this id alone. A missing document is then an error."""
     if_match: int | None = None
@@ -140,7 +143,7 @@ class UpdateSpec(FrozenRecord, kw_only=True, frozen=True):
 
     @property
     def uses_default_collation(self) -> bool:
-        """Whether the collection's default collation applies. It never applies to the id in `named`."""
+        """Whether the collection's default collation applies. Even then, a lookup by id (`named`) compares exactly."""
         return self.collation is None
 
     @property
@@ -322,7 +325,7 @@ class UpdatePlan:
 
     @property
     def reads_context(self) -> bool:
-        """Whether an evaluation may read the time or draw a random number."""
+        """Whether the statement's result may depend on the current time or on random numbers."""
         if self._update is not None and self._update.reads_time:
             return True
         return self.only_id_key is None and (self.filter.uses_expressions or self._projection is not None)
@@ -375,8 +378,8 @@ class UpdatePlan:
         if spec.sort is None and spec.collation is None and spec.own_filter is None:
             return {"filter": self.normal_filter}
         body = {"filter": self.normal_filter, "sort": spec.sort, "collation": spec.collation}
-        # Send the grants' conditions separately if the collation would widen them, or if an `_id` among them would
-        # change which document is found first.
+        # Send the conditions that come from the caller's grants apart from the caller's own filter in two cases: a
+        # collation would make them match more documents, or a condition on `_id` would change which match comes first.
         if spec.own_filter is not None and (spec.is_collated or b'"_id"' in encode_json(spec.grant_conditions)):
             body |= {"filter": spec.own_filter, "exact_filter": spec.grant_conditions}
         elif spec.own_filter is not None:
@@ -384,7 +387,10 @@ class UpdatePlan:
         return {name: value for name, value in body.items() if value is not None}
 
     def to_find_query(self, limit: int, bytes_max: int) -> FindQuery | None:
-        """Build the query for `to_find_body` from this plan's parsed parts. Return None if it must be parsed anew."""
+        """Return the query for the statement's documents, built from the filter and sort that are already parsed.
+
+        Return None if these are not enough. The caller must then parse the result of `to_find_body`.
+        """
         spec, filter = self.spec, self.filter
         is_search = filter.text is not None or filter.spatial is not None
         if is_search or self.sorts_by_metadata or spec.collation is not None or spec.own_filter is not None:
@@ -486,7 +492,7 @@ class UpdatePlan:
         return is_shown and self._projection is not None and self._projection.may_raise
 
     def build_returned_document(self, effect: DocumentEffect) -> bytes:
-        """Return the document of the response, which may be JSON null. Raises the errors of `project`."""
+        """Return the projected document for the response, from before or after the change. It may be JSON null."""
         if self.spec.answer is ReturnDocument.BEFORE:
             return self.project(effect.before or b"null")
         return self.project(effect.after or b"null", before=effect.before)
@@ -612,7 +618,7 @@ class UpdatePlan:
     def compute_effect(self, before: bytes | None) -> DocumentEffect:
         """Apply the statement to a matching document. If `before` is None, compute the insert of an upsert.
 
-        Call `count_and_should_yield` before the next document.
+        A caller that loops over documents must call `count_and_should_yield` between them, to reset the work budget.
 
         Raises:
             UpdateRefused: the update cannot be applied to the document.
@@ -633,9 +639,10 @@ class UpdatePlan:
         return DocumentEffect(id, id_key(id), before, with_id(after, id))
 
     def build_effect_step(self, effect: DocumentEffect, expected: int | None = None) -> WriteStep:
-        """Return the step that stores an effect, if the matched document has the `expected` revision.
+        """Return the write step that stores `effect`, on condition that the document still has the `expected` revision.
 
-        Feeds report the step as the original kind of change.
+        The step carries the whole new document, but change feeds still report an update as an update, not a
+        replacement.
         """
         _, key, before, after = effect
         if after is None:

@@ -89,9 +89,8 @@ class FilterUpdateResult(Record):
 async def build_single_result(queries: QueryRunner, outcome: Outcome, plan: UpdatePlan) -> FilterUpdateResult:
     """Return the result of a single-document change from its outcome, which may be from an earlier attempt.
 
-    In a sharded database, a node that does not know yet that a collection is in a single group changes the document
-    with a transaction (`updates.cross_shard`), while a node that knows uses this package. So this function
-    reads the records of both.
+    The outcome may come from a plain command, or from a transaction (`updates.cross_shard`). Both can occur for one
+    request, because a node uses a transaction until it learns that the collection is stored in a single group.
 
     Raises:
         AnswerForgotten: the response's document is no longer stored.

@@ -1,7 +1,8 @@
 """Applies a statement to the documents that it has found, giving their new versions and its result. No I/O.
 
-Its callers differ only in what they do with the effects. A plain write proposes them, conditional on the revisions that
-it has read. A driver's transaction buffers them on the node, and a transaction over HTTP gets them as its next writes.
+The callers differ only in what they do with the new versions. A plain write proposes them, on condition that the
+documents are unchanged. A driver's transaction buffers them on the node. For a transaction over HTTP, they are returned
+to the client, which adds them to the transaction's writes.
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ def compute_statement(
     """Apply a statement to the documents that it has found, or upsert if there are none. Yield at pause points.
 
     Raises:
-        InvalidRequest: see `UpdatePlan.compute_effect` and `project`.
+        InvalidRequest: the update or the projection cannot be applied to a document.
         TooLarge: the changed documents have more than `bytes_max` bytes.
     """
     result, effects, byte_count = FilterUpdateResult(matched=len(found)), list[DocumentEffect](), 0

@@ -92,7 +92,7 @@ gaps, so it might otherwise never finish. It always yields to an older snapshot,
 
 
 class Mover(Protocol):
-    """Moves documents to their new shards, for the departures that the participants' votes list."""
+    """Moves documents whose new shard key value belongs to another shard. The prepare votes list these documents."""
 
     def list_destinations(self, votes: Mapping[GroupId, Outcome]) -> Collection[GroupId]: ...
 
@@ -101,7 +101,10 @@ class Mover(Protocol):
         ...
 
     async def settle(self, votes: Mapping[GroupId, Outcome]) -> None:
-        """Update the bindings after the commit. If this fails, the next writer of each id updates its binding."""
+        """After the commit, record each moved document's new shard in the shard that its id hashes to.
+
+        If this fails, the next writer of the document corrects the record.
+        """
         ...
 
 
@@ -127,7 +130,7 @@ class DistributedTransaction(NamedTuple):
     claimer: UniqueKeyClaimer | None = None
     """Obtains the permits for unique indexes, which `ask` attaches to the commands."""
     take_turn: Callable[[], Awaitable[bool]] | None = None
-    """Waits in line for the transaction's documents. Returns whether the next attempt needs no backoff."""
+    """Queues behind other writers of the transaction's documents. Returns True if a retry then needs no backoff."""
     wait_for_unlock: Callable[[GroupId, bytes], Awaitable[None]] | None = None
     """Waits until a group has finished a prepared transaction."""
     is_contended: bool = False
@@ -136,7 +139,7 @@ class DistributedTransaction(NamedTuple):
     """Keeps other writes away from the documents that a share writes."""
     mover: Mover | None = None
     moved: Mapping[GroupId, Outcome] | None = None
-    """The votes of the current attempt, if it moves documents."""
+    """The participants' prepare votes in the current attempt, if that attempt moves documents between shards."""
 
     @property
     def step_count(self) -> int:
@@ -275,7 +278,10 @@ class TwoPhaseCoordinator:
     async def commit_prepared(
         self, id: bytes, work: DistributedTransaction, votes: dict[GroupId, Outcome], deadline_ns: int
     ) -> Verdict:
-        """Decide a transaction that its participants have already prepared. Return whether it has committed."""
+        """Commit or abort a transaction that its participants have already prepared.
+
+        Return the commit time, or a false value if the transaction was aborted.
+        """
         try:
             outcome = (await self._attempt_commit(id, work, deadline_ns, is_patient=False, votes=votes)).outcome
         except _AttemptAborted as lost:
@@ -351,8 +357,8 @@ class TwoPhaseCoordinator:
             _check_decided(vote)
             if not vote.is_ok:
                 raise _AttemptAborted(f"the new shard of a moving document responded {vote.code}")
-        # If a shard has voted twice, keep its first vote, which has the schema violations, with the second vote's
-        # index.
+        # A destination shard that was already a participant has now voted twice. Keep its first vote, which reports any
+        # schema violations, but take the log index and the time from the second vote.
         return {
             group: votes.get(group, vote).with_entry_index(vote.entry_index)._replace(time_ms=vote.time_ms)
             for group, vote in arrivals.items()

@@ -5,16 +5,16 @@ a two-phase commit: the coordinator has each group prepare its share, and the pr
 a caller-chosen idempotency key is always decided in the primary shard, because the same program may write to other
 shards when it runs again.
 
-A fresh key, generated for one request, is recorded only in the deciding group. After a collection is dropped, a retry
-may be divided differently, and be decided in another group. But the documents of the transaction's other collections
-are still in the same places. So a shard that holds all of the transaction's documents in a written collection takes
-part in every attempt, and knows the key: either it made the decision, or it was told that the primary shard decides. A
-transaction that needs a missing collection searches all groups for an earlier attempt before it is rejected, and before
-it creates the collection.
+An idempotency key that was generated for just one request is recorded only in the group that decides. If a collection
+is dropped, a retry may be divided differently, and be decided in another group. But the documents of the transaction's
+other collections stay in their shards. So a shard that has all of the transaction's documents of a written collection
+takes part in every attempt. That shard knows the key: either it made the decision, or it was told that the primary
+shard decides. If a collection is missing, the transaction searches all groups for an earlier attempt before it is
+rejected, and before it creates the collection.
 
-With a shard key, an id changes its shard with its binding. So the primary shard decides a transaction that names an
-unbound id, or an id that has recently left a shard. The id's home, or its former shards, first record that the primary
-shard decides. A later attempt that finds the id bound sees that record in its lookup.
+With a shard key, the shard of an id can change between attempts. So the primary shard decides any transaction that
+names an id that has no shard yet, or that has recently left a shard. That fact is first recorded in the shard that the
+id hashes to, or in the id's former shards. A later attempt sees the record when it looks up the id's shard.
 """
 
 from __future__ import annotations
@@ -127,14 +127,15 @@ class CrossShardTransactions:
     ) -> Outcome:
         """Commit a transaction and return its outcome. A rejection refers to positions in the request.
 
-        `undecided` lists the rejection codes that are not recorded, because the documents were found by a filter. The
-        key then remains unused for another search.
+        A rejection with a code in `undecided` is not recorded under the idempotency key. A caller that found the
+        documents by a filter can then search again, and commit under the same key.
 
         `skipped` has the results of the last writes, if those were already rejected or deferred. They are not sent, and
         their results are recorded under the key with the others. For the other options, see `ParticipantShare`.
 
-        `places` replaces the lookup of all ids, if they are in one collection: see `DocumentLocator.locate_seen`. It
-        requires `undecided`, because then no home needs to record that the primary shard decides.
+        `places` says where a query has seen each document, which saves looking up the ids. All documents must be in one
+        collection. `places` requires `undecided`: without it, the commit needs the lookup to find the shards that must
+        record that the primary shard decides.
 
         Raises:
             TooLarge: a group's share is too large for one command.
@@ -245,7 +246,8 @@ class CrossShardTransactions:
         key = request.idempotency
         if key is None:
             raise error
-        # Name the collection in the record: if it has or had a shard key, a shard may have executed the request.
+        # Name the collection in the command. If the collection has or had a shard key, an earlier attempt may have run
+        # in another shard, and the name lets that case be detected.
         reason, named = error_to_reason(error), [] if collection is None else [collection]
         command = commands.record_rejection(error.code, reason, other_collections=named, idempotency=key)
         outcome = await self._record_in_primary(request, database, command)

@@ -1,4 +1,7 @@
-"""The coordinator's part in moving documents between shards: see `statemachine.transactions.moves`."""
+"""The coordinator's part in moving a document to another shard, when a write changes its shard key value.
+
+The shards' part is in `statemachine.transactions.moves`.
+"""
 
 from __future__ import annotations
 
@@ -30,7 +33,10 @@ from raftdoc.statemachine.transactions.moves import DEPARTURES, Departure
 
 
 class _EveryHolding:
-    """Contains every holding, so that no claim counts as a conflict: the old shard has checked the unique values."""
+    """A container that contains everything. Passed to `acquire_permits`, it turns off the check for duplicates.
+
+    A moving document needs no such check, because its old shard has already checked its unique values.
+    """
 
     def __contains__(self, _: object) -> bool:
         return True
@@ -44,7 +50,10 @@ class DocumentMover:
         self._coordinator = coordinator
 
     async def commit(self, group: GroupId, id: bytes, vote: Outcome, deadline_ns: int) -> Outcome:
-        """Finish the transaction of a MOVE. Return the outcome of its command, or `locked` if it was aborted."""
+        """Commit a single write that `group` has only prepared, because the write moves documents to other shards.
+
+        Return the write's outcome, or the outcome `locked` if the transaction was aborted.
+        """
         primary = self._router.record_of_shard(group).group
         key, shares = self._router.new_idempotency_key(primary), {group: ParticipantShare()}
         work = DistributedTransaction(primary, ParticipantShare(), shares, (), 0, key, self._ask, mover=self)
@@ -79,8 +88,8 @@ class DocumentMover:
                 WantedUniqueKey(destination, ClaimTableRef(*table), key, each.id_key, owner_hash=owner_hash)
                 for table, key in each.claims
             ]
-        # Safety: use a new ticket. Claim entries are removed by id and ticket, so the new shard's entries must differ
-        # from the old shard's.
+        # Safety: claim the unique values with a new claimer, which has its own ticket (an identifier). Claims are
+        # removed by document id and ticket, so removing the old shard's claims would otherwise remove the new ones.
         claimer = self._router.create_claimer(next(iter(votes)), deadline_ns)
         if wants:
             await claimer.acquire_permits(wants, (), _EveryHolding())
@@ -104,7 +113,7 @@ class DocumentMover:
                 await binder.bind(dict.fromkeys(id_keys), is_patient=False)
 
     def _iter_departures(self, votes: Mapping[GroupId, Outcome]) -> Iterator[tuple[GroupId, GroupId, Departure]]:
-        """Yield each departure with its old and its new shard."""
+        """Yield (old shard, new shard, description of the move) for each document that the votes report as moving."""
         for source, vote in votes.items():
             if DEPARTURES in vote.data:
                 shards = self._router.record_of_shard(source).parts

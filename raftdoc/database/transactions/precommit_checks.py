@@ -84,9 +84,10 @@ class PrecommitChecks:
     def find_constraints(
         self, database: str, collection: str, shard: GroupId | None
     ) -> tuple[Replica, list[frozenset[str]]] | None:
-        """Return the local replica of a database or shard, and its `DatabaseMachine.constrained_fields`, or None.
+        """Return the local replica of a database or shard, and the top-level fields of each index of the collection.
 
-        The fields include the shard key, because a write that changes the shard key needs a trial run.
+        The shard key is listed like an index, because changing it can also get a write rejected. Return None if there
+        is no local replica, or if other fields can affect whether a write is accepted, as with a schema.
         """
         replica = self._directory.group_replica(shard) if shard else self._directory.database_replica(database)
         if replica is None:
@@ -106,10 +107,10 @@ class PrecommitChecks:
         keys: Sequence[tuple[str, bytes]],
         known: Iterable[str],
     ) -> bool:
-        """Return whether a database or shard is known to accept new documents and (index name, value key) pairs.
+        """Return True if the ids of the `inserted` documents and the unique `keys` are certainly unused.
 
-        `inserted` maps id keys to documents. `keys` covers only the `known` unique indexes, so return False if the
-        collection has any other unique index.
+        `inserted` maps id keys to documents. `keys` has (index name, value key) pairs for the unique indexes in
+        `known`. If the collection has any other unique index, the result is False.
         """
         distribution = self._placements.distribution(database, collection)
         shard_key = distribution.shard_key
@@ -218,8 +219,8 @@ class PrecommitChecks:
     ) -> list[bytes | None] | None:
         """For each (index name, value key), return the id key of a document in any shard that has it, or None.
 
-        Return None instead of a list if one group has all documents, because a trial run then finds them. Like an index
-        check, this requires no right to read. With `at`, look in that snapshot instead of the present.
+        If the collection is stored in one group, return None instead of a list: the caller's trial run of its writes
+        finds the duplicates there. The caller needs no right to read. With `at`, search that snapshot.
         """
         if len(groups := self._placements.shard_groups(database, collection)) < 2:
             return None

@@ -89,8 +89,8 @@ class TransactionCommitter:
     ) -> BulkResult[StepResult]:
         """Apply all writes if all checks hold, and return a result for each. `bytes_max` limits the size of a document.
 
-        `answer` is JSON that is stored with the idempotency key, and returned with the request's status. For `session`,
-        see `LoggedChange`.
+        `answer` is JSON that is stored with the idempotency key, and returned with the request's status. `session`
+        identifies the driver's transaction in the change log.
 
         Raises:
             TransactionConflict: a check does not hold. Nothing was applied.

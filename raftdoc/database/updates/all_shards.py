@@ -2,8 +2,9 @@
 
 If each shard changed its own documents, a document that moves meanwhile could be changed twice or not at all, and
 chance would decide which document gets a unique value. Instead, a snapshot query lists the matches in each range of
-ids, with their places. Each chunk is then a transaction, which the primary shard records like one of its own chunks. So
-this module reuses `MultiUpdate` and `AtomicUpdate`, and replaces only their search and their write.
+ids, with their shards. Each chunk of matches is then changed in one cross-shard transaction. The primary shard records
+its progress in the same form as for an unsharded update. So this module reuses `MultiUpdate` and `AtomicUpdate`, and
+replaces only their search and their write.
 """
 
 from __future__ import annotations
@@ -64,17 +65,20 @@ from raftdoc.statemachine.transactions.decide import is_commit_decision
 from raftdoc.statemachine.transactions.handlers import RESUME_PREFIX
 
 IDS_MAX: Final = 1_000_000
-"""The limit on the matches of a filter that cannot be read in id order, such as `$near`. They take about 200 MiB."""
+"""The maximum number of matches of a filter that cannot be read in id order, such as `$near`.
+
+All their ids must be in memory together. This many ids take about 200 MiB.
+"""
 PAGE_IDS_MAX: Final = LIST_LIMIT_MAX
 WINDOW_IDS_MAX: Final = 2000
 WINDOW_BYTES_MAX: Final = 256 * KIB
-"""These limit the ids that a slow search tests in one step. The ids become part of the filter."""
+"""A search that has timed out continues over windows of ids. These limit a window, whose ids go into the filter."""
 SCALE_MIN: Final = 1 / 16
 SCALE_MAX: Final = 8
 """The bounds on a chunk's size, as a multiple of an unsharded chunk's size.
 
-The size doubles while all steps succeed, so that each shard gets full commands. A failed step halves it, because all
-later steps of the chunk have to be prepared again.
+The size doubles after a chunk whose writes all succeed, so that each shard gets full commands. A rejected write halves
+the size, because all later writes of its chunk have to be prepared again.
 """
 READ_BYTES_MAX: Final = MIB
 """The most bytes of documents that one RPC returns from a shard."""
@@ -115,7 +119,7 @@ class AllShardUpdates:
 
 
 def is_chunk_of_all_shards(outcome: Outcome) -> bool:
-    """Return whether an outcome in the primary shard is from `AllShardUpdates`."""
+    """Return whether an outcome in the primary shard records a chunk of an update that ran over all shards at once."""
     return is_chunk(outcome) and is_commit_decision(outcome.data)
 
 
@@ -131,7 +135,7 @@ class _Search(UpdateTargetSearch):
         self._is_slow = False
         self._placements = service.services.placements
         self.places: dict[bytes, int] = {}
-        """The place at which the search saw each match, by id key. The document may have moved since."""
+        """By id key, the hash that identifies the shard in which the search saw each match. It may have moved since."""
         self.scale = 1.0
 
     async def next_batch(self, after: bytes | None, bounds: CommandLimits) -> Batch:
@@ -154,7 +158,10 @@ class _Search(UpdateTargetSearch):
         return await self._load_matches(keys), keys[-1] if start + len(keys) < len(self._keys) else self._listed_to
 
     def _limit_chunk(self, keys: list[bytes], bounds: CommandLimits) -> list[bytes]:
-        """Return as many leading `keys` as fit into each shard's `bounds`, and into one idempotency record."""
+        """Return the longest prefix of `keys` that one chunk can change.
+
+        No shard's part may exceed `bounds`, and the results of the whole chunk must fit into one idempotency record.
+        """
         size = max(1, self._placements.mean_document_bytes(self._database, self._collection))
         share_max, count_max = min(bounds.documents, bounds.document_bytes // size), CHUNK_RESULT_BYTES // size
         shard_count, shares = len(self._placements.shard_groups(self._database, self._collection)), Counter[int]()
@@ -173,7 +180,7 @@ class _Search(UpdateTargetSearch):
     async def _load_matches(self, keys: list[bytes]) -> list[MatchedDocument]:
         """Return the documents that a query has just listed, except those that no longer match."""
         if self._is_guarded:
-            # Don't read the documents: the steps carry the filter as a guard, so the commit evaluates it.
+            # Don't read the documents. Each write carries the filter as a condition, which the commit evaluates.
             return [*map(_build_stub, keys)]
         plan, stored = self._plan, await self._read_documents(keys)
         found = [
@@ -291,7 +298,8 @@ class _Search(UpdateTargetSearch):
     ) -> tuple[list[bytes], CursorPosition | None]:
         """Return the id keys of a page, and its cursor.
 
-        With `lists_matches`, also record each document's place, and omit the documents already changed before a split.
+        With `lists_matches`, also record where each document is stored, and leave out the documents that this update
+        already changed before a split interrupted it.
         """
         own = self._dispatcher.internal_subrequest(self._loop.request)
         own = own._replace(
@@ -346,7 +354,7 @@ class _Task(UpdateTask):
         mode: BulkMode,
         search: SearchCheck | None = None,
     ) -> Outcome:
-        """Commit the steps before the first rejected one. The others are reported as stale, and are read again."""
+        """Commit the steps before the first rejected one. Report the rest as stale, so that the caller rereads them."""
         database, name, changes = self.loop.database, self._collection, self.plan.changes_used_by(steps)
         items = [
             BulkItem(decode_id_key(step[1]), step, None if (at := change_position_of(step)) is None else changes[at], 0)
@@ -372,7 +380,8 @@ class _Task(UpdateTask):
             self.loop.request.report.merge(request.report)
             reason = {} if outcome.is_ok or outcome.replayed else dict(outcome.data or {})
             if outcome.code == PreconditionFailed.code and not reason:
-                # Retry, because a document has moved, or this node has just learned the collection's distribution.
+                # The commit went to the wrong shards: a document has moved, or this node has only just learned how the
+                # collection is sharded. Retry, and look up the shards again.
                 await self._service.services.router.back_off(attempt, request.deadline_ns, Moved())
                 attempt += 1
             elif "position" not in reason or mode == BulkMode.ATOMIC:
@@ -390,8 +399,8 @@ def _skip_from_failure(
 ) -> tuple[list[TransactionWrite], list[StepResult]]:
     """After a failed attempt, return the writes for the next attempt, and the results of the writes that it skips."""
     if position := reason.pop("position"):
-        # Safety: report the rejected step as stale unless it is the first. The locks are released, so the rejection may
-        # no longer hold when the earlier steps commit.
+        # Safety: if earlier writes precede the rejected one, report it as stale, so that it is tried again later. The
+        # failed attempt has released its locks, so the rejection may be wrong by the time the earlier writes commit.
         return writes, [STALE] * (len(writes) - position)
     writes = writes if mode == BulkMode.UNORDERED or mode.should_continue(code) else writes[:1]
     return writes, [StepResult(code, 0, 0, reason or None), *[STALE] * (len(writes) - 1)]

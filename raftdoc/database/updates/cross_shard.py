@@ -92,7 +92,10 @@ class _InOneGroup(Exception):
 
 
 class _Decision(NamedTuple):
-    """The transaction of one attempt. Without writes, the primary shard records only the target id, or "no match"."""
+    """What one attempt will commit.
+
+    If it has no writes, the primary shard only records the id of the matching document, or that nothing matched.
+    """
 
     target_id: DocumentId | None = None
     checks: Sequence[TransactionCheck] = ()
@@ -116,7 +119,10 @@ class ShardedSingleUpdates:
         sharded: ShardedUpdates,
         status_elsewhere: Callable[[Request, str, str], Awaitable[RequestStatus]],
     ) -> None:
-        """`sharded` handles all other kinds of change. `status_elsewhere` looks up the status of one key."""
+        """`sharded` runs the updates that need no search of all shards for a first match.
+
+        `status_elsewhere` looks up the status of the request with a given idempotency key.
+        """
         self.services = services
         self.primary = primary
         self.transactions = transactions
@@ -133,9 +139,10 @@ class ShardedSingleUpdates:
     async def change(
         self, request: Request, database: str, collection: str, spec: UpdateSpec, lost: LostTargets | None = None
     ) -> FilterUpdateResult:
-        """Update, replace or delete the first matching document, in whichever shard it is, or return its id.
+        """Update, replace or delete the first matching document, in whichever shard it is.
 
-        `lost` is set if earlier calls have returned ids that then no longer matched.
+        The result may instead have only a `target_id`. The caller must then change the document with that id. If that
+        document no longer matches, the caller calls this method again, with `lost` counting those failures.
 
         Raises:
             UpdateRefused: the change cannot be applied to the document. Nothing was written.
@@ -257,7 +264,7 @@ class ShardedSingleUpdates:
 
 
 class CrossShardUpdate:
-    """The `UpdateMethod` for one document in any shard. Its result is the outcome in the primary shard."""
+    """Searches all shards for the first match, and changes it. The result is the outcome in the primary shard."""
 
     def __init__(
         self, service: ShardedSingleUpdates, loop: UpdateLoop, plan: UpdatePlan, lost: LostTargets | None
@@ -271,20 +278,25 @@ class CrossShardUpdate:
         self._lost = lost
         self._ticket = ""
         self._duplicate_count = 0
-        """How often a unique index has rejected the upsert. It is retried, as the filter may match the duplicate."""
+        """How often a unique index has rejected the upsert's insert.
+
+        The upsert is then retried, because the document that it collided with may match the filter.
+        """
         self._is_match_reused = False
         self._shared: SharedSearch | None = None
         """Set if the update may continue by the id that it finds. Only the first attempt shares its search."""
 
     async def change(self, *, may_target: bool) -> Outcome:
-        """Attempt the change. After a lost race, queue behind the competing writers and try again."""
+        """Attempt the change. If a concurrent write gets in first, queue behind the competing writers and try again."""
         loop, plan, subject = self._loop, self._plan, (self._database, self._collection, b"")
         if self._lost is not None and self._lost.total >= TARGETS_MAX:
-            # Start with a reservation: an update that has lost all its targets would lose an unreserved attempt too.
+            # Other writers have changed every document that this update has chosen so far, and would do so again. Count
+            # that as a lost race, so that the first attempt already reserves its document.
             loop.lost_count = 1
         elif may_target:
-            # Share the search with equal updates. The plan's filter includes the caller's row filters. First and second
-            # searches are kept apart, because a second search holds the collection.
+            # Concurrent updates with the same user and filter share one search. The filter already includes the
+            # conditions of the user's grants. A repeated search (`_lost` is set) is not shared with a first one,
+            # because only a repeated search locks the collection against other writers.
             key = *subject, self._loop.request.user, encode_json(plan.spec.filter), self._lost is None
             self._shared = SharedSearch(key)
         # A sorted write would probably want the same document as the writers in the queue.
@@ -366,8 +378,8 @@ class CrossShardUpdate:
             # An id is rarely taken, and the commit would find out. So look only if an attempt has failed.
             await self._check_upsert_id_free(id)
         responses = await run(max(size, len(after)), _build_responses, plan, effect, is_brief=plan.is_entirely_cheap)
-        # Safety: stop if the collection turns out to be in a single group. The primary shard would then record a lost
-        # race for the document or a unique value as the key's final outcome.
+        # Safety: stop if this node has meanwhile learned that the collection is stored in a single group. In that case,
+        # a conflict with a concurrent write would be recorded as the request's final outcome, instead of being retried.
         self._check_spans_shards()
         # A unique index rejects the new document if another match appears, so the other shards need no locks.
         is_guarded_by_index = match.is_unique and stays_matching and not self._loop.lost_count
@@ -449,7 +461,7 @@ class CrossShardUpdate:
         return await self._record(error)
 
     async def _record(self, result: RaftdocError | bytes | None) -> Outcome:
-        """Record a rejection, an encoded target, or that nothing matched. That involves only the primary shard."""
+        """Record a result that writes nothing in the primary shard: an error, a match's encoded id, or no match."""
         request, database, collection = self._loop.request, self._database, self._collection
         if request.idempotency is None and not isinstance(result, RaftdocError):
             return Outcome(OK, data={"results": ()} if result is None else {"results": (), "answer": result})

@@ -1,10 +1,10 @@
-"""Updates and deletions by filter that a split's switch interrupts.
+"""Continues an update or deletion by filter that is interrupted when a split switches to the new shards.
 
 Each old group processes its documents in id order, so its `ResumeState` says which documents it has handled. The new
-shards run the same change, and skip those documents. Without an idempotency key, the error that ends the change in the
-old groups carries that progress. With a key, the old groups' records hold the progress, so a retry finds it too. The
-rest then runs under a derived key. A change that runs through `all_shards` has its records in the primary shard, which
-no split retires, so it continues under its own key.
+shards run the same change, and skip those documents. Without an idempotency key, the old groups return their progress
+in the error that ends the change. With a key, the progress is in their idempotency records, where a retry finds it too.
+The rest of the change then runs under a key that is derived from the original one. A change that runs through
+`all_shards` keeps its original key, because its records are in the primary shard, which no split replaces.
 """
 
 from __future__ import annotations
@@ -99,7 +99,10 @@ class SplitAwareUpdates:
     async def _run_with_targets(
         self, request: Request, database: str, collection: str, spec: UpdateSpec
     ) -> FilterUpdateResult:
-        """Run an update. If it only chooses a target id, also run the remaining steps: see `updates.targets`."""
+        """Run a single-document update. If its first step only finds the document's id, go on to update by that id.
+
+        If the document no longer matches by then, search again. `updates.targets` explains why this is safe to retry.
+        """
         changed = await self._run_step(request, database, collection, spec)
         if changed.target_id is None:
             return changed
@@ -141,8 +144,8 @@ class SplitAwareUpdates:
         if is_retry and earlier is None and (found := await self._primary.find_outcomes(request, database)):
             return await self._replay_earlier_result(request, database, collection, spec, next(iter(found)))
         if earlier is None and lost is not None:
-            # Call the sharded handler directly: only a sharded database has targets, so the dispatcher would choose it
-            # too.
+            # `lost` means that the update is searching again, which happens only in a sharded database. So skip the
+            # dispatcher, and call the handler for sharded databases directly.
             return await self._single_updates.change(request, database, collection, spec, lost)
         if earlier is None and spec.multi and await self._is_registered_before_key(request, database, collection):
             # No old shard has a record of the change, so run all of it in the new shards.
@@ -193,8 +196,8 @@ class SplitAwareUpdates:
             return await self._dispatcher.dispatch_once(CHANGE_BY_FILTER, request, database, collection, spec)
         assert request.idempotency is not None
         if not spec.atomic and is_chunk_of_all_shards(earlier.status.outcome):
-            # Safety: continue under the same keys. The earlier attempt may have begun after the split and still be
-            # running, and only its own keys prevent applying a chunk twice.
+            # Safety: continue under the earlier attempt's idempotency keys, not under derived ones. That attempt may
+            # still be running, and only sharing its keys prevents a chunk from being applied twice.
             changed = await self._all_shards.change(request, database, collection, spec)
             if changed.matched or not spec.upsert:
                 return changed
@@ -220,9 +223,10 @@ class SplitAwareUpdates:
         return operation_id(record.group, request.idempotency.key)
 
     async def _is_registered_before_key(self, request: Request, database: str, collection: str) -> bool:
-        """Return whether a change was registered but never started, before a split gave its collection a shard key.
+        """Return whether an earlier attempt only registered its idempotency key, and a split then added a shard key.
 
-        The primary shard must now record the change's chunks, but the registration occupies the request's key.
+        With a shard key, the update must record its progress in the primary shard. It needs a derived idempotency key
+        for that, because the registration already occupies the original key there.
         """
         key = request.idempotency
         if key is None or not self._placements.has_free_ids or not self._predecessors.may_predate_split(database, key):
@@ -230,7 +234,8 @@ class SplitAwareUpdates:
         status = await self._primary.get_key_status(request, database)
         if status is None or not is_key_registration(registration := status.outcome.data):
             return False
-        # Safety: a change that has begun under the derived key must continue under it, whatever a later split does.
+        # Safety: if an attempt has already begun under the derived idempotency key, keep using that key, even if the
+        # database has been split again since.
         rest = request._replace(idempotency=key._replace(key=remainder_key(key.key, 0)))
         if await self._primary.get_key_status(rest, database) is not None:
             return True
@@ -315,7 +320,10 @@ class SplitAwareUpdates:
 
 @contextmanager
 def _begin_step(request: Request, number: int, ticket: str, is_retry: bool) -> Iterator[Request]:
-    """Yield the request for a step of a targeted update. `is_retry` means that an earlier attempt may have run it."""
+    """Yield the request for step `number` of an update that alternates between finding an id and writing by that id.
+
+    Each step has its own idempotency key. `is_retry` means that an earlier attempt may have run the step.
+    """
     key = request.idempotency
     step = request.fork()._replace(idempotency=key and key._replace(key=step_key(key.key, number)), hold_ticket=ticket)
     try:

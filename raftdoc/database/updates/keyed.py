@@ -1,7 +1,7 @@
 """Decides which value of a shard key an update by filter is confined to, and which fields it may change. No I/O.
 
-The value depends only on the request as its caller sent it, so all attempts go to one shard. A row filter does not
-count, because the caller's grants can change between two attempts.
+The value depends only on the request as its caller sent it, so all attempts go to one shard. Conditions from the
+caller's grants are ignored, because the grants can change between two attempts.
 """
 
 from __future__ import annotations
@@ -37,7 +37,10 @@ def find_filter_place(spec: UpdateSpec, shard_key: str) -> int | None:
 
 
 def find_id_use(spec: UpdateSpec, shard_key: str) -> IdUse:
-    """Predict what an update that names only the id will create. With no place, an upsert starts in the id's home."""
+    """For an update that selects only by id, predict the shard of the document that it would insert as an upsert.
+
+    If the result names no shard, an upsert starts in the shard that the id hashes to.
+    """
     if not spec.upsert or not isinstance(spec.update, dict):
         return IdUse()
     is_replacement = not any(name.startswith("$") for name in spec.update)

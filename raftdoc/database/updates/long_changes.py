@@ -160,7 +160,10 @@ class ExpensiveUpdates:
 
 @dataclass(slots=True)
 class _PrecomputedChange:
-    """The `UpdateMethod` for an expensive change. It falls back to sending the change itself to the state machine."""
+    """Computes an expensive change on this node, and proposes the resulting document.
+
+    As a fallback, it proposes the change itself, for the state machine to compute.
+    """
 
     loop: UpdateLoop
     change: DocumentModification

@@ -1,8 +1,9 @@
 """The loop of every update that reads its documents before it writes them.
 
-Each attempt reserves the documents that earlier attempts lost, searches, computes its write, and commits on condition
-that nothing it depends on has changed. If it loses that race, the next attempt starts. An `UpdateMethod` provides the
-search and the commit, which depend on the statement and on where its documents are.
+Each attempt searches, computes its write, and commits on condition that nothing it depends on has changed. If a
+concurrent write gets in first, the attempt has *lost the race*, and the next one starts. That attempt may first reserve
+the contended documents, so that other writers wait. An `UpdateMethod` provides the search and the commit, which depend
+on the statement and on where its documents are.
 """
 
 from __future__ import annotations
@@ -38,32 +39,32 @@ class UpdateMethod(Protocol[Step, Result_co]):
 
 
 class UpdateLoop:
-    """Runs the attempts of one update, and tracks its lost races and its reservation."""
+    """Repeats an update until no concurrent write interferes. Counts the failed attempts, and owns their locks."""
 
     def __init__(self, waits: Waits, request: Request, database: str, collection: str) -> None:
         self.database = database
         self.collection = collection
         self.reservation = DocumentReservation(waits, request, database, collection)
-        """The holds that `UpdateMethod.prepare` takes. They are released when the attempt ends."""
+        """The advisory locks that `UpdateMethod.prepare` takes on documents. They are released after each attempt."""
         self.lost_count = 0
         self.has_turn = False
-        """True once the update has reached the front of the line of competing writers."""
+        """True once the update is at the front of the queue of writers that compete for the same documents."""
         self.keeps_losing = False
-        """True once the update has lost a race during its turn, so the winner was a writer outside the line."""
+        """True if a write that did not queue has beaten the update even while it was at the front of the queue."""
 
     @property
     def request(self) -> Request:
-        """The current request, with the reservation's ticket and any deadline extension."""
+        """The request to send commands with. It identifies the update's locks, and has the latest deadline."""
         return self.reservation.request
 
     def extend_for_size(self, byte_count: int) -> None:
-        """Give the remaining attempts more time if a document is large: see `Request.extended_for_size`."""
+        """Extend the request's default timeout in proportion to the size of a large document."""
         self.reservation.request = self.reservation.request.extended_for_size(byte_count)
 
     async def run_in_turn(
         self, method: UpdateMethod[Step, Result_co], turn: AbstractAsyncContextManager[None]
     ) -> Result_co:
-        """Like `run`, after waiting for a turn from `WriterLines.take_turn`."""
+        """Like `run`, but first enter `turn`, which waits until the competing writers ahead of this one are done."""
         async with turn:
             self.has_turn = True
             return await self.run(method)
@@ -75,7 +76,7 @@ class UpdateLoop:
         return result
 
     async def attempt(self, method: UpdateMethod[Step, Result_co]) -> Result_co | None:
-        """Make one attempt, and return its result, or None if it has lost its race."""
+        """Make one attempt. Return its result, or None if a concurrent write has invalidated it."""
         try:
             while True:
                 try:
@@ -99,7 +100,7 @@ class UpdateLoop:
         return await method.commit(step)
 
     def add_contention_cause(self, error: RaftdocError) -> None:
-        """Add the lost races to a timeout's message, which would otherwise mention only the last attempt's wait."""
+        """If earlier attempts failed because of concurrent writes, say so in the message of a timeout error."""
         if self.lost_count and isinstance(error, DeadlineExceeded):
             # Avoid repeating the prefix, which the leader may have added already.
             error.detail = CONCURRENT_CHANGE_MESSAGE + error.detail.removeprefix(CONCURRENT_CHANGE_MESSAGE)

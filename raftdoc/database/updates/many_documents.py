@@ -70,23 +70,23 @@ ATOMIC_LOSSES_MAX: Final = 2
 
 
 class _Chunk(NamedTuple):
-    """The steps of one command."""
+    """The part of a multi-document update that is sent as one command."""
 
     steps: list[WriteStep]
     new_id: DocumentId | None = None
     """The id of the new document, if the chunk's only step is the insert of an upsert."""
     refused: Sequence[RejectedUpdate] = ()
-    """The documents that were rejected on this node."""
+    """The documents to which the update could not be applied when this node computed it. They have no steps."""
     after: bytes | None = None
     is_last: bool = True
-    """`after` and `is_last` mean the same as in `ResumeState`."""
+    """`after` is the id key after which the update continues. `is_last` is True if no documents remain."""
 
 
 class MultiUpdate:
-    """The `UpdateMethod` for all matches. Each attempt is one chunk, or the insert of an upsert."""
+    """Changes all matching documents in chunks. Each attempt writes one chunk, or inserts an upsert's document."""
 
     def __init__(self, task: UpdateTask, shares: WriterLines | None) -> None:
-        """If `shares` is given, each new chunk first waits for its turn in that line."""
+        """With `shares`, each chunk first waits in that queue, so that the shards send large chunks one at a time."""
         self._task = task
         self._loop = task.loop
         self._plan = task.plan

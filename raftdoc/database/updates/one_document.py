@@ -21,7 +21,7 @@ from raftdoc.statemachine.documents.update_steps import BulkMode, DocumentSelect
 
 
 class FirstMatchUpdate:
-    """The `UpdateMethod` for one document in one group."""
+    """Finds and changes the first matching document within one Raft group."""
 
     def __init__(
         self, task: UpdateTask, long_changes: ExpensiveUpdates, queries: QueryRunner, contention: WriterLines
@@ -59,7 +59,7 @@ class FirstMatchUpdate:
         return (self._has_lost_guard or not self._plan.can_be_guarded) and self._plan.competes_for(document)
 
     async def prepare(self) -> tuple[WriteStep | None, DocumentId | None]:
-        """Return the step, or None if there is nothing to write, and the new id if the step inserts."""
+        """Return the write step (None if there is nothing to write), and the new document's id for an insert."""
         self._plan.spec.check_not_rejected()
         found, step, new_id = await self._task.find_first(), None, None
         if found is not None:
@@ -141,8 +141,8 @@ class FirstMatchUpdate:
     async def _record_no_collection(self) -> FilterUpdateResult:
         """Record in the log that the collection does not exist.
 
-        A retry then gets the same result. Otherwise it could change documents that the caller has created since, with
-        the next statement of the same command.
+        A retry then gets the same result. Otherwise, if a later statement of the same driver command has created the
+        collection, the retry could change the documents in it.
 
         Raises:
             NotFound: the collection is missing.

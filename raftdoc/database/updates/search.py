@@ -115,7 +115,7 @@ class UpdateTargetSearch:
         self._first: FirstMatch | None = None
         self._is_repeated = False
         self.check: SearchCheck | None = None
-        """The check with which apply validates the last `query_first`, or None if it needs no check."""
+        """The condition by which the state machine verifies that the last search's result is still valid, if needed."""
         self._ids: _Candidates | None = None
         self._counters: QueryCounters | None = None
         """The costs of the id query and of the subsequent scan, for the slow query log."""
@@ -136,7 +136,7 @@ class UpdateTargetSearch:
         """Return the document to change, or None if none matches. The command that uses it must carry `check`.
 
         Raises:
-            Moved: see `_check_routing`.
+            Moved: nothing matched because the request was sent to the wrong shard.
             PreconditionFailed: the document does not have the required revision.
             LostRace: the match has changed since the query, so a different document may now be first.
         """
@@ -399,7 +399,8 @@ class UpdateTargetSearch:
         routes = self._loop.request.routes
         if self.routing_key is None and not routes:
             return
-        # Checking only routes needs no new read barrier: the state that the search has just read is recent enough.
+        # Without a `routing_key`, only the request's routes are checked and no document is read. That needs no new read
+        # barrier, because the state that the search has just read is recent enough.
         find = self._reads.find_replica if self.routing_key is None else self._reads.read_barrier
         machine = database_machine(await find(self._loop.request, self._database))
         for route in routes:

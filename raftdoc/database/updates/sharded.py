@@ -113,8 +113,8 @@ class ShardedUpdates:
                 await self._primary.register_key(request._replace(is_key_fresh=False), database, collection)
             group = await locator.locate_place(request, database, place)
             if spec.upsert and spec.is_new_id_random and not spec.multi:
-                # Choosing another id is safe on a retry, because the stored outcome returns the id of the first
-                # attempt.
+                # A retry may choose a different id here. That is safe, because the outcome that is stored under the
+                # idempotency key returns the id of the first attempt.
                 alone = alone._replace(new_id=locator.choose_id(database, place, spec.new_id))
             return await send(group, Route(collection, shard_key, {}, place=place))
         if id is None:
@@ -144,10 +144,10 @@ class ShardedUpdates:
     async def _change_in_shards(
         self, request: Request, database: str, collection: str, spec: UpdateSpec
     ) -> FilterUpdateResult:
-        """Make every shard change its own documents, unless their order matters.
+        """Have each shard change its own documents independently, or all shards together if id order matters.
 
-        With an idempotency key, each shard records its progress. The key's registration records whether an upsert
-        expects one document.
+        With an idempotency key, each shard records its own progress. The primary shard first records the key, with
+        whether the update is an upsert.
 
         Raises:
             Conflict: the request has a key, and its collection was replaced before any document was changed.
@@ -165,8 +165,8 @@ class ShardedUpdates:
                 request, database, collection, whole, distribution, must_exist=True
             )
         except KeyExpired:
-            # An earlier attempt may have run through `all_shards`, because it saw a unique index that this attempt does
-            # not.
+            # The idempotency key has a record of another kind. An earlier attempt may have updated all shards together,
+            # because it saw a unique index that this attempt does not see. If so, continue in the same way.
             earlier = await self._primary.get_key_status(request, database)
             if earlier is None or not is_chunk_of_all_shards(earlier.outcome):
                 raise
@@ -236,8 +236,8 @@ class ShardedUpdates:
             len(shards) < 2 or not await self._may_take_values(request, database, collection, spec)
         ):
             return False
-        # But if an earlier attempt, before an upgrade or a new index, gave each shard its own share, only the shards
-        # can continue it.
+        # Id order is needed, with one exception. An earlier attempt, before an upgrade or a new index, may have let
+        # each shard work independently. Its progress is then recorded in the shards, so it must continue there.
         earlier = await self._primary.get_key_status(request, database)
         return earlier is None or not is_key_registration(earlier.outcome.data)
 

@@ -1,14 +1,14 @@
 """Targeted updates: an update by filter in a sharded collection becomes a single command in its document's shard.
 
-A retry could find another document in another shard, so the primary shard has to record the request's key. Normally the
-key is recorded with the decision of a two-phase commit, whose lock admits only one writer of a document at a time. In a
-targeted update, the primary shard instead records only the id of the document (the *target*). The update then runs by
-that id under a derived key, with its filter as a guard, and the shard records the result. Writers of one document then
-never conflict.
+A retry could find another document in another shard, so the primary shard has to record the request's idempotency key.
+Normally it does so in a two-phase commit, whose lock admits only one writer of a document at a time. In a targeted
+update, the primary shard records only the id of the matching document (the *target*). The update then runs by that id,
+under a derived key and on condition that the filter still matches, and the document's shard records the result. Such an
+update takes no lock, so the writers of one document do not conflict.
 
 If the document no longer matches, the shard records that, and the search starts again under the next key. Every step is
-recorded before the next one begins, so a retry replays the same steps. The same competitor could also take the second
-target. So the second search waits for the document, and holds the collection until the write by id is done.
+recorded before the next one begins, so a retry replays the same steps. A competing writer could change the second
+target too. So the second search makes other writers of the collection wait until the write by id is done.
 
 `interrupted.SplitAwareUpdates` runs the steps, because a split can happen between any two of them.
 """
@@ -30,11 +30,11 @@ which can reserve its document.
 
 
 class LostTargets(NamedTuple):
-    """How many of an update's targets no longer matched, and the update's reservation for the next target."""
+    """The state of an update whose chosen documents (targets) stopped matching before it could write them."""
 
     total: int
     hold: DocumentReservation
-    """The reservation for the next target. It lasts until that target has been written."""
+    """Keeps other writers away from the next document that the update chooses, until the update has written it."""
 
 
 def step_key(key: str, number: int) -> str:
@@ -45,5 +45,8 @@ def step_key(key: str, number: int) -> str:
 
 
 def build_shared_ticket(user: str, filter: JsonValue) -> str:
-    """Return a ticket shared by all updates with this user and filter, so that their holds don't block each other."""
+    """Return a lock owner id (ticket) that is the same for all updates with this user and filter.
+
+    Writers with the same ticket do not wait for each other's locks.
+    """
     return "=" + blake2b(encode_json([user, filter]), digest_size=12).hexdigest()

@@ -57,7 +57,7 @@ class UpdateTask:
         return self.plan.can_be_guarded and not self.loop.keeps_losing
 
     async def find_first(self) -> MatchedDocument | None:
-        """Return the first match. Raises like `UpdateTargetSearch.confirm_first`."""
+        """Return the first matching document, or None. Raise LostRace if it changed during the search."""
         try:
             first = await self.search.query_first()
             if (self.loop.has_turn or self.loop.keeps_losing) and await self._reserve(first):
@@ -78,7 +78,7 @@ class UpdateTask:
         return await loop.reservation.reserve_after_loss([group], read_sets, document, keeps_losing=loop.keeps_losing)
 
     async def next_batch(self, after: bytes | None, bounds: CommandLimits) -> Batch:
-        """Like `UpdateTargetSearch.next_batch`, but an upsert finds nothing if the collection is missing."""
+        """Return the next batch of matches. For an upsert, a missing collection gives an empty batch, not an error."""
         try:
             return await self.search.next_batch(after, bounds)
         except NotFound as error:
@@ -87,7 +87,10 @@ class UpdateTask:
             return [], None
 
     async def prepare_insert(self) -> tuple[WriteStep, DocumentId]:
-        """Return the insert of a multi-document upsert. Search again first, as the batches were not one snapshot."""
+        """Return the insert step and the new id for a multi-document upsert that has matched nothing.
+
+        The batches were read at different times, and could have missed a match. So search once more in a single state.
+        """
         if self.plan.can_check_search and not self.plan.spec.covered and await self.find_first() is not None:
             raise LostRace
         return await self.search.build_upsert_step()
@@ -101,9 +104,10 @@ class UpdateTask:
         return self.plan.spec.upsert and is_collection_not_found(error) and not isinstance(error, CollectionReplaced)
 
     def prepare_write(self, step: WriteStep) -> SearchCheck | None:
-        """Return the search check that the step's command must carry. Release the reservation if it is not needed."""
+        """Return the check that validates the search when `step` is applied, or None. Release any unneeded locks."""
         if self.search.check is None and step[2] is None:
-            # A step that checks neither a search nor a revision cannot lose a race, so it needs no reservation.
+            # The step depends on neither a search result nor a revision (`step[2]`), so no concurrent write can
+            # invalidate it, and other writers need not wait.
             self.loop.reservation.release()
         return self.search.check
 

@@ -114,7 +114,8 @@ class UpdateService:
             loop = UpdateLoop(self.waits, request, database, collection)
             batch = _StatementBatch(loop, plan, self._reads, self._queries, self._writes)
             changed = await loop.attempt(batch)
-            # After a lost race, retry the batch once with a reservation. That is cheaper than one search per statement.
+            # If a concurrent write interfered, retry the batch once, now with locks on its documents. That is cheaper
+            # than falling back to one search per statement.
             if loop.lost_count:
                 changed = await loop.attempt(batch)
             if changed is not None:
@@ -162,7 +163,10 @@ class UpdateService:
             return None
 
     def with_fixed_time(self, request: Request, spec: UpdateSpec) -> Request:
-        """Pin `$$NOW` if a validator must see the time that the update stores, or if the update searches repeatedly."""
+        """Return the request with a fixed `$$NOW`, if the update needs the same time in several evaluations.
+
+        A multi-document update searches repeatedly. An update that stores the time must be validated with that time.
+        """
         if not request.now_ms and (spec.multi or spec.may_store_time):
             return request._replace(now_ms=self._reads.wall_ms())
         return request
@@ -186,7 +190,10 @@ class UpdateService:
 
 @dataclass(slots=True)
 class _StatementBatch:
-    """The `UpdateMethod` for consecutive statements. Its result is None if the first statement must run alone."""
+    """Runs consecutive statements with one search and one command.
+
+    The result is None if the first statement cannot be batched, and must run alone.
+    """
 
     loop: UpdateLoop
     first: UpdatePlan

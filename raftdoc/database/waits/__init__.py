@@ -1,6 +1,7 @@
 """Queues the writers that compete for a document, in a table on the leader of its shard (`node.wait_table`).
 
-A plain write or a commit takes no hold: its command waits for the holds that it finds. These writers take one:
+A *hold* is an advisory lock on documents. A plain write or a commit takes no hold: its command only waits for existing
+holds. These writers take one:
 
 - A driver's open transaction holds what it has written, until it ends or its driver is gone.
 - A transaction that has lost a conflict holds its documents from before its rerun until its commit.

@@ -1,4 +1,7 @@
-"""The leader's side of the wait tables: grants holds, and puts a time limit on every hold and every wait."""
+"""The leader's side of the wait tables. It grants *holds*, which are advisory locks on documents.
+
+It also limits how long each hold lasts, and how long a writer waits for one.
+"""
 
 from __future__ import annotations
 
@@ -27,32 +30,37 @@ from raftdoc.routing.pacing import wait_for_event
 from raftdoc.routing.requests import Request
 
 LEASE_NS: Final = 500 * NS_PER_MS
-"""How long a hold lasts. Far longer than a read and a commit take, but short against a write's timeout, in case the
-holder has vanished.
+"""How long a hold (an advisory lock on documents) lasts before it expires.
+
+This is far longer than a read and a commit take. It is well below a write's timeout, so that a write can outwait a
+holder that has vanished.
 """
 STALL_NS: Final = 2 * LEASE_NS
-"""A waiter gives up if nobody ahead of it releases a hold for this long.
+"""A writer stops waiting for a document if no writer ahead of it in the queue releases its lock for this long.
 
-An expired lease does not count as a release, so any number of vanished clients delays a waiter by at most this time.
+A lock that expires does not count as released. So any number of vanished clients delays a writer by at most this time.
 """
 WAITERS_MAX: Final = CALLS_MAX // 4
-"""The most waiting writers. Each may occupy an RPC, so the limit leaves RPCs for the holders and for other work."""
+"""The maximum number of waiting writers. Each may occupy an RPC, and some RPCs must remain for other work."""
 DOCUMENTS_MAX: Final = 131_072
-"""A table with more documents than this stops keeping holds for open transactions. Commits still detect conflicts."""
+"""Once a wait table has more documents than this, open transactions get no further locks in it.
+
+Their conflicts are then detected only at the commit.
+"""
 WATCHED_BLOCKERS_MAX: Final = 8
-"""How many of the holds ahead of it a waiter watches, to detect whether its lines are moving."""
+"""How many of the writers ahead of it a waiting writer watches, to detect whether the queue is moving."""
 UNWATCHED_NS: Final = LEASE_NS // 5
-"""A waiter starts watching for a stall only after this time, because nearly all waits are shorter."""
+"""A writer starts checking whether its queue is moving only after this time, because nearly all waits are shorter."""
 
 
 def find_last_moment(now_ns: int, deadline_ns: int) -> int:
-    """Return when a wait must end, so that the waiter's node gets "not applied" before its deadline."""
+    """Return when a wait must end: early enough for a "not applied" error to reach the sender before its deadline."""
     return deadline_ns - min(LEASE_NS // 5, (deadline_ns - now_ns) // 4)
 
 
 @dataclass(slots=True, eq=False)
 class _Holder:
-    """All holds of one writer, which share a name."""
+    """One writer and all its holds (advisory locks on documents). They are released together, by `terms.name`."""
 
     terms: HoldTerms
     holds: list[Hold] = field(default_factory=list)
@@ -60,11 +68,11 @@ class _Holder:
     end_ns: int = 0
     has_blocked_commands: bool = False
     is_released: bool = False
-    """True if the writer has released its holds. False if they are still active, or if their lease expired."""
+    """True if the writer itself has released its locks. False if it still has them, or if they expired."""
 
 
 class WaitTables:
-    """Manages the wait tables of the groups that this node leads."""
+    """Grants and expires the advisory locks on documents (holds) in the groups that this node leads."""
 
     def __init__(self, services: NodeServices) -> None:
         self._node = services.node
@@ -81,17 +89,17 @@ class WaitTables:
         return await self.take(HoldTerms(*terms), decoded, request.deadline_ns)
 
     def take(self, terms: HoldTerms, shares: Shares, deadline_ns: int) -> Awaitable[bool]:
-        """Wait for documents and hold them, and then wait for the writes to them that are already under way.
+        """Take advisory locks on the documents in `shares`, then wait for writes to them that are already under way.
 
-        Return False if the line has stalled, the deadline is near, or an open transaction has met an older writer.
-        Groups that this node does not lead are left out.
+        Return False if the queue for a document stops moving, if the deadline is near, or if the writer is an open
+        transaction and would have to wait for an older writer. Groups that this node does not lead are skipped.
         """
         replicas = self._node.replicas
         led = [(replicas[group], own) for group, own in shares if group in replicas and replicas[group].is_leader]
         return self.take_in(terms, led, deadline_ns)
 
     def try_extend(self, name: str, group: GroupId, documents: Sequence[DocumentKey]) -> bool:
-        """Fast path of `take` that adds documents to an open transaction's hold. Return False if it might wait."""
+        """Fast path of `take`: lock more documents for an open transaction. Return False if it might have to wait."""
         holder, replica = self._by_name.get(name), self._node.replicas.get(group)
         if holder is None or replica is None or not replica.is_leader:
             return False
@@ -103,7 +111,7 @@ class WaitTables:
     async def take_in(
         self, terms: HoldTerms, shares: Sequence[tuple[Replica, Sequence[DocumentKey]]], deadline_ns: int
     ) -> bool:
-        """Like `take`, in the tables of these replicas."""
+        """Like `take`, but `shares` pairs the documents with local replicas instead of group ids."""
         documents, is_new = dict[WaitTable, list[DocumentKey]](), True
         for replica, own in shares:
             documents[replica.proposals.waits] = [*dict.fromkeys(own)]
@@ -113,8 +121,8 @@ class WaitTables:
         try:
             if not (hold.grant_if_first() or await self._wait_in_line(terms, hold, granted, deadline_ns)):
                 return False
-            # A driver's transaction that takes over from another holder need not wait for locks. They belong to a
-            # decided transaction, whose writes the driver's reads already see.
+            # If a driver's transaction had to queue behind another writer, it need not also wait for prepared
+            # transactions on these documents. Those are already decided, and the driver's reads see their writes.
             awaits_locks = is_new or not terms.ticket.startswith(SESSION_TICKET_PREFIX)
             is_full = False
             for replica, own in shares:
@@ -141,8 +149,8 @@ class WaitTables:
         self._by_hold[hold] = holder
         hold.join()
         if earlier is not None and earlier is not holder:
-            # Release the writer's earlier holds only after joining the lines, so that no younger writer gets in
-            # between.
+            # Release the writer's earlier locks only now that it has queued for the new ones. Otherwise a younger
+            # writer could take the documents in between.
             earlier.is_released = True
             self._remove(earlier, earlier.holds)
         return holder, hold, granted
@@ -151,13 +159,14 @@ class WaitTables:
         end_ns = find_last_moment(self._now_ns(), deadline_ns)
         holders = [*dict.fromkeys([self._by_hold[each] for each in hold.find_holders() if each.delays(hold.ticket)])]
         if terms.owner is not None:
-            # First check that the holders are still writing. A late or lost release must not cause a conflict.
+            # This writer is an open transaction, which aborts if an older writer blocks it. So first check that the
+            # blocking transactions are still writing: a late or lost release message must not cause an abort.
             await fan_out(self._check_owner(each, terms.owner) for each in holders if each.terms.owner)
             if any(self._is_older_rival(each, hold) for each in hold.find_blockers()):
                 return False
         elif not terms.is_transaction:
-            # Shorten the leases of transactions' turns, whose clients may have vanished. They must not block a
-            # reservation for longer than they would block the write itself.
+            # This writer is an update. The transactions that block it may have lost their clients, so make their locks
+            # expire before the update's deadline, just as they would if they blocked its command directly.
             for holder in holders:
                 if holder.terms.is_transaction:
                     self._shorten_lease(holder, end_ns)
@@ -176,14 +185,20 @@ class WaitTables:
             self._waiter_count -= 1
 
     def _is_older_rival(self, other: Hold, hold: Hold) -> bool:
-        """Return whether `other` belongs to an older writer that will change a document of the open `hold`."""
+        """Return whether `other` belongs to an older writer that will change a document that `hold` wants to lock.
+
+        `hold` belongs to an open transaction, which must then abort instead of waiting.
+        """
         covers_collection = not other.is_open and any(not key for own in other.documents.values() for _, key in own)
         return other.age < hold.age and not covers_collection and not self._by_hold[other].is_released
 
     async def _wait_for_writes(
         self, hold: Hold, replica: Replica, documents: Sequence[DocumentKey], deadline_ns: int, *, awaits_locks: bool
     ) -> None:
-        """Wait for the commands that go before a hold, and for the prepared transactions that change its documents."""
+        """Wait for the writes to `documents` that were proposed before `hold` was granted.
+
+        With `awaits_locks`, also wait for the prepared transactions that will change these documents.
+        """
         written = {document for document in documents if not document[1].startswith(b"\0")}
 
         def is_busy() -> bool:
@@ -195,15 +210,15 @@ class WaitTables:
             await self._wait_while(is_busy, replica, find_last_moment(self._now_ns(), deadline_ns))
 
     async def _wait_while(self, condition: Callable[[], bool], replica: Replica, end_ns: int) -> None:
-        """Wait until applying entries makes `condition` false, but for at most one lease."""
+        """Wait while `condition` is true, for at most LEASE_NS. It is checked again after each applied log entry."""
         end_ns = min(end_ns, self._now_ns() + LEASE_NS)
-        # Ignore errors, because this wait is advisory: apply checks the write anyway.
+        # Ignore errors. This wait only avoids retries, and the state machine checks the write in any case.
         with suppress(RaftdocError):
             while self._node.is_hosting(replica) and condition():
                 await self._node.wait_applied(replica, Index(replica.machine.applied_index + 1), end_ns)
 
     def release(self, name: str) -> None:
-        """End the holds of a writer that is done."""
+        """Release all advisory locks of the writer with this name, so that the writers waiting for them can proceed."""
         if (holder := self._by_name.pop(name, None)) is None:
             return
         holder.is_released = True
@@ -221,9 +236,10 @@ class WaitTables:
                 yield replica, documents
 
     async def _remove_when_unlocked(self, holder: _Holder) -> None:
-        """Remove a holder once its two-phase commit has unlocked the documents.
+        """Keep a writer's advisory locks until its two-phase commit has finished in these shards, and then remove them.
 
-        If the waiting commands ran earlier, the locks would reject them, and they would lose their place in line.
+        If the waiting commands ran earlier, they would be rejected because the prepared transaction still locks the
+        documents. They would then have to be resent, and would queue behind newer commands.
         """
         end_ns = self._now_ns() + LEASE_NS
         for replica, documents in self._find_locked(holder):
@@ -246,7 +262,9 @@ class WaitTables:
             self._recheck_commands(group)
 
     def _shorten_lease(self, holder: _Holder, deadline_ns: int) -> None:
-        """End a lease halfway to a blocked writer's deadline, since the holder may have vanished.
+        """Make a holder's locks expire halfway to the `deadline_ns` of a writer that they block.
+
+        The blocked writer then has time left to finish, even if the holder has vanished.
 
         A driver's open transaction is exempt, because its node can confirm that it is still alive.
         """
@@ -267,12 +285,12 @@ class WaitTables:
             self._start_task(self._check_owner(holder))
 
     async def _check_owner(self, holder: _Holder, rival: Owner | None = None) -> None:
-        """Release the holds of an open transaction, unless its node confirms that it is still writing."""
+        """Ask an open transaction's node whether it is still writing. If so renew its locks, else release them."""
         owner, request = holder.terms.owner, self._dispatcher.internal_request(self._now_ns() + 4 * LEASE_NS)
         assert owner is not None, holder.terms
         is_writing = False
-        # Skip the RPC if the rival is from the same session. A session has one transaction at a time, so the holder has
-        # ended.
+        # Skip the RPC if the transaction that wants the documents (`rival`) is from the same session as the one that
+        # has them. A session runs one transaction at a time, so the earlier transaction has ended.
         if rival is None or rival[1] != owner[1]:
             with suppress(*TRANSIENT_ERRORS):
                 is_writing = await self._dispatcher.dispatch_to_node(owner[0], ARE_OWNERS_WRITING, request, [owner])
@@ -284,41 +302,42 @@ class WaitTables:
             self.release(holder.terms.name)
 
     def _on_block(self, blockers: Sequence[Hold], group: GroupId, proposal: Proposal) -> None:
-        """Handle a newly blocked command: shorten the holders' leases, and schedule the end of its wait."""
+        """Handle a command that must wait for other writers' locks: make these expire sooner, and limit the wait."""
         for holder in map(self._by_hold.__getitem__, blockers):
             holder.has_blocked_commands = True
             self._shorten_lease(holder, proposal.deadline_ns)
         if (request := proposal.request) is not None:
-            # Free the request's slot while it waits, because the holder may need that slot.
+            # Stop counting the waiting request against the limit on concurrent requests. Otherwise the writer that it
+            # waits for might not be admitted.
             self._node.admission.finish(request.slot)
         if proposal.ticket:
-            # The sender's own holds now yield to the blockers, so recheck any of their commands that are already
-            # queued.
+            # The sender may have locks of its own. To avoid a deadlock, those now let the blocking writers pass, so
+            # check again whether the queued commands of these writers can proceed.
             asyncio.get_running_loop().call_soon(self._recheck_commands, group)
         now_ns, error = self._now_ns(), self._choose_return_error(proposal)
         end_ns = now_ns + LEASE_NS
         is_new_forward = request is None and not proposal.ticket and self._node.level >= Feature.WAIT_TABLES
         if error and is_new_forward and any(hold.is_open for hold in blockers):
-            # Return the command to its sender immediately. A long wait would delay the responses to all commands in the
-            # same forwarded message. The sender frees its slot and resends the command with a ticket, in a message of
-            # its own.
+            # Return the command to the node that forwarded it immediately. A long wait would delay the responses to all
+            # commands in the same message. That node resends the command in a message of its own, marked with a ticket
+            # so that it is not returned immediately again.
             end_ns = now_ns
         if (last_ns := find_last_moment(now_ns, proposal.deadline_ns)) <= end_ns:
             end_ns, error = last_ns, DeadlineExceeded(f"the deadline passed while {HELD_DETAIL}")
         self._call_at(end_ns, self._end_wait, group, proposal, proposal.blockers, error)
 
     def _choose_return_error(self, proposal: Proposal) -> RaftdocError | None:
-        """Return the error that returns a waiting command to its sender, or None if it must keep waiting here.
+        """Return the error with which to send a blocked command back for a retry, or None if it must keep waiting here.
 
-        A large command stays, because resending it is expensive, and the chunks of a bulk would lose their order.
+        A large command keeps waiting, because resending it is expensive, and could reorder the chunks of a bulk write.
         """
         is_chunk = proposal.footprint is not None and proposal.footprint.bulk is not None
         weight = command_weight(proposal.command) if is_chunk else len(proposal.command)
         return None if weight >= ENTRY_BYTES_MAX else Locked(HELD_DETAIL)
 
     def _end_wait(self, group: GroupId, proposal: Proposal, blockers: object, error: RaftdocError | None) -> None:
-        # Reset the blockers, so that a command that keeps waiting also waits for newer holds, as if it had just
-        # arrived.
+        # Forget which locks blocked the command. If it keeps waiting, it then also waits for locks that were granted in
+        # the meantime, as if it had just arrived.
         if proposal.is_blocked and proposal.blockers is blockers:
             proposal.blockers, proposal.wait_error = None, error
             self._recheck_commands(group)
@@ -335,7 +354,8 @@ class WaitTables:
 def _is_outdated(replica: Replica, write: Footprint, documents: Container[DocumentKey]) -> bool:
     """Return whether a commit is certain to fail, because one of these documents has changed since it was read.
 
-    On a hot document, most first runs are outdated. Waiting for their commits would slow down every handover.
+    On a contended document, most first attempts of transactions fail in this way. If each new lock holder waited for
+    those commits, passing the lock from one writer to the next would be much slower.
     """
     for collection, key, revision in write.revisions:
         if revision and (collection, key) in documents:
@@ -352,7 +372,10 @@ def _has_prepared(replica: Replica) -> bool:
 
 
 def _has_locks(replica: Replica, documents: Iterable[DocumentKey]) -> bool:
-    """Return whether a prepared transaction will change one of these documents, or has a lock in a collection."""
+    """Return whether a prepared transaction will change one of these documents.
+
+    An empty key stands for a whole collection, in which any lock of a prepared transaction counts.
+    """
     transactions = database_machine(replica).transactions
     return _has_prepared(replica) and any(
         transactions.has_pending_writer(collection, [key] if key else ()) for collection, key in documents
